@@ -143,7 +143,7 @@ async def test_whoever_blocks_the_event_loop_that_has_to_answer_is_told(
 ) -> None:
     """As in a notebook, where a helper runs coroutines in a thread and waits for that."""
     monkeypatch.setattr(event_loop, "BLOCKED_S", 0.0)
-    monkeypatch.setattr(event_loop, "LOOK_S", 0.01)
+    monkeypatch.setattr(event_loop, "POLL_S", 0.01)
     async with FlowFabric("memory://") as app:
         with ThreadPoolExecutor(1) as threads:
             submitting = threads.submit(lambda: asyncio.run(app.submit("greet")))

@@ -84,10 +84,10 @@ async def test_many_commands_have_an_answer_each(client: httpx.AsyncClient) -> N
 async def test_a_command_that_breaks_leaves_the_answers_of_the_others(
     client: httpx.AsyncClient, engine: Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def carry_out_many(asked: list[Any]) -> list[Any]:
+    async def execute_many_direct(asked: list[Any]) -> list[Any]:
         return ["first", ZeroDivisionError("a secret of ours")]
 
-    monkeypatch.setattr(engine, "carry_out_many", carry_out_many)
+    monkeypatch.setattr(engine, "execute_many_direct", execute_many_direct)
     commands = [{"operation": "server_time", "command": {}}] * 2
     answer = await client.post("/v1/commands", json={"commands": commands})
     first, second = answer.json()["answers"]

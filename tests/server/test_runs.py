@@ -186,10 +186,10 @@ async def test_a_graph_that_makes_no_sense_is_refused_either_way(
 
 
 async def test_a_submission_that_breaks_leaves_the_answers_of_the_others(client, engine, monkeypatch) -> None:
-    async def carry_out_many(asked):
-        return [await engine.carry_out(*asked[0]), ZeroDivisionError("a secret of ours")]
+    async def execute_many_direct(asked):
+        return [await engine.execute_direct(*asked[0]), ZeroDivisionError("a secret of ours")]
 
-    monkeypatch.setattr(engine, "carry_out_many", carry_out_many)
+    monkeypatch.setattr(engine, "execute_many_direct", execute_many_direct)
     answer = await client.post("/v1/runs/batch", json={"runs": [{"kind": "mail"}] * 2})
     assert [one["status"] for one in answer.json()["answers"]] == [201, 500]
     assert "secret" not in answer.text

@@ -123,15 +123,15 @@ async def test_a_fork_whose_original_is_rolled_back_while_it_is_copied_does_not_
     ff, sim, bank, monkeypatch
 ):
     [original] = await family(ff, sim)
-    carry_out = sim.engine.carry_out
+    execute_direct = sim.engine.execute_direct
 
     async def cancel_before_the_last_piece(command, envelope):
         if getattr(command, "is_last", False):
             await original.cancel()
-        return await carry_out(command, envelope)
+        return await execute_direct(command, envelope)
 
     monkeypatch.setattr(forks, "ENTRIES_PER_COMMIT", 2)
-    monkeypatch.setattr(sim.engine, "carry_out", cancel_before_the_last_piece)
+    monkeypatch.setattr(sim.engine, "execute_direct", cancel_before_the_last_piece)
     fork = await original.fork("pack")
     await sim.settle()
     assert (await fork.state(), bank) == ("cancelled", ["charge", "void 0", "refund"])

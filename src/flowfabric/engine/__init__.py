@@ -1,1 +1,1 @@
-"""The entry point: batches commands, loads, decides, commits, answers; scanners and scheduler beside it."""
+"""The engine, which batches commands, runs their rules, commits the results, and runs background duties."""

@@ -1,15 +1,13 @@
-"""The path of a command, from top to bottom: collect, load, decide, commit, answer.
+"""The path of a command, from top to bottom: collect, load, decide, commit, respond.
 
-While a batch is with the store the next one fills, so commits get larger, and not more, as load grows.
+While one batch is being committed the next one fills, so under load commits get larger, not more numerous.
 
-The rules this module keeps:
-
-- An answer is given after the commit that made it true, never before.
-- Commands about one record keep their order.
-- A refused command never fails its batch, and a conflict repeats only the commands that it touches.
-- A command that needs many loads is set aside, so that the others do not wait for them.
-- A fault of the store that one command's data may have caused fails no other: each is then sent alone. Any
-  other fault fails the batch, and callers learn what became of it by asking again with the same request id.
+- A result is returned only after the commit that makes it true.
+- Commands on the same record keep their order.
+- A refused command never fails its batch, and a conflict retries only the commands that it affects.
+- A command that needs many loads is set aside, so that it does not delay the others.
+- If a store error may have been caused by one command's data, each command is retried alone. Any other store
+  error fails the whole batch, and callers learn the outcome by retrying with the same request id.
 """
 
 from __future__ import annotations
@@ -45,28 +43,28 @@ if TYPE_CHECKING:
     from flowfabric.stores.base import Commit, Store
 
 CONFLICTS_MAX: Final = 64
-"""After so many conflicts a command is answered with ``Contention``."""
+"""The number of conflicts after which a command fails with ``Contention``."""
 BACK_OFF_MS_MAX: Final = 32
-"""Pauses that kept growing would leave a hot record to whoever has won it last."""
+"""The longest back-off after a conflict. Without a cap, a hot record would stay with its last winner."""
 BATCH_LOADS_MAX: Final = 16
-"""How many loads a batch waits for. A command or message that needs more gets a commit of its own."""
-LOOKED_AT_MAX: Final = 4 * BATCH_MAX
-"""How many of the commands that wait are looked at to find those of the next batch."""
+"""The most loads that a batch waits for. A command or message that needs more is committed separately."""
+EXAMINED_MAX: Final = 4 * BATCH_MAX
+"""The number of queued commands that are examined to form the next batch."""
 DATA_FAULTS: Final = (errors.StoreCorrupt, errors.StoreFull, errors.StoreRejected)
-"""Faults after which nothing is written, and something smaller, or without one record, may be."""
+"""Store errors that write nothing, and that a smaller commit, or one without a certain record, may avoid."""
 
 
 class Batcher:
-    """Collects the commands of one engine into batches, and runs these.
+    """Collects the commands of one engine into batches, and runs them.
 
     Args:
-        store: what is loaded from and committed to.
-        cache: records that need not be loaded.
-        notifier: wakes those who wait for what a commit has done.
-        envelope: makes the envelope for a command of the engine's own, given an actor.
-        planner: offers new work to idle workers, and says which queues the next commit shall read along.
-        listeners: are called with every commit, before anybody is woken.
-        observer: is told how every commit went.
+        store: the store to load from and commit to.
+        cache: the record cache, which saves loads.
+        notifier: wakes the subscribers that a commit affects.
+        envelope: builds the envelope of an internal command, given an actor.
+        planner: offers new work to idle workers, and chooses the queues to read along with the next commit.
+        listeners: callbacks that receive every commit, before any subscriber is woken.
+        observer: receives the outcome and duration of every commit.
     """
 
     def __init__(
@@ -89,30 +87,33 @@ class Batcher:
         self._observer = observer
         self._queue: list[Request] = []
         self._held: list[Request] = []
-        """What reads a record that a batch in flight is about. It goes before the queue after that batch."""
+        """Requests that read the subject of a batch in flight.
+
+        They rejoin the queue's front after that batch.
+        """
         self._subjects: set[Key] = set()
         self._deciding: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
-        """One batch of a shard decides at a time, and says what it will write before the next one begins."""
+        """One lock per shard, so that a batch declares its writes before the next batch starts deciding."""
         self._collecting: asyncio.Task[None] | None = None
         self.dispatches = True
-        """False leaves the outbox to the duties, as a crash after each commit would."""
+        """Whether commits dispatch their outbox entries. If false, the duties do it, as after a crash."""
         self.tasks: set[asyncio.Task[None]] = set()
 
     @property
     def waiting(self) -> int:
-        """How many commands wait for the next batch."""
+        """The number of commands waiting for the next batch."""
         return len(self._held) + len(self._queue)
 
     async def drain(self) -> None:
-        """Wait until every command has its answer. Afterwards another event loop may take over."""
+        """Wait until every command has its result. Afterwards the batcher can move to another event loop."""
         while running := [task for task in self.tasks if not task.done()]:
-            await asyncio.wait(running)  # unlike a plain await, it never cancels them
+            await asyncio.wait(running)  # unlike awaiting the tasks directly, this never cancels them
         self._deciding.clear()
 
     # Collect
 
     def submit(self, command: Command[Any], envelope: Envelope) -> asyncio.Future[Any]:
-        """Put a command into the next batch. The future gets its outcome, or the refusal."""
+        """Queue a command for the next batch. The future's result is its outcome or its exception."""
         if self._collecting is not None and not self._collecting.done():
             return _enqueue(self._queue, command, envelope, self._collecting.get_loop().create_future())
         waiter = _enqueue(self._queue, command, envelope, asyncio.Future())
@@ -128,8 +129,9 @@ class Batcher:
             self._collecting.add_done_callback(self.tasks.discard)
 
     async def _run_batches(self) -> None:
-        # What happens in one turn of the event loop wakes others for the next: a handler that ends makes its
-        # worker claim. They all get into this batch.
+        # Yield once, so that tasks woken in this loop iteration join the batch: a handler that ends, for
+        # example,
+        # makes its worker claim in the next iteration.
         await asyncio.sleep(0)
         task, self._collecting = self._collecting, None
         assert task is not None
@@ -144,12 +146,14 @@ class Batcher:
                     self._subjects -= subjects
                     self._queue, self._held = self._held + self._queue, []
         finally:
-            self.tasks.discard(task)  # not a turn later: whoever submits until then needs a new one
+            self.tasks.discard(
+                task
+            )  # now, not in the done callback: a submission in between needs a new task
 
     def _next_batch(self) -> list[Request]:
         free: list[Request] = []
         busy = set(self._subjects)
-        for request in self._queue[:LOOKED_AT_MAX]:
+        for request in self._queue[:EXAMINED_MAX]:
             if busy.isdisjoint(request.reads):
                 free.append(request)
             else:
@@ -157,20 +161,20 @@ class Batcher:
                 if request.subject is not None:
                     busy.add(request.subject)
         size = batch_size([request.command for request in free])
-        self._queue[:LOOKED_AT_MAX] = free[size:]
+        self._queue[:EXAMINED_MAX] = free[size:]
         return free[:size]
 
-    # Decide, commit, answer
+    # Decide, commit, respond
 
     async def _run(self, batch: list[Request], backlog: list[outbox.Entry] | None = None) -> None:
-        """Answer every request, whatever happens. With a backlog, new outbox entries are only added to it."""
+        """Run a batch and resolve every request. Given a backlog, add outbox entries to it, undispatched."""
         try:
             shards: defaultdict[int, list[Request]] = defaultdict(list)
             for request in batch:
                 shards[self._store.place_of(request.reads[0] if request.reads else "")].append(request)
             runs = [self._run_in_shard(shard, part, backlog) for shard, part in shards.items()]
             await (runs[0] if len(runs) == 1 else asyncio.gather(*runs))
-        except Exception as error:  # noqa: BLE001 - a fault of ours; callers would wait for ever
+        except Exception as error:  # noqa: BLE001 - an internal error must not leave callers waiting for ever
             for request in batch:
                 request.finish(error)
         except BaseException:
@@ -203,9 +207,9 @@ class Batcher:
                 batch = again
                 if batch:
                     await _back_off(max(request.conflicts for request in batch))
-        except Exception as error:  # noqa: BLE001 - it is somebody's answer
+        except Exception as error:  # noqa: BLE001 - passed on to the callers
             if isinstance(error, errors.StoreUnreachable):
-                self._cache.clear()  # another server may answer next, without what was committed last
+                self._cache.clear()  # after a failover, the new server may lack the latest commits
             batch = [request for request in batch if request.waiter is not None]
             for request in batch:
                 if len(batch) > 1 and _may_be_caused_by_data(error):
@@ -218,10 +222,10 @@ class Batcher:
     async def _set_aside(
         self, shard: int, batch: list[Request], slow: list[Request], backlog: list[outbox.Entry] | None
     ) -> list[Request]:
-        """Commit a batch without its slow requests, then find their records while other batches decide.
+        """Commit a batch without its slow requests, then discover their records while other batches decide.
 
         Returns:
-            The requests that are left, in their order. One load now brings all that they read.
+            The remaining requests, in order. A single load now fetches all the records that they read.
         """
         aside: list[Request] = []
         busy: set[Key] = set()
@@ -233,19 +237,22 @@ class Batcher:
         rehearsal = WorkingSet(self._cache)
         await decide(self._store, aside, rehearsal, self._cache)
         for request in aside:
-            request.conflicts += 1  # records that change all the time can send it here again
+            request.conflicts += 1  # constantly changing records can make a request slow again
             request.prefetch = rehearsal.loaded.keys()
-            if not request.work.seen and not request.work.changed:  # as after its rule was given up
+            if (
+                not request.work.seen and not request.work.changed
+            ):  # the rule was given up, or needs no records
                 request.finish(request.answer)
             elif request.conflicts >= CONFLICTS_MAX:
                 request.finish(errors.Contention(operation=request.rule.name, tries=CONFLICTS_MAX))
         return [request for request in aside if request.waiter is not None]
 
     async def _decide_messages(self, batch: list[Request], working_set: WorkingSet) -> list[Request]:
-        """Deliver messages within the shard in the commit that sends them, so that they are never stored.
+        """Deliver same-shard messages in the commit that sends them, so that they are never stored.
 
         Returns:
-            The deliveries that change something. What cannot be decided here is delivered after the commit.
+            The deliveries that change state. Messages that cannot be decided here are delivered after the
+            commit.
         """
         commands = outbox.local_deliveries([request.work for request in batch], working_set.now)
         if not commands or not self.dispatches:
@@ -255,7 +262,7 @@ class Batcher:
         for _ in range(BATCH_LOADS_MAX):
             missing = {request: set(run_rule(request, working_set)) for request in waiting}
             changing += [request for request in waiting if not missing[request] and request.work.changed]
-            # What came from the cache is not loaded anew: the batch has been decided by it.
+            # Cached records are not loaded again, because the batch was decided on them.
             waiting = [request for request in waiting if missing[request] - working_set.loaded.keys()]
             if not waiting:
                 break
@@ -264,10 +271,11 @@ class Batcher:
         return changing
 
     async def _decide_claims(self, offered: list[IndexRow], working_set: WorkingSet) -> list[Request]:
-        """Let idle workers of this engine claim work in the very commit that makes it claimable.
+        """Let this engine's idle workers claim work in the same commit that makes it claimable.
 
-        They get one turn of the event loop. A claim that is late, refused or lacks a record stays in the
-        queue.
+        They get one iteration of the event loop to submit their claims. A claim that is late, refused or
+        needs
+        another record stays in the queue.
         """
         self._planner.arrivals.note((), offered)
         self._notifier.publish_work(offered)
@@ -275,9 +283,9 @@ class Batcher:
         self._planner.arrivals.note(offered, ())
         keys = {key_for(Execution, row[3]) for row in offered} - {request.subject for request in self._held}
         claims: list[Request] = []
-        for request in self._queue[:LOOKED_AT_MAX]:
+        for request in self._queue[:EXAMINED_MAX]:
             if request.subject in keys:
-                keys.remove(request.subject)  # it overtakes no other command about its execution
+                keys.remove(request.subject)  # a claim must not overtake another command on its execution
                 is_claim = type(request.command) is ClaimCandidateArgs
                 if is_claim and not run_rule(request, working_set) and request.work.changed:
                     claims.append(request)
@@ -287,10 +295,10 @@ class Batcher:
     async def _commit(
         self, batch: list[Request], working_set: WorkingSet
     ) -> tuple[Commit | None, list[Request], list[Request]]:
-        """Commit what the batch has changed, without the requests that a conflict touches.
+        """Commit the batch's changes, leaving out the requests that a conflict affects.
 
         Returns:
-            What was committed, the requests that it answers, and those that must be decided again.
+            The commit, the requests that it completes, and the requests that must be decided again.
         """
         again: list[Request] = []
         outdated: set[Key] = set()
@@ -315,14 +323,16 @@ class Batcher:
                     batch.append(request)
                 elif request.conflicts >= CONFLICTS_MAX:
                     request.finish(errors.Contention(record=min(changed), tries=CONFLICTS_MAX))
-                elif request.waiter is not None:  # a delivery comes up again with its message
+                elif (
+                    request.waiter is not None
+                ):  # a delivery is retried together with the command that sends its message
                     request.prefetch = request.work.seen.union(request.prefetch)
                     again.append(request)
         working_set.clear(outdated)
         return commit, batch, again
 
     async def _announce(self, commit: Commit, backlog: list[outbox.Entry] | None) -> None:
-        """Wake those who wait for what a commit has done, and dispatch what it has put into the outbox."""
+        """Wake the subscribers that a commit affects, and dispatch its outbox entries."""
         for listener in self._listeners:
             listener(commit)
         self._notifier.publish_commit(commit)
@@ -338,7 +348,7 @@ class Batcher:
     async def _execute_now(
         self, commands: Sequence[Command[Any]], actor: str, backlog: list[outbox.Entry]
     ) -> list[Any]:
-        """Run commands past the queue, which waits for the batch on whose behalf they run."""
+        """Run commands ahead of the queue, which is blocked by the batch that they belong to."""
         requests: list[Request] = []
         waiters = [
             _enqueue(requests, command, self._envelope(actor), asyncio.Future()) for command in commands
@@ -363,16 +373,18 @@ def _enqueue(
 
 def _abandon(batch: list[Request]) -> None:
     for request in batch:
-        request.finish(errors.Unavailable("The engine was cancelled. Whether it acted is not known."))
+        request.finish(
+            errors.Unavailable("The engine was cancelled. It is not known whether the command took effect.")
+        )
 
 
 def _may_be_caused_by_data(error: Exception) -> bool:
-    """Also whatever has no class of its own: a value that cannot be encoded, a fault that nobody foresaw."""
+    """Return whether one command's data may have caused an error. Unclassified errors count too."""
     unclassified = type(error) is errors.StoreError or not isinstance(error, errors.FlowFabricError)
     return unclassified or isinstance(error, DATA_FAULTS)
 
 
 async def _back_off(conflicts: int) -> None:
-    """Keep engines that want one record from meeting again. A first conflict is mostly an outdated cache."""
+    """Sleep with jitter after repeated conflicts. A first conflict is usually just a stale cache entry."""
     if conflicts > 1:
         await asyncio.sleep(random.random() * min(2**conflicts, BACK_OFF_MS_MAX) / 1_000)  # noqa: S311

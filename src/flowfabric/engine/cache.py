@@ -1,13 +1,11 @@
-"""The record cache: an engine's latest records, and the lanes, declarations and sealed flows it has met.
+"""The record cache: the records that an engine wrote last, and lanes, declarations and sealed flows.
 
-What happens to an execution comes in quick succession, mostly from one process, so most batches load nothing.
+An execution's commands come in quick succession, mostly from one process, so most batches need no load.
 
-The rules this module keeps:
-
-- A record is kept with its version, which a commit compares: one that is outdated is a conflict.
-- Records that others write too are not kept for a while, or each command would be a conflict.
-- A record that a batch is just writing is not handed out; whoever needs it waits for that commit.
-- What an execution waits for is dropped with it: whoever has ended a wait has changed its records too.
+- Each record is cached with its version, which the commit checks, so a stale entry only causes a conflict.
+- A record that other processes also write is not cached for a while, or every command on it would conflict.
+- A record that a batch is currently writing is not served. Readers wait for that commit.
+- An execution's wait records are dropped with it, since a process that ended the wait changed them too.
 """
 
 from __future__ import annotations
@@ -42,33 +40,33 @@ if TYPE_CHECKING:
 
 RECORDS_MAX: Final = 8_192
 SHARED_S: Final = 5.0
-"""How long a record is loaded each time after somebody else has changed it."""
+"""How long a record bypasses the cache after another process has changed it."""
 
 _ALWAYS_KEPT: Final = (key_for(Lane, ""), key_for(KindDeclarations, ""))
-"""Submissions and claims rest on these records, also on their absence."""
+"""The key prefixes of records that submissions and claims depend on. Even their absence is cached."""
 
 
 class RecordCache:
-    """Records with their versions; the oldest is dropped first."""
+    """A cache of records and their versions, which evicts the oldest entry first."""
 
     def __init__(self) -> None:
-        # Unlike a plain dictionary it does not walk over gaps to find its oldest entry.
+        # Unlike a dict, an OrderedDict finds its oldest entry without scanning deleted slots.
         self._records: OrderedDict[Key, tuple[int, Record | None]] = OrderedDict()
         self._shared: dict[Key, float] = {}
-        """Records that others have changed, and until when they are not kept."""
+        """The keys that other processes have changed, each with the time until which it is not cached."""
         self.in_flight: dict[Key, asyncio.Event] = {}
-        """Records that are on their way to the store, and what is set when they are not any more."""
+        """The keys being committed, each with an event that is set when its commit ends."""
 
     def recall(self, key: Key) -> tuple[int, Record | None] | None:
-        """The version and the record, or None if it has to be loaded."""
-        found = self._records.get(key)
-        if found is None or key in self.in_flight:
+        """Return a record's cached version and value, or None if it has to be loaded."""
+        entry = self._records.get(key)
+        if entry is None or key in self.in_flight:
             return None
-        record = found[1]
-        return found if record is None or type(record) is Payload else (found[0], _detached(record))
+        record = entry[1]
+        return entry if record is None or type(record) is Payload else (entry[0], _detached(record))
 
     def keep(self, commit: Commit, version: int | None) -> None:
-        """Keep what was committed, if the store tells the version that it has now."""
+        """Cache the records of a commit, if the store returned their new version."""
         records = self._records
         for change in commit.changes:
             key, record = change.key, change.record
@@ -78,7 +76,7 @@ class RecordCache:
             if type(record) is Execution and record.completed_at is not None:
                 records.pop(key_for(Payload, record.execution_id), None)
                 if record.flow_id is None and record.parent is None:
-                    continue  # nothing follows its end
+                    continue  # no further command follows the end of a standalone execution
             elif record.LARGE and payload_bytes(record) > SMALL_BYTES_MAX:
                 continue
             if key not in self._shared or self._shared[key] <= time.monotonic():
@@ -86,7 +84,7 @@ class RecordCache:
         self._evict()
 
     def add(self, rows: Iterable[tuple[Key, int, Record | None]]) -> None:
-        """Keep what was read, unless something newer is known."""
+        """Cache loaded records, unless the same or a newer version is already cached."""
         for key, version, record in rows:
             if key in self._records:
                 if self._records[key][0] >= version:
@@ -101,7 +99,7 @@ class RecordCache:
 
     @contextmanager
     def writing(self, keys: list[Key]) -> Iterator[None]:
-        """While these records are on their way to the store."""
+        """Mark these keys as being committed for the duration of the block."""
         ended = asyncio.Event()
         self.in_flight.update(dict.fromkeys(keys, ended))
         try:
@@ -113,22 +111,22 @@ class RecordCache:
             ended.set()
 
     async def wait_for_writes(self, keys: Iterable[Key]) -> bool:
-        """Wait for the writes of these records that are in flight now. Returns whether there were any."""
+        """Wait for any commits of these records that are in flight, and return whether there were any."""
         writes = {self.in_flight[key] for key in keys if key in self.in_flight}
         for ended in writes:
             await ended.wait()
         return bool(writes)
 
     def _drop(self, key: Key) -> bool:
-        """Forget a record, and with an execution its wait. Returns whether it was remembered."""
-        found = self._records.pop(key, None)
-        if found is not None and isinstance(found[1], Execution):
-            for part in wait_keys(found[1]):
+        """Drop a record, and an execution's wait records with it. Return whether it was cached."""
+        entry = self._records.pop(key, None)
+        if entry is not None and isinstance(entry[1], Execution):
+            for part in wait_keys(entry[1]):
                 self._records.pop(part, None)
-        return found is not None
+        return entry is not None
 
     def invalidate(self, keys: Iterable[Key]) -> None:
-        """Take note that somebody else has changed these records, and may do so again."""
+        """Drop records that another process has changed, and stop caching them for a while."""
         now = time.monotonic()
         if len(self._shared) > RECORDS_MAX:
             self._shared = {key: until for key, until in self._shared.items() if until > now}
@@ -137,27 +135,26 @@ class RecordCache:
                 self._shared[key] = now + SHARED_S
 
     def learn(self, rows: Iterable[tuple[Key, int, Record | None]]) -> None:
-        """Compare what was loaded for any purpose, and forget what is newer than what is remembered."""
+        """Update the cache from a load: drop stale entries; keep lanes, declarations and sealed flows."""
         records = self._records
         for key, version, record in rows:
-            found = records.get(key)
+            entry = records.get(key)
             if key.startswith(_ALWAYS_KEPT):
                 records[key] = version, record
                 self._evict()
             elif type(record) is Flow and record.sealed_at and self._shared.get(key, 0) <= time.monotonic():
-                self.add([(key, version, _detached(record))])  # every claim and end of a member reads it
-            elif found is not None and found[0] < version:
-                # Not taken for a sign of others: it may be a commit of our own that is not answered yet.
+                self.add([(key, version, _detached(record))])  # read whenever a member is claimed or ends
+            elif entry is not None and entry[0] < version:
+                # Not marked as shared: the newer version may be this engine's own commit, still in flight.
                 self._drop(key)
 
     def clear(self) -> None:
-        """Forget everything."""
         self._records.clear()
         self._shared.clear()
 
 
 def _detached(record: Record) -> Record:
-    """The record, or a copy if it has parts that whoever holds them could change in place."""
+    """Return the record, or a copy if it has non-empty dicts that a caller could mutate."""
     if type(record) is Execution and not record.tags:
         return record
     detached = record

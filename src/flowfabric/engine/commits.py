@@ -1,4 +1,4 @@
-"""From what the rules of a batch have changed to one commit."""
+"""Applying rules idempotently, and merging the changes of a batch into one commit."""
 
 from __future__ import annotations
 
@@ -23,19 +23,19 @@ _encode_outcome = msgspec.msgpack.Encoder().encode
 
 
 def apply_rule(rule: Rule, command: Command[Any], key: Key | None, work: Work) -> Any:
-    """Decide a command once: its subject, the record with this key, keeps the answer for a repetition."""
+    """Run a rule idempotently: a repeated request id gets the result stored in the record at ``key``."""
     if key is None:
         return rule.decide(work, command)
     request_id, subject = work.envelope.request_id, work.peek(key)
     if subject is not None and subject.last_request is not None:
-        for answered in (subject.last_request, *subject.earlier_requests):
-            # The answer belongs to the namespace that got it; a request id is no proof of who asks.
+        for earlier in (subject.last_request, *subject.earlier_requests):
+            # A stored result is returned only within its namespace: a request id does not prove identity.
             if (
-                answered.request_id == request_id
-                and answered.operation == rule.name
+                earlier.request_id == request_id
+                and earlier.operation == rule.name
                 and not _is_foreign(subject, work)
             ):
-                return rule.expand(work, command, rule.outcome_decoder.decode(answered.outcome))
+                return rule.expand(work, command, rule.outcome_decoder.decode(earlier.outcome))
     outcome = rule.decide(work, command)
     if (subject := work.writes.get(key)) is not None:
         before = subject.last_request
@@ -46,10 +46,10 @@ def apply_rule(rule: Rule, command: Command[Any], key: Key | None, work: Work) -
 
 
 def _is_foreign(subject: Record, work: Work) -> bool:
-    """Whether the record is, or belongs to, something that the caller may not see."""
-    own = getattr(subject, "namespace", None)
-    if own is not None:
-        return work.envelope.namespace not in (None, own)
+    """Return whether the record, or its execution, is outside the caller's namespace."""
+    namespace = getattr(subject, "namespace", None)
+    if namespace is not None:
+        return work.envelope.namespace not in (None, namespace)
     execution_id = getattr(subject, "execution_id", None)
     if work.envelope.namespace is None or execution_id is None:
         return False
@@ -58,7 +58,7 @@ def _is_foreign(subject: Record, work: Work) -> bool:
 
 
 def build_commit(works: Sequence[Work], working_set: WorkingSet) -> Commit | None:
-    """Join the changes of all rules, in their order. None if there is nothing to commit."""
+    """Merge the changes of all rules, in order, into one commit. Return None if nothing changed."""
     changing = [work for work in works if work.changed]
     if not changing:
         return None
@@ -71,7 +71,7 @@ def build_commit(works: Sequence[Work], working_set: WorkingSet) -> Commit | Non
         read |= work.reads
         commit.events += work.events
         commit.appends += work.appends
-        for trim in work.trims:  # the rule that trims last knows how many frames are left after all appends
+        for trim in work.trims:  # the last trim wins, since it accounts for all earlier appends
             trims[trim.stream] = trim
     commit.trims = list(trims.values())
     versions, loaded = working_set.versions, working_set.loaded
@@ -87,18 +87,18 @@ def build_commit(works: Sequence[Work], working_set: WorkingSet) -> Commit | Non
         old = index_rows(before)
         commit.rows_removed += old - new
         commit.rows_added += new - old
-        # An input is written once, so an execution that is as it was submitted vouches for it.
+        # An input is written only once, so checking an unchanged execution's version covers it too.
         if (
             type(before) is Execution
-            and versions.get(own := f"{Payload.KIND}/{before.execution_id}") == version
+            and versions.get(payload_key := f"{Payload.KIND}/{before.execution_id}") == version
         ):
-            read.discard(own)
+            read.discard(payload_key)
     commit.relied_on = [(key, versions[key]) for key in read.difference(final)]
     return commit
 
 
 def affected_by(keys: frozenset[Key], works: Sequence[Work]) -> list[bool]:
-    """Which works touched one of these keys, directly or through what an affected one wrote."""
+    """Return for each work whether it read one of these keys, or the write of an earlier affected work."""
     undone: set[Key] = set()
     affected = []
     for work in works:

@@ -1,4 +1,4 @@
-"""What operations need of the engine that runs them."""
+"""The parts of an engine that operations may use."""
 
 from __future__ import annotations
 
@@ -23,16 +23,16 @@ R = TypeVar("R")
 
 
 class OutboxContext(Protocol):
-    """What an operation may use that the outbox's dispatcher runs, too."""
+    """The subset of an engine available to operations that the outbox dispatcher also runs."""
 
     store: Store
 
     async def execute_unrestricted(self, commands: Sequence[Command[Any]], *, actor: str = ...) -> list[Any]:
-        """Carry out commands that may concern any namespace."""
+        """Execute internal commands, which are not restricted to a namespace."""
 
 
 class Context(OutboxContext, EntryPoint, Protocol):
-    """What any other operation may use."""
+    """The subset of an engine available to all other operations."""
 
     cache: RecordCache
     planner: ClaimPlanner
@@ -42,14 +42,16 @@ class Context(OutboxContext, EntryPoint, Protocol):
     observer: Observer | None
     durability: Durability | None
 
-    async def carry_out(self, command: Command[R], envelope: Envelope) -> R:
-        """Carry out one command past the middleware."""
+    async def execute_direct(self, command: Command[R], envelope: Envelope) -> R:
+        """Execute one command, bypassing the layers."""
 
-    async def carry_out_many(self, asked: Sequence[tuple[Command[R], Envelope]]) -> list[R | Exception]:
-        """The same for many."""
+    async def execute_many_direct(
+        self, requests: Sequence[tuple[Command[R], Envelope]]
+    ) -> list[R | Exception]:
+        """Execute several commands, bypassing the layers."""
 
-    async def decide(self, asked: Sequence[tuple[Command[Any], Envelope]]) -> list[Any]:
-        """Have rules decide some commands, past middleware and operations."""
+    async def decide(self, requests: Sequence[tuple[Command[Any], Envelope]]) -> list[Any]:
+        """Submit commands directly to their rules, bypassing layers and operations."""
 
     def envelope(self, request_id: str | None, namespace: str | None, actor: str) -> Envelope:
-        """What travels with a command besides its arguments."""
+        """Build a command's envelope: its request id, namespace, actor and a random number."""

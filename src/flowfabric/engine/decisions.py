@@ -1,10 +1,8 @@
-"""Running the rules of a batch over records that are loaded on demand.
+"""Running the rules of a batch on records that are loaded on demand.
 
-The rules this module keeps:
-
-- A commit compares the versions that it rests on. Nothing compares a refusal, or any other answer that
-  changes nothing, so such an answer rests on one load, which tells the time and all of its records.
-- A rule that keeps asking for records without getting further is answered with ``Contention``.
+- A commit checks the versions that it depends on. A refusal, or any other result that changes nothing, has
+  no commit, so it must be decided on a single load that supplies both the time and all of its records.
+- A rule that keeps requesting records without making progress fails with ``Contention``.
 """
 
 from __future__ import annotations
@@ -28,22 +26,22 @@ if TYPE_CHECKING:
     from flowfabric.stores.base import RecordStore
 
 LOADS_MAX: Final = 1_100
-"""How often the rules of a batch may ask for more records. One that handles many may ask once for each."""
+"""The most loads per batch. A rule that handles many records may need one load for each."""
 FUTILE_LOADS_MAX: Final = 8
-"""How many loads in a row may leave the first undecided rule no further than it was."""
+"""The most consecutive loads after which the first undecided rule has made no progress."""
 
 
 class Request:
-    """One command on its way through a batch.
+    """One command being processed in a batch.
 
     Attributes:
-        answer: its outcome, or the exception that refused it.
-        reads: the records that it is sure to read.
-        prefetch: the records to load first: those, and the ones that an earlier try found step by step.
-        waiter: is resolved when the answer is final; None once it is, and if no caller waits for it.
+        answer: the command's outcome, or the exception that refused it.
+        reads: the keys that the command is certain to read.
+        prefetch: the keys to load first: ``reads``, plus any that an earlier try discovered.
+        waiter: the future for the final result; None once it is resolved, or if no caller is waiting.
 
     Raises:
-        InvalidInput: the command is not well-formed.
+        InvalidInput: the command is malformed.
     """
 
     __slots__ = (
@@ -73,7 +71,7 @@ class Request:
         self.waiter: asyncio.Future[Any] | None = None
 
     def finish(self, answer: Any) -> None:
-        """Answer the caller, unless that was done before."""
+        """Deliver the result to the caller, unless it has been delivered already."""
         if self.waiter is not None and not self.waiter.done():
             self.waiter.set_result(answer)
         self.waiter = None
@@ -82,7 +80,7 @@ class Request:
 async def decide(
     store: RecordStore, batch: Sequence[Request], working_set: WorkingSet, cache: RecordCache | None = None
 ) -> None:
-    """Give every request its answer and its changes. Nothing is committed."""
+    """Compute the result and the changes of every request, without committing."""
     if undecided := await try_to_decide(store, batch, working_set, cache, LOADS_MAX):
         for request in undecided:
             _give_up(request, working_set, LOADS_MAX)
@@ -96,30 +94,34 @@ async def try_to_decide(
     cache: RecordCache | None,
     loads_max: int,
 ) -> list[Request]:
-    """Run the rules in order, and again from the first one for as long as any lacks a record.
+    """Run the rules in order, restarting from the first for as long as any rule lacks a record.
 
     Returns:
-        The requests that are still undecided after ``loads_max`` loads. If there are any, no answer counts.
+        The requests that are still undecided after ``loads_max`` loads. If there are any, no result is valid.
     """
     for request in batch:
         for key in request.rule.creates(request.command):
             working_set.assume_absent(key)
     wanted = {key for request in batch for key in request.prefetch if not working_set.has(key)}
-    if wanted:  # a request that loads anyway does not risk a conflict over a cached subject
-        wanted |= {one.subject for one in batch if one.subject and not wanted.isdisjoint(one.prefetch)}
+    if wanted:  # if a request needs a load anyway, reload its subject too, to avoid a conflict
+        wanted |= {
+            request.subject
+            for request in batch
+            if request.subject and not wanted.isdisjoint(request.prefetch)
+        }
     doubted: set[Request] = set()
     furthest, futile = (0, 0), 0
     for loads in range(1, loads_max + 1):
         await load(store, wanted, working_set, cache)
         working_set.current.clear()
         missing = {request: keys for request in batch if (keys := run_rule(request, working_set))}
-        unchanging = [one for one in batch if not one.work.changed and one not in missing]
-        torn = [one for one in unchanging if not working_set.is_one_snapshot(one.work.seen)]
+        unchanging = [request for request in batch if not request.work.changed and request not in missing]
+        torn = [request for request in unchanging if not working_set.is_one_snapshot(request.work.seen)]
         if not missing and not torn:
             return []
         wanted = {key for keys in missing.values() for key in keys}
         doubted.update(torn)
-        for request in (*unchanging, *doubted.intersection(missing)):  # the next load is their snapshot
+        for request in (*unchanging, *doubted.intersection(missing)):  # the next load must be their snapshot
             wanted |= request.work.seen & working_set.loaded.keys()
         undecided = [request for request in batch if request in missing or request in torn]
         reached = batch.index(undecided[0]), len(undecided[0].work.seen)
@@ -143,13 +145,13 @@ async def load(
 
 
 def run_rule(request: Request, working_set: WorkingSet) -> Collection[Key]:
-    """Decide one command. Returns the keys of the records that it lacks."""
+    """Run one command's rule, and return the keys of any records that it still needs."""
     work = request.work = Work(working_set, request.envelope)
     try:
         request.answer = apply_rule(request.rule, request.command, request.subject, work)
     except Missing as missing:
         return missing.keys
-    except Exception as refusal:  # noqa: BLE001 - a broken rule must not fail the commands beside it
+    except Exception as refusal:  # noqa: BLE001 - a faulty rule must not fail the other commands of the batch
         work.discard()
         request.answer = refusal
     working_set.absorb(work)
@@ -157,7 +159,7 @@ def run_rule(request: Request, working_set: WorkingSet) -> Collection[Key]:
 
 
 def endless_loads(request: Request, loads: int) -> errors.Contention:
-    """The answer to a request whose rule does not stop asking for records."""
+    """Build the error for a request whose rule never stops requesting records."""
     return errors.Contention(
         f"{request.rule.name} still asked for other records after {loads} loads, and changed nothing. "
         "Try again; if this repeats while nothing else changes these records, report it as a bug.",

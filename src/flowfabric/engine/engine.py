@@ -1,7 +1,7 @@
-"""The entry point: commands in, answers out.
+"""The engine, the entry point that executes commands against a store.
 
-What rules decide goes into batches (see ``batch``), queries share their loads (see ``queries``), and
-operations take several of both.
+Commands that a rule decides are batched (see ``batch``), queries share their loads (see ``queries``), and
+operations combine several commands and queries.
 """
 
 from __future__ import annotations
@@ -45,13 +45,13 @@ if TYPE_CHECKING:
 R = TypeVar("R")
 
 _BACKENDS: Final = {tag.lower(): tag for tag in BackendTag}
-"""The tags that handles carry, by the names that stores give themselves."""
+"""The backend tag that handles carry, by store name."""
 
 log = logging.getLogger("flowfabric.engine")
 
 
 class CoreHandler:
-    """What carries commands out, behind all middleware."""
+    """The innermost entry point, which executes commands after all layers."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
@@ -64,9 +64,8 @@ class CoreHandler:
         namespace: str | None = None,
         actor: str = "",
     ) -> R:
-        """Carry out one command."""
         self._engine.require_running()
-        return await self._engine.carry_out(command, self._engine.envelope(request_id, namespace, actor))
+        return await self._engine.execute_direct(command, self._engine.envelope(request_id, namespace, actor))
 
     async def execute_many(
         self,
@@ -76,22 +75,22 @@ class CoreHandler:
         namespace: str | None = None,
         actor: str = "",
     ) -> list[R | Exception]:
-        """Carry out many commands."""
         self._engine.require_running()
         ids = request_ids if request_ids is not None else [None] * len(commands)
         envelopes = [self._engine.envelope(request_id, namespace, actor) for request_id in ids]
-        return await self._engine.carry_out_many(list(zip(commands, envelopes, strict=True)))
+        return await self._engine.execute_many_direct(list(zip(commands, envelopes, strict=True)))
 
 
 class Engine(Subscribing, BaseEngine):
     """Executes commands against one store.
 
     Args:
-        store: where everything is kept. The engine opens and closes it.
-        namespace: the namespace of commands that do not name another.
-        layers: what wraps the entry point, the innermost first: ``lambda inner: Traced(inner, tracer)``.
-        actor: whose commands those are that name nobody, for the operator log.
-        observer: is told of commits, sweeps and the like.
+        store: the store, which the engine opens and closes.
+        namespace: the default namespace for commands.
+        layers: the layers that wrap the entry point, innermost first: ``lambda inner: Traced(inner,
+            tracer)``.
+        actor: the default actor for commands, as recorded in the operator log.
+        observer: a receiver of metrics events, such as commits and duty sweeps.
     """
 
     def __init__(
@@ -117,10 +116,13 @@ class Engine(Subscribing, BaseEngine):
         self.planner = ClaimPlanner(store, self.cache)
         self.durability: Durability | None = None
         self.replaced = asyncio.Event()
-        """Set once another store has the place of the one that was opened; then only a restart helps."""
+        """An event that is set when the opened store has been replaced by another.
+
+        Only a restart recovers.
+        """
         self._backend = BackendTag.MEMORY
         self.commit_listeners: list[Callable[[Commit], None]] = [self.planner.note_commit, self.tallies.count]
-        """What is called with every commit of this engine."""
+        """The callbacks that receive every commit of this engine."""
         self._batcher = Batcher(
             store,
             self.cache,
@@ -137,7 +139,7 @@ class Engine(Subscribing, BaseEngine):
         self._request_numbers = itertools.count()
 
     async def start(self) -> Durability:
-        """Open the store. Returns what an acknowledged command survives."""
+        """Open the store, start the background watches, and return the store's durability."""
         self._owner = OwnerLoop()
         self.durability = await self.store.open()
         if self.observer is not None:
@@ -146,8 +148,8 @@ class Engine(Subscribing, BaseEngine):
         self._closing = False
         self.cache.clear()
         self.planner.reset()
-        # Not before: engines that were made before a fork would mint the same ids, and one
-        # process would be given the answers of another, leases among them.
+        # Generate the prefix here, not in `__init__`: engines created before a fork would share request ids,
+        # and one process would get the stored results of another, including its leases.
         self._request_prefix = secrets.token_hex(8)
         self.notifier.open()
         self.completions.open()
@@ -173,18 +175,18 @@ class Engine(Subscribing, BaseEngine):
         self._owner = None
 
     async def attest(self) -> Durability:
-        """Ask the store again what an acknowledged commit survives, and report a change.
+        """Read the store's durability again, and log an error if its level has changed.
 
         Raises:
-            StoreError: the store cannot be reached.
+            StoreError: the store is unreachable.
         """
         before, self.durability = self.durability, await self.store.attest()
         if self.observer is not None:
             self.observer.attested(self.durability)
         if before is not None and before.level != self.durability.level:
             log.error(
-                "acknowledged commits survive level %s now, and %s before: the settings of the store were "
-                "changed (%s). Change them back, or restart to be refused or to accept it.",
+                "the store's durability level is now %s, but was %s: its settings were changed (%s). "
+                "Change them back, or restart to check the new level against the required one.",
                 self.durability.level,
                 before.level,
                 self.durability.settings,
@@ -193,11 +195,11 @@ class Engine(Subscribing, BaseEngine):
 
     @property
     def waiting(self) -> int:
-        """How many commands wait for the next batch."""
+        """The number of commands waiting for the next batch."""
         return self._batcher.waiting
 
     async def now(self) -> int:
-        """The store's clock, in milliseconds."""
+        """Return the time on the store's clock, in milliseconds."""
         if (guard := self._guard()) is not None:
             return await guard.repeat(lambda _: self._now())
         return await self._now()
@@ -207,13 +209,13 @@ class Engine(Subscribing, BaseEngine):
             return await elsewhere.carry(self.store.now)
         return await self.store.now()
 
-    async def carry_out(self, command: Command[R], envelope: Envelope) -> R:
-        """Carry out one command behind all layers."""
-        carry_out = operation_for(command)
-        if carry_out is not None:
+    async def execute_direct(self, command: Command[R], envelope: Envelope) -> R:
+        """Execute one command, bypassing the layers."""
+        operation = operation_for(command)
+        if operation is not None:
             check(command)
-            answer: R = await carry_out(self, command, envelope)
-            return answer
+            result: R = await operation(self, command, envelope)
+            return result
         path = self._queries if RULES[type(command)].is_query else self._batcher
         decided = await path.submit(command, envelope)
         if isinstance(decided, Exception):
@@ -221,39 +223,41 @@ class Engine(Subscribing, BaseEngine):
         outcome: R = decided
         return outcome
 
-    async def carry_out_many(self, asked: Sequence[tuple[Command[R], Envelope]]) -> list[R | Exception]:
-        """Carry out many commands behind all layers."""
-        if not any(map(operation_for, [command for command, _ in asked])):
-            return await self.decide(asked)
-        return await asyncio.gather(*(self._attempt(command, envelope) for command, envelope in asked))
+    async def execute_many_direct(
+        self, requests: Sequence[tuple[Command[R], Envelope]]
+    ) -> list[R | Exception]:
+        """Execute several commands, bypassing the layers."""
+        if not any(map(operation_for, [command for command, _ in requests])):
+            return await self.decide(requests)
+        return await asyncio.gather(*(self._attempt(command, envelope) for command, envelope in requests))
 
     async def _attempt(self, command: Command[R], envelope: Envelope) -> R | Exception:
-        """One command's outcome, or the exception that refused it."""
+        """Execute one command, and return its outcome or the exception that it raised."""
         try:
-            return await self.carry_out(command, envelope)
-        except Exception as refusal:  # noqa: BLE001 - it is this command's answer
+            return await self.execute_direct(command, envelope)
+        except Exception as refusal:  # noqa: BLE001 - returned as this command's result
             return refusal
 
     async def execute_unrestricted(
         self, commands: Sequence[Command[Any]], *, actor: str = "scanner"
     ) -> list[Any]:
-        """Carry out the engine's own commands, which may concern any namespace."""
+        """Execute the engine's internal commands, which are not restricted to a namespace."""
         self.require_running()
         envelopes = [self._unrestricted_envelope(actor) for _ in commands]
-        return await self.carry_out_many(list(zip(commands, envelopes, strict=True)))
+        return await self.execute_many_direct(list(zip(commands, envelopes, strict=True)))
 
-    async def decide(self, asked: Sequence[tuple[Command[Any], Envelope]]) -> list[Any]:
-        """Have the rules of some commands decide them, in one batch as far as possible."""
-        waiters = [self._batcher.submit(command, envelope) for command, envelope in asked]
+    async def decide(self, requests: Sequence[tuple[Command[Any], Envelope]]) -> list[Any]:
+        """Submit commands directly to their rules, in one batch if possible, and return the results."""
+        waiters = [self._batcher.submit(command, envelope) for command, envelope in requests]
         return [await waiter for waiter in waiters]
 
     def require_running(self) -> None:
-        """Refuse commands before the engine is started and once it is stopping."""
+        """Raise ``Unavailable`` if the engine has not started or is stopping."""
         if self._closing or self.durability is None:
             raise errors.Unavailable("The engine is not running. Start it before sending commands.")
 
     def envelope(self, request_id: str | None, namespace: str | None, actor: str) -> Envelope:
-        """What travels with a command besides its arguments."""
+        """Build a command's envelope: its request id, namespace, actor and a random number."""
         actor = actor or self.actor
         if request_id:
             _check_name("request_id", request_id)
@@ -261,23 +265,23 @@ class Engine(Subscribing, BaseEngine):
             _check_name("actor", actor)
         return Envelope(
             request_id=request_id or f"{self._request_prefix}-{next(self._request_numbers)}",
-            # The empty name is no namespace's, so it must not lift the bounds.
+            # An empty string matches no namespace, and must not be treated as unrestricted.
             namespace=self.namespace if namespace is None else namespace,
             actor=actor,
-            random=random.random(),  # noqa: S311 - spreads retries, guards nothing
+            random=random.random(),  # noqa: S311 - jitter for retries, not cryptography
             backend=self._backend,
         )
 
     def _unrestricted_envelope(self, actor: str) -> Envelope:
-        """What travels with a command of the engine's own, which may concern any namespace."""
+        """Build the envelope of an internal command, which is not restricted to a namespace."""
         return msgspec.structs.replace(self.envelope(None, None, actor), namespace=None)
 
 
 def _check_name(field: str, name: str) -> None:
-    """Refuse what could not be stored: it would fail the whole batch that it is committed with.
+    """Reject a name that cannot be stored, since it would fail the whole batch that it is committed with.
 
     Raises:
-        InvalidInput: the name is too long, or has control characters or lone surrogates.
+        InvalidInput: the name is too long, or contains control characters or lone surrogates.
     """
     if len(name) > NAME_CHARS_MAX or not name.isprintable():
         rule = f"at most {NAME_CHARS_MAX} printable characters"

@@ -1,9 +1,9 @@
-"""The event loop that owns an engine, and how calls from elsewhere get into it.
+"""The event loop that owns an engine, and the forwarding of calls from other loops and threads.
 
-Connections, locks and queues of an engine work in the event loop that started it, and in no other. A
-call from another loop or from a plain thread is carried there, and its answer back. A loop that has
-ended, that is blocked, or that a fork has left behind would never answer: whoever waits keeps looking,
-and gets an error that says what to do.
+An engine's connections, locks and queues work only in the event loop that started it. A call from another
+loop or thread is forwarded to that loop, and its result is passed back. A loop that has ended, is blocked or
+belongs to the parent of a forked process would never respond, so the caller checks it periodically and gets
+an error that explains the fix.
 """
 
 from __future__ import annotations
@@ -26,10 +26,10 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-LOOK_S: Final = 1.0
-"""How often whoever waits for an answer looks whether the loop is still there."""
+POLL_S: Final = 1.0
+"""The interval at which a waiting caller checks that the owning loop is still running."""
 BLOCKED_S: Final = 60.0
-"""How long a loop may take to begin with a call before it counts as blocked."""
+"""How long the owning loop may take to start a call before it counts as blocked."""
 
 FORKED: Final = (
     "FlowFabric was started in the process that this one was forked from, and works only there. "
@@ -43,11 +43,11 @@ BLOCKED: Final = (
     "The event loop in which FlowFabric was started is blocked, so nothing was done. Does it wait for this "
     "call? Await the call there instead of waiting for a thread."
 )
-CUT_OFF: Final = "FlowFabric was stopped while this call was under way. Whether it acted is not known."
+CUT_OFF: Final = "FlowFabric was stopped during this call. It is not known whether the call took effect."
 
 
 def running_loop() -> asyncio.AbstractEventLoop | None:
-    """The event loop that runs in this thread, if there is one."""
+    """Return the event loop running in this thread, or None."""
     try:
         return asyncio.get_running_loop()
     except RuntimeError:
@@ -55,14 +55,17 @@ def running_loop() -> asyncio.AbstractEventLoop | None:
 
 
 class OwnerLoop:
-    """The event loop in which this is made, as others see it. Calls raise ``Unavailable`` if it is gone."""
+    """A handle for calling into the event loop that created it.
+
+    Calls raise ``Unavailable`` once it is gone.
+    """
 
     def __init__(self) -> None:
         self.loop = asyncio.get_running_loop()
         self._process = os.getpid()
 
     def require_alive(self) -> None:
-        """Refuse to wait for a loop that has ended, or that a fork has left behind."""
+        """Raise ``Unavailable`` if the loop has ended, or belongs to the parent of this forked process."""
         if self.is_of_another_process:
             raise Unavailable(FORKED)
         if not self.loop.is_running():
@@ -70,37 +73,39 @@ class OwnerLoop:
 
     @property
     def is_alive(self) -> bool:
-        """Whether the loop can answer."""
+        """Whether the loop is running in this process."""
         return self.loop.is_running() and not self.is_of_another_process
 
     @property
     def is_of_another_process(self) -> bool:
-        """True in a process that was forked since."""
+        """Whether this process was forked after the handle was created."""
         return self._process != os.getpid()
 
     async def carry(self, make: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        """Have a coroutine run in the loop, and await it from another one."""
+        """Run a coroutine in the owning loop, and await its result from another loop."""
         call = _Call(self, make)
-        answer = asyncio.wrap_future(call.future)
+        future = asyncio.wrap_future(call.future)
         try:
-            while not answer.done():
-                await asyncio.wait([answer], timeout=LOOK_S)
+            while not future.done():
+                await asyncio.wait([future], timeout=POLL_S)
                 call.require_progress()
         finally:
-            answer.cancel()
-        if answer.cancelled():
+            future.cancel()
+        if future.cancelled():
             raise Unavailable(CUT_OFF)
-        return answer.result()
+        return future.result()
 
     def call(self, make: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        """Have a coroutine run in the loop, and block this thread until it has ended."""
+        """Run a coroutine in the owning loop, and block this thread until it finishes."""
         call = _Call(self, make)
         try:
             while True:
                 try:
-                    return call.future.result(LOOK_S)
+                    return call.future.result(POLL_S)
                 except TimeoutError:
-                    if call.future.done():  # just now, or the coroutine has raised this itself
+                    if (
+                        call.future.done()
+                    ):  # it has just finished, or the coroutine itself raised TimeoutError
                         return call.future.result()
                 call.require_progress()
         except concurrent.futures.CancelledError as error:
@@ -110,13 +115,13 @@ class OwnerLoop:
 
 
 class _Call(Generic[T]):
-    """A coroutine on its way into a loop."""
+    """A coroutine submitted to the owning loop from outside."""
 
     def __init__(self, owner: OwnerLoop, make: Callable[[], Coroutine[Any, Any, T]]) -> None:
         self._owner = owner
         self._make = make
         self._has_begun = self._is_given_up = False
-        self._patience_ends = time.monotonic() + BLOCKED_S
+        self._deadline = time.monotonic() + BLOCKED_S
         owner.require_alive()
         work = self._run()
         try:
@@ -127,22 +132,22 @@ class _Call(Generic[T]):
 
     async def _run(self) -> T:
         self._has_begun = True
-        if self._is_given_up:  # whoever asked was told that nothing was done
+        if self._is_given_up:  # the caller was already told that the call had no effect
             raise asyncio.CancelledError
         return await self._make()
 
     def require_progress(self) -> None:
-        """Raise ``Unavailable`` if no answer can come any more."""
+        """Raise ``Unavailable`` if the loop has ended or has not started the call in time."""
         has_ended = not self._owner.loop.is_running()
         if has_ended and not self.future.done():
             raise Unavailable(CUT_OFF if self._has_begun else ENDED)
-        if not self._has_begun and time.monotonic() > self._patience_ends:
+        if not self._has_begun and time.monotonic() > self._deadline:
             self._is_given_up = True
             raise Unavailable(CUT_OFF if self._has_begun else BLOCKED)
 
 
 class BaseEngine(ABC):
-    """What local and remote engines share: a call enters the owning event loop, then the layers."""
+    """The base of local and remote engines. It routes each call to the owning loop, then the layers."""
 
     def __init__(self, core: EntryPoint, layers: Iterable[Layer]) -> None:
         self._owner: OwnerLoop | None = None
@@ -153,14 +158,14 @@ class BaseEngine(ABC):
 
     @abstractmethod
     async def start(self) -> object:
-        """Begin to work in the running event loop."""
+        """Start the engine in the running event loop."""
 
     @abstractmethod
     async def stop(self) -> None:
-        """Finish what is in flight."""
+        """Finish the commands in flight and stop the engine."""
 
     def _owner_elsewhere(self) -> OwnerLoop | None:
-        """The loop to which a call has to be carried; None if it is the running one."""
+        """Return the owning loop if calls must be forwarded to it, or None if it is the running loop."""
         owner = self._owner
         return None if owner is None or owner.loop is asyncio.get_running_loop() else owner
 
@@ -179,19 +184,19 @@ class BaseEngine(ABC):
         namespace: str | None = None,
         actor: str = "",
     ) -> T:
-        """Carry out one command and return its outcome.
+        """Execute one command and return its outcome.
 
         Args:
-            command: what to do.
-            request_id: repeat it to ask again after a lost answer; minted when absent.
-            namespace: the only namespace the command may see or change.
-            actor: who asks, for the record.
+            command: the command to execute.
+            request_id: the idempotency id. Reuse it to retry after a lost response. Generated if omitted.
+            namespace: the only namespace that the command may read or change.
+            actor: the caller's identity, for the operator log.
 
         Raises:
-            InvalidInput: a field, the request id or the actor breaks a rule; nothing was changed.
-            FlowFabricError: the refusal of the command's rule; nothing was changed.
+            InvalidInput: a field, the request id or the actor is invalid; nothing was changed.
+            FlowFabricError: the command's rule refused it; nothing was changed.
             Contention: other writers kept changing the same records; try again.
-            StoreError: the store failed. Ask again with the same ``request_id``.
+            StoreError: the store failed. Retry with the same ``request_id``.
         """
         if request_id is None and (guard := self._guard()) is not None:
             return await guard.repeat(
@@ -213,10 +218,10 @@ class BaseEngine(ABC):
         namespace: str | None = None,
         actor: str = "",
     ) -> list[T | Exception]:
-        """Carry out many commands; each has its own outcome, or the exception that refused it.
+        """Execute several commands, and return each command's outcome or the exception that refused it.
 
         Raises:
-            InvalidInput: a request id or the actor breaks a rule; nothing was sent.
+            InvalidInput: a request id or the actor is invalid; nothing was sent.
         """
         if request_ids is None and (guard := self._guard()) is not None:
             return await self._execute_many_guarded(guard, commands, namespace, actor)
@@ -229,32 +234,32 @@ class BaseEngine(ABC):
         )
 
     def _guard(self) -> OutageGuard | None:
-        """The guard of the handler whose code is calling, if its worker uses this engine."""
+        """Return the outage guard of the calling handler, if its worker uses this engine."""
         guard = current_guard.get()
         return guard if guard is not None and guard.covers(self) else None
 
     async def _execute_many_guarded(
         self, guard: OutageGuard, commands: Sequence[Command[T]], namespace: str | None, actor: str
     ) -> list[T | Exception]:
-        """Send again those commands that meet an outage, each with its first request id."""
-        answers: dict[int, T | Exception] = {}
+        """Execute commands, resending those that hit an outage under their original request ids."""
+        results: dict[int, T | Exception] = {}
 
         async def send(prefix: str) -> list[T | Exception]:
-            left = [place for place in range(len(commands)) if place not in answers]
+            pending = [index for index in range(len(commands)) if index not in results]
             outcomes = await self.execute_many(
-                [commands[place] for place in left],
-                request_ids=[f"{prefix}-{place}" for place in left],
+                [commands[index] for index in pending],
+                request_ids=[f"{prefix}-{index}" for index in pending],
                 namespace=namespace,
                 actor=actor,
             )
             outage: Exception | None = None
-            for place, outcome in zip(left, outcomes, strict=True):
+            for index, outcome in zip(pending, outcomes, strict=True):
                 if isinstance(outcome, Exception) and is_outage(outcome):
                     outage = outcome
                 else:
-                    answers[place] = outcome
+                    results[index] = outcome
             if outage is not None:
                 raise outage
-            return [answers[place] for place in range(len(commands))]
+            return [results[index] for index in range(len(commands))]
 
         return await guard.repeat(send)

@@ -1,4 +1,4 @@
-"""Minting ids: the only place where they come from chance and the clock."""
+"""Id generation. This is the only module that derives ids from randomness and the clock."""
 
 from __future__ import annotations
 
@@ -13,20 +13,20 @@ from flowfabric.contracts.suspensions import FreshWaitpoint
 
 STICKY_IDS: Final = 32
 STICKY_S: Final = 0.05
-"""How many submissions share a partition, and for how long: a retry should not meet the same shard."""
+"""Limits on how many submissions share a partition and for how long, so that a retry can change shards."""
 MINTED_AT_ONCE: Final = 256
 
 _FORM: Final = "xxxxxxxx-xxxx-4xxx-vxxx-xxxxxxxxxxxx "
 _VARIANT: Final = bytes.maketrans(b"0123456789abcdef", b"89ab" * 4)
 
 _unused: list[str] = []
-"""Random uuids that were minted ahead: many together cost little more than one."""
+"""A pool of pre-generated random UUIDs. Generating many at once costs little more than generating one."""
 
-os.register_at_fork(after_in_child=_unused.clear)  # or both processes would use the same ids
+os.register_at_fork(after_in_child=_unused.clear)  # or parent and child would hand out the same ids
 
 
 def new_uuid4() -> str:
-    """Mint a random uuid. May be called from any thread."""
+    """Return a new random UUID. This function is thread-safe."""
     while True:
         try:
             return _unused.pop()
@@ -45,10 +45,10 @@ new_lease_id = new_attempt_id = new_signal_id = new_waitpoint_id = new_suspensio
 
 
 def new_uuid7(now_ms: int | None = None) -> str:
-    """Mint a uuid whose text sorts by time, which keeps new index entries together."""
+    """Return a new UUID that sorts by time, which keeps new index entries close together."""
     clock_ms, rest_ns = divmod(time.time_ns(), 1_000_000)
     instant = f"{clock_ms if now_ms is None else now_ms:012x}"
-    # The fraction of the millisecond keeps ids in the order of their minting (RFC 9562, method 3).
+    # The sub-millisecond fraction keeps ids in generation order (RFC 9562, method 3).
     return f"{instant[:8]}-{instant[8:]}-7{rest_ns * 4_096 // 1_000_000:03x}{new_uuid4()[18:]}"
 
 
@@ -61,30 +61,30 @@ def new_execution_id(
     now_ms: int | None = None,
     partitions: int = FLOW_PARTITIONS,
 ) -> ExecutionId:
-    """Mint an execution id.
+    """Return a new execution id.
 
-    Without a choice the id spreads by its own uuid. ``flow_id`` puts it beside its flow,
-    ``lane`` gathers it with the lane's other executions, ``partition`` names the place. Ids of one
-    ``quota_key`` share a partition, so that they sort in the order in which they were minted.
+    By default the partition is derived from the id's own UUID. ``flow_id`` selects the flow's partition,
+    ``lane`` the lane's partition, and ``partition`` an explicit one. Ids with the same ``quota_key`` share
+    a partition, so that they sort in the order in which they were generated.
     """
-    own = new_uuid7(now_ms)
+    uuid = new_uuid7(now_ms)
     if partition is None and quota_key:
         partition = crc_hqx(quota_key.encode(errors="replace"), 0) % partitions
     elif partition is None:
-        partition = _choose_partition(own, lane, flow_id, partitions)
-    return f"{{fp:{partition}}}:{own}"
+        partition = _choose_partition(uuid, lane, flow_id, partitions)
+    return f"{{fp:{partition}}}:{uuid}"
 
 
 def execution_id_of(own: str, quota_key: str | None) -> ExecutionId:
-    """The id with this uuid. Uuids with the same beginning share a partition, and so sort as they are."""
+    """Return the execution id for a UUID. UUIDs with the same prefix share a partition, so stay in order."""
     spread = quota_key.encode(errors="replace") if quota_key else own[:8].encode()
     return f"{{fp:{crc_hqx(spread, 0) % FLOW_PARTITIONS}}}:{own}"
 
 
 class StickyIds:
-    """Keeps submissions that follow each other closely in one partition, and then picks another.
+    """Keeps consecutive submissions in one partition for a short while, then picks another.
 
-    Neighbours in a queue are claimed and completed together, and a cluster needs a commit for each shard.
+    Neighbours in a queue are claimed and completed together, and a cluster needs one commit per shard.
     """
 
     def __init__(self) -> None:
@@ -92,7 +92,7 @@ class StickyIds:
         self._until = 0.0
 
     def mint(self, quota_key: str | None) -> ExecutionId:
-        """The id of the next submission. A quota key has a partition of its own."""
+        """Return the id for the next submission. A quota key always determines the partition."""
         if quota_key:
             return new_execution_id(quota_key=quota_key)
         if self._left <= 0 or time.monotonic() >= self._until:
@@ -109,25 +109,25 @@ def deterministic_execution_id(
     flow_id: str | None = None,
     partitions: int = FLOW_PARTITIONS,
 ) -> ExecutionId:
-    """Make the id of a uuid that the caller supplies, so that submitting twice names one work.
+    """Derive an execution id from a caller's UUID, so that submitting twice refers to one execution.
 
     Raises:
-        InvalidInput: the text is not a uuid.
+        InvalidInput: the text is not a UUID.
     """
     canonical = parse_uuid(text, "execution_id")
-    place = _choose_partition(canonical, lane, flow_id, partitions)
-    return f"{{fp:{place}}}:{canonical}"
+    partition = _choose_partition(canonical, lane, flow_id, partitions)
+    return f"{{fp:{partition}}}:{canonical}"
 
 
-def _choose_partition(own: str, lane: str | None, flow_id: str | None, count: int) -> int:
+def _choose_partition(uuid: str, lane: str | None, flow_id: str | None, count: int) -> int:
     if flow_id is not None:
         return flow_partition(flow_id, count)
     if lane is not None:
         return lane_partition(lane, count)
-    return crc_hqx(bytes.fromhex(own.replace("-", "")), 0) % count
+    return crc_hqx(bytes.fromhex(uuid.replace("-", "")), 0) % count
 
 
 def fresh_waitpoint() -> FreshWaitpoint:
-    """Mint a waitpoint whose key is ``wpk:<waitpoint id>``."""
+    """Return a new waitpoint whose key is ``wpk:<waitpoint id>``."""
     waitpoint_id = new_waitpoint_id()
     return FreshWaitpoint(waitpoint_id=waitpoint_id, waitpoint_key=f"wpk:{waitpoint_id}")

@@ -1,4 +1,4 @@
-"""What apps, runs and workers need of an engine, wherever it is: over a store, or over a server."""
+"""The engine interface that apps, runs and workers use, whether the engine is local or remote."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ if TYPE_CHECKING:
 
 
 class Clock(Protocol):
-    """Whatever knows the store's time."""
+    """A source of the store's time."""
 
     async def now(self) -> int:
-        """The store's clock, in milliseconds."""
+        """Return the time on the store's clock, in milliseconds."""
 
 
 class AnyEngine(EntryPoint, Clock, Protocol):
-    """An engine: it carries out commands, tells the time, and wakes those who wait."""
+    """A local or remote engine, which executes commands, reads the clock and notifies subscribers."""
 
     namespace: str | None
     notifier: Notifier
@@ -32,10 +32,10 @@ class AnyEngine(EntryPoint, Clock, Protocol):
     def subscribe(
         self, *families: Family | str, namespace: str | None = None, **options: Unpack[FeedOptions]
     ) -> Feed[AnyEvent]:
-        """The events of some families, or of all."""
+        """Return a feed of the events of the given families, or of all families."""
 
     async def start(self) -> Durability:
-        """Begin. Returns what an acknowledged command survives."""
+        """Start the engine and return the store's durability."""
 
     async def stop(self) -> None:
-        """Finish what is in flight."""
+        """Finish the commands in flight and stop the engine."""

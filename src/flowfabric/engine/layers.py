@@ -1,11 +1,11 @@
-"""Layers around the one entry point: tracing, metrics, a rate limit and a circuit breaker.
+"""Middleware for the engine's entry point: tracing, metrics, rate limiting and a circuit breaker.
 
-A layer takes an entry point and is one, so layers stack in any order::
+A layer wraps an entry point and is itself an entry point, so layers stack in any order::
 
     layered = Traced(Metered(RateLimited(engine, limits), sink), tracer)
 
-The rule this module keeps: a layer never changes a command or an answer. It lets a command
-through, or refuses it before it reaches the engine.
+A layer never modifies a command or its result. It either passes the command on, or refuses it before it
+reaches the engine.
 """
 
 from __future__ import annotations
@@ -33,11 +33,11 @@ OK: Final = "ok"
 FAULTS_MAX: Final = 5
 COOL_DOWN_S: Final = 30.0
 
-_HUMP: Final = re.compile(r"(?<=[a-z0-9])(?=[A-Z])")
+_WORD_BOUNDARY: Final = re.compile(r"(?<=[a-z0-9])(?=[A-Z])")
 
 
 class CallOptions(TypedDict, total=False):
-    """The keywords of ``execute``, for those who pass them on."""
+    """The keyword arguments of ``execute``, for typing layers that forward them."""
 
     request_id: str | None
     namespace: str | None
@@ -45,7 +45,7 @@ class CallOptions(TypedDict, total=False):
 
 
 class BatchOptions(TypedDict, total=False):
-    """The keywords of ``execute_many``, for those who pass them on."""
+    """The keyword arguments of ``execute_many``, for typing layers that forward them."""
 
     request_ids: Sequence[str | None] | None
     namespace: str | None
@@ -53,7 +53,7 @@ class BatchOptions(TypedDict, total=False):
 
 
 class EntryPoint(Protocol):
-    """What carries out commands: an engine, or a layer around one."""
+    """An object that executes commands: an engine, or a layer around an engine."""
 
     async def execute(
         self,
@@ -63,7 +63,7 @@ class EntryPoint(Protocol):
         namespace: str | None = None,
         actor: str = "",
     ) -> R:
-        """Carry out one command and return its outcome."""
+        """Execute one command and return its outcome."""
 
     async def execute_many(
         self,
@@ -73,35 +73,35 @@ class EntryPoint(Protocol):
         namespace: str | None = None,
         actor: str = "",
     ) -> list[R | Exception]:
-        """Carry out many commands; each has its own outcome or exception."""
+        """Execute several commands, and return each command's outcome or exception."""
 
 
 Door: TypeAlias = EntryPoint
-"""Its earlier name."""
+"""The former name of ``EntryPoint``."""
 
 Layer: TypeAlias = "Callable[[EntryPoint], EntryPoint]"
-"""What wraps an entry point in another."""
+"""A function that wraps an entry point in another entry point."""
 
 
 @cache
 def operation_name(command_type: type[Command[Any]]) -> str:
-    """The word for an operation in logs, metrics and spans.
+    """Return the name of a command's operation, as used in logs, metrics and spans.
 
     >>> from flowfabric.contracts.executions import CompleteExecutionArgs
     >>> operation_name(CompleteExecutionArgs)
     'complete_execution'
     """
-    return _HUMP.sub("_", command_type.__name__.removesuffix("Args")).lower()
+    return _WORD_BOUNDARY.sub("_", command_type.__name__.removesuffix("Args")).lower()
 
 
 # Tracing
 
 
 class Tracer(Protocol):
-    """Where spans go. A few lines join it to any tracing library."""
+    """The tracer interface that ``Traced`` uses. Any tracing library can be adapted to it in a few lines."""
 
     def span(self, name: str, attributes: Mapping[str, str | int]) -> AbstractContextManager[object]:
-        """A span that is open for as long as the context is. It sees exceptions pass."""
+        """Return a context manager that holds a span open, and receives any exception from the block."""
 
 
 _TRACED: Final = {
@@ -113,19 +113,19 @@ _TRACED: Final = {
     "worker_instance_id": "worker_instance_id",
     "waitpoint_id": "waitpoint_id",
 }
-"""The fields of commands that a span tells, and how it calls them. None holds content or a secret."""
+"""The span attribute for each traced command field. None of these fields holds a payload or a secret."""
 _FENCED: Final = ("lease_id", "lease_epoch", "attempt_id")
 
 
 class Traced:
-    """Opens a span ``ff.<operation>`` around every command, and one around commands sent together."""
+    """A layer that opens a span ``ff.<operation>`` around each command or group of commands sent together."""
 
     def __init__(self, inner: EntryPoint, tracer: Tracer) -> None:
         self._inner = inner
         self._tracer = tracer
 
     async def execute(self, command: Command[R], **options: Unpack[CallOptions]) -> R:
-        """Carry out one command inside a span."""
+        """Execute one command inside a span."""
         values = {shown: getattr(command, name, None) for name, shown in _TRACED.items()}
         if (fence := getattr(command, "fence", None)) is not None:
             values.update({name: getattr(fence, name) for name in _FENCED})
@@ -137,7 +137,7 @@ class Traced:
     async def execute_many(
         self, commands: Sequence[Command[R]], **options: Unpack[BatchOptions]
     ) -> list[R | Exception]:
-        """Carry out many commands inside one span, which is named after them if they are alike."""
+        """Execute several commands inside one span, named after their operation if they all share it."""
         names = {operation_name(type(command)) for command in commands}
         name = names.pop() if len(names) == 1 else "execute_many"
         attributes: dict[str, str | int] = {"count": len(commands)}
@@ -151,14 +151,14 @@ class Traced:
 
 
 class MetricsSink(Protocol):
-    """Where measurements go."""
+    """The receiver of the measurements that ``Metered`` takes."""
 
     def record_call(self, method: str, elapsed_s: float, outcome: str) -> None:
-        """One command was answered. ``outcome`` is ``ok`` or the code of the error."""
+        """Record one executed command. ``outcome`` is ``ok`` or the error code."""
 
 
 class Metered:
-    """Reports every command with its duration. Commands sent together share theirs."""
+    """A layer that reports each command's outcome and duration. Commands sent together share one duration."""
 
     def __init__(
         self, inner: EntryPoint, sink: MetricsSink, *, clock: Callable[[], float] = time.perf_counter
@@ -168,34 +168,34 @@ class Metered:
         self._clock = clock
 
     async def execute(self, command: Command[R], **options: Unpack[CallOptions]) -> R:
-        """Carry out one command and report it."""
+        """Execute one command and report it to the sink."""
         began = self._clock()
         try:
-            answer = await self._inner.execute(command, **options)
+            result = await self._inner.execute(command, **options)
         except BaseException as error:
             self.report(command, error, self._clock() - began)
             raise
-        self.report(command, answer, self._clock() - began)
-        return answer
+        self.report(command, result, self._clock() - began)
+        return result
 
     async def execute_many(
         self, commands: Sequence[Command[R]], **options: Unpack[BatchOptions]
     ) -> list[R | Exception]:
-        """Carry out many commands and report each."""
+        """Execute several commands and report each to the sink."""
         began = self._clock()
-        answers = await self._inner.execute_many(commands, **options)
+        results = await self._inner.execute_many(commands, **options)
         elapsed_s = self._clock() - began
-        for command, answer in zip(commands, answers, strict=True):
-            self.report(command, answer, elapsed_s)
-        return answers
+        for command, result in zip(commands, results, strict=True):
+            self.report(command, result, elapsed_s)
+        return results
 
     def report(self, command: Command[Any], answer: object, elapsed_s: float) -> None:
-        """Report one command with its answer, or with the exception that stood in its place."""
+        """Report one command to the sink. ``answer`` is its result, or the exception that it raised."""
         self._sink.record_call(operation_name(type(command)), elapsed_s, outcome_of(answer))
 
 
 def outcome_of(answer: object) -> str:
-    """``ok``, the code of an error, ``cancelled``, or ``error`` for an exception that has no code."""
+    """Return the outcome label of a result: ``ok``, its error code, ``cancelled``, or else ``error``."""
     if isinstance(answer, errors.FlowFabricError):
         return answer.code
     if isinstance(answer, asyncio.CancelledError):
@@ -207,14 +207,14 @@ def outcome_of(answer: object) -> str:
 
 
 class Rate(msgspec.Struct, frozen=True, kw_only=True):
-    """So many commands a second, and so many at once after a pause."""
+    """A rate limit: ``per_s`` commands per second, with bursts of up to ``burst`` commands."""
 
     per_s: float
     burst: int
 
 
 class _Bucket:
-    """Tokens that come at a steady rate and are kept up to the burst."""
+    """A token bucket that refills at a steady rate, up to the burst size."""
 
     def __init__(self, rate: Rate, now: float) -> None:
         self._rate = rate
@@ -222,7 +222,7 @@ class _Bucket:
         self._filled_at = now
 
     def wait_s(self, now: float) -> float:
-        """Take a token and return 0, or return how long it takes until there is one."""
+        """Take a token and return 0, or return the seconds until a token is available."""
         gained = (now - self._filled_at) * self._rate.per_s
         self._tokens = min(self._rate.burst, self._tokens + gained)
         self._filled_at = now
@@ -233,7 +233,7 @@ class _Bucket:
 
 
 class RateLimited:
-    """Refuses commands above their operation's rate. Operations without a rate pass."""
+    """A layer that refuses commands above their operation's rate limit. Other operations are unlimited."""
 
     def __init__(
         self, inner: EntryPoint, limits: Mapping[str, Rate], *, clock: Callable[[], float] = time.monotonic
@@ -243,10 +243,10 @@ class RateLimited:
         self._buckets = {operation: _Bucket(rate, clock()) for operation, rate in limits.items()}
 
     async def execute(self, command: Command[R], **options: Unpack[CallOptions]) -> R:
-        """Carry out one command.
+        """Execute one command if its operation is within its rate limit.
 
         Raises:
-            RateLimitExceeded: the operation's rate is reached; ``retry_after_ms`` says for how long.
+            RateLimitExceeded: the limit is reached. ``retry_after_ms`` is the time to wait.
         """
         refusal = self._refusal(command)
         if refusal is not None:
@@ -256,13 +256,13 @@ class RateLimited:
     async def execute_many(
         self, commands: Sequence[Command[R]], **options: Unpack[BatchOptions]
     ) -> list[R | Exception]:
-        """Carry out those of the commands that are within their rate; the others are refused."""
+        """Execute the commands that are within their rate limits, and return errors for the others."""
         refusals = [self._refusal(command) for command in commands]
-        admitted = [place for place, refusal in enumerate(refusals) if refusal is None]
+        admitted = [index for index, refusal in enumerate(refusals) if refusal is None]
         if (ids := options.get("request_ids")) is not None:
-            options["request_ids"] = [ids[place] for place in admitted]
-        answers = iter(await self._inner.execute_many([commands[place] for place in admitted], **options))
-        return [refusal or next(answers) for refusal in refusals]
+            options["request_ids"] = [ids[index] for index in admitted]
+        results = iter(await self._inner.execute_many([commands[index] for index in admitted], **options))
+        return [refusal or next(results) for refusal in refusals]
 
     def _refusal(self, command: Command[Any]) -> errors.RateLimitExceeded | None:
         operation = operation_name(type(command))
@@ -277,17 +277,17 @@ class RateLimited:
 
 
 class CircuitBreaker:
-    """Stops asking a store that keeps failing, so that callers learn it at once.
+    """A layer that stops calling a store that keeps failing, so that callers fail fast.
 
-    Only faults of the store count, and only in a row. After the cool-down one command is let
-    through as a trial: if the store answers, the circuit closes; if not, it stays open as long again.
+    Only consecutive store errors count. After the cool-down, one trial command is let through. If the store
+    responds, the circuit closes; otherwise it stays open for another cool-down.
 
     Args:
-        inner: the entry point behind the breaker.
-        name: how the breaker calls itself when it refuses.
-        faults_max: faults in a row that open the circuit.
-        cool_down_s: how long it stays open.
-        clock: seconds that only go forward.
+        inner: the wrapped entry point.
+        name: the breaker's name in error messages.
+        faults_max: the number of consecutive store errors that opens the circuit.
+        cool_down_s: how long the circuit stays open.
+        clock: a monotonic clock, in seconds.
     """
 
     def __init__(
@@ -310,46 +310,46 @@ class CircuitBreaker:
 
     @property
     def state(self) -> str:
-        """``closed``, ``open``, or ``half_open`` when a trial is due or under way."""
+        """The circuit's state: ``closed``, ``open``, or ``half_open`` when a trial is due or in progress."""
         if self._opened_at is None:
             return "closed"
         return "open" if self._clock() - self._opened_at < self._cool_down_s else "half_open"
 
     async def execute(self, command: Command[R], **options: Unpack[CallOptions]) -> R:
-        """Carry out one command.
+        """Execute one command, unless the circuit is open.
 
         Raises:
             StoreUnreachable: the circuit is open; nothing was sent.
         """
         with self._guarded():
             try:
-                answer = await self._inner.execute(command, **options)
+                result = await self._inner.execute(command, **options)
             except errors.FlowFabricError as error:
-                self._judge(error)
+                self._record_error(error)
                 raise
             self._close()
-            return answer
+            return result
 
     async def execute_many(
         self, commands: Sequence[Command[R]], **options: Unpack[BatchOptions]
     ) -> list[R | Exception]:
-        """Carry out many commands; together they count once.
+        """Execute several commands, which count as a single success or failure.
 
         Raises:
             StoreUnreachable: the circuit is open; nothing was sent.
         """
         with self._guarded():
-            answers = await self._inner.execute_many(commands, **options)
-            faults = [answer for answer in answers if isinstance(answer, errors.StoreError)]
+            results = await self._inner.execute_many(commands, **options)
+            faults = [result for result in results if isinstance(result, errors.StoreError)]
             if faults:
-                self._judge(faults[0])
-            elif not all(isinstance(answer, errors.InvalidInput) for answer in answers):
+                self._record_error(faults[0])
+            elif not all(isinstance(result, errors.InvalidInput) for result in results):
                 self._close()
-            return answers
+            return results
 
     @contextmanager
     def _guarded(self) -> Iterator[None]:
-        """Let a command through, or refuse it; of those in a half-open circuit only one."""
+        """Admit a command, or raise if the circuit is open. A half-open circuit admits one at a time."""
         state = self.state
         if state == "open" or (state == "half_open" and self._trying):
             raise errors.StoreUnreachable(
@@ -365,14 +365,14 @@ class CircuitBreaker:
             if trial:
                 self._trying = False
 
-    def _judge(self, error: errors.FlowFabricError) -> None:
-        """Count a fault of the store; any other refusal shows that the store answers."""
+    def _record_error(self, error: errors.FlowFabricError) -> None:
+        """Count a store error. Any other refusal shows that the store responds, and closes the circuit."""
         if isinstance(error, errors.StoreError):
             self._faults += 1
             if self._faults >= self._faults_max:
                 self._opened_at = self._clock()
         elif not isinstance(error, errors.InvalidInput):
-            # Invalid input is refused before the store is asked, so it says nothing about it.
+            # Invalid input is refused before the store is called, so it proves nothing about the store.
             self._close()
 
     def _close(self) -> None:

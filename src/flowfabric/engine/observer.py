@@ -1,6 +1,7 @@
-"""The hook for metrics about commits, sweeps and feed lag.
+"""The hook for metrics about commits, duty sweeps and feed lag.
 
-An observer is called on the event loop, so it must be quick and must not raise. Without one nothing is timed.
+An observer is called on the event loop, so it must be quick and must not raise.
+Without an observer, no timings are reported.
 """
 
 from __future__ import annotations
@@ -12,22 +13,22 @@ if TYPE_CHECKING:
 
 
 class Observer(Protocol):
-    """Is told what an engine does besides answering commands."""
+    """A receiver of engine events other than command results."""
 
     def committed(self, commands: int, elapsed_s: float) -> None:
-        """A commit that carried so many commands was acknowledged by the store."""
+        """Record a commit of ``commands`` commands that the store acknowledged."""
 
     def conflicted(self, commands: int, elapsed_s: float) -> None:
-        """A commit changed nothing, because other writers had changed what it rests on."""
+        """Record a commit that was rejected because another writer had changed its records."""
 
     def swept(self, duty: str, entries: int, elapsed_s: float) -> None:
-        """A duty has looked once, and so many entries were due."""
+        """Record one sweep of a background duty, which found ``entries`` due entries."""
 
     def sweep_failed(self, duty: str) -> None:
-        """A duty could not look, or broke; it tries again."""
+        """Record a failed sweep of a background duty. The duty will retry."""
 
     def tailed(self, events_behind: int) -> None:
-        """A reader of the log of events got a page that ends so many events before the log's end."""
+        """Record that a reader's page ended ``events_behind`` events before the end of the event log."""
 
     def attested(self, durability: Durability) -> None:
-        """The store has said what an acknowledged commit survives."""
+        """Record the durability that the store has reported."""

@@ -1,7 +1,7 @@
-"""Telling an outage from an answer, and logging an outage once.
+"""Distinguishing outages from refusals, and logging each outage only once.
 
-An *answer* is what a rule says about a command: invalid input, a missing record, a conflict, a state or a
-limit. Every other error, known or not, is an *outage* of the store, the network or a proxy.
+An *answer* is a rule's verdict on a command: invalid input, a missing record, a conflict, a wrong state or
+an exceeded limit. Every other error, known or not, is an *outage* of the store, the network or a proxy.
 """
 
 from __future__ import annotations
@@ -28,16 +28,16 @@ ANSWERS: Final = (
     errors.LimitExceeded,
     errors.RunEnded,
 )
-"""The only families of errors that a handler may see."""
+"""The error families that are a rule's verdict on a command. Handlers see no other errors."""
 OVERLOAD: Final = (errors.Contention, errors.ResourceExhausted, errors.RetryExhausted)
-"""Classes of those families that only say that the store or server is busy. Their subclasses are answers."""
+"""The error classes that only mean that the store or server is busy. Their subclasses are real verdicts."""
 
 QUIET_S: Final = 60.0
-"""For how long further faults of the same kind are logged at level DEBUG."""
+"""How long repeats of the same kind of error are logged at DEBUG instead of WARNING."""
 
 
 def is_outage(error: BaseException) -> bool:
-    """Whether an error says nothing about the command, so that the command has to be sent again.
+    """Return whether an error is an outage rather than a verdict, so that the command must be resent.
 
     >>> is_outage(errors.StoreUnusable()), is_outage(OSError()), is_outage(errors.BudgetExceeded())
     (True, True, False)
@@ -46,20 +46,20 @@ def is_outage(error: BaseException) -> bool:
 
 
 def may_pass(error: BaseException) -> bool:
-    """Whether the same command may succeed later: after an outage, or an answer that says so."""
+    """Return whether the same command may succeed later, because the error is an outage or is retryable."""
     return is_outage(error) or getattr(error, "retryable", False)
 
 
 class FaultLog:
-    """Logs the faults of an engine's background work, which all meet the same outage again and again."""
+    """A rate-limited log for an engine's background tasks, which all hit the same outage repeatedly."""
 
     def __init__(self) -> None:
         self._logged_at: dict[str, float] = {}
 
     def warn(self, log: logging.Logger, doing: str, error: BaseException) -> None:
-        """Log a warning, or a debug line if this outage has had one. A damaged record always gets one."""
+        """Log a warning, or a debug line if this outage was logged recently. Corrupt records always warn."""
         level = logging.WARNING
-        if isinstance(error, TimeoutError) or _concerns_all(error):
+        if isinstance(error, TimeoutError) or _affects_all_commands(error):
             kind, now = type(error).__name__, time.monotonic()
             if now - self._logged_at.get(kind, -math.inf) < QUIET_S:
                 level = logging.DEBUG
@@ -68,20 +68,20 @@ class FaultLog:
         log.log(level, "%s: %s", doing, str(error) or type(error).__name__)
 
 
-def _concerns_all(error: BaseException) -> bool:
+def _affects_all_commands(error: BaseException) -> bool:
     if isinstance(error, errors.StoreError):
         return not isinstance(error, (errors.StoreCorrupt, errors.StoreRejected))
     return isinstance(error, errors.FlowFabricError) and error.from_transport
 
 
 class OutageGuard(Protocol):
-    """Repeats the calls that a running handler's code makes directly, until the outage is over."""
+    """Retries the engine calls that a running handler makes directly, until an outage is over."""
 
     def covers(self, engine: object) -> bool:
-        """Whether calls of this engine are repeated now."""
+        """Return whether calls to this engine are currently retried."""
 
     def repeat(self, send: Callable[[str], Awaitable[R]]) -> Awaitable[R]:
-        """Call ``send`` with one request id until it has an answer."""
+        """Call ``send`` with the same request id until it ends without an outage."""
 
 
 current_guard: Final[ContextVar[OutageGuard | None]] = ContextVar("flowfabric_outage_guard", default=None)

@@ -1,4 +1,4 @@
-"""Queries: those that come up in one turn of the event loop share their loads, and wait for no commit."""
+"""Read-only queries. Those issued in one event loop iteration share their loads and wait for no commit."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 class Queries:
-    """Answers queries from the store, never from the cache, which only learns what is outdated in it."""
+    """Runs queries against the store. They never read the cache, but their loads evict its stale entries."""
 
     def __init__(self, store: Store, cache: RecordCache) -> None:
         self._store = store
@@ -25,23 +25,23 @@ class Queries:
         self._task: asyncio.Task[None] | None = None
 
     def submit(self, command: Command[Any], envelope: Envelope) -> asyncio.Future[Any]:
-        """Ask one query. The future gets its answer, or the exception that refused it."""
+        """Queue one query. The future's result is its outcome or the exception that refused it."""
         request = Request(command, envelope)
         waiter = request.waiter = asyncio.get_running_loop().create_future()
-        self._queue.append(request)  # first, since an eager task factory runs the task at once
+        self._queue.append(request)  # before creating the task, which an eager task factory runs at once
         if len(self._queue) == 1:
-            self._task = asyncio.create_task(self._answer())
+            self._task = asyncio.create_task(self._run_queued())
         return waiter
 
-    async def _answer(self) -> None:
-        """Load until every query is answered. Each load repeats the earlier keys: it is one snapshot."""
+    async def _run_queued(self) -> None:
+        """Load until every query has its result. Each load repeats the earlier keys, to get one snapshot."""
         wanted = {request: set(request.reads) for request in self._queue}
         self._queue = []
         furthest = dict.fromkeys(wanted, (0, 0))
         for loads in range(1, LOADS_MAX + 1):
             try:
                 loaded = await self._store.load(set().union(*wanted.values()))
-            except Exception as error:  # noqa: BLE001 - it is the answer to all of them
+            except Exception as error:  # noqa: BLE001 - passed on to all the queries
                 for request in wanted:
                     request.finish(error)
                 return
@@ -58,7 +58,7 @@ class Queries:
                         furthest[request] = len(work.seen), loads
                     if loads == LOADS_MAX or loads - furthest[request][1] >= FUTILE_LOADS_MAX:
                         request.finish(endless_loads(request, loads))
-                except Exception as refusal:  # noqa: BLE001 - a broken query must not fail those beside it
+                except Exception as refusal:  # noqa: BLE001 - a faulty query must not fail the others
                     request.finish(refusal)
             wanted = {request: keys for request, keys in wanted.items() if request.waiter is not None}
             if not wanted:

@@ -1,4 +1,4 @@
-"""How many bytes of payload a command or a record carries, and how many commands go together."""
+"""Measuring the payload bytes of commands and records, and limiting the size of batches."""
 
 from __future__ import annotations
 
@@ -13,13 +13,15 @@ if TYPE_CHECKING:
 
 BATCH_MAX: Final = 256
 BATCH_BYTES_MAX: Final = 8 * 1024 * 1024
-"""How many bytes of payloads go into one batch; one command may have more. All others wait while a
-store writes them, a commit of all the largest payloads would outlast the store's patience, and servers
-have limits for what comes at once."""
+"""The most payload bytes per batch, which a single command may exceed.
+
+Other commands wait while a batch is written, a full batch of the largest payloads would exceed the store's
+timeout, and servers limit the size of a request.
+"""
 
 
 def batch_size(commands: Iterable[msgspec.Struct]) -> int:
-    """How many of the commands, from the first one on, fit into one batch."""
+    """Return how many of the leading commands fit into one batch."""
     size = carried = 0
     for command in commands:
         carried += payload_bytes(command)
@@ -30,24 +32,24 @@ def batch_size(commands: Iterable[msgspec.Struct]) -> int:
 
 
 def payload_bytes(struct: msgspec.Struct) -> int:
-    """The length of all its fields of bytes together, those of its parts included."""
+    """Return the total length of a struct's ``bytes`` fields, including those of nested structs."""
     size = 0
     for field, has_parts in _payload_fields(type(struct)):
-        found = getattr(struct, field)
-        size += sum(map(payload_bytes, found)) if has_parts else len(found or b"")
+        value = getattr(struct, field)
+        size += sum(map(payload_bytes, value)) if has_parts else len(value or b"")
     return size
 
 
 @cache
 def _payload_fields(struct_type: type[msgspec.Struct]) -> tuple[tuple[str, bool], ...]:
-    """The fields that hold bytes, and those that hold parts with bytes, which are marked."""
-    found = []
+    """Return the fields that hold bytes, each with a flag for whether the bytes are in nested structs."""
+    fields = []
     for field in msgspec.structs.fields(struct_type):
         if _holds_bytes(field.type):
-            found.append((field.name, False))
+            fields.append((field.name, False))
         elif _holds_parts(field.type):
-            found.append((field.name, True))
-    return tuple(found)
+            fields.append((field.name, True))
+    return tuple(fields)
 
 
 def _holds_bytes(hint: Any) -> bool:

@@ -1,7 +1,7 @@
-"""Tallies: each process adds up the ends that it commits, so that charts need not count executions.
+"""Tallies: each process counts the executions that it finishes, so that charts need not scan executions.
 
-A process writes one record for each namespace and hour, under a key of its own, so nobody contends. It has
-totals, so writing it twice does no harm. A process that is killed loses the counts of its last seconds.
+A process writes one record per namespace and hour under its own key, so there is no contention. Records hold
+totals, so writing one twice is harmless. A killed process loses the counts of its last few seconds.
 """
 
 from __future__ import annotations
@@ -31,12 +31,12 @@ MINUTE_MS: Final = 60_000
 HOUR_MS: Final = 60 * MINUTE_MS
 SAVE_EVERY_S: Final = 10
 LAST_SAVE_S: Final = 2
-"""How long an engine that stops waits for its last counts to be saved."""
+"""How long a stopping engine waits for its final counts to be saved."""
 _COUNTED: Final = frozenset({TerminalOutcome.SUCCESS, *FAILURES})
 
 
 class _Hour:
-    """What this process has counted in one namespace and hour."""
+    """This process's counts for one namespace and hour."""
 
     def __init__(self) -> None:
         self.tally_id = new_uuid4()
@@ -48,7 +48,7 @@ class _Hour:
 
 
 class Tallies:
-    """The counts of one engine."""
+    """One engine's counts of finished executions, by namespace, minute, lane and outcome."""
 
     def __init__(self, submit: Callable[[SaveTallyArgs], Awaitable[object]], fault_log: FaultLog) -> None:
         self._fault_log = fault_log
@@ -56,7 +56,7 @@ class Tallies:
         self.hours: dict[tuple[str, int], _Hour] = {}
 
     def count(self, commit: Commit) -> None:
-        """Add the executions that a commit has ended. Called once for each commit that applied."""
+        """Count the executions that a commit has finished. Call it once for each applied commit."""
         completion = Family.COMPLETION
         ends = [event for event in commit.events if event.family is completion and event.name in _COUNTED]
         if not ends:
@@ -71,28 +71,31 @@ class Tallies:
                 hour.counts[at_ms % HOUR_MS // MINUTE_MS, lane, outcome in FAILURES] += count
 
     async def save_regularly(self) -> None:
-        """Save new counts now and then, until cancelled."""
+        """Save new counts periodically, until cancelled."""
         while True:
             await asyncio.sleep(SAVE_EVERY_S)
             await self.save()
 
     async def save_last(self) -> None:
-        """Save what is left, without letting a store that is down hold up the end of the process."""
+        """Save the remaining counts, with a timeout so that an unreachable store cannot delay shutdown."""
         with suppress(TimeoutError):
             async with asyncio.timeout(LAST_SAVE_S):
                 await self.save()
 
     async def save(self) -> None:
-        """Write the hours that have new counts, and let go of earlier ones. What fails is tried next time."""
+        """Write the hours with new counts, and drop saved earlier hours.
+
+        A failed write is retried next time.
+        """
         latest = max((hour_at for _, hour_at in self.hours), default=0)
         for (namespace, hour_at), hour in list(self.hours.items()):
             if (total := hour.counts.total()) > hour.saved:
                 saving = SaveTallyArgs(
                     tally_id=hour.tally_id, namespace=namespace, hour_at=hour_at, rows=hour.rows()
                 )
-                answer = await self._submit(saving)
-                if isinstance(answer, Exception):
-                    self._fault_log.warn(log, "the tallies were not saved, trying again later", answer)
+                result = await self._submit(saving)
+                if isinstance(result, Exception):
+                    self._fault_log.warn(log, "the tallies were not saved, trying again later", result)
                     return
                 hour.saved = total
             elif hour_at < latest:

@@ -1,7 +1,7 @@
-"""The same rules, inside a transaction that the user began and will end.
+"""Executing commands inside a database transaction that the user controls.
 
-Nothing here is true before that transaction commits, so there are no batches, notifications or layers, and
-the outbox is left to the scanners. Only the store is awaited, so a blocking connection needs no event loop.
+Nothing takes effect until that transaction commits, so there are no batches, notifications or layers, and the
+outbox is left to the background duties. Only the store is awaited, so a sync connection needs no event loop.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ _OUTDATED: Final = "the store was changed from outside its lock. Roll the transa
 
 
 class InlineEngine:
-    """Carries out creations, and commands that a rule alone answers, in one namespace."""
+    """Executes creations, and commands that need only a rule, in one namespace of a user's transaction."""
 
     def __init__(self, store: Borrowed, namespace: str) -> None:
         self.store = store
@@ -42,36 +42,36 @@ class InlineEngine:
 
     @asynccontextmanager
     async def act(self) -> AsyncIterator[None]:
-        """A savepoint: the commands inside take effect together or not at all. See ``Borrowed.begin``."""
+        """Open a savepoint, so that the commands in the block are atomic. See ``Borrowed.begin``."""
         await self.store.begin()
         try:
             yield
         except BaseException:
-            with suppress(errors.FlowFabricError):  # what went wrong first says more
+            with suppress(errors.FlowFabricError):  # the original error is more informative
                 await self.store.undo()
             raise
         await self.store.keep()
 
     async def execute(self, command: Command[R], *, namespace: str | None = None) -> R:
-        """Carry out one command inside ``act``. A refusal is raised."""
+        """Execute one command inside ``act``, raising any refusal."""
         if isinstance(command, CreateExecutionArgs) and has_key(command):
             check(command)
             return cast("R", await create_once(self, command, self._envelope()))
         return (await self.execute_many([command]))[0]
 
     async def execute_many(self, commands: Sequence[Command[R]]) -> list[R]:
-        """Carry out many commands inside ``act``. The first refusal is raised."""
+        """Execute several commands inside ``act``, raising the first refusal."""
         if any(isinstance(command, CreateExecutionArgs) and has_key(command) for command in commands):
             return [await self.execute(command) for command in commands]
-        answers: list[R] = []
-        while rest := commands[len(answers) :]:
+        results: list[R] = []
+        while rest := commands[len(results) :]:
             batch = rest[: batch_size(rest)]
-            answers += map(unwrap, await self.decide([(command, self._envelope()) for command in batch]))
-        return answers
+            results += map(unwrap, await self.decide([(command, self._envelope()) for command in batch]))
+        return results
 
-    async def decide(self, asked: Sequence[tuple[Command[Any], Envelope]]) -> list[Any]:
-        """Run the rules and write their changes. Each command gets its outcome or its refusal."""
-        batch = [Request(command, envelope) for command, envelope in asked]
+    async def decide(self, requests: Sequence[tuple[Command[Any], Envelope]]) -> list[Any]:
+        """Run the rules, write their changes, and return each command's outcome or refusal."""
+        batch = [Request(command, envelope) for command, envelope in requests]
         working_set = WorkingSet()
         await decide(self.store, batch, working_set)
         commit = build_commit([request.work for request in batch], working_set)
@@ -86,5 +86,5 @@ class InlineEngine:
         return Envelope(
             request_id=secrets.token_hex(16),
             namespace=self.namespace,
-            random=random.random(),  # noqa: S311 - spreads retries, guards nothing
+            random=random.random(),  # noqa: S311 - jitter for retries, not cryptography
         )

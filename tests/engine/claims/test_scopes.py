@@ -36,7 +36,7 @@ def walk(existing, reach, limit):
         page = [scope for scope in ordered if place is None or scope > place][:limit]
         reads += 1
         found += [scope for scope in page if reach.serves(scope)]
-        place = reach.behind(page[-1]) if len(page) == limit else None
+        place = reach.skip_after(page[-1]) if len(page) == limit else None
         if place is None:
             return found, reads
 

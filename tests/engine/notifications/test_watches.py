@@ -60,7 +60,7 @@ async def test_what_commits_survive_is_asked_for_again(monkeypatch, caplog) -> N
             while engine.durability == STRONG:
                 await asyncio.sleep(0.001)
         assert engine.durability == WEAK
-    assert "survive level D0 now, and D2 before" in caplog.text
+    assert "durability level is now D0, but was D2" in caplog.text
 
 
 STRONG = Durability(level="D2", store="memory", settings={})

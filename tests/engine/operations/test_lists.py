@@ -206,7 +206,7 @@ class TestSummaries:
                 assert await bed.state(one) is state
 
     async def test_a_rare_lane_is_looked_for_in_bounded_steps(self, bed, monkeypatch):
-        monkeypatch.setattr(lists, "PLACES_PER_CALL", 10)
+        monkeypatch.setattr(lists, "EXAMINED_PER_CALL", 10)
         wanted = await create_later(bed, 1, lane_id="few")
         await create_later(bed, 25, lane_id="many")
         wanted = [*await create_later(bed, 1, lane_id="few"), *wanted]

@@ -1,7 +1,8 @@
-"""Short queues, followed in memory, so that a worker that keeps up need not read them.
+"""In-memory tracking of short queues, so that a worker that keeps up need not read them.
 
-After a read that has found all their work, the commits of this engine and the notices of others say what
-arrives. A notice may still be on its way, so this answers only workers that it will wake.
+Once a read has found all the work in its queues, new arrivals are tracked from this engine's commits and from
+other processes' notifications. A notification may still be in transit, so this is used only for workers that
+the notification will wake.
 """
 
 from __future__ import annotations
@@ -30,14 +31,14 @@ if TYPE_CHECKING:
     from flowfabric.stores.base import Store
 
 FOLLOWED_S: Final = 1.5
-"""For how long one read is built on, since notices may be lost. An idle worker's poll renews it in time."""
+"""How long a read is trusted, since notifications can be lost. An idle worker's poll renews it in time."""
 WAITING_MAX: Final = 128
 SCOPES_MAX: Final = 4_096
-"""Of how many queues it is remembered who follows them."""
+"""The most queues for which the list of following backlogs is cached."""
 
 
 class Candidate(NamedTuple):
-    """An execution that its queue shows as claimable. Sorts in claiming order."""
+    """An execution that is listed as claimable in a queue. Candidates sort in claim order."""
 
     order: int
     execution_id: str
@@ -46,26 +47,29 @@ class Candidate(NamedTuple):
 
 
 class Backlog:
-    """The work that waits in the queues of some workers, as far as it has arrived since they were read."""
+    """The claimable work in the queues of one plan, tracked in memory since they were last read."""
 
-    def __init__(self, reach: QueueMatcher) -> None:
-        self.reach = reach
+    def __init__(self, matcher: QueueMatcher) -> None:
+        self.matcher = matcher
         self.waiting: dict[str, Candidate] = {}
         self.followed_until = 0.0
         self.is_whole = False
-        """Whether all that the read has found was added."""
+        """Whether the results of the last read have been added in full."""
 
     @property
     def is_known(self) -> bool:
-        """Whether there is no other work."""
+        """Whether the backlog is complete and fresh, so that the queues hold no other work."""
         return self.is_whole and time.monotonic() < self.followed_until
 
-    def complete(self, found: Iterable[Candidate]) -> None:
-        """Add what the read has found. What has arrived meanwhile is newer."""
-        self.waiting, self.is_whole = {one.execution_id: one for one in found} | self.waiting, True
+    def complete(self, candidates: Iterable[Candidate]) -> None:
+        """Add the results of the read. Candidates that arrived during the read take precedence."""
+        self.waiting, self.is_whole = (
+            {candidate.execution_id: candidate for candidate in candidates} | self.waiting,
+            True,
+        )
 
     def forget(self) -> None:
-        """Have the queues read again."""
+        """Discard the backlog, so that its queues are read again."""
         self.waiting, self.followed_until, self.is_whole = {}, 0.0, False
 
 
@@ -77,10 +81,10 @@ class Arrivals:
         self._cache = cache
         self._backlogs: WeakSet[Backlog] = WeakSet()
         self._followers: dict[str, list[Backlog]] = {}
-        """By the digest of a queue."""
+        """The backlogs that follow each queue, by the queue's digest."""
 
     def follow(self, backlog: Backlog) -> None:
-        """Begin anew, right before its queues are read."""
+        """Restart tracking a backlog. Call this just before its queues are read."""
         backlog.forget()
         backlog.followed_until = time.monotonic() + FOLLOWED_S
         if backlog not in self._backlogs:
@@ -88,14 +92,14 @@ class Arrivals:
             self._followers.clear()
 
     def forget(self) -> None:
-        """Anything may have arrived."""
+        """Discard all backlogs, because unknown work may have arrived."""
         for backlog in self._backlogs:
             backlog.forget()
 
     def note(self, removed: Iterable[IndexRow], added: Iterable[IndexRow]) -> None:
-        """Take in changed rows of queues and lanes."""
+        """Update the backlogs from removed and added index rows of queues and lanes."""
         for scope, rows in groupby(removed, itemgetter(1)):
-            if backlogs := [one for one in self._following(scope) if one.waiting]:
+            if backlogs := [follower for follower in self._following(scope) if follower.waiting]:
                 for row, backlog in product(rows, backlogs):
                     backlog.waiting.pop(row[3], None)
         for index, scope, order, member in added:
@@ -106,14 +110,14 @@ class Arrivals:
                 if (
                     backlog.followed_until
                     and len(backlog.waiting) < WAITING_MAX
-                    and backlog.reach.serves(scope)
+                    and backlog.matcher.serves(scope)
                 ):
                     backlog.waiting[member] = Candidate(order, member, scope, scope.split(SEPARATOR)[1])
                 else:
                     backlog.forget()
 
     def wanted_of(self, batch: WorkingSet) -> list[IndexRow]:
-        """The rows that a batch will add to followed queues, of work that has never run."""
+        """Return the rows that a batch will add to tracked queues, for executions that have never run."""
         if not self._backlogs:
             return []
         new = [
@@ -128,9 +132,12 @@ class Arrivals:
         return [row for row in rows if any(backlog.is_known for backlog in self._following(row[1]))]
 
     async def load(self, work: dict[str, str]) -> list[IndexRow] | None:
-        """The rows of what others have named, with its records in the cache; None if queues must be read."""
+        """Load and cache the executions named in a notification, and return their queue rows.
+
+        Returns None if the queues have to be read instead.
+        """
         for backlog in self._backlogs:
-            if backlog.waiting:  # they may have claimed it
+            if backlog.waiting:  # another process may have claimed these
                 backlog.forget()
         wanted = []
         for execution_id, queue in work.items():
@@ -139,16 +146,18 @@ class Arrivals:
                     return None
                 wanted += [key_for(Execution, execution_id), key_for(Payload, execution_id)]
         try:
-            found = (await self._store.load(wanted)).rows if wanted else []
+            rows = (await self._store.load(wanted)).rows if wanted else []
         except errors.StoreError:
-            return None  # a claim will meet it too, and report it
-        self._cache.add([row for row in found if row[2] and payload_bytes(row[2]) <= SMALL_BYTES_MAX])
-        return [row for _, _, record in found for row in index_rows(record) if row[0] == ELIGIBLE]
+            return None  # the next claim will hit the same error and report it
+        self._cache.add([row for row in rows if row[2] and payload_bytes(row[2]) <= SMALL_BYTES_MAX])
+        return [row for _, _, record in rows for row in index_rows(record) if row[0] == ELIGIBLE]
 
     def _following(self, scope: str) -> list[Backlog]:
         queue = queue_digest(scope)
         if queue not in self._followers:
             if len(self._followers) >= SCOPES_MAX:
                 self._followers.clear()
-            self._followers[queue] = [one for one in self._backlogs if one.reach.may_serve(scope)]
+            self._followers[queue] = [
+                backlog for backlog in self._backlogs if backlog.matcher.may_serve(scope)
+            ]
         return self._followers[queue]

@@ -1,9 +1,9 @@
-"""Which scopes of the eligible index a worker can serve, and how to walk past the others.
+"""Matching scopes of the eligible index against a worker, and skipping those that it cannot serve.
 
-A scope is a namespace, a lane, and what its work requires, in order: a handler for its kind and
-version, and capabilities. The scopes a worker serves lie scattered among those it does not. From any scope,
-``behind`` tells the next place where one that it serves can be, so a walk costs as many reads as there
-are places to look at, and not as there are scopes.
+A scope consists of a namespace, a lane, and the requirements of its work: a handler for the kind and version,
+then capabilities. The scopes that a worker serves are scattered among the others. From any scope,
+``skip_after`` gives the next position where a served scope could be, so the number of reads in a scan depends
+on the number of such positions, not on the number of scopes.
 """
 
 from __future__ import annotations
@@ -21,30 +21,30 @@ if TYPE_CHECKING:
     from flowfabric.stores.base import Store
 
 LAST: Final = "\x7f"
-"""Sorts behind every lane of a namespace: lanes are made of printable ASCII."""
-BEHIND: Final = " "
-"""The least character of a name. After a part of a scope it sorts behind all scopes with this part."""
+"""A string that sorts after every lane name, since lane names are printable ASCII."""
+AFTER_PREFIX: Final = " "
+"""The lowest character in a name. Appended to a scope prefix, it sorts after all scopes with that prefix."""
 NO_HANDLER: Final = HANDLER + "\U0010ffff"
-"""Sorts behind all handlers, and before the requirements that name none."""
+"""A string that sorts after all handlers, and before requirements without a handler."""
 
 REQUIREMENTS_MAX: Final = 1_024
-"""How many digests are remembered."""
+"""The most capability digests that are cached."""
 
 
 class QueueMatcher:
-    """The scopes of some lanes, of one namespace or of all, that a worker can serve.
+    """Matches the queue scopes that a worker can serve.
 
     Args:
-        namespace: whose work; None for that of all.
-        lanes: from which it claims.
-        capabilities: what it offers.
-        kinds: what it has handlers for; empty for a worker that takes everything.
-        versions: the versions of these handlers, as a mapping or as pairs; 1 where absent.
+        namespace: the worker's namespace, or None for all namespaces.
+        lanes: the lanes that the worker claims from.
+        capabilities: the capabilities that the worker offers.
+        kinds: the kinds that the worker has handlers for; empty to accept every kind.
+        versions: the version of each handler, as a mapping or as pairs. The default is 1.
 
-    >>> reach = QueueMatcher("tenant", ["lane"], {"cpu", "gpu"}, {"mail"})
-    >>> reach.serves(scope_of("tenant", "lane", " mail", "gpu", ""))
+    >>> matcher = QueueMatcher("tenant", ["lane"], {"cpu", "gpu"}, {"mail"})
+    >>> matcher.serves(scope_of("tenant", "lane", " mail", "gpu", ""))
     True
-    >>> reach.behind(scope_of("tenant", "lane", " fax", "")) == scope_of("tenant", "lane", " mail")
+    >>> matcher.skip_after(scope_of("tenant", "lane", " fax", "")) == scope_of("tenant", "lane", " mail")
     True
     """
 
@@ -67,7 +67,7 @@ class QueueMatcher:
 
     @property
     def prefix(self) -> str:
-        """What all scopes within reach begin with."""
+        """The common prefix of all matching scopes."""
         if self.namespace is None:
             return ""
         return (
@@ -76,17 +76,17 @@ class QueueMatcher:
 
     @property
     def start(self) -> str | None:
-        """A place with no scope within reach before it, or None to start at the prefix."""
+        """A cursor that precedes all matching scopes, or None to start at the prefix."""
         if self.namespace is None or len(self.lanes) == 1:
             return None
         return scope_of(self.namespace, self.lanes[0])
 
     def serves(self, scope: str, requirements: Mapping[str, Collection[str]] = MappingProxyType({})) -> bool:
-        """Whether a scope is within reach.
+        """Return whether the worker can serve a scope.
 
         Args:
-            scope: the scope.
-            requirements: the capabilities that digests stand for. One that is not known is out of reach.
+            scope: the scope to test.
+            requirements: the capabilities that each digest stands for. An unknown digest never matches.
         """
         namespace, lane, handler, required = _parts(scope)
         return (
@@ -97,7 +97,7 @@ class QueueMatcher:
         )
 
     def may_serve(self, scope: str) -> bool:
-        """Whether a scope is within reach, or has a digest and so may be."""
+        """Return whether the worker can serve a scope, assuming that it meets any capability digest."""
         known = self._may_serve.get(scope)
         if known is None:
             if len(self._may_serve) >= REQUIREMENTS_MAX:
@@ -105,21 +105,21 @@ class QueueMatcher:
             known = self._may_serve[scope] = self.serves(scope, {_digest_of(scope) or "": ()})
         return known
 
-    def behind(self, scope: str) -> str | None:
-        """The last place behind a scope before the next one within reach; None if none can follow."""
+    def skip_after(self, scope: str) -> str | None:
+        """Return a cursor that skips from a scope to the next possible match, or None if none can follow."""
         namespace, lane, handler, required = _parts(scope)
         if lane in self.lanes:
             if not self._handles(handler):
                 return scope_of(namespace, lane, self._next_handler(*handler))
             if required and required[0].startswith(DIGEST_MARK):
-                return scope  # the next digest may stand for anything
+                return scope  # the next digest could stand for any capabilities
             if self._offered.issuperset(required):
                 return scope
             offered = self._next_offer(required)
             if offered is not None:
                 return scope_of(namespace, lane, *handler, *offered)
             if handler:
-                return scope_of(namespace, lane, *handler) + BEHIND
+                return scope_of(namespace, lane, *handler) + AFTER_PREFIX
         following = _next(self.lanes, lane)
         if following is not None:
             return scope_of(namespace, following)
@@ -132,15 +132,15 @@ class QueueMatcher:
         return name in self._versions and int(version or 1) <= self._versions[name]
 
     def _next_handler(self, handler: str) -> str:
-        """Where to go on after a handler that the worker lacks, or has only in an earlier version."""
+        """Return the next scan position after a handler, or handler version, that the worker lacks."""
         if handler.partition(VERSION_MARK)[0] in self._versions:
-            return handler + BEHIND
+            return handler + AFTER_PREFIX
         return _next(self.handlers, handler) or NO_HANDLER
 
     def _next_offer(self, required: list[str]) -> list[str] | None:
-        """The least list of offered capabilities that sorts behind a list with one that is not."""
-        place = next(place for place, name in enumerate(required) if name not in self._offered)
-        for common in range(place, -1, -1):
+        """Return the lowest list of offered capabilities that sorts after an unmet list of requirements."""
+        unmet = next(index for index, name in enumerate(required) if name not in self._offered)
+        for common in range(unmet, -1, -1):
             following = _next(self.capabilities, required[common])
             if following is not None:
                 return [*required[:common], following]
@@ -148,21 +148,21 @@ class QueueMatcher:
 
 
 def kind_in(scope: str) -> str:
-    """The kind that a scope names, which is a digest for a long one; empty if it names none."""
+    """Return the kind in a scope, or its digest if the kind is long, or "" if the scope has no kind."""
     return "".join(_parts(scope)[2]).removeprefix(HANDLER).partition(VERSION_MARK)[0]
 
 
 def _parts(scope: str) -> tuple[str, str, list[str], list[str]]:
-    """Namespace, lane, the handler if the scope names its kind, and the capabilities or their digest."""
+    """Split a scope into namespace, lane, handler (if any), and capabilities or their digest."""
     namespace, lane, *required = scope.split(SEPARATOR)[:-1]
     handlers = int(bool(required) and required[0].startswith(HANDLER))
     return namespace, lane, required[:handlers], required[handlers:]
 
 
 class Requirements:
-    """What the digests in scopes stand for: long lists of capabilities. One for each engine.
+    """An engine's cache of the long capability lists that scopes abbreviate as digests.
 
-    All work of a scope requires the same, so the first of it tells.
+    All executions in a scope have the same requirements, so a digest is resolved from the first of them.
     """
 
     def __init__(self, store: Store) -> None:
@@ -170,12 +170,14 @@ class Requirements:
         self.known: dict[str, tuple[str, ...]] = {}
 
     async def learn(self, scopes: Iterable[str]) -> None:
-        """Look up what is not known. What somebody takes meanwhile is looked up the next time."""
+        """Resolve unknown digests. A queue that is emptied meanwhile is resolved on a later call."""
         unknown = [scope for scope in scopes if (digest := _digest_of(scope)) and digest not in self.known]
         heads = [row for scope in unknown for row in await self._store.read_index(ELIGIBLE, scope, limit=1)]
         if not heads:
             return
-        for _, _, execution in (await self._store.load(key_for(Execution, one) for _, one in heads)).rows:
+        for _, _, execution in (
+            await self._store.load(key_for(Execution, member) for _, member in heads)
+        ).rows:
             if isinstance(execution, Execution) and execution.requirement:
                 self.known[execution.requirement] = execution.capabilities
         while len(self.known) > REQUIREMENTS_MAX:
@@ -183,12 +185,12 @@ class Requirements:
 
 
 def _digest_of(scope: str) -> str | None:
-    """The digest in the place of a scope's capabilities, if there is one."""
+    """Return the digest that replaces a scope's capabilities, or None."""
     required = _parts(scope)[3] if DIGEST_MARK in scope else None
     return required[0] if required and required[0].startswith(DIGEST_MARK) else None
 
 
 def _next(names: tuple[str, ...], name: str) -> str | None:
-    """The least of the sorted names that is greater than ``name``."""
-    place = bisect_right(names, name)
-    return names[place] if place < len(names) else None
+    """Return the first of the sorted names that is greater than ``name``, or None."""
+    index = bisect_right(names, name)
+    return names[index] if index < len(names) else None

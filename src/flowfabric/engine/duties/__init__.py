@@ -1,8 +1,8 @@
-"""The background duties: one loop each, all of the same shape.
+"""The background duties, each running in its own loop of the same shape.
 
-A duty reads an index of instants up to now and issues one command for each entry. It never
-decides: the command checks again whether something is due. So several processes may scan at
-once, and a stale entry does no harm.
+A duty reads an index of due times up to now, and issues one command per entry. The duty decides nothing: the
+command's rule checks again whether the entry is due. Several processes can therefore run the same duty at
+once, and a stale entry is harmless.
 """
 
 from flowfabric.engine.duties.loop import Scanners

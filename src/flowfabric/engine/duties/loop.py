@@ -1,4 +1,4 @@
-"""The loop that every duty runs in."""
+"""The loop that runs each background duty."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ log = logging.getLogger("flowfabric.scanners")
 
 PAUSE_AFTER_FAULT_MS: Final = 1_000
 STALLED_MS_MIN: Final = 60_000
-"""A duty that has not looked for this long, and for three of its intervals, has stalled."""
+"""A duty has stalled if it has finished no sweep for this long and for three of its intervals."""
 
 
 class Scanners:
@@ -37,11 +37,11 @@ class Scanners:
         self.duties = tuple(duties)
         self._tasks: list[asyncio.Task[None]] = []
         self.cycles: dict[str, int] = {duty.name: 0 for duty in self.duties}
-        """How many sweeps each duty has made."""
+        """The number of sweeps that each duty has finished."""
         self._swept_at: dict[str, float] = {}
 
     def start(self) -> None:
-        """Begin. Starting twice is harmless."""
+        """Start one task per duty. This method is idempotent."""
         if not self._tasks:
             self._swept_at = dict.fromkeys(self.cycles, time.monotonic())
             self._tasks = [
@@ -49,14 +49,14 @@ class Scanners:
             ]
 
     async def stop(self) -> None:
-        """Stop after the commands in flight."""
+        """Cancel the duties' tasks and wait for them to end."""
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
         self._tasks = []
 
     def stalled(self) -> list[str]:
-        """The duties that have ended, or have not finished a sweep for far too long."""
+        """Return the names of the duties whose task has ended or whose last sweep is long overdue."""
         ended = {task.get_name().rpartition(" ")[2] for task in self._tasks if task.done()}
         now = time.monotonic()
         return [
@@ -74,7 +74,7 @@ class Scanners:
                     continue
                 except errors.FlowFabricError as error:
                     self._engine.fault_log.warn(log, f"{duty.name}: the sweep failed, trying again", error)
-                except Exception:  # a duty that ended unseen would leave its work undone for good
+                except Exception:  # a duty that died silently would never do its work again
                     log.exception("%s: the sweep failed unexpectedly", duty.name)
                 if self._engine.observer is not None:
                     for part in duty.parts:
@@ -90,7 +90,7 @@ class Scanners:
             upto = await store.now() - duty.grace_ms
             if upcoming[0][0] <= upto:
                 entries = await _sweep(self._engine, duty, upto)
-                # What became due meanwhile counts; what the sweep has seen and left where it was does not.
+                # Find entries that fell due during the sweep, skipping those that it left in place.
                 upcoming = await store.read_index(duty.index, duty.scope, after=(upto, LAST), limit=1)
                 upto = await store.now() - duty.grace_ms
             pause_ms = max(1, min(pause_ms, upcoming[0][0] - upto)) if upcoming else pause_ms
@@ -103,7 +103,7 @@ class Scanners:
 
 
 async def sweep(engine: Engine, duty: Duty, *, upto: int | None = None) -> int:
-    """Do the duty once for everything that is due now, or ``upto`` an instant. Returns how much that was."""
+    """Run a duty once for all entries due now, or by ``upto``, and return the number of entries."""
     if duty.whole is not None:
         return await duty.whole(engine)
     if upto is None:
@@ -112,15 +112,16 @@ async def sweep(engine: Engine, duty: Duty, *, upto: int | None = None) -> int:
 
 
 async def _sweep(engine: Engine, duty: Duty, upto: int) -> Counter[str]:
-    """Move on behind each page, so that entries which stay put never starve the others."""
+    """Process the due entries page by page, always advancing so that stuck entries starve no others."""
     store, seen = engine.store, Counter[str]()
     urgent = [timer for timer in duty.timers if timer.name != "delayed_promoter"]
     overtaken_upto = overtake_at = upto
     async for page in index_pages(store, duty.index, duty.scope, duty.page, upto=upto):
-        seen += await _carry_out(engine, duty.parts, await entries_of(store, duty, page), upto)
+        seen += await _process_entries(engine, duty.parts, await entries_of(store, duty, page), upto)
         if urgent and len(page) == duty.page and (now := await store.now()) >= overtake_at:
-            # Any number of delays may end at once, and leases and timeouts must not wait behind them.
-            # These are found among what runs, which the workers' slots bound, and what has come due since.
+            # Any number of delays can end at once, and lease expiries and timeouts must not queue after them.
+            # Look for those among the active executions, which workers' slots bound, and among newly due
+            # entries.
             sources = [
                 index_pages(store, ACTIVE, lane, duty.page) for lane in await scopes_in(engine, ACTIVE, None)
             ]
@@ -129,16 +130,16 @@ async def _sweep(engine: Engine, duty: Duty, upto: int) -> Counter[str]:
             )
             for source in sources:
                 async for rows in source:
-                    seen += await _carry_out(engine, urgent, await entries_of(store, duty, rows), now)
-                    await asyncio.sleep(0)  # an embedded store does not let others run by itself
+                    seen += await _process_entries(engine, urgent, await entries_of(store, duty, rows), now)
+                    await asyncio.sleep(0)  # an embedded store never yields to the event loop by itself
             overtaken_upto, overtake_at = now, await store.now() + duty.interval_ms
     return seen
 
 
-async def _carry_out(
+async def _process_entries(
     engine: Engine, parts: Iterable[Duty], entries: list[tuple[int, str, str]], upto: int
 ) -> Counter[str]:
-    """Issue a command for each entry that is due. Returns how many there were for each part of a duty."""
+    """Issue a command for each due entry, and return the number of entries for each part of the duty."""
     seen = Counter[str]()
     for part in parts:
         if not (members := [member for at, name, member in entries if name == part.name and at <= upto]):
@@ -146,26 +147,28 @@ async def _carry_out(
         seen[part.name] = len(members)
         for command in filter(None, (part.command, part.forget)):
             commands = [command(member) for member in members]
-            answers = await (
+            results = await (
                 part.execute(engine, commands) if part.execute else engine.execute_unrestricted(commands)
             )
-            for member, answer in zip(members.copy(), answers, strict=True):
-                if isinstance(answer, Exception):
-                    engine.fault_log.warn(log, f"{part.name}: {member}", answer)
+            for member, result in zip(members.copy(), results, strict=True):
+                if isinstance(result, Exception):
+                    engine.fault_log.warn(log, f"{part.name}: {member}", result)
                     members.remove(member)
     return seen
 
 
 async def entries_of(store: Store, duty: Duty, rows: list[tuple[int, str]]) -> list[tuple[int, str, str]]:
-    """What some rows of a duty's index stand for: instants, each with a part of the duty and a member."""
+    """Expand rows of a duty's index to entries of the form (due time, name of the duty part, member)."""
     if not duty.timers or not rows:
         return [(at, duty.name, member) for at, member in rows]
     try:
         loaded = await store.load([key_for(Execution, member) for _, member in rows])
     except errors.StoreCorrupt as error:
-        if len(rows) > 1:  # a damaged record stops no other's timers
+        if len(rows) > 1:  # one corrupt record must not stop the timers of the others
             return [entry for row in rows for entry in await entries_of(store, duty, [row])]
         log.warning("%s: %s", duty.name, error)
         return []
     executions = [record for _, _, record in loaded.rows if isinstance(record, Execution)]
-    return sorted((at, name, one.execution_id) for one in executions for at, name in timers_of(one))
+    return sorted(
+        (at, name, execution.execution_id) for execution in executions for at, name in timers_of(execution)
+    )

@@ -1,4 +1,4 @@
-"""Every duty, as data: which index tells what is due, and which command acts on it."""
+"""The table of background duties: for each, the index of its due entries and the command to run on them."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from flowfabric.engine.engine import Engine
 
 HEADROOM_PAGES: Final = 100
-"""How many pages of those that wait one sweep lets go."""
+"""The most pages of blocked executions that one sweep releases."""
 PAGE: Final = 100
 
 
@@ -41,31 +41,31 @@ class Duty(msgspec.Struct, frozen=True):
     name: str
     index: str
     interval_ms: int
-    """The longest pause between two sweeps; the next entry, or a wake-up, ends it sooner."""
+    """The longest pause between two sweeps. The next due entry or a notification ends it earlier."""
     command: Callable[[str], Command[Any]] | None = None
-    """Makes the command for one index member."""
+    """A function that builds the command for one index member."""
     forget: Callable[[str], Command[Any]] | None = None
-    """Makes the command that removes the entry, if ``command`` cannot: it lies in another partition."""
+    """A function that builds the command to remove the entry, when ``command`` runs in another partition."""
     scope: str = ""
     grace_ms: int = 0
-    """How long after its instant an entry is due."""
+    """How long after its indexed time an entry becomes due."""
     page: int = PAGE
-    """How many entries are done side by side."""
+    """The number of entries that are processed together."""
     execute: Callable[[Engine, list[Command[Any]]], Awaitable[list[Any]]] | None = None
-    """Carries out the commands of a page, where that is cheaper than one by one."""
+    """A function that executes a whole page of commands, where that is cheaper than one at a time."""
     whole: Callable[[Engine], Awaitable[int]] | None = None
-    """Does the duty without an index of instants. Returns how much there was to do."""
+    """A function that runs a duty that has no index of due times, and returns the amount of work done."""
     timers: tuple[Duty, ...] = ()
-    """In the place of ``command``: what to do for each of ``indexes.timers_of`` an execution, by its name."""
+    """Used instead of ``command``: one sub-duty for each timer name that ``indexes.timers_of`` returns."""
 
     @property
     def parts(self) -> tuple[Duty, ...]:
-        """What settings and metrics know this duty as."""
+        """The duties that appear by name in settings and metrics: the timers, or else this duty itself."""
         return self.timers or (self,)
 
 
 def _each(command: type[Command[Any]], **fields: Any) -> Callable[[str], Command[Any]]:
-    """Makes commands whose first field names the index member."""
+    """Return a function that builds this command with an index member as its first field."""
     return lambda member: command(**{command.__struct_fields__[0]: member}, **fields)
 
 
@@ -122,7 +122,7 @@ _ALWAYS: Final = (
     Duty("worker_registry_ttl_sweep", indexes.DUE_WORKER, 30_000, _each(commands.ExpireWorkerArgs)),
     Duty("worker_death", indexes.DUE_WORKER_DEATH, 5_000, _each(commands.SettleWorkerDeathArgs)),
 )
-"""The duties that nobody can set."""
+"""The duties that do not depend on the arguments of ``duties``."""
 
 
 def duties(
@@ -131,12 +131,12 @@ def duties(
     retention_ms: int | None = RETENTION_MS,
     failed_retention_ms: int | None = None,
 ) -> tuple[Duty, ...]:
-    """All duties of an engine.
+    """Return all duties of an engine.
 
     Args:
-        reclaim_grace_ms: how long a lapsed lease keeps others from reclaiming the execution.
-        retention_ms: how long what has ended is kept; None keeps it for ever.
-        failed_retention_ms: how long what has failed or expired is kept; None for as long as the rest.
+        reclaim_grace_ms: how long after a lease expires before other workers may reclaim the execution.
+        retention_ms: how long finished executions and flows are kept; None keeps them for ever.
+        failed_retention_ms: how long failed or expired ones are kept; None means ``retention_ms``.
     """
     due, expire = indexes.DUE_EXECUTION, partial(_each, ExpireExecutionArgs)
     timers = (
@@ -156,10 +156,10 @@ def _of_timers(timers: tuple[Duty, ...]) -> Duty:
     return Duty(name="execution_timers", index=indexes.DUE_EXECUTION, interval_ms=interval_ms, timers=timers)
 
 
-def with_intervals(found: Iterable[Duty], intervals: Mapping[str, int | None]) -> tuple[Duty, ...]:
-    """The duties with other intervals in milliseconds, by their names. None leaves one out."""
+def with_intervals(all_duties: Iterable[Duty], intervals: Mapping[str, int | None]) -> tuple[Duty, ...]:
+    """Return the duties with their intervals overridden by name, in milliseconds. None disables a duty."""
     chosen = []
-    for duty in found:
+    for duty in all_duties:
         if duty.timers:
             if timers := with_intervals(duty.timers, intervals):
                 chosen.append(_of_timers(timers))
@@ -169,7 +169,7 @@ def with_intervals(found: Iterable[Duty], intervals: Mapping[str, int | None]) -
 
 
 def retention_duties(retention_ms: int, failed_retention_ms: int | None = None) -> tuple[Duty, ...]:
-    """Those that remove what ended longer ago, the oldest first, and the events of that time."""
+    """Return the duties that delete executions, flows and events past their retention, oldest first."""
     trim = partial(_each, retention_ms=retention_ms, failed_retention_ms=failed_retention_ms)
     of_executions = Duty("retention_trimmer", indexes.RETENTION, 60_000, trim(commands.TrimExecutionArgs))
     of_executions = replace(of_executions, page=RETENTION_PAGE, execute=trim_executions)

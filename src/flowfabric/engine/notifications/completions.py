@@ -1,8 +1,8 @@
-"""Who waits for the end of an execution, when another process has changed anything.
+"""Waking the tasks that wait for executions to finish, after another process has changed the store.
 
-Whoever is woken asks for all that is to be known of an execution. Where many wait, a busy process elsewhere
-would have all of them ask after each of its commits. So their executions are looked at together then, and
-those are woken whose execution has ended. Few wake as quickly as they could be looked after.
+Each woken task reloads the full state of its execution. With many waiters, every commit of a busy process
+elsewhere would trigger all these reloads. Their executions are therefore loaded in bulk, and only the waiters
+of finished executions are woken. With few waiters, it is as quick to wake them all.
 """
 
 from __future__ import annotations
@@ -24,20 +24,20 @@ if TYPE_CHECKING:
     from flowfabric.stores.base import Store
 
 FEW: Final = 8
-"""How many executions are waited for at most if all who wait are woken."""
+"""Up to this many awaited executions, all waiters are woken instead of being checked in bulk."""
 LOADED_AT_ONCE: Final = 256
 REST_S: Final = 0.01
-"""How long a look is behind the one before it at least, however often something changes."""
+"""The minimum pause between two bulk checks, however often the store changes."""
 
 log = logging.getLogger("flowfabric.engine")
 
 
 class CompletionWaiters:
-    """Looks after those who wait, where they are many.
+    """Checks awaited executions in bulk when there are many.
 
     Args:
-        store: where their executions are looked at.
-        notifier: where they wait.
+        store: the store to load the executions from.
+        notifier: the notifier that the waiters are subscribed to.
     """
 
     def __init__(self, store: Store, notifier: Notifier, fault_log: FaultLog) -> None:
@@ -47,14 +47,14 @@ class CompletionWaiters:
         self._changed = asyncio.Event()
 
     def open(self) -> None:
-        """Begin anew. The event loop may be another one from now on."""
+        """Reset the state, since the engine may now run in another event loop."""
         self._changed = asyncio.Event()
 
     def handle_foreign_change(self) -> Collection[str]:
-        """Look after those who wait, because anything may have changed.
+        """Schedule a bulk check after another process has changed the store.
 
         Returns:
-            Their topics; none if they are few, and have to be woken.
+            The topics that the check covers. Empty if there are few waiters, which the caller must then wake.
         """
         topics = self._notifier.waited_for(ENDED)
         if len(topics) <= FEW:
@@ -63,7 +63,7 @@ class CompletionWaiters:
         return topics
 
     async def watch(self) -> None:
-        """Do that for as long as the engine runs."""
+        """Run the scheduled bulk checks until cancelled."""
         while True:
             await self._changed.wait()
             self._changed.clear()
@@ -72,13 +72,13 @@ class CompletionWaiters:
                 await self._wake([topic.removeprefix(ENDED) for topic in topics])
             except errors.FlowFabricError as error:
                 self._fault_log.warn(
-                    log, "cannot see what has ended, all who wait for that look for themselves", error
+                    log, "cannot check which executions have ended, waking all their waiters", error
                 )
                 self._notifier.publish(topics)
             await asyncio.sleep(REST_S)
 
     async def _wake(self, execution_ids: Sequence[str]) -> None:
-        """Wake those whose execution has ended, or is not there."""
+        """Wake the waiters of the executions that have finished or do not exist."""
         for start in range(0, len(execution_ids), LOADED_AT_ONCE):
             part = execution_ids[start : start + LOADED_AT_ONCE]
             loaded = await self._store.load([key_for(Execution, execution_id) for execution_id in part])

@@ -1,4 +1,4 @@
-"""Wakes whoever waits inside this process. A wake-up says «look again», never what was changed."""
+"""In-process publish and subscribe. A notification carries no data; it only prompts a fresh read."""
 
 from __future__ import annotations
 
@@ -34,11 +34,11 @@ _EXECUTION: Final = key_for(Execution, "")
 
 SCOPES_MAX: Final = 4_096
 NEAR_MS: Final = 5_000
-"""What becomes due later than this is found in time without waking anybody."""
+"""Entries due later than this need no notification, because the duties' regular sweeps find them in time."""
 
 
 def _executions_of(commit: Commit) -> Iterator[str]:
-    """Executions to which something has happened."""
+    """Yield the topics of the executions that a commit changed."""
     for execution_id in {event.execution_id for event in commit.events}:
         yield execution_topic(execution_id)
     for change in commit.changes:
@@ -49,28 +49,31 @@ def _executions_of(commit: Commit) -> Iterator[str]:
 
 
 def _journals_of(commit: Commit) -> Iterator[str]:
-    """Executions that have recorded something."""
+    """Yield the topics of the journals that a commit wrote to."""
     for change in commit.changes:
         if isinstance(change.record, JournalRecord):
             yield journal_topic(change.record.execution_id)
 
 
 def _ended_of(commit: Commit) -> Iterator[str]:
-    """Executions that have ended."""
+    """Yield the topics of the executions that a commit ended."""
     for event in commit.events:
         if event.family is Family.COMPLETION:
             yield ended_topic(event.execution_id)
 
 
 def _flows_of(commit: Commit) -> Iterator[str]:
-    """Flows that have changed."""
+    """Yield the topics of the flows that a commit changed."""
     for change in commit.changes:
         if isinstance(change.record, (Flow, FlowProgress)):
             yield flow_topic(change.record.flow_id)
 
 
 def _due_of(commit: Commit) -> Iterator[str]:
-    """Duties with something due soon. Not for what is owed: whoever delivers that wakes them for the rest."""
+    """Yield the topics of the duties that have an entry due soon.
+
+    Outbox entries that are already due are skipped: their dispatcher wakes the duty for any that it leaves.
+    """
     for index, _, sort, _ in commit.rows_added:
         if (
             index.startswith("due_")
@@ -81,7 +84,7 @@ def _due_of(commit: Commit) -> Iterator[str]:
 
 
 def _feeds_of(commit: Commit) -> Iterator[str]:
-    """Feeds that have news."""
+    """Yield the topics of the feeds that have new events."""
     if commit.events:
         yield EVENTS
     for family, namespace in {(event.family, event.namespace) for event in commit.events}:
@@ -96,7 +99,7 @@ _TOPICS_OF: Final = {
     "due": _due_of,
     EVENTS: _feeds_of,
 }
-"""How the topics of each kind, the first part of their names, follow from a commit."""
+"""For each kind of topic (the first part of its name), the function that derives topics from a commit."""
 
 
 def _kind_of(topic: str) -> str:
@@ -104,50 +107,52 @@ def _kind_of(topic: str) -> str:
 
 
 class Notifier:
-    """Topics and those who wait for them."""
+    """The topics of one engine and their subscriptions."""
 
     def __init__(self) -> None:
         self._waiters: dict[str, set[Subscription]] = {}
         self._kinds: Counter[str] = Counter()
-        """How many topics of each kind somebody waits for."""
+        """The number of subscribed topics of each kind."""
         self.workers: dict[str, Subscription] = {}
-        """The workers that listen here, by instance id."""
+        """The subscriptions of workers, by worker instance id."""
         self._planned: set[str] = set()
         self._serving: dict[str, list[Subscription]] = {}
-        """Who waits for work in a queue, by its scope."""
+        """A cache of the subscriptions that wait for work in each queue, by scope."""
         self._closed = False
         self._loop: asyncio.AbstractEventLoop | None = None
-        """Where topics are published, once it is known."""
+        """The event loop in which topics are published, once it is known."""
 
     def publish(self, topics: Iterable[str]) -> None:
-        """Wake everyone who waits for one of the topics."""
+        """Wake every subscriber of these topics."""
         for topic in topics:
             for waiter in self._waiters.get(topic, ()):
                 waiter.is_informed = False
                 waiter.waker.set()
 
     def publish_commit(self, commit: Commit) -> None:
-        """Wake everyone who waits for something that a commit has done."""
+        """Wake the subscribers of all topics that a commit affects."""
         for kind, topics_of in _TOPICS_OF.items():
             if self._kinds[kind]:
                 self.publish(topics_of(commit))
         self.publish_work(commit.rows_added)
 
     def publish_work(self, rows: Iterable[IndexRow]) -> None:
-        """Wake those who serve the queues or lanes with these new rows, which the claim planner knows of."""
+        """Wake the workers that serve these new queue or lane rows. The claim planner has seen the rows."""
         for index, scope in {row[:2] for row in rows if row[0] in (ELIGIBLE, LANES)}:
             if scope not in self._serving:
                 if len(self._serving) >= SCOPES_MAX:
                     self._serving.clear()
                 waiters = self._waiters.get(claimable_topic(*scope.split(SEPARATOR)[:2]), ())
                 self._serving[scope] = [
-                    one for one in waiters if index == LANES or one.serves is None or one.serves(scope)
+                    subscription
+                    for subscription in waiters
+                    if index == LANES or subscription.serves is None or subscription.serves(scope)
                 ]
             for waiter in self._serving[scope]:
                 waiter.waker.set()
 
     def publish_later(self, topic: str, delay_ms: int) -> None:
-        """Publish a topic after a delay, unless that is planned already."""
+        """Publish a topic after a delay, unless it is already scheduled."""
 
         def publish() -> None:
             self._planned.discard(topic)
@@ -158,53 +163,54 @@ class Notifier:
             asyncio.get_running_loop().call_later(delay_ms / 1_000, publish)
 
     def publish_all(self) -> None:
-        """Wake everyone: another process may have changed anything."""
+        """Wake every subscriber."""
         self.publish(list(self._waiters))
 
-    def waited_for(self, beginning: str) -> list[str]:
-        """The topics of one kind that somebody waits for, by the beginning of their names."""
-        if not self._kinds[_kind_of(beginning)]:
+    def waited_for(self, prefix: str) -> list[str]:
+        """Return the subscribed topics of one kind that start with a prefix."""
+        if not self._kinds[_kind_of(prefix)]:
             return []
-        return [topic for topic in self._waiters if topic.startswith(beginning)]
+        return [topic for topic in self._waiters if topic.startswith(prefix)]
 
     def publish_foreign_change(self, *, sparing: Collection[str] = ()) -> None:
-        """Wake everyone but the background duties: another process may have changed anything.
+        """Wake all subscribers except the background duties, after a change by another process.
 
-        The duties look by themselves, and so does the process that made the change; a busy one
-        would otherwise make all duties of all others sweep after each of its commits.
+        The duties poll on their own, and the process that made the change runs duties too. Otherwise each
+        commit
+        of a busy process would trigger a sweep of every duty in every other process.
 
         Args:
-            sparing: topics that somebody else looks after.
+            sparing: topics to skip, because the caller handles them separately.
         """
         spared = frozenset(sparing)
         self.publish([topic for topic in self._waiters if not topic.startswith(DUE) and topic not in spared])
 
     @property
     def closed(self) -> bool:
-        """True once the engine stops; there is nothing to wait for any more."""
+        """Whether the engine has stopped, so that no more notifications will come."""
         return self._closed
 
     def open(self) -> None:
-        """Begin, or begin again after the engine was stopped."""
+        """Open the notifier in the running event loop, or reopen it after the engine was stopped."""
         self._closed = False
         self._planned.clear()
         self._loop = running_loop()
 
     def close(self) -> None:
-        """Wake everyone for the last time."""
+        """Close the notifier, waking every subscriber one last time."""
         self._closed = True
         self.publish_all()
 
     def subscribe(
         self, *topics: str, worker: str = "", serves: Callable[[str], bool] | None = None
     ) -> Subscription:
-        """Begin to listen. What happens from now on sets the subscription's event."""
+        """Subscribe to topics. Every later notification sets the subscription's event."""
         subscription = Subscription(self, topics)
         subscription.worker, subscription.serves = worker, serves
         if subscription.loop is self._loop or self._loop is None:
             self._add(subscription)
-        else:  # not here, where another thread would change what is just being walked over
-            subscription.waker = DistantEvent(subscription.event, subscription.loop)
+        else:  # Add it on the owning loop, which may be iterating over the subscriptions.
+            subscription.waker = CrossLoopEvent(subscription.event, subscription.loop)
             _call_in(self._loop, self._add, subscription)
         return subscription
 
@@ -222,7 +228,6 @@ class Notifier:
             subscription.waker.set()
 
     def unsubscribe(self, subscription: Subscription) -> None:
-        """Stop listening."""
         if subscription.waker is subscription.event:
             self._remove(subscription)
         else:
@@ -242,33 +247,33 @@ class Notifier:
 
 
 class Waker(Protocol):
-    """What is set when a topic is published."""
+    """The event-like object that is set when a topic is published."""
 
     def set(self) -> None:
-        """Wake who waits."""
+        """Wake the subscriber."""
 
 
-class DistantEvent:
-    """The event of somebody who waits in another event loop."""
+class CrossLoopEvent:
+    """A proxy for the event of a subscriber in another event loop."""
 
     def __init__(self, event: asyncio.Event, loop: asyncio.AbstractEventLoop | None) -> None:
         self._event = event
         self._loop = loop
 
     def set(self) -> None:
-        """Set it there."""
+        """Set the event in its own loop."""
         _call_in(self._loop, self._event.set)
 
 
 def _call_in(loop: asyncio.AbstractEventLoop | None, call: Callable[..., object], *args: object) -> None:
-    """Have something done in a loop. If that has ended, nobody waits there any more."""
+    """Schedule a call in an event loop. A closed loop is ignored, since it has no subscribers left."""
     with suppress(RuntimeError):
         if loop is not None:
             loop.call_soon_threadsafe(call, *args)
 
 
 class Subscription:
-    """An interest in some topics. Use it as a context manager."""
+    """A subscription to some topics. Use it as a context manager."""
 
     def __init__(self, notifier: Notifier, topics: tuple[str, ...]) -> None:
         self.topics = topics
@@ -276,11 +281,11 @@ class Subscription:
         self.loop = running_loop()
         self.waker: Waker = self.event
         self.serves: Callable[[str], bool] | None = None
-        """Narrows the topic of a lane to some of its queues, by their scopes."""
+        """A filter on queue scopes, which narrows a lane's topic to some of its queues."""
         self.worker = ""
-        """The instance id of the worker that claims whenever this wakes it."""
+        """The instance id of the worker that claims work when this subscription wakes, if any."""
         self.is_informed = False
-        """Whether nothing but ``publish_work`` has woken it since its last claim, not even a timeout."""
+        """Whether only ``publish_work`` has woken the worker since its last claim, not even a timeout."""
         self._notifier = notifier
 
     def __enter__(self) -> Self:
@@ -290,7 +295,7 @@ class Subscription:
         self._notifier.unsubscribe(self)
 
     async def wait(self, timeout_ms: float | None) -> bool:
-        """Wait for a wake-up since the last call. Returns False when the time is over."""
+        """Wait for a notification since the last call. Return False on timeout."""
         try:
             if not self.event.is_set():
                 async with asyncio.timeout(None if timeout_ms is None else timeout_ms / 1_000):

@@ -1,4 +1,4 @@
-"""The names of the topics that the notifier publishes, for those who wait for something."""
+"""The names of the topics that the notifier publishes."""
 
 from __future__ import annotations
 
@@ -11,39 +11,39 @@ CLAIMABLE: Final = "claimable/"
 DUE: Final = "due/"
 ENDED: Final = "ended/"
 EVENTS: Final = "events"
-"""The topic that every commit with events wakes."""
+"""The topic published by every commit that has events."""
 
 
 def claimable_topic(namespace: str, lane_id: str) -> str:
-    """Woken when work in this lane becomes claimable, or the lane itself is changed."""
+    """Return the topic published when work in a lane becomes claimable, or the lane itself changes."""
     return f"{CLAIMABLE}{len(namespace)}/{namespace}/{lane_id}"
 
 
 def execution_topic(execution_id: str) -> str:
-    """Woken when anything happens to this execution, its stream included."""
+    """Return the topic published on any change to an execution, including its stream."""
     return f"execution/{execution_id}"
 
 
 def journal_topic(execution_id: str) -> str:
-    """Woken when this execution records a step, which changes nothing else about it."""
+    """Return the topic published when an execution writes a journal entry, which changes nothing else."""
     return f"journal/{execution_id}"
 
 
 def flow_topic(flow_id: str) -> str:
-    """Woken when this flow changes, or one of its members has ended."""
+    """Return the topic published when a flow changes or one of its members ends."""
     return f"flow/{flow_id}"
 
 
 def ended_topic(execution_id: str) -> str:
-    """Woken when this execution ends."""
+    """Return the topic published when an execution ends."""
     return ENDED + execution_id
 
 
 def feed_topic(family: Family, namespace: str) -> str:
-    """Woken when a namespace has a new event of this family."""
+    """Return the topic published when a namespace has a new event of this family."""
     return f"{EVENTS}/{family}/{namespace}"
 
 
 def due_topic(index: str) -> str:
-    """Woken when an index of instants gets an entry that is due soon, maybe before all others."""
+    """Return the topic published when an index of due times gets an entry that is due soon."""
     return DUE + index

@@ -1,4 +1,4 @@
-"""What an engine looks at all the time: changes by other processes, and what a commit survives."""
+"""An engine's background watches, for changes by other processes and for the store's durability."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ if TYPE_CHECKING:
     from flowfabric.stores.base import Store
 
 ATTEST_S: Final = 60
-"""How often the store is asked again what an acknowledged commit survives."""
+"""The interval between checks of the store's durability."""
 WATCH_MS: Final = 1_000
-"""How long one look for changes by other processes takes at most, and the pause after a fault."""
+"""The timeout of one wait for changes by other processes, and the pause after an error."""
 
 log = logging.getLogger("flowfabric.engine")
 
@@ -39,9 +39,10 @@ class Watched(Protocol):
 
 
 async def watch_store(engine: Watched) -> None:
-    """Wake those who wait in this process whenever another process has changed the store.
+    """Wake this process's subscribers whenever another process changes the store.
 
-    ``engine.replaced`` is set once another store has its place; whoever waits is woken then to hear of it.
+    If the store has been replaced by another, set ``engine.replaced`` and wake the subscribers, so that they
+    notice it.
     """
     store, notifier, completions = engine.store, engine.notifier, engine.completions
     pop_new_work = getattr(store, "pop_new_work", lambda: None)
@@ -57,20 +58,20 @@ async def watch_store(engine: Watched) -> None:
             notifier.publish_foreign_change()
             await asyncio.sleep(WATCH_MS / 1_000)
         except errors.StoreError as error:
-            engine.fault_log.warn(log, "cannot look for changes by other processes, trying again", error)
+            engine.fault_log.warn(log, "cannot watch for changes by other processes, trying again", error)
             await asyncio.sleep(WATCH_MS / 1_000)
-        except Exception:  # a watch that ended unseen would leave everyone here asleep
-            log.exception("looking for changes by other processes failed unexpectedly")
+        except Exception:  # if this watch died silently, subscribers would never be woken
+            log.exception("watching for changes by other processes failed unexpectedly")
             await asyncio.sleep(WATCH_MS / 1_000)
 
 
 async def watch_durability(engine: Watched) -> None:
-    """Keep ``durability`` true: the owner of a server may change what commits survive."""
+    """Keep ``engine.durability`` up to date, since a database server's settings can change at run time."""
     while True:
         await asyncio.sleep(ATTEST_S)
         try:
             await engine.attest()
         except errors.StoreError as error:
-            engine.fault_log.warn(log, "cannot learn what a commit survives, trying again", error)
-        except Exception:  # a watch that ended unseen would leave the old answer standing
-            log.exception("learning what a commit survives failed unexpectedly")
+            engine.fault_log.warn(log, "cannot check the store's durability, trying again", error)
+        except Exception:  # if this watch died silently, the durability would go stale
+            log.exception("checking the store's durability failed unexpectedly")

@@ -1,9 +1,9 @@
-"""Asking budgets and quota policies before work is given to a worker.
+"""Checking budgets and quota policies before work is given to a worker.
 
-The rules decide; this module only carries their answers between the partitions. A claim that lacks
-the admission of its quota policy is refused and says so: the admission is asked for, and the claim
-made again. Work for which there is no headroom is held back. Claims that are not refused for these
-reasons, and so all work without budgets and quota policies, pay nothing.
+The rules decide; this module only passes their results between partitions. A claim without an admission from
+its quota policy is refused with ``AdmissionMissing``; the admission is then requested and the claim retried.
+Work without headroom is blocked. Claims that are not refused for these reasons incur no extra cost, which
+includes all work without budgets and quota policies.
 """
 
 from __future__ import annotations
@@ -39,89 +39,93 @@ NO_HEADROOM: Final = (
     errors.ConcurrencyLimitExceeded,
     errors.QuotaPolicyNotFound,
 )
-"""Refusals after which work is held back until there is headroom."""
+"""The refusals after which an execution is blocked until there is headroom."""
 ADMISSIONS_MAX: Final = 3
-"""How often one claim asks for admission. Room may return, or an admission lapse, before the claim."""
+"""The most admission requests per claim. Capacity can return, or an admission expire, before the claim."""
 
 
 async def claim_admitted(
     engine: Context, commands: Sequence[ClaimCandidateArgs], envelope: Envelope
 ) -> list[ClaimCandidateResult | Exception]:
-    """Claim candidates, asking for the admissions that they need. Holds back what is refused.
+    """Claim candidates, requesting any admissions that they need and blocking those without headroom.
 
-    A fault while asking is the answer to the claim: nothing is claimed that was not admitted.
+    An error during admission becomes the claim's result, so nothing is claimed without being admitted.
     """
-    answers = await _claim(engine, commands, envelope)
-    unasked = [place for place, answer in enumerate(answers) if isinstance(answer, errors.AdmissionMissing)]
-    if unasked:
-        asking, again = [_question(answers[at]) for at in unasked], [commands[at] for at in unasked]
-        admissions = await engine.execute_many(asking, namespace=envelope.namespace)
-        claimed = await _claim(engine, again, envelope)
-        for place, admission, answer in zip(unasked, admissions, claimed, strict=True):
-            answers[place] = admission if isinstance(admission, Exception) else answer
+    results = await _claim(engine, commands, envelope)
+    missing = [at for at, result in enumerate(results) if isinstance(result, errors.AdmissionMissing)]
+    if missing:
+        checks, retries = [_admission_check(results[at]) for at in missing], [commands[at] for at in missing]
+        admissions = await engine.execute_many(checks, namespace=envelope.namespace)
+        claimed = await _claim(engine, retries, envelope)
+        for index, admission, result in zip(missing, admissions, claimed, strict=True):
+            results[index] = admission if isinstance(admission, Exception) else result
     refused = [
         BlockForHeadroomArgs(execution_id=command.execution_id, policies=command.policies)
-        for command, answer in zip(commands, answers, strict=True)
-        if isinstance(answer, NO_HEADROOM)
+        for command, result in zip(commands, results, strict=True)
+        if isinstance(result, NO_HEADROOM)
     ]
     if refused:
         await block_for_headroom(engine, refused, envelope)
-    return answers
+    return results
 
 
 async def _claim(
     engine: Context, commands: Sequence[ClaimCandidateArgs], envelope: Envelope
 ) -> list[ClaimCandidateResult | Exception]:
-    """Ask once more where the reply was lost, or work that was claimed would wait for its lease to lapse."""
+    """Execute claims, retrying once after a lost response so that no claimed work waits out its lease."""
 
-    async def ask(asked: Sequence[ClaimCandidateArgs]) -> list[ClaimCandidateResult | Exception]:
-        request_ids = [command.lease_id for command in asked]
-        return await engine.execute_many(asked, request_ids=request_ids, namespace=envelope.namespace)
+    async def send(batch: Sequence[ClaimCandidateArgs]) -> list[ClaimCandidateResult | Exception]:
+        request_ids = [command.lease_id for command in batch]
+        return await engine.execute_many(batch, request_ids=request_ids, namespace=envelope.namespace)
 
-    answers = await ask(commands)
-    if lost := [at for at, answer in enumerate(answers) if type(answer) is errors.StoreUnreachable]:
-        for at, answer in zip(lost, await ask([commands[at] for at in lost]), strict=True):
-            answers[at] = answer
-    return answers
+    results = await send(commands)
+    if lost := [at for at, result in enumerate(results) if type(result) is errors.StoreUnreachable]:
+        for at, result in zip(lost, await send([commands[at] for at in lost]), strict=True):
+            results[at] = result
+    return results
 
 
 async def block_for_headroom(
     engine: Context, commands: Sequence[BlockForHeadroomArgs], envelope: Envelope
 ) -> set[str]:
-    """Hold back that of the work for which there is no headroom. Returns what is blocked now."""
-    answers = await engine.execute_many(commands, namespace=envelope.namespace)
+    """Block those executions that have no headroom, and return the ids of the ones now blocked."""
+    results = await engine.execute_many(commands, namespace=envelope.namespace)
     subjects = {
-        command.execution_id: answer.subject
-        for command, answer in zip(commands, answers, strict=True)
-        if isinstance(answer, BlockedForHeadroom) and answer.action == "blocked"
+        command.execution_id: result.subject
+        for command, result in zip(commands, results, strict=True)
+        if isinstance(result, BlockedForHeadroom) and result.action == "blocked"
     }
-    # A commit rests on a record in another shard with a gap: headroom may have returned in between, and
-    # found nobody who waits.
+    # A commit cannot atomically check a record in another shard. Headroom may have returned in between,
+    # when there was no waiter to unblock yet, so check again.
     shard_of = engine.store.place_of
-    apart = {one: key for one, key in subjects.items() if shard_of(key) != shard_of(key_for(Execution, one))}
+    cross_shard = {
+        execution_id: key
+        for execution_id, key in subjects.items()
+        if shard_of(key) != shard_of(key_for(Execution, execution_id))
+    }
     try:
-        found = await load_records(engine.store, list(apart.values()))
+        records = await load_records(engine.store, list(cross_shard.values()))
         unblocking = [
             UnblockWaiterArgs(execution_id=execution_id, waits_for=subject.partition("}:")[2])
-            for (execution_id, subject), record in zip(apart.items(), found, strict=True)
+            for (execution_id, subject), record in zip(cross_shard.items(), records, strict=True)
             if _has_returned(record)
         ]
         if unblocking:
             await engine.execute_many(unblocking, namespace=envelope.namespace)
-    except errors.FlowFabricError as error:  # what was claimed beside it must not be lost with it
-        engine.fault_log.warn(log, "work that was held back could not be looked at again", error)
+    except errors.FlowFabricError as error:  # must not lose the claims made alongside it
+        engine.fault_log.warn(log, "could not re-check the headroom of blocked work", error)
     return set(subjects)
 
 
 def _has_returned(record: Record | None) -> bool:
-    """Whether there may be headroom, of which nobody tells those that wait from now on."""
+    """Return whether headroom may have returned without a pending wake-up for newly blocked executions."""
     if isinstance(record, QuotaPolicy):
         return not record.waiting
     return isinstance(record, Budget) and record.closed_at is None
 
 
-def _question(refusal: object) -> CheckAdmissionArgs:
-    """What to ask a quota policy after a claim that lacked its admission."""
+def _admission_check(refusal: object) -> CheckAdmissionArgs:
+    """Build the admission request for a claim that was refused with ``AdmissionMissing``."""
     assert isinstance(refusal, errors.AdmissionMissing)
     return CheckAdmissionArgs(
         quota_policy_id=refusal.details["quota_policy_id"],
@@ -131,12 +135,12 @@ def _question(refusal: object) -> CheckAdmissionArgs:
 
 
 async def decide_admitted(engine: Context, command: Command[R], envelope: Envelope) -> R:
-    """Carry out one command that claims, or reserves, an execution by its name. May raise ``NO_HEADROOM``."""
+    """Execute a command that claims or reserves a specific execution. It may raise any of ``NO_HEADROOM``."""
     for _ in range(ADMISSIONS_MAX):
         try:
             return await decide_one(engine, command, envelope)
         except errors.AdmissionMissing as refusal:
-            await engine.execute(_question(refusal), namespace=envelope.namespace)
+            await engine.execute(_admission_check(refusal), namespace=envelope.namespace)
     return await decide_one(engine, command, envelope)
 
 
@@ -144,7 +148,7 @@ async def decide_admitted(engine: Context, command: Command[R], envelope: Envelo
 async def issue_claim_grant(
     engine: Context, args: IssueClaimGrantArgs, envelope: Envelope
 ) -> IssueClaimGrantOutcome:
-    """Keep an execution for a worker if there is headroom for it; hold it back if there is none."""
+    """Reserve an execution for a worker if it has headroom; otherwise block the execution and raise."""
     try:
         return await decide_admitted(engine, args, envelope)
     except NO_HEADROOM:

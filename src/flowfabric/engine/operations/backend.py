@@ -1,4 +1,4 @@
-"""What callers ask about the engine itself."""
+"""Operations that describe the engine itself: ping and capabilities."""
 
 from __future__ import annotations
 
@@ -22,19 +22,19 @@ ABILITIES: Final = {
     "stream_durable_summary": "read_summary",
     "stream_best_effort_live": "append_frame",
 }
-"""Abilities that have names of their own, and the operation that has to be there for each."""
+"""The named capabilities, each with the operation that it requires."""
 
 
 @operation(PingArgs)
 async def ping(engine: Context, args: PingArgs, envelope: Envelope) -> Pong:
-    """Read a record, so that a store that cannot be read is noticed."""
+    """Check that the store is readable by loading one record."""
     loaded = await engine.store.load([key_for(Keyring, KEYRING_ID)])
     return Pong(now_ms=loaded.now)
 
 
 @operation(CapabilitiesArgs)
 async def capabilities(engine: Context, args: CapabilitiesArgs, envelope: Envelope) -> BackendCapabilities:
-    """The store, its durability, and every operation there is."""
+    """Return the store's name, its durability, and all supported operations."""
     durability = engine.durability
     assert durability is not None, "a command only gets here in a running engine"
     operations = public_operations()
@@ -50,7 +50,7 @@ async def capabilities(engine: Context, args: CapabilitiesArgs, envelope: Envelo
 
 
 def public_operations() -> tuple[str, ...]:
-    """The names of all operations that callers may ask for, in order."""
+    """Return the sorted names of all public operations."""
     commands = {*RULES, *OPERATIONS}
     public = [command for command in commands if command.__module__.startswith("flowfabric.contracts.")]
     return tuple(sorted(operation_name(command) for command in public))

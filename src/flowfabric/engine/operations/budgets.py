@@ -1,4 +1,4 @@
-"""Listing budgets, and who spends them."""
+"""Listing budgets and their top spenders."""
 
 from __future__ import annotations
 
@@ -39,20 +39,20 @@ WAITING_COUNTED: Final = 1_000
 
 @operation(ListBudgetsArgs)
 async def list_budgets(engine: Context, args: ListBudgetsArgs, envelope: Envelope) -> BudgetsPage:
-    """A page of budgets with their usage. Within a page they are ordered by name."""
+    """Return a page of budgets with their usage, sorted by name within the page."""
     namespace = args.namespace or envelope.namespace
     if envelope.namespace not in (None, namespace):
         raise errors.InvalidInput(field="namespace", value=namespace, rule=f"must be {envelope.namespace!r}")
     after = "" if args.after is None else budget_identity(args.after)
-    # Each budget has one row in this index; listing keys may walk over the history.
+    # Each budget has one row in this index, whereas listing keys could scan the whole history.
     ids = sorted({row[3] async for row in rows_of(engine.store, [(DUE_LEDGER, "")]) if row[3] > after})
-    found: list[Budget] = []
+    matching: list[Budget] = []
     for start in range(0, len(ids), PAGE):
         records = await load_all(engine.store, Budget, ids[start : start + PAGE])
-        found += [one for one in records if namespace in (None, one.namespace)]
-        if len(found) > args.limit:
+        matching += [record for record in records if namespace in (None, record.namespace)]
+        if len(matching) > args.limit:
             break
-    budgets = sorted(found[: args.limit], key=lambda budget: (budget.namespace, budget.name))
+    budgets = sorted(matching[: args.limit], key=lambda budget: (budget.namespace, budget.name))
     usages = await load_records(engine.store, [key_for(BudgetUsage, budget.identity) for budget in budgets])
     summaries = [
         project(
@@ -65,7 +65,7 @@ async def list_budgets(engine: Context, args: ListBudgetsArgs, envelope: Envelop
         for budget, usage in zip(budgets, usages, strict=True)
         if isinstance(usage, BudgetUsage)
     ]
-    next_after = found[args.limit - 1].budget_id if len(found) > args.limit else None
+    next_after = matching[args.limit - 1].budget_id if len(matching) > args.limit else None
     return BudgetsPage(budgets=tuple(summaries), next_after=next_after)
 
 
@@ -79,7 +79,7 @@ async def _count_waiting(engine: Context, budget: Budget) -> int:
 
 @operation(ListTopSpendersArgs)
 async def list_top_spenders(engine: Context, args: ListTopSpendersArgs, envelope: Envelope) -> TopSpenders:
-    """Who has spent most of a budget in its current period."""
+    """Return the largest spenders of a budget in its current period."""
     budget, usage = await require_budget(engine, args.budget_id, envelope.namespace)
     used = usage.usage if usage else {}
     dimension = args.dimension or max(
@@ -88,13 +88,14 @@ async def list_top_spenders(engine: Context, args: ListTopSpendersArgs, envelope
     scope = scope_of(budget.budget_id, str(budget.period), dimension)
     rows = await engine.store.read_index(SPENDERS, scope, limit=args.limit, descending=True)
     ledgers = await load_all(engine.store, BudgetLedger, members(rows))
-    ids = [one.spender for one in ledgers if one.spender not in (ADMIN, FORGOTTEN)]
+    ids = [ledger.spender for ledger in ledgers if ledger.spender not in (ADMIN, FORGOTTEN)]
     kinds = {
-        one.execution_id: one.execution_kind for one in await load_executions(engine, ids, budget.namespace)
+        execution.execution_id: execution.execution_kind
+        for execution in await load_executions(engine, ids, budget.namespace)
     }
     spenders = (
-        Spender(spender=one.spender, execution_kind=kinds.get(one.spender, ""), spent=one.spent)
-        for one in ledgers
+        Spender(spender=ledger.spender, execution_kind=kinds.get(ledger.spender, ""), spent=ledger.spent)
+        for ledger in ledgers
     )
     return TopSpenders(dimension=dimension, spenders=tuple(spenders))
 
@@ -102,7 +103,7 @@ async def list_top_spenders(engine: Context, args: ListTopSpendersArgs, envelope
 async def require_budget(
     engine: Context, budget_id: str, namespace: str | None
 ) -> tuple[Budget, BudgetUsage | None]:
-    """A budget of the namespace and its counters, from one snapshot."""
+    """Load a budget of the namespace and its usage from one snapshot, or raise ``BudgetNotFound``."""
     keys = [key_for(kind, budget_identity(budget_id)) for kind in (Budget, BudgetUsage)]
     budget, usage = await load_records(engine.store, keys)
     if not isinstance(budget, Budget) or namespace not in (None, budget.namespace):

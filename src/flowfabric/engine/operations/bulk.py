@@ -1,8 +1,8 @@
-"""Carrying out bulk actions, round by round.
+"""Executing bulk actions in rounds.
 
-A round saves which executions it has chosen, acts on each, and saves the counts. The request id of each act
-follows from the bulk action's id, so whoever repeats a round after a crash gets the first answers: nothing is
-done or counted twice.
+A round saves the executions that it has selected, acts on each, and saves the counts. Request ids are derived
+from the bulk action's id, so a round that is repeated after a crash gets the stored results: nothing is done
+or counted twice.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from flowfabric.core.records import Bulk, BulkProgress, Execution, spread_identi
 from flowfabric.core.rules.bulk import view_of
 from flowfabric.core.state import is_terminal, public_state
 from flowfabric.core.vocabulary import BlockerKind
-from flowfabric.engine.operations.lists import PLACES_PER_CALL, load_executions, load_one, newest_records
+from flowfabric.engine.operations.lists import EXAMINED_PER_CALL, load_executions, load_one, newest_records
 from flowfabric.engine.operations.registry import decide_one, operation
 from flowfabric.engine.operations.search import Search, summarize
 
@@ -47,21 +47,21 @@ ROUND: Final = 256
 REFUSALS_KEPT: Final = 100
 EXAMPLES: Final = 3
 PASSES_OVER_OPEN_WORK: Final = 2
-"""Open work moves from one index to another while they are read. A second pass finds what has slipped by."""
+"""Unfinished executions move between indexes during a scan, so a second pass finds those that were missed."""
 
 
 @operation(PreviewBulkArgs)
 async def preview_bulk(engine: Context, args: PreviewBulkArgs, envelope: Envelope) -> BulkPreview:
-    """Count what a bulk action would act on."""
-    wanted = args.filter.at(await engine.store.now())
-    found, children, cursor = await _select(
-        engine, envelope.namespace, args.act, wanted, args.cursor, limit=PLACES_PER_CALL
+    """Count the executions that a bulk action would affect."""
+    criteria = args.filter.at(await engine.store.now())
+    selected, children, cursor = await _select(
+        engine, envelope.namespace, args.act, criteria, args.cursor, limit=EXAMINED_PER_CALL
     )
     return BulkPreview(
-        count=len(found),
+        count=len(selected),
         exact=cursor is None,
-        examples=await summarize(engine, found[:EXAMPLES], with_input=True),
-        oldest_at=min(map(ended_or_created_at, found), default=None),
+        examples=await summarize(engine, selected[:EXAMPLES], with_input=True),
+        oldest_at=min(map(ended_or_created_at, selected), default=None),
         next_cursor=cursor,
         children_left_out=children,
     )
@@ -69,7 +69,7 @@ async def preview_bulk(engine: Context, args: PreviewBulkArgs, envelope: Envelop
 
 @operation(StartBulkArgs)
 async def start_bulk(engine: Context, args: StartBulkArgs, envelope: Envelope) -> BulkView:
-    """Record a bulk action and begin it, so that a small one is done when it is answered."""
+    """Store a bulk action and start it, so that a small one is already finished when this returns."""
     started = await decide_one(engine, args, envelope)
     first_rounds = AdvanceBulkArgs(bulk_id=args.bulk_id, rounds=_passes(args.act))
     return await advance_bulk(engine, first_rounds, envelope) or started
@@ -77,7 +77,7 @@ async def start_bulk(engine: Context, args: StartBulkArgs, envelope: Envelope) -
 
 @operation(AdvanceBulkArgs)
 async def advance_bulk(engine: Context, args: AdvanceBulkArgs, envelope: Envelope) -> BulkView | None:
-    """Do rounds of a bulk action until it is over, has to wait, or somebody else is at it."""
+    """Run rounds of a bulk action until it finishes, has to wait, or another process is advancing it."""
     rounds = args.rounds
     while True:
         bulk = await load_one(engine.store, Bulk, spread_identity(args.bulk_id))
@@ -90,7 +90,7 @@ async def advance_bulk(engine: Context, args: AdvanceBulkArgs, envelope: Envelop
 
 @operation(ListBulksArgs)
 async def list_bulks(engine: Context, args: ListBulksArgs, envelope: Envelope) -> ListBulksPage:
-    """A page of bulk actions, the newest first."""
+    """Return a page of bulk actions, newest first."""
     bulks, cursor = await newest_records(
         engine, indexes.BULKS, Bulk, envelope.namespace, args.cursor, limit=args.limit
     )
@@ -98,17 +98,17 @@ async def list_bulks(engine: Context, args: ListBulksArgs, envelope: Envelope) -
 
 
 async def _do_round(engine: Context, bulk: Bulk) -> bool:
-    """Do a round, or finish the one that was begun. Returns whether another can follow at once."""
+    """Run a round, or finish an interrupted one. Return whether another round can follow immediately."""
     request, progress, revision = bulk.request, bulk.progress, bulk.revision
     envelope = engine.envelope(f"bulk-{request.bulk_id}", bulk.namespace, bulk.started_by)
 
     async def save() -> bool:
         is_done = not progress.batch and progress.passes >= _passes(request.act)
         saving = SaveBulkArgs(bulk_id=request.bulk_id, revision=revision, progress=progress, is_done=is_done)
-        return await engine.carry_out(saving, envelope) and not is_done
+        return await engine.execute_direct(saving, envelope) and not is_done
 
     if bulk.is_over:
-        return await save()  # which removes it once it is old
+        return await save()  # saving deletes a finished bulk action once it is old
     if not progress.batch:
         progress = await _choose_batch(engine, bulk)
         if not await save():
@@ -116,9 +116,9 @@ async def _do_round(engine: Context, bulk: Bulk) -> bool:
         revision += 1
     if progress.batch:
         commands = [(_command(request, *chosen), envelope) for chosen in progress.batch.items()]
-        answers = dict(zip(progress.batch, await engine.carry_out_many(commands), strict=True))
-        refusals = refusals_among(answers)
-        done = [member for member, answer in answers.items() if not isinstance(answer, Exception)]
+        results = dict(zip(progress.batch, await engine.execute_many_direct(commands), strict=True))
+        refusals = refusals_among(results)
+        done = [member for member, result in results.items() if not isinstance(result, Exception)]
         progress = replace(
             progress,
             batch={},
@@ -142,12 +142,16 @@ async def _choose_batch(engine: Context, bulk: Bulk) -> BulkProgress:
     room = min(ROUND, (request.at_once or ROUND) - len(in_flight))
     if not room:
         return progress
-    wanted = request.filter.at(bulk.started_at)
-    found, children, cursor = await _select(
-        engine, bulk.namespace, request.act, wanted, progress.cursor, limit=room
+    criteria = request.filter.at(bulk.started_at)
+    selected, children, cursor = await _select(
+        engine, bulk.namespace, request.act, criteria, progress.cursor, limit=room
     )
     until = bulk.started_at if request.as_of is None else min(request.as_of, bulk.started_at)
-    batch = {one.execution_id: one.replay_count for one in found if ended_or_created_at(one) <= until}
+    batch = {
+        execution.execution_id: execution.replay_count
+        for execution in selected
+        if ended_or_created_at(execution) <= until
+    }
     passes = progress.passes + (cursor is None)
     return replace(
         progress,
@@ -163,25 +167,29 @@ async def _select(
     engine: Context,
     namespace: str | None,
     act: BulkAct,
-    wanted: ExecutionFilter,
+    criteria: ExecutionFilter,
     cursor: str | None,
     *,
     limit: int,
 ) -> tuple[list[Execution], int, str | None]:
-    """Those of a page that the act would change, how many children it leaves out, and the next cursor.
+    """Return the executions of a page that the action would change, the children skipped, and the cursor.
 
-    Only a parent's handler knows whether it still wants a child, so a replay leaves out the children whose
-    parent is kept. A filter that names the parent asks for them on purpose.
+    Only a parent's handler can decide whether it still needs a child, so a replay skips children whose parent
+    still exists. A filter that names the parent selects them deliberately, and skips none.
     """
     search = await Search.begin(engine, namespace)
-    found = await search.page(wanted if act is BulkAct.REPLAY else replace(wanted, open=True), cursor, limit)
-    chosen = [execution for execution in found.executions if _would_change(act, execution)]
-    if act is not BulkAct.REPLAY or wanted.parent_id is not None:
-        return chosen, 0, found.next_cursor
-    parents = await load_executions(engine, {one.parent_id for one in chosen if one.parent_id}, namespace)
+    page = await search.page(
+        criteria if act is BulkAct.REPLAY else replace(criteria, open=True), cursor, limit
+    )
+    chosen = [execution for execution in page.executions if _would_change(act, execution)]
+    if act is not BulkAct.REPLAY or criteria.parent_id is not None:
+        return chosen, 0, page.next_cursor
+    parents = await load_executions(
+        engine, {child.parent_id for child in chosen if child.parent_id}, namespace
+    )
     kept = {parent.execution_id for parent in parents}
-    own = [execution for execution in chosen if execution.parent_id not in kept]
-    return own, len(chosen) - len(own), found.next_cursor
+    selected = [execution for execution in chosen if execution.parent_id not in kept]
+    return selected, len(chosen) - len(selected), page.next_cursor
 
 
 def _would_change(act: BulkAct, execution: Execution) -> bool:
@@ -215,17 +223,17 @@ def _command(request: StartBulkArgs, execution_id: str, generation: int) -> Comm
             return UnpauseExecutionArgs(execution_id=execution_id)
 
 
-def refusals_among(answers: dict[str, Any]) -> list[BulkRefusal]:
-    """The final refusals among the answers for some executions.
+def refusals_among(results: dict[str, Any]) -> list[BulkRefusal]:
+    """Return the permanent refusals among results keyed by execution id.
 
     Raises:
-        FlowFabricError: an answer is a fault that may pass, so the commands have to be repeated.
+        FlowFabricError: a result is a transient error, so the commands must be repeated.
     """
     refusals = []
-    for execution_id, answer in answers.items():
-        may_pass = isinstance(answer, (errors.StoreError, errors.Contention, errors.Unavailable))
-        if isinstance(answer, errors.StoreCorrupt if may_pass else errors.FlowFabricError):
-            refusals.append(BulkRefusal(execution_id=execution_id, code=answer.code, message=str(answer)))
-        elif isinstance(answer, Exception):
-            raise answer
+    for execution_id, result in results.items():
+        is_transient = isinstance(result, (errors.StoreError, errors.Contention, errors.Unavailable))
+        if isinstance(result, errors.StoreCorrupt if is_transient else errors.FlowFabricError):
+            refusals.append(BulkRefusal(execution_id=execution_id, code=result.code, message=str(result)))
+        elif isinstance(result, Exception):
+            raise result
     return refusals

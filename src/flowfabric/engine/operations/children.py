@@ -20,24 +20,24 @@ if TYPE_CHECKING:
 
 @operation(ListChildrenArgs)
 async def list_children(engine: Context, args: ListChildrenArgs, envelope: Envelope) -> ChildrenPage:
-    """A page of an execution's children, those of its earlier replays included.
+    """Return a page of an execution's children, including those of its earlier replays.
 
     Raises:
-        ExecutionNotFound: there is no such execution, or none that ``after`` names.
+        ExecutionNotFound: the execution, or the one named by ``after``, does not exist.
     """
     named = [args.execution_id] if args.after is None else [args.execution_id, args.after]
-    found = await load_executions(engine, named, envelope.namespace)
-    if len(found) < len(named):
+    executions = await load_executions(engine, named, envelope.namespace)
+    if len(executions) < len(named):
         raise errors.ExecutionNotFound(execution_id=named[-1])
-    if not found[0].next_child:
-        return ChildrenPage(parent_id=found[0].parent_id)
-    after = None if args.after is None else (found[1].created_at, args.after)
+    if not executions[0].next_child:
+        return ChildrenPage(parent_id=executions[0].parent_id)
+    after = None if args.after is None else (executions[1].created_at, args.after)
     rows = await engine.store.read_index(CHILDREN, args.execution_id, after=after, limit=args.limit + 1)
     ids = [member for _, member in rows[: args.limit]]
-    children = await load_executions(engine, ids, found[0].namespace)
+    children = await load_executions(engine, ids, executions[0].namespace)
     spent = {cost.execution_id: cost.tree for cost in await load_all(engine.store, ExecutionCost, ids)}
     return ChildrenPage(
-        parent_id=found[0].parent_id,
+        parent_id=executions[0].parent_id,
         total=await engine.store.count_index(CHILDREN, args.execution_id),
         children=tuple(
             project(
@@ -50,7 +50,7 @@ async def list_children(engine: Context, args: ListChildrenArgs, envelope: Envel
 
 
 async def has_open_descendants(engine: Context, execution_id: str) -> bool:
-    """Whether any execution below this one has not ended."""
+    """Return whether any descendant of an execution is unfinished."""
     parents = [execution_id]
     while parents:
         async for rows in index_pages(engine.store, CHILDREN, parents.pop(), 100):

@@ -1,4 +1,4 @@
-"""Counting executions. Where an index answers the whole filter its rows are counted, without a load."""
+"""Counting executions. If an index covers the whole filter, its rows are counted without loading records."""
 
 from __future__ import annotations
 
@@ -31,8 +31,8 @@ from flowfabric.core.records import Tally, spread_identity
 from flowfabric.core.state import public_state
 from flowfabric.engine.operations.cursors import format_cursor
 from flowfabric.engine.operations.lists import (
+    EXAMINED_PER_CALL,
     INDEXES_OF_STATE,
-    PLACES_PER_CALL,
     Row,
     list_lanes,
     load_executions,
@@ -51,36 +51,39 @@ COUNT_MAX: Final = 10_000
 LOADED_MAX: Final = 1_000
 LANES_MAX: Final = 100
 REASONS_MAX: Final = 100
-"""Up to so many reasons are read one by one. If there are more, the latest failures are grouped instead."""
+"""The most failure reasons that are read individually.
+
+Beyond this, the latest failures are grouped instead.
+"""
 EXAMPLES: Final = 4
-"""How many of the latest failures of a reason are compared with its first one, to see which words differ."""
+"""The number of a reason's latest failures that are compared with its first, to find the varying words."""
 
 
 @operation(CountExecutionsArgs)
 async def count_executions(engine: Context, args: CountExecutionsArgs, envelope: Envelope) -> ExecutionCount:
-    """Count a stretch of what fits a filter."""
-    wanted = args.filter.at(await engine.store.now())
+    """Count one bounded chunk of the executions that match a filter, with a cursor for the next chunk."""
+    criteria = args.filter.at(await engine.store.now())
     search = await Search.begin(engine, envelope.namespace)
-    plan = await search.plan(wanted, args.cursor)
-    if _is_covered(wanted, plan):
+    plan = await search.plan(criteria, args.cursor)
+    if _is_covered(criteria, plan):
         rows = await search.reader(plan)(row_of(args.cursor), COUNT_MAX)
         cursor = plan.order + format_cursor(rows[-1]) if len(rows) == COUNT_MAX else None
         return ExecutionCount(count=len({member for _, member in rows}), next_cursor=cursor)
-    found = await search.page(wanted, args.cursor, LOADED_MAX)
-    return ExecutionCount(count=len(found.executions), next_cursor=found.next_cursor)
+    page = await search.page(criteria, args.cursor, LOADED_MAX)
+    return ExecutionCount(count=len(page.executions), next_cursor=page.next_cursor)
 
 
 @operation(CountStatesArgs)
 async def count_states(engine: Context, args: CountStatesArgs, envelope: Envelope) -> StateCounts:
-    """Count what fits a filter by state, and in each lane."""
-    wanted = args.filter.at(await engine.store.now())
+    """Count the executions that match a filter by state, and optionally by lane."""
+    criteria = args.filter.at(await engine.store.now())
     search = await Search.begin(engine, envelope.namespace)
     searches, lanes = {envelope.namespace: search}, []
-    known = (
+    all_lanes = (
         (await list_lanes(engine, ListLanesArgs(limit=LANES_MAX), envelope)).details if args.by_lane else ()
     )
-    for lane in known:
-        if wanted.lane not in (None, lane.lane_id):
+    for lane in all_lanes:
+        if criteria.lane not in (None, lane.lane_id):
             continue
         if lane.namespace not in searches:
             searches[lane.namespace] = await Search.begin(engine, lane.namespace)
@@ -89,42 +92,42 @@ async def count_states(engine: Context, args: CountStatesArgs, envelope: Envelop
                 namespace=lane.namespace,
                 lane_id=lane.lane_id,
                 states=await _by_state(
-                    searches[lane.namespace], replace(wanted, lane=lane.lane_id), args.rows_max
+                    searches[lane.namespace], replace(criteria, lane=lane.lane_id), args.rows_max
                 ),
                 oldest_waiting_since=await _oldest_waiting_since(searches[lane.namespace], lane.lane_id),
             )
         )
     return StateCounts(
-        states=await _by_state(search, wanted, args.rows_max),
-        retrying=await _capped_count(search, replace(wanted, retrying=True), args.rows_max),
+        states=await _by_state(search, criteria, args.rows_max),
+        retrying=await _capped_count(search, replace(criteria, retrying=True), args.rows_max),
         lanes=tuple(lanes),
     )
 
 
-async def _by_state(search: Search, wanted: ExecutionFilter, rows_max: int) -> dict[str, CappedCount]:
+async def _by_state(search: Search, criteria: ExecutionFilter, rows_max: int) -> dict[str, CappedCount]:
     counts = {str(state): CappedCount(count=0) for state in PublicState}
-    if wanted.required_tags or wanted.flow_id or wanted.parent_id or wanted.reason:
-        # These mostly select few, and one look at them answers for all states.
-        found = await search.page(wanted, None, rows_max, rows_max=rows_max)
-        if found.next_cursor is None:
-            seen = Counter(str(public_state(execution)) for execution in found.executions)
+    if criteria.required_tags or criteria.flow_id or criteria.parent_id or criteria.reason:
+        # These filters usually match few executions, so one search gives the counts of all states.
+        page = await search.page(criteria, None, rows_max, rows_max=rows_max)
+        if page.next_cursor is None:
+            seen = Counter(str(public_state(execution)) for execution in page.executions)
             return {state: CappedCount(count=seen[state]) for state in counts}
-    for state in PublicState if wanted.state is None else [wanted.state]:
-        counts[state] = await _capped_count(search, replace(wanted, state=state), rows_max)
+    for state in PublicState if criteria.state is None else [criteria.state]:
+        counts[state] = await _capped_count(search, replace(criteria, state=state), rows_max)
     return counts
 
 
-async def _capped_count(search: Search, wanted: ExecutionFilter, rows_max: int) -> CappedCount:
-    plan = await search.plan(wanted)
-    if _is_covered(wanted, plan):
+async def _capped_count(search: Search, criteria: ExecutionFilter, rows_max: int) -> CappedCount:
+    plan = await search.plan(criteria)
+    if _is_covered(criteria, plan):
         count = await search.count_rows(plan, COUNT_MAX + 1)
         return CappedCount(count=min(count, COUNT_MAX), exact=count <= COUNT_MAX)
-    found = await search.page(wanted, None, rows_max, rows_max=rows_max)
-    return CappedCount(count=len(found.executions), exact=found.next_cursor is None)
+    page = await search.page(criteria, None, rows_max, rows_max=rows_max)
+    return CappedCount(count=len(page.executions), exact=page.next_cursor is None)
 
 
-def _is_covered(wanted: ExecutionFilter, plan: Plan) -> bool:
-    return all(condition in plan.covers for condition in msgspec.to_builtins(wanted))
+def _is_covered(criteria: ExecutionFilter, plan: Plan) -> bool:
+    return all(condition in plan.covers for condition in msgspec.to_builtins(criteria))
 
 
 async def _oldest_waiting_since(search: Search, lane: str) -> int | None:
@@ -138,11 +141,13 @@ async def _oldest_waiting_since(search: Search, lane: str) -> int | None:
 
 @operation(CountVersionsArgs)
 async def count_versions(engine: Context, args: CountVersionsArgs, envelope: Envelope) -> VersionCounts:
-    """Count open work that has begun by kind and version."""
+    """Count the started, unfinished executions by kind and version."""
     search = await Search.begin(engine, envelope.namespace)
     pages = [await search.page(ExecutionFilter(state=state), None, LOADED_MAX) for state in INDEXES_OF_STATE]
     counts = Counter(
-        (one.namespace, one.execution_kind, one.version) for page in pages for one in page.executions
+        (execution.namespace, execution.execution_kind, execution.version)
+        for page in pages
+        for execution in page.executions
     )
     versions = tuple(
         VersionCount(namespace=namespace, kind=kind, version=version, count=count)
@@ -156,14 +161,16 @@ async def count_versions(engine: Context, args: CountVersionsArgs, envelope: Env
 async def list_failure_reasons(
     engine: Context, args: ListFailureReasonsArgs, envelope: Envelope
 ) -> tuple[FailureReason, ...]:
-    """Failures grouped by their reason, the most frequent first."""
-    wanted = ExecutionFilter(since=args.since, kind=args.kind).at(await engine.store.now())
-    groups = await _failures_by_reason(await Search.begin(engine, envelope.namespace), wanted)
+    """Return failures grouped by reason, most frequent first."""
+    criteria = ExecutionFilter(since=args.since, kind=args.kind).at(await engine.store.now())
+    groups = await _failures_by_reason(await Search.begin(engine, envelope.namespace), criteria)
     groups.sort(key=lambda group: (len(group[0]), group[0][0]), reverse=True)
     del groups[max(args.limit, REASONS_MAX) :]
     samples = [[member for _, member in (*rows[:EXAMPLES], rows[-1])] for rows, _ in groups]
     loaded = await load_executions(engine, list(set().union(*samples)), envelope.namespace)
-    failed = {one.execution_id: one for one in loaded if one.outcome in filters.FAILURES}
+    failed = {
+        execution.execution_id: execution for execution in loaded if execution.outcome in filters.FAILURES
+    }
     reasons = []
     for (rows, exact), sample in zip(groups, samples, strict=True):
         examples = [failed[member] for member in sample if member in failed]
@@ -175,7 +182,7 @@ async def list_failure_reasons(
                     kind=examples[0].execution_kind,
                     state=public_state(examples[0]),
                     step=filters.common_text(*map(filters.failure_step_of, examples)),
-                    text=filters.common_text(*(one.failure_reason for one in examples)),
+                    text=filters.common_text(*(example.failure_reason for example in examples)),
                     count=len(rows),
                     exact=exact,
                     first_at=rows[-1][0],
@@ -186,8 +193,8 @@ async def list_failure_reasons(
     return tuple(reasons[: args.limit])
 
 
-async def _failures_by_reason(search: Search, wanted: ExecutionFilter) -> list[tuple[list[Row], bool]]:
-    """For each reason the ends and ids of its failures, the latest first, and whether these are all."""
+async def _failures_by_reason(search: Search, criteria: ExecutionFilter) -> list[tuple[list[Row], bool]]:
+    """Return one pair per failure reason: its (end time, id) rows, latest first, and whether that is all."""
     store, groups = search.engine.store, list[tuple[list[Row], bool]]()
     scopes = [
         scope
@@ -195,7 +202,7 @@ async def _failures_by_reason(search: Search, wanted: ExecutionFilter) -> list[t
         for scope in await store.index_scopes(index, prefix, limit=REASONS_MAX + 1)
     ]
     if len(scopes) <= REASONS_MAX and await search.is_indexed():
-        since = None if wanted.since is None else int(wanted.since)
+        since = None if criteria.since is None else int(criteria.since)
         for scope in scopes:
             rows = await store.read_index(
                 indexes.REASONS, scope, upto=since, limit=COUNT_MAX + 1, descending=True
@@ -204,19 +211,19 @@ async def _failures_by_reason(search: Search, wanted: ExecutionFilter) -> list[t
                 groups.append((rows[:COUNT_MAX], len(rows) <= COUNT_MAX))
         return groups
     for state in FAILED_STATES:
-        found = await search.page(replace(wanted, state=state), None, PLACES_PER_CALL)
+        page = await search.page(replace(criteria, state=state), None, EXAMINED_PER_CALL)
         by_reason: dict[tuple[str, str], list[Row]] = defaultdict(list)
-        for one in found.executions:
-            by_reason[one.namespace, filters.reason_id_of(one)].append(
-                (one.completed_at or 0, one.execution_id)
+        for execution in page.executions:
+            by_reason[execution.namespace, filters.reason_id_of(execution)].append(
+                (execution.completed_at or 0, execution.execution_id)
             )
-        groups += [(rows, found.next_cursor is None) for rows in by_reason.values()]
+        groups += [(rows, page.next_cursor is None) for rows in by_reason.values()]
     return groups
 
 
 @operation(ReadTalliesArgs)
 async def read_tallies(engine: Context, args: ReadTalliesArgs, envelope: Envelope) -> TallySeries:
-    """Add up what all processes have saved, and what this one has not saved yet."""
+    """Sum the tallies saved by all processes, plus this process's unsaved counts."""
     now, interval_ms = await engine.store.now(), args.minutes * MINUTE_MS
     since = parse_since(args.since, now) // interval_ms * interval_ms
     stored, more = await newest_records(

@@ -1,7 +1,7 @@
 """Opaque cursors.
 
-Those of lists hold the sort value and the member of the last row that was returned, those of feeds
-the kind of store and a place in its log.
+A list cursor holds the sort value and the member of the last row returned. A feed cursor holds the type of
+the store and a position in its event log.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ _DIGITS_MAX: Final = 18
 
 
 def format_cursor(row: tuple[int, str]) -> str:
-    """The cursor that continues behind this row.
+    """Return the cursor that continues after this row.
 
     >>> format_cursor((17, "a"))
     '17~a'
@@ -30,7 +30,7 @@ def format_cursor(row: tuple[int, str]) -> str:
 
 
 def parse_cursor(cursor: str | None) -> tuple[int, str] | None:
-    """The row behind which to continue; None and the empty cursor start at the beginning."""
+    """Return the row after which to continue, or None to start at the beginning if the cursor is empty."""
     if not cursor:
         return None
     sort, separator, member = cursor.partition("~")
@@ -44,22 +44,22 @@ _EVENT: Final = struct.Struct(">BQ")
 _CHECKSUM: Final = struct.Struct(">I")
 
 
-def format_event_cursor(backend: BackendTag, place: int) -> str:
-    """The cursor behind a place in the log: its store's byte, the place and a checksum, in hex.
+def format_event_cursor(backend: BackendTag, position: int) -> str:
+    """Return the cursor after a log position: the store's tag byte, the position and a checksum, in hex.
 
     >>> from flowfabric.contracts.handles import BackendTag
     >>> format_event_cursor(BackendTag.POSTGRES, 258)
     '0200000000000001020ef3e8b4'
     """
-    packed = _EVENT.pack(TAG_BYTES[backend], place)
+    packed = _EVENT.pack(TAG_BYTES[backend], position)
     return (packed + _CHECKSUM.pack(zlib.crc32(packed))).hex()
 
 
 def parse_event_cursor(cursor: str, backend: BackendTag) -> int:
-    """The place that a cursor names, unless it is damaged or comes from another kind of store."""
+    """Return a feed cursor's log position. Raise if it is malformed or from another type of store."""
     try:
         data = bytes.fromhex(cursor)
-        tag, place = _EVENT.unpack(data[: _EVENT.size])
+        tag, unpacked = _EVENT.unpack(data[: _EVENT.size])
         (checksum,) = _CHECKSUM.unpack(data[_EVENT.size :])
     except (ValueError, struct.error) as error:
         raise _bad_cursor(cursor, "a cursor that a feed has returned") from error
@@ -67,8 +67,8 @@ def parse_event_cursor(cursor: str, backend: BackendTag) -> int:
         raise _bad_cursor(cursor, "a cursor that a feed has returned, unchanged")
     if tag != TAG_BYTES[backend]:
         raise _bad_cursor(cursor, f"a cursor of this kind of store, {backend}")
-    found: int = place
-    return found
+    position: int = unpacked
+    return position
 
 
 def _bad_cursor(cursor: str, rule: str) -> InvalidEventCursor:

@@ -1,4 +1,4 @@
-"""The list of declarations."""
+"""Listing handler declarations."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 async def list_declarations(
     engine: Context, args: ListDeclarationsArgs, envelope: Envelope
 ) -> DeclarationsPage:
-    """A page of the declarations of a namespace; an empty one if the caller may not see it."""
+    """Return a page of a namespace's handler declarations; empty if the caller may not see the namespace."""
     if envelope.namespace not in (None, args.namespace):
         return DeclarationsPage(declarations=())
     kinds, cursor = [args.kind or ""], None
@@ -30,7 +30,7 @@ async def list_declarations(
         kinds = [member.rpartition(" ")[0] for _, member in rows[: args.limit]]
         cursor = format_cursor(rows[args.limit - 1]) if len(rows) > args.limit else None
     records = await load_all(
-        engine.store, KindDeclarations, [kind_identity(args.namespace, one) for one in kinds]
+        engine.store, KindDeclarations, [kind_identity(args.namespace, kind) for kind in kinds]
     )
     return DeclarationsPage(
         declarations=tuple(

@@ -1,8 +1,8 @@
-"""Feeds: the event log, read from a cursor on, filtered and typed.
+"""Feeds: filtered, typed reads of the event log from a cursor.
 
 - A reader holds only a position in the log. The engine keeps no queue or task for it.
 - A position never skips an event: the end of the log is read before the page, and the trim mark after it.
-- Notifications only trigger a read. Polling every ``block_ms`` covers those that are lost.
+- Notifications only trigger a read. Polling every ``block_ms`` covers lost notifications.
 """
 
 from __future__ import annotations
@@ -54,49 +54,53 @@ RESULT_OF_EFFECT: Final = {
     SignalEffect.APPENDED_TO_WAITPOINT: SignalResult.APPENDED,
     SignalEffect.BUFFERED_FOR_PENDING_WAITPOINT: SignalResult.BUFFERED,
 }
-"""All other effects mean that the signal was ignored."""
+"""The feed result for each signal effect. Any other effect means that the signal was ignored."""
 
 
 class FeedOptions(TypedDict, total=False):
-    """Where a feed begins, and what it leaves out."""
+    """The start position and the filters of a feed."""
 
     after: str
-    """The cursor of the last event that was dealt with; absent, from now on; ``start``, all that are kept."""
+    """The cursor of the last processed event, or ``start`` for the oldest retained event. Defaults to now."""
     execution_id: str
-    """Only of this execution."""
+    """Include only the events of this execution."""
     flow_id: str
-    """Only of this flow and its members."""
+    """Include only the events of this flow and its members."""
     tag: tuple[str, str]
-    """Only of executions that had this tag when it happened, such as ``("team.name", "media")``."""
+    """Include only events whose execution had this tag at the time, such as ``("team.name", "media")``."""
 
 
 class EventSource(EntryPoint, Protocol):
-    """What a feed needs of an engine, be it over a store or over a server."""
+    """The parts of a local or remote engine that a feed uses."""
 
     notifier: Notifier
 
 
 class Feed(Generic[E]):
-    """Events as they happen, to be iterated with ``async for``.
+    """A live stream of events, to be iterated with ``async for``.
 
-    Entered with ``async with``, it begins at that moment; else when the first event is asked for.
-    An error of the store ends neither the feed nor its place: ask for the next event again.
+    The feed starts when it is entered with ``async with``, or otherwise when the first event is requested.
+    After a store error the feed keeps its position, so you can request the next event again.
 
     Raises:
-        EventsTrimmed: what follows the cursor was removed from the log before it was read.
-        InvalidEventCursor: the cursor is damaged, or of another store.
+        EventsTrimmed: events after the cursor were removed from the log before they were read.
+        InvalidEventCursor: the cursor is malformed or belongs to another store.
     """
 
     def __init__(self, engine: EventSource, asked: TailEventsArgs, namespace: str | None) -> None:
         self._engine = engine
-        self._asked = asked
+        self._args = asked
         self._namespace = namespace
         self._page: deque[Any] = deque()
-        self._behind_page = self.cursor = asked.after
+        self._next_cursor = self.cursor = asked.after
 
     cursor: str
-    """Where to go on after the last event that was handed out. It also moves on, now and then,
-    while nothing happens, so that keeping it protects against the trimming of the log."""
+    """The cursor from which to resume after the last event returned.
+
+    It also advances periodically while there are no matching events, so that a saved cursor does not fall
+    into
+    the trimmed part of the log.
+    """
 
     async def __aenter__(self) -> Self:
         await self._fetch_page(block_ms=0)
@@ -114,20 +118,20 @@ class Feed(Generic[E]):
                 raise StopAsyncIteration
             await self._fetch_page(block_ms=TAIL_BLOCK_MS_MAX)
         event: E = self._page.popleft()
-        self.cursor = event.cursor if self._page else self._behind_page
+        self.cursor = event.cursor if self._page else self._next_cursor
         return event
 
     async def _fetch_page(self, *, block_ms: int) -> None:
-        asked = replace(self._asked, after=self._behind_page, block_ms=block_ms)
-        page = await self._engine.execute(asked, namespace=self._namespace)
+        args = replace(self._args, after=self._next_cursor, block_ms=block_ms)
+        page = await self._engine.execute(args, namespace=self._namespace)
         self._page.extend(page.events)
-        self._behind_page = page.next_cursor
+        self._next_cursor = page.next_cursor
         if not page.events:
             self.cursor = page.next_cursor
 
 
 class Subscribing:
-    """What an engine offers to subscribers, whether it is over a store or over a server."""
+    """The feed subscription methods that local and remote engines share."""
 
     def subscribe(
         self: EventSource,
@@ -135,15 +139,17 @@ class Subscribing:
         namespace: str | None = None,
         **options: Unpack[FeedOptions],
     ) -> Feed[AnyEvent]:
-        """The events of some families, or of all: ``async for event in engine.subscribe("lease")``.
+        """Return a feed of the events of the given families, or of all families.
+
+        For example: ``async for event in engine.subscribe("lease")``.
 
         Args:
             families: ``completion``, ``lease``, ``signal``, ``tag``, ``execution``, ``operator``, ``budget``.
-            namespace: the only namespace whose events are read.
+            namespace: read only the events of this namespace.
             options: see ``FeedOptions``.
 
         Raises:
-            ValueError: there is no such family.
+            ValueError: a family does not exist.
         """
         chosen = frozenset(map(Family, families)) or frozenset(Family)
         return Feed(self, TailEventsArgs(families=chosen, **options), namespace)
@@ -151,65 +157,65 @@ class Subscribing:
     def subscribe_completion(
         self: EventSource, *, namespace: str | None = None, **options: Unpack[FeedOptions]
     ) -> Feed[CompletionEvent]:
-        """How executions end; see ``subscribe``."""
+        """Return a feed of executions' final outcomes; see ``subscribe``."""
         return Feed(self, TailEventsArgs(families=frozenset({Family.COMPLETION}), **options), namespace)
 
     def subscribe_lease_history(
         self: EventSource, *, namespace: str | None = None, **options: Unpack[FeedOptions]
     ) -> Feed[LeaseEvent]:
-        """What becomes of leases; see ``subscribe``."""
+        """Return a feed of lease changes; see ``subscribe``."""
         return Feed(self, TailEventsArgs(families=frozenset({Family.LEASE}), **options), namespace)
 
     def subscribe_signal_delivery(
         self: EventSource, *, namespace: str | None = None, **options: Unpack[FeedOptions]
     ) -> Feed[SignalEvent]:
-        """Which signals are received, and what they do; see ``subscribe``."""
+        """Return a feed of received signals and their effects; see ``subscribe``."""
         return Feed(self, TailEventsArgs(families=frozenset({Family.SIGNAL}), **options), namespace)
 
     def subscribe_instance_tags(
         self: EventSource, *, namespace: str | None = None, **options: Unpack[FeedOptions]
     ) -> Feed[TagEvent]:
-        """Which executions get tags, and lose them; see ``subscribe``."""
+        """Return a feed of changes to executions' tags; see ``subscribe``."""
         return Feed(self, TailEventsArgs(families=frozenset({Family.TAG}), **options), namespace)
 
 
 @operation(TailEventsArgs)
 async def tail_events(engine: Context, args: TailEventsArgs, envelope: Envelope) -> EventsPage:
-    """What follows a cursor; waits for it if there is nothing yet.
+    """Return the events after a cursor, waiting up to ``block_ms`` if there are none yet.
 
     Raises:
-        InvalidEventCursor: the cursor is damaged, or of another store.
-        EventsTrimmed: what follows it was removed before it was read.
+        InvalidEventCursor: the cursor is malformed or belongs to another store.
+        EventsTrimmed: events after the cursor were removed before they were read.
     """
     loop, store, spared = asyncio.get_running_loop(), engine.store, args.families <= SPARED
     deadline = loop.time() + args.block_ms / 1_000
     with engine.notifier.subscribe(*_topics(args, envelope.namespace)) as changes:
-        place = await _position_of(engine, args.after, envelope, spared=spared)
+        position = await _position_of(engine, args.after, envelope, spared=spared)
         while True:
             end = await store.last_event()
             page = await store.read_events(
-                place,
+                position,
                 families=args.families,
                 namespace=envelope.namespace,
                 execution_id=args.execution_id,
                 limit=args.limit,
             )
-            if not spared and (trimmed := await store.trimmed_events()) > place:
-                raise errors.EventsTrimmed(place=place, trimmed_upto=trimmed)
-            place = page[-1].sequence if page else max(place, end)
+            if not spared and (trimmed := await store.trimmed_events()) > position:
+                raise errors.EventsTrimmed(place=position, trimmed_upto=trimmed)
+            position = page[-1].sequence if page else max(position, end)
             if engine.observer is not None:
-                engine.observer.tailed(max(0, end - place))
+                engine.observer.tailed(max(0, end - position))
             events = tuple(typed_event(stored, envelope) for stored in page if _matches(stored, args))
             remaining_ms = (deadline - loop.time()) * 1_000
             if events or remaining_ms <= 0 or engine.notifier.closed:
-                cursor = format_event_cursor(envelope.backend, place)
+                cursor = format_event_cursor(envelope.backend, position)
                 return EventsPage(events=events, next_cursor=cursor)
             if not page:
                 await changes.wait(remaining_ms)
 
 
 def _topics(args: TailEventsArgs, namespace: str | None) -> list[str]:
-    """The narrowest topics that cover the reader's filter, so that it is seldom woken in vain."""
+    """Return the narrowest topics that cover the reader's filter, to avoid needless wake-ups."""
     if args.execution_id is not None:
         return [execution_topic(args.execution_id)]
     if namespace is None:
@@ -218,17 +224,17 @@ def _topics(args: TailEventsArgs, namespace: str | None) -> list[str]:
 
 
 async def _position_of(engine: Context, cursor: str, envelope: Envelope, *, spared: bool) -> int:
-    """The log position of a cursor. Families that trimming has ``spared`` start at 0."""
+    """Return the log position of a cursor. Families that are ``spared`` from trimming start at 0."""
     if cursor == FROM_NOW:
         return await engine.store.last_event()
     if cursor == FROM_START:
         return 0 if spared else await engine.store.trimmed_events()
-    place = parse_event_cursor(cursor, envelope.backend)
-    if place > await engine.store.last_event():
+    position = parse_event_cursor(cursor, envelope.backend)
+    if position > await engine.store.last_event():
         raise errors.InvalidEventCursor(
-            field="cursor", value=cursor, rule="a place that the log of this store has reached"
+            field="cursor", value=cursor, rule="a position that the log of this store has reached"
         )
-    return place
+    return position
 
 
 def _matches(stored: StoredEvent, args: TailEventsArgs) -> bool:
@@ -240,17 +246,17 @@ def _matches(stored: StoredEvent, args: TailEventsArgs) -> bool:
 
 @operation(ListEventsArgs)
 async def list_events(engine: Context, args: ListEventsArgs, envelope: Envelope) -> EventHistory:
-    """What is kept of the history of one execution.
+    """Return a page of one execution's retained events.
 
     Raises:
-        ExecutionNotFound: there is no such execution.
-        InvalidEventCursor: the cursor is damaged, or of another store.
+        ExecutionNotFound: the execution does not exist.
+        InvalidEventCursor: the cursor is malformed or belongs to another store.
     """
     store = engine.store
     execution = await require_execution(engine, args.execution_id, envelope.namespace)
-    place = parse_event_cursor(args.cursor, envelope.backend) if args.cursor else 0
+    position = parse_event_cursor(args.cursor, envelope.backend) if args.cursor else 0
     stored_events = await store.read_events(
-        place, families=args.families, execution_id=args.execution_id, limit=args.limit + 1
+        position, families=args.families, execution_id=args.execution_id, limit=args.limit + 1
     )
     trimmed = await store.trimmed_events()
     oldest = await store.read_events(trimmed, limit=1) if trimmed else []

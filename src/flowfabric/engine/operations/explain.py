@@ -1,4 +1,4 @@
-"""Gathering what an explanation is made of: a bounded number of reads, whatever the store holds."""
+"""Gathering the facts that explain an execution's state, with a number of reads independent of store size."""
 
 from __future__ import annotations
 
@@ -43,42 +43,48 @@ if TYPE_CHECKING:
     from flowfabric.engine.context import Context
 
 WORKERS_MAX: Final = 200
-"""How many workers of a lane are looked at."""
+"""The most workers of a lane that are examined."""
 AHEAD_MAX: Final = 1_000
-"""How far the queue before an execution is counted."""
+"""The most executions that are counted ahead of an execution in its queue."""
 CHAIN_MAX: Final = 20
-"""How many skipped executions are gone past in search of what failed."""
+"""The most skipped executions that are followed upstream to find the original failure."""
 ENTRIES_MAX: Final = 256
-"""How many of the latest journal entries are searched for a try that is due."""
+"""The number of latest journal entries that are searched for a pending step retry."""
 SCOPES_MAX: Final = 64
-"""In how many sets of capabilities the queue is counted."""
+"""The most queues of a lane in which executions are counted."""
 
 
 @operation(ExplainExecutionArgs)
 async def explain_execution(
     engine: Context, args: ExplainExecutionArgs, envelope: Envelope
 ) -> Explanation | None:
-    """The one reason why an execution stands where it stands."""
-    found = await load_executions(engine, [args.execution_id], envelope.namespace)
-    if not found:
+    """Return the single reason why an execution is in its current state, or None if it does not exist."""
+    executions = await load_executions(engine, [args.execution_id], envelope.namespace)
+    if not executions:
         return None
-    [execution] = found
+    [execution] = executions
     now = await engine.store.now()
     workers = await live_workers(engine, execution, now)
     ahead, ahead_is_all = await _ahead(engine, execution, workers)
     blocked = any(blocker.kind is BlockerKind.DEPENDENCIES for blocker in execution.blockers)
     edges = await _incoming_edges(engine, execution) if blocked else ()
-    store, own = engine.store, execution.execution_id
+    store, execution_id = engine.store, execution.execution_id
     lane = await load_one(store, Lane, lane_identity(execution.namespace, execution.lane_id))
     flow = await load_one(store, Flow, flow_identity(execution.flow_id)) if execution.flow_id else None
     suspension = mailbox = None
     if execution.suspension_id is not None:
-        suspension = await load_one(store, Suspension, f"{own}/{execution.suspension_id}")
+        suspension = await load_one(store, Suspension, f"{execution_id}/{execution.suspension_id}")
     if execution.signal_count:
-        mailbox = await load_one(store, Waitpoint, mailbox_identity(own, execution.journal_generation))
-    waitpoints = await load_all(store, Waitpoint, [f"{own}/{one}" for one in execution.open_waitpoint_ids])
-    child_groups = await load_all(store, ChildGroup, [f"{own}/{one}" for one in execution.awaited_groups])
-    is_behind_children = CHILDREN_FIRST in execution.blockers
+        mailbox = await load_one(
+            store, Waitpoint, mailbox_identity(execution_id, execution.journal_generation)
+        )
+    waitpoints = await load_all(
+        store, Waitpoint, [f"{execution_id}/{waitpoint_id}" for waitpoint_id in execution.open_waitpoint_ids]
+    )
+    child_groups = await load_all(
+        store, ChildGroup, [f"{execution_id}/{group}" for group in execution.awaited_groups]
+    )
+    waits_for_children = CHILDREN_FIRST in execution.blockers
     return explain(
         Facts(
             execution=under_lane(await _with_declared_capabilities(engine, execution), lane),
@@ -91,8 +97,8 @@ async def explain_execution(
             open_edges=tuple(edge for edge in edges if edge.edge_state == PENDING),
             cause=await _cause(engine, execution),
             child_groups=tuple(child_groups),
-            compensating_children=await load_one(store, CompensatingChildren, own)
-            if is_behind_children
+            compensating_children=await load_one(store, CompensatingChildren, execution_id)
+            if waits_for_children
             else None,
             quota=await _quota_of_key(engine, execution),
             next_try=await _next_try(engine, execution, suspension),
@@ -104,7 +110,7 @@ async def explain_execution(
 
 
 async def _with_declared_capabilities(engine: Context, execution: Execution) -> Execution:
-    """Work that is older than its kind's declaration names no capabilities, and still waits for them."""
+    """Add its kind's declared capabilities to an execution that was submitted before the declaration."""
     if execution.capabilities or execution.attempt_count or execution.phase is not LifecyclePhase.RUNNABLE:
         return execution
     identity = kind_identity(execution.namespace, execution.execution_kind)
@@ -128,7 +134,7 @@ async def _quota_of_key(engine: Context, execution: Execution) -> QuotaPolicyLim
 async def _next_try(
     engine: Context, execution: Execution, suspension: Suspension | None
 ) -> JournalRecord | None:
-    """The failed try whose wait is the one that wakes the execution."""
+    """Return the journal entry of the failed step try whose retry delay will wake the execution."""
     instants = [blocker.until_ms for blocker in execution.blockers]
     if suspension is not None:
         instants.append(suspension.timeout_at)
@@ -136,12 +142,14 @@ async def _next_try(
         return None
     scope = scope_of(execution.execution_id, str(execution.journal_generation))
     rows = await engine.store.read_index(indexes.JOURNAL, scope, limit=ENTRIES_MAX, descending=True)
-    tries = await load_all(engine.store, JournalRecord, [one for one in members(rows) if one.endswith(TRY)])
+    tries = await load_all(
+        engine.store, JournalRecord, [member for member in members(rows) if member.endswith(TRY)]
+    )
     return next((entry for entry in tries if entry.failed_try and entry.wake_at in instants), None)
 
 
 async def _cause(engine: Context, execution: Execution) -> Execution | None:
-    """What a skipped execution has been skipped for: the nearest upstream that was not skipped itself."""
+    """Return the cause of a skip: the nearest upstream execution that was not itself skipped."""
     upstream: Execution | None = execution
     for _ in range(CHAIN_MAX):
         if upstream is None or upstream.outcome is not TerminalOutcome.SKIPPED:
@@ -155,12 +163,12 @@ async def _cause(engine: Context, execution: Execution) -> Execution | None:
 async def _incoming_edges(engine: Context, execution: Execution) -> tuple[EdgeSnapshot, ...]:
     if execution.flow_id is None:
         return ()
-    asked = ListEdgesArgs(flow_id=execution.flow_id, direction=IncomingEdges(to_node=execution.execution_id))
-    return (await engine.execute(asked, namespace=execution.namespace)).edges
+    query = ListEdgesArgs(flow_id=execution.flow_id, direction=IncomingEdges(to_node=execution.execution_id))
+    return (await engine.execute(query, namespace=execution.namespace)).edges
 
 
 async def live_workers(engine: Context, execution: Execution, now: int) -> tuple[WorkerRegistration, ...]:
-    """Workers that are alive and claim from the execution's lane."""
+    """Return the live workers that claim from the execution's lane."""
     if execution.phase not in (LifecyclePhase.RUNNABLE, LifecyclePhase.ACTIVE):
         return ()
     scope = scope_of(execution.namespace, execution.lane_id)
@@ -172,9 +180,9 @@ async def live_workers(engine: Context, execution: Execution, now: int) -> tuple
 async def _ahead(
     engine: Context, execution: Execution, workers: tuple[WorkerRegistration, ...]
 ) -> tuple[int, bool]:
-    """How many executions of the lane its workers claim before this one, and whether that is all of them."""
-    own = next((row[2:] for row in index_rows(execution) if row[0] == indexes.ELIGIBLE), None)
-    if own is None:
+    """Return how many executions its lane's workers will claim first, and whether that count is exact."""
+    own_row = next((row[2:] for row in index_rows(execution) if row[0] == indexes.ELIGIBLE), None)
+    if own_row is None:
         return 0, True
     prefix = scope_of(execution.namespace, execution.lane_id, "")
     scopes = await engine.store.index_scopes(indexes.ELIGIBLE, prefix, limit=SCOPES_MAX)
@@ -186,9 +194,9 @@ async def _ahead(
         if not any(matcher.serves(scope) for matcher in capable):
             continue
         rows = await engine.store.read_index(
-            indexes.ELIGIBLE, scope, upto=own[0], limit=AHEAD_MAX + 1 - count
+            indexes.ELIGIBLE, scope, upto=own_row[0], limit=AHEAD_MAX + 1 - count
         )
-        count += sum(row < own for row in rows)
+        count += sum(row < own_row for row in rows)
         if count >= AHEAD_MAX:
             return AHEAD_MAX, False
     return count, len(scopes) < SCOPES_MAX

@@ -1,4 +1,4 @@
-"""Flows as a whole: cancelling, replaying, reading the graph, and listing them."""
+"""Operations on whole flows: cancelling, replaying, reading the graph, and listing."""
 
 from __future__ import annotations
 
@@ -58,9 +58,9 @@ if TYPE_CHECKING:
     from flowfabric.engine.context import Context
 
 MEMBERS_PER_BATCH: Final = 256
-FLOWS_LOOKED_AT_MAX: Final = 5_000
+FLOWS_EXAMINED_MAX: Final = 5_000
 FLOW_KEYS: Final = key_for(Flow, "")
-"""How the keys of flows begin."""
+"""The key prefix of flow records."""
 
 REPLAYED_STATES: Final = (PublicState.FAILED, PublicState.EXPIRED, PublicState.SKIPPED)
 
@@ -69,32 +69,32 @@ STATUS_OF_STATE: Final = {
     FAILED: FlowStatus.FAILED,
     CANCELLED: FlowStatus.CANCELLED,
 }
-"""All other states are those of a flow at work."""
+"""The status for each final flow state. Any other state means that the flow is active."""
 
 
 @operation(CancelFlowArgs)
 async def cancel_flow(engine: Context, args: CancelFlowArgs, envelope: Envelope) -> CancelFlowResult:
-    """Cancel a flow; with ``wait``, try every member before answering.
+    """Cancel a flow. With ``wait``, try to cancel every member before returning.
 
     Raises:
-        FlowNotFound: there is no such flow.
+        FlowNotFound: the flow does not exist.
     """
     header = CancelFlowHeaderArgs(
         flow_id=args.flow_id, reason=args.reason, cancellation_policy=args.cancellation_policy
     )
-    answer = await decide_one(engine, header, envelope)
-    policy, members = str(args.cancellation_policy), answer.member_execution_ids
-    if isinstance(answer, FlowAlreadyEnded):
-        stored = answer.stored_cancellation_policy or policy
+    result = await decide_one(engine, header, envelope)
+    policy, members = str(args.cancellation_policy), result.member_execution_ids
+    if isinstance(result, FlowAlreadyEnded):
+        stored = result.stored_cancellation_policy or policy
         return FlowCancelled(cancellation_policy=stored, member_execution_ids=members)
     members = await _all_member_ids(engine, args.flow_id, members)
     if args.cancellation_policy not in CANCELLING or not members:
         return FlowCancelled(cancellation_policy=policy, member_execution_ids=members)
     if not args.wait:
         return CancellationScheduled(
-            cancellation_policy=policy, member_count=answer.member_count, member_execution_ids=members
+            cancellation_policy=policy, member_count=result.member_count, member_execution_ids=members
         )
-    failed = await _cancel_members(engine, args.flow_id, answer.member_count)
+    failed = await _cancel_members(engine, args.flow_id, result.member_count)
     if failed:
         return PartiallyCancelled(
             cancellation_policy=policy, member_execution_ids=members, failed_member_execution_ids=failed
@@ -106,18 +106,18 @@ async def cancel_flow(engine: Context, args: CancelFlowArgs, envelope: Envelope)
 async def cancel_flow_header(
     engine: Context, args: CancelFlowHeaderArgs, envelope: Envelope
 ) -> CancelFlowHeader:
-    """Mark a flow as cancelled, and name all its members.
+    """Mark a flow as cancelled, and return the ids of all its members.
 
     Raises:
-        FlowNotFound: there is no such flow.
+        FlowNotFound: the flow does not exist.
     """
-    answer = await decide_one(engine, args, envelope)
-    members = await _all_member_ids(engine, args.flow_id, answer.member_execution_ids)
-    return replace(answer, member_execution_ids=members)
+    result = await decide_one(engine, args, envelope)
+    members = await _all_member_ids(engine, args.flow_id, result.member_execution_ids)
+    return replace(result, member_execution_ids=members)
 
 
 async def _all_member_ids(engine: Context, flow_id: str, first: tuple[str, ...]) -> tuple[str, ...]:
-    """Complete the list of a closed flow's members. It is read after the commit, which thus stays small."""
+    """Complete the member list of a closed flow. Reading it after the commit keeps the commit small."""
     ids = list(first)
     if len(ids) == MEMBERS_SHOWN_MAX and (flow := await load_one(engine.store, Flow, flow_identity(flow_id))):
         for start in range(len(first), flow.node_count, MEMBERS_PER_BATCH):
@@ -126,25 +126,27 @@ async def _all_member_ids(engine: Context, flow_id: str, first: tuple[str, ...])
 
 
 async def _cancel_members(engine: Context, flow_id: str, count: int) -> tuple[str, ...]:
-    """Cancel all members that are still to be cancelled. Returns those that could not be."""
+    """Cancel all members whose cancellation is pending, and return the ids of those for which it failed."""
     failed: list[str] = []
-    places = [f"{flow_identity(flow_id)}/{position}" for position in range(count)]
+    member_ids = [f"{flow_identity(flow_id)}/{position}" for position in range(count)]
     for start in range(0, count, MEMBERS_PER_BATCH):
-        batch = places[start : start + MEMBERS_PER_BATCH]
-        commands = [CancelFlowMemberArgs(member_id=place) for place in batch]
-        answers = await engine.execute_unrestricted(commands, actor=f"flow {flow_id}")
+        batch = member_ids[start : start + MEMBERS_PER_BATCH]
+        commands = [CancelFlowMemberArgs(member_id=member_id) for member_id in batch]
+        results = await engine.execute_unrestricted(commands, actor=f"flow {flow_id}")
         failed += [
-            place for place, answer in zip(batch, answers, strict=True) if isinstance(answer, Exception)
+            member_id
+            for member_id, result in zip(batch, results, strict=True)
+            if isinstance(result, Exception)
         ]
     return tuple(member.execution_id for member in await load_all(engine.store, FlowMember, failed))
 
 
 @operation(ReplayFlowArgs)
 async def replay_flow(engine: Context, args: ReplayFlowArgs, envelope: Envelope) -> FlowReplayed:
-    """Replay what has failed, expired or was skipped, layer by layer. Repeating it finishes what is left.
+    """Replay the failed, expired and skipped members in dependency order. A repeat finishes any remainder.
 
     Raises:
-        FlowNotFound: there is no such flow.
+        FlowNotFound: the flow does not exist.
     """
     graph = await read_flow_graph(engine, ReadFlowGraphArgs(flow_id=args.flow_id), envelope)
     if graph is None:
@@ -171,8 +173,8 @@ async def replay_flow(engine: Context, args: ReplayFlowArgs, envelope: Envelope)
             )
             for member in layer
         ]
-        answers = await engine.carry_out_many([(replay, envelope) for replay in replays])
-        refusals += refusals_among(dict(zip(layer, answers, strict=True)))
+        results = await engine.execute_many_direct([(replay, envelope) for replay in replays])
+        refusals += refusals_among(dict(zip(layer, results, strict=True)))
         order.done(*layer)
     return FlowReplayed(
         replayed=len(generations) - len(refusals),
@@ -183,11 +185,11 @@ async def replay_flow(engine: Context, args: ReplayFlowArgs, envelope: Envelope)
 
 @operation(ReadFlowGraphArgs)
 async def read_flow_graph(engine: Context, args: ReadFlowGraphArgs, envelope: Envelope) -> FlowGraph | None:
-    """All members and edges of a flow; None if there is no such flow."""
+    """Return all members and edges of a flow, or None if the flow does not exist."""
     members: list[FlowMemberInfo] = []
     edges: list[GraphEdge] = []
-    asked = ListFlowMembersArgs(flow_id=args.flow_id, limit=PAGE_ROWS_MAX)
-    while (page := await engine.carry_out(asked, envelope)) is not None:
+    query = ListFlowMembersArgs(flow_id=args.flow_id, limit=PAGE_ROWS_MAX)
+    while (page := await engine.execute_direct(query, envelope)) is not None:
         members += page.members
         flow = await load_one(engine.store, Flow, flow_identity(args.flow_id))
         if flow is not None and flow.graph is not None:
@@ -204,7 +206,7 @@ async def read_flow_graph(engine: Context, args: ReadFlowGraphArgs, envelope: En
         edges += [GraphEdge(upstream=upstream, downstream=downstream) for upstream, downstream in ends]
         if page.next_cursor is None:
             return FlowGraph(members=tuple(members), edges=tuple(edges))
-        asked = replace(asked, cursor=page.next_cursor)
+        query = replace(query, cursor=page.next_cursor)
     return None
 
 
@@ -212,7 +214,7 @@ async def read_flow_graph(engine: Context, args: ReadFlowGraphArgs, envelope: En
 async def list_recent_flows(
     engine: Context, args: ListRecentFlowsArgs, envelope: Envelope
 ) -> ListRecentFlowsPage:
-    """A page of flows, the newest first."""
+    """Return a page of flows, newest first."""
     flows, cursor = await newest_records(
         engine, FLOWS_CREATED, Flow, envelope.namespace, args.cursor, limit=args.limit
     )
@@ -222,9 +224,9 @@ async def list_recent_flows(
 
 @operation(ListFlowsArgs)
 async def list_flows(engine: Context, args: ListFlowsArgs, envelope: Envelope) -> ListFlowsPage:
-    """A page of flows, of one partition or of all."""
+    """Return a page of flows, from one partition or from all."""
     if args.partition is None:
-        return await _list_everywhere(engine, args, envelope)
+        return await _list_all_partitions(engine, args, envelope)
     scope = scope_of(envelope.namespace or EVERYWHERE, str(args.partition))
     after = None if args.cursor is None else (0, f"{{fp:{args.partition}}}:{args.cursor}")
     rows = await engine.store.read_index(FLOWS, scope, after=after, limit=args.limit + 1)
@@ -233,21 +235,21 @@ async def list_flows(engine: Context, args: ListFlowsArgs, envelope: Envelope) -
     return ListFlowsPage(flows=tuple(await _summaries(engine, shown)), next_cursor=last)
 
 
-async def _list_everywhere(engine: Context, args: ListFlowsArgs, envelope: Envelope) -> ListFlowsPage:
-    """Walk over the keys of flows, which no index has of all partitions together."""
-    found: list[FlowSummary] = []
+async def _list_all_partitions(engine: Context, args: ListFlowsArgs, envelope: Envelope) -> ListFlowsPage:
+    """List the flows of all partitions by scanning their keys, since no index spans partitions."""
+    flows: list[FlowSummary] = []
     after = None if args.cursor is None else key_for(Flow, flow_identity(args.cursor))
-    looked = 0
-    while len(found) < args.limit and looked < FLOWS_LOOKED_AT_MAX:
-        wanted = args.limit - len(found)
+    examined = 0
+    while len(flows) < args.limit and examined < FLOWS_EXAMINED_MAX:
+        wanted = args.limit - len(flows)
         keys = await engine.store.list_keys(FLOW_KEYS, after=after, limit=wanted)
-        found += await _summaries(engine, [key.removeprefix(FLOW_KEYS) for key in keys], envelope.namespace)
-        looked += len(keys)
+        flows += await _summaries(engine, [key.removeprefix(FLOW_KEYS) for key in keys], envelope.namespace)
+        examined += len(keys)
         if len(keys) < wanted:
-            return ListFlowsPage(flows=tuple(found))
+            return ListFlowsPage(flows=tuple(flows))
         after = keys[-1]
     last = None if after is None else split_tag(after.removeprefix(FLOW_KEYS))[0]
-    return ListFlowsPage(flows=tuple(found), next_cursor=last)
+    return ListFlowsPage(flows=tuple(flows), next_cursor=last)
 
 
 async def _summaries(

@@ -1,4 +1,4 @@
-"""Forking an execution: which entries of its journal came before a step, and copying them piece by piece."""
+"""Forking an execution: selecting the journal entries that precede a step, and copying them in chunks."""
 
 from __future__ import annotations
 
@@ -26,28 +26,30 @@ if TYPE_CHECKING:
 
 ENTRIES_PER_COMMIT: Final = 256
 NAMES_SHOWN: Final = 50
-_BELOW_A_PLACE: Final = re.compile(r"\[\d+\][ /].*")
+_NESTED_SUFFIX: Final = re.compile(r"\[\d+\][ /].*")
 
 
 @operation(ForkExecutionArgs)
 async def fork_execution(engine: Context, args: ForkExecutionArgs, envelope: Envelope) -> ExecutionForked:
-    """Submit a copy of an execution that goes on from a step.
+    """Submit a copy of an execution that resumes from a given step.
 
     Raises:
-        ExecutionNotFound: there is no such execution.
-        InvalidInput: it has used no such step.
-        ReplayNotAllowed: a rollback has undone what came before the step.
+        ExecutionNotFound: the execution does not exist.
+        InvalidInput: the execution never called this step.
+        ReplayNotAllowed: a rollback has undone work that precedes the step.
     """
     original = await require_execution(engine, args.execution_id, envelope.namespace)
     entries = _entries_before(args.step, await _journal_in_order(engine, original), failure_step_of(original))
     refuse_undone(original, entries, args.step)
-    # A waitpoint belongs to the original. Unless its answer is copied, the fork makes one of its own.
+    # A waitpoint belongs to the original. Unless its signal is copied, the fork creates its own.
     answered = {signal.waitpoint_id for entry in entries for signal in journal_entry(entry).signals}
     entries = [
-        entry for entry in entries if (made := published_waitpoint_id(entry)) is None or made in answered
+        entry
+        for entry in entries
+        if (waitpoint_id := published_waitpoint_id(entry)) is None or waitpoint_id in answered
     ]
 
-    # It lives in the partition of the original, so that one commit can write both.
+    # The fork shares the original's partition, so that one commit can write both.
     own_id, partition = split_tag(args.execution_id)
     fork_id = partition + str(uuid.uuid5(uuid.UUID(own_id), f"{envelope.request_id}\n{args.step}"))
     largest = max((len(entry.value or b"") for entry in entries), default=0)
@@ -60,37 +62,41 @@ async def fork_execution(engine: Context, args: ForkExecutionArgs, envelope: Env
             offset=offset,
             is_last=offset + size >= len(entries),
         )
-        if not await engine.carry_out(piece, envelope):
+        if not await engine.execute_direct(piece, envelope):
             break
     return ExecutionForked(execution_id=fork_id)
 
 
 async def _journal_in_order(engine: Context, execution: Execution) -> list[JournalRecord]:
-    """The entries in the order of their commits. Each is written once, so its version tells it."""
+    """Return the journal entries in commit order. Each is written once, so its version gives that order."""
     scope = scope_of(execution.execution_id, str(execution.journal_generation))
-    found: list[tuple[int, JournalRecord]] = []
+    entries: list[tuple[int, JournalRecord]] = []
     async for rows in index_pages(engine.store, JOURNAL, scope, ENTRIES_PER_COMMIT):
         loaded = await engine.store.load([key_for(JournalRecord, identity) for _, identity in rows])
-        found += [(version, entry) for _, version, entry in loaded.rows if isinstance(entry, JournalRecord)]
-    found.sort(key=lambda one: (one[1].recorded_at, one[0], one[1].position))
-    return [entry for _, entry in found]
+        entries += [(version, entry) for _, version, entry in loaded.rows if isinstance(entry, JournalRecord)]
+    entries.sort(key=lambda item: (item[1].recorded_at, item[0], item[1].position))
+    return [entry for _, entry in entries]
 
 
 def _entries_before(step: str, entries: list[JournalRecord], failed_step: str) -> list[JournalRecord]:
-    """What was recorded before anything of the step: its result, its tries, or the places inside of it.
+    """Return the entries recorded before the step's first trace: its result, a try, or a nested call.
 
-    A step in a branch or in another step is known by its own name, too.
+    A step inside a branch or another step can also be identified by its own name.
     """
-    of_the_step = re.compile(rf"(\A| > ){re.escape(step)}(\Z|\[\d+\][ /])")
+    step_pattern = re.compile(rf"(\A| > ){re.escape(step)}(\Z|\[\d+\][ /])")
     called = [_calls_in(entry) for entry in entries]
     for position, calls in enumerate(called):
-        if any(map(of_the_step.search, calls)):
+        if any(map(step_pattern.search, calls)):
             later = {name for calls in called[position:] for name in calls}
-            return [one for one in entries[:position] if not _was_running(one, entries[position], later)]
-    if of_the_step.search(failed_step):
+            return [
+                earlier
+                for earlier in entries[:position]
+                if not _was_running(earlier, entries[position], later)
+            ]
+    if step_pattern.search(failed_step):
         return entries
     paths = [*(entry.name for entry in entries if not is_order_entry(entry.name)), failed_step]
-    names = dict.fromkeys(_BELOW_A_PLACE.sub("", path.rpartition(" > ")[2]) for path in paths if path)
+    names = dict.fromkeys(_NESTED_SUFFIX.sub("", path.rpartition(" > ")[2]) for path in paths if path)
     shown = ", ".join(map(repr, list(names)[:NAMES_SHOWN])) or "none"
     raise errors.InvalidInput(
         field="step", value=repr(step), rule=f"a step that the execution has used: {shown}"
@@ -98,7 +104,7 @@ def _entries_before(step: str, entries: list[JournalRecord], failed_step: str) -
 
 
 def _calls_in(entry: JournalRecord) -> list[str]:
-    """The entry's name, or the calls that an order entry lists. A cancelled call has no entry of its own."""
+    """Return the entry's name, or the calls listed in an order entry. A cancelled call has no own entry."""
     if not is_order_entry(entry.name):
         return [entry.name]
     events = decode_splice(entry.value).events if entry.value else []
@@ -110,7 +116,7 @@ def _calls_in(entry: JournalRecord) -> list[str]:
 
 
 def _was_running(entry: JournalRecord, first_of_step: JournalRecord, later_calls: set[str]) -> bool:
-    """Whether it is a sleep or a timeout that ran beside the step. The fork counts its time again."""
+    """Return whether an entry is a sleep or timeout concurrent with the step. The fork restarts its timer."""
     if entry.wake_at is None or entry.failed_try or entry.process:
         return False
     return entry.wake_at > first_of_step.recorded_at or f"{entry.name}[{entry.ordinal}] " in later_calls

@@ -36,20 +36,20 @@ if TYPE_CHECKING:
 
 PAGE_ENTRIES: Final = 256
 READ_AHEAD_ENTRIES: Final = 16
-"""Longer journals are left to their runs, so that they do not delay the claims beside them."""
+"""The longest journal that is read ahead. Longer ones are read by their runs, so as not to delay claims."""
 
 Journals = dict[tuple[str, str, int], asyncio.Task[tuple[JournalEntry, ...] | None]]
-"""Journals that are being read, by execution, attempt id and lease epoch of the claim that may use each."""
+"""Journal reads in progress, keyed by the execution id, attempt id and lease epoch of the matching claim."""
 
 
 @operation(ReadJournalArgs)
 async def read_journal(engine: Context, args: ReadJournalArgs, envelope: Envelope) -> JournalPage:
-    """All entries of the current generation, in the order in which they were recorded.
+    """Return all journal entries of the current generation, in the order in which they were recorded.
 
     Raises:
-        ExecutionNotFound: there is no such execution.
+        ExecutionNotFound: the execution does not exist.
     """
-    # The generation stands in the execution. Nearly always it is the first one.
+    # The generation is stored in the execution. It is nearly always 0, so read that one concurrently.
     first = scope_of(args.execution_id, "0")
     loaded, rows = await asyncio.gather(
         engine.store.load([key_for(Execution, args.execution_id)]),
@@ -63,7 +63,11 @@ async def read_journal(engine: Context, args: ReadJournalArgs, envelope: Envelop
         rows = await engine.store.read_index(JOURNAL, scope, limit=PAGE_ENTRIES)
     entries: list[JournalEntry] = []
     while rows:
-        wanted = rows if args.with_order else [row for row in rows if not is_order_entry(_place(row[1])[0])]
+        wanted = (
+            rows
+            if args.with_order
+            else [row for row in rows if not is_order_entry(_name_and_ordinal(row[1])[0])]
+        )
         entries += await _entries(engine, wanted, {})
         if len(rows) < PAGE_ENTRIES:
             break
@@ -73,20 +77,20 @@ async def read_journal(engine: Context, args: ReadJournalArgs, envelope: Envelop
 
 @operation(ListStepsArgs)
 async def list_steps(engine: Context, args: ListStepsArgs, envelope: Envelope) -> StepsPage:
-    """A page of entries, read from the index alone.
+    """Return a page of journal entries, using only the index.
 
     Raises:
-        ExecutionNotFound: there is no such execution.
+        ExecutionNotFound: the execution does not exist.
     """
-    found = await load_executions(engine, [args.execution_id], envelope.namespace)
-    if not found:
+    executions = await load_executions(engine, [args.execution_id], envelope.namespace)
+    if not executions:
         raise errors.ExecutionNotFound(execution_id=args.execution_id)
-    scope = scope_of(args.execution_id, str(found[0].journal_generation))
+    scope = scope_of(args.execution_id, str(executions[0].journal_generation))
     after = parse_cursor(args.cursor) or (args.since, args.execution_id)
     rows = await engine.store.read_index(JOURNAL, scope, after=after, limit=PAGE_ENTRIES)
     steps = []
     for recorded_at, identity in rows:
-        name, ordinal = _place(identity)
+        name, ordinal = _name_and_ordinal(identity)
         if not is_order_entry(name):
             steps.append(StepInfo(name=name, ordinal=ordinal, recorded_at=recorded_at))
     return StepsPage(
@@ -94,39 +98,43 @@ async def list_steps(engine: Context, args: ListStepsArgs, envelope: Envelope) -
     )
 
 
-def _place(identity: str) -> tuple[str, int]:
-    """The name and the ordinal in the identity of an entry."""
+def _name_and_ordinal(identity: str) -> tuple[str, int]:
+    """Return the step name and ordinal from a journal entry's identity."""
     _, _, ordinal, name = identity.split("/", 3)
     return name, int(ordinal)
 
 
 def read_ahead(engine: Context, execution_ids: Iterable[str]) -> Journals:
-    """Begin to read the journals of cached executions that wait to be resumed, beside their claims.
+    """Start reading the journals of cached, resumable executions concurrently with their claims.
 
-    Such an execution had no lease before the read began. If the claim gets the next epoch, nobody has had one
-    since, so no entry is missing. Children and answers write entries without a lease: such work is left out.
+    Such an execution had no lease when the read started. If the claim gets the next epoch, no other worker
+    has
+    held a lease since, so no entry is missing. Children and answers can write entries without a lease, so
+    executions that may receive those are skipped.
     """
     journals: Journals = {}
     for execution_id in execution_ids:
-        _, found = engine.cache.recall(key_for(Execution, execution_id)) or (0, None)
-        if not isinstance(found, Execution) or found.attempt is None:
+        _, execution = engine.cache.recall(key_for(Execution, execution_id)) or (0, None)
+        if not isinstance(execution, Execution) or execution.attempt is None:
             continue
-        is_left_to_claim = found.resumed_suspension_id and not found.resumption_journalled  # by format 1
-        has_other_writers = found.next_child or found.open_waitpoint_ids or is_left_to_claim
-        if found.continuation is Continuation.RESUME and is_eligible(found) and not has_other_writers:
-            reading = asyncio.create_task(_short_journal(engine, found))
-            journals[execution_id, found.attempt.attempt_id, found.lease_epoch + 1] = reading
+        is_left_to_claim = (
+            execution.resumed_suspension_id and not execution.resumption_journalled
+        )  # only in journal format 1
+        has_other_writers = execution.next_child or execution.open_waitpoint_ids or is_left_to_claim
+        if execution.continuation is Continuation.RESUME and is_eligible(execution) and not has_other_writers:
+            reading = asyncio.create_task(_short_journal(engine, execution))
+            journals[execution_id, execution.attempt.attempt_id, execution.lease_epoch + 1] = reading
     return journals
 
 
 async def with_journal(claim: ClaimedWork, journals: Journals) -> ClaimedWork:
-    """The claim with the journal that was read for it, if one was."""
+    """Return the claim with its prefetched journal attached, if there is one."""
     reading = journals.get((claim.execution_id, claim.attempt_id, claim.lease_epoch))
     return claim if reading is None else replace(claim, journal=await reading)
 
 
 async def _short_journal(engine: Context, execution: Execution) -> tuple[JournalEntry, ...] | None:
-    """One round trip if all entries are cached but the one that has ended the wait, else two."""
+    """Read a short journal. It takes one round trip if only the resuming entry is uncached, else two."""
     owner = execution.execution_id, str(execution.journal_generation)
     latest = key_for(JournalRecord, "/".join((*owner, execution.resumed_entry)))
     try:
@@ -136,20 +144,20 @@ async def _short_journal(engine: Context, execution: Execution) -> tuple[Journal
         )
         known = {key: record for key, _, record in loaded.rows}
         return None if len(rows) > READ_AHEAD_ENTRIES else tuple(await _entries(engine, rows, known))
-    except Exception:  # noqa: BLE001 - the claim stands; its run reads again, and deals with the fault
+    except Exception:  # noqa: BLE001 - the claim is still valid; its run reads again and handles the error
         return None
 
 
 async def _entries(
     engine: Context, rows: Sequence[tuple[int, str]], known: dict[str, Record | None]
 ) -> list[JournalEntry]:
-    """The entries that rows of the index lead to. Each is written once, so a copy of that instant is true."""
+    """Load the entries for index rows. Entries are immutable, so a cached copy of the same time is valid."""
     records: dict[str, Record | None] = {}
     for recorded_at, identity in rows:
         key = key_for(JournalRecord, identity)
-        found = known.get(key) or (engine.cache.recall(key) or (0, None))[1]
+        cached = known.get(key) or (engine.cache.recall(key) or (0, None))[1]
         records[key] = (
-            found if isinstance(found, JournalRecord) and found.recorded_at == recorded_at else None
+            cached if isinstance(cached, JournalRecord) and cached.recorded_at == recorded_at else None
         )
     if wanted := [key for key, record in records.items() if record is None]:
         records.update((key, record) for key, _, record in (await engine.store.load(wanted)).rows)

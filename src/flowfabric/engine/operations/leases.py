@@ -1,6 +1,7 @@
-"""The operations that give work to workers: they try what the claim planner offers (see ``claims``).
+"""The operations that give work to workers, by trying the claim planner's candidates (see ``claims``).
 
-What another worker took meanwhile, or holds a grant for, is passed over, and the search goes on behind it.
+A candidate that another worker has claimed meanwhile, or holds a grant for, is skipped, and the search
+continues after it.
 """
 
 from __future__ import annotations
@@ -56,9 +57,9 @@ if TYPE_CHECKING:
 log = logging.getLogger("flowfabric.engine")
 
 PAGES_MAX: Final = 8
-"""How many pages of candidates one call tries. The next call goes on behind them."""
+"""The most pages of candidates that one call tries. The next call continues after them."""
 PAGE_ROWS: Final = 64
-"""How many candidates every page but the first has; the first has as many as are wanted."""
+"""The size of each page of candidates but the first, which has only as many as were requested."""
 
 PASSED_OVER: Final = (
     errors.StateRefusal,
@@ -67,7 +68,7 @@ PASSED_OVER: Final = (
     errors.CapabilityMismatch,
     *NO_HEADROOM,
 )
-"""Refusals that say: not this one, try the next."""
+"""The refusals after which a candidate is skipped and the next one is tried."""
 
 
 LOST: Final = (
@@ -76,68 +77,71 @@ LOST: Final = (
     errors.NotFound,
     errors.Contention,
 )
-"""Refusals that say: somebody else was faster."""
+"""The refusals that mean that another worker was faster."""
 
 
 @operation(ClaimBatchArgs)
 async def claim_batch(engine: Context, args: ClaimBatchArgs, envelope: Envelope) -> ClaimBatchResult:
-    """Claim up to ``limit`` executions for one worker, the most urgent first and all lanes in turn.
+    """Claim up to ``limit`` executions for one worker, most urgent first and fairly across lanes.
 
-    A fault is raised only if nothing was claimed, which would otherwise wait for its lease to lapse. A
-    damaged record keeps only its own work from being claimed.
+    An error is raised only if nothing was claimed; otherwise the claimed work would sit idle until its lease
+    expired. A corrupt record prevents only its own execution from being claimed.
     """
     planner, plan = engine.planner, _plan_of(engine, args, envelope)
-    behind, plan.passed = plan.passed, {}
-    has_skipped_head = bool(behind)
+    after, plan.passed = plan.passed, {}
+    has_skipped_head = bool(after)
     claims: list[ClaimedWork] = []
     faults: list[Exception] = []
     offered = gone = losses = 0
     try:
         for _ in range(PAGES_MAX):
-            if behind:
-                # What others were faster at is soon gone. What stays is passed over in larger pages.
+            if after:
+                # Rows lost to faster workers soon disappear. Rows that stay are skipped in larger pages.
                 size = max(
                     args.limit - len(claims), PAGE_ROWS if offered and not 0 < losses < PAGES_MAX // 2 else 0
                 )
-                page, has_more = await planner.look(plan, size, behind)
+                page, has_more = await planner.look(plan, size, after)
             else:
                 wanted = args.limit - len(claims)
                 page, has_more = planner.arrived(plan, wanted) or await planner.next(plan, args.limit)
             offered += len(page)
             refusals = await _claim_page(engine, page, args, envelope, claims)
-            faults += [one for one in refusals if isinstance(one, errors.StoreCorrupt)]
-            gone += sum(isinstance(one, errors.ExecutionNotEligible) for one in refusals)
-            losses = losses + 1 if any(isinstance(one, LOST) for one in refusals) else 0
+            faults += [refusal for refusal in refusals if isinstance(refusal, errors.StoreCorrupt)]
+            gone += sum(isinstance(refusal, errors.ExecutionNotEligible) for refusal in refusals)
+            losses = losses + 1 if any(isinstance(refusal, LOST) for refusal in refusals) else 0
             if losses:
                 await planner.back_off(losses if has_more and not claims else 1)
             if len(claims) == args.limit or not (has_more or has_skipped_head):
                 break
-            behind = behind | _positions(page) if has_more else {}
+            after = after | _positions(page) if has_more else {}
             has_skipped_head &= has_more
         else:
-            plan.passed = behind
-            if any(isinstance(one, NO_HEADROOM) for one in refusals):
-                # Behind what was just held back, other work may have room. Remote workers watch the events.
-                lanes = {claimable_topic(one.scope.partition(SEPARATOR)[0], one.lane_id) for one in page}
+            plan.passed = after
+            if any(isinstance(refusal, NO_HEADROOM) for refusal in refusals):
+                # Work queued after the blocked executions may have headroom. Remote workers watch events.
+                lanes = {
+                    claimable_topic(candidate.scope.partition(SEPARATOR)[0], candidate.lane_id)
+                    for candidate in page
+                }
                 engine.notifier.publish({EVENTS, *lanes})
     except errors.FlowFabricError as error:
         faults.insert(0, error)
     finally:
         if offered > len(claims):
-            plan.snapshot = None  # it lacks what was passed over, and may be outdated in more than that
+            plan.snapshot = None  # it lacks the skipped candidates, and may be stale in other ways
         if offered > len(claims) + gone:
-            plan.backlog.forget()  # it lacks something that may still be claimable
+            plan.backlog.forget()  # it lacks a candidate that may still be claimable
         while plan.left_to_others:
             engine.notifier.publish_later(claimable_topic(*plan.left_to_others.pop()), RESERVED_MS)
     if faults and not claims:
         raise faults[0]
     if faults:
-        engine.fault_log.warn(log, f"the search for work met a fault, with {len(claims)} claimed", faults[0])
+        engine.fault_log.warn(log, f"claiming stopped on an error, with {len(claims)} claimed", faults[0])
     return ClaimBatchResult(claims=tuple(claims))
 
 
 def _plan_of(engine: Context, args: ClaimBatchArgs, envelope: Envelope) -> Plan:
-    """The worker's plan. After its poll, or a wake-up that named no work, the queues are read again."""
+    """Return the worker's plan. After a poll or a notification without details, its queues are re-read."""
     offers = frozenset(args.worker_capabilities), frozenset(args.kinds), tuple(args.versions.items())
     listener = engine.notifier.workers.get(args.worker_instance_id)
     plan = engine.planner.plan(envelope.namespace, tuple(args.lanes), *offers, listens=listener is not None)
@@ -154,45 +158,46 @@ async def _claim_page(
     envelope: Envelope,
     claims: list[ClaimedWork],
 ) -> list[Exception]:
-    """Add to ``claims`` until the limit is reached or all of the page was tried. Returns the refusals."""
+    """Add to ``claims`` until the limit is reached or the page is exhausted, and return the refusals."""
     refusals: list[Exception] = []
     in_flight = engine.planner.in_flight
     while page and (wanted := args.limit - len(claims)):
-        page = [one for one in page if one.execution_id not in in_flight]
+        page = [candidate for candidate in page if candidate.execution_id not in in_flight]
         commands, page = _claims_of(page[:wanted], args), page[wanted:]
         ids = {command.execution_id for command in commands}
         in_flight |= ids
         journals = read_ahead(engine, ids) if args.with_journals else {}
         try:
-            answers = await claim_admitted(engine, commands, envelope)
-            won = [answer.work for answer in answers if isinstance(answer, CandidateClaimed)]
+            results = await claim_admitted(engine, commands, envelope)
+            won = [result.work for result in results if isinstance(result, CandidateClaimed)]
             claims += [await with_journal(claim, journals) for claim in won] if journals else won
         finally:
             in_flight -= ids
             for reading in journals.values():
                 reading.cancel()
-        others = [answer for answer in answers if not isinstance(answer, CandidateClaimed)]
-        for answer in others:
-            if isinstance(answer, CandidateEnded):
-                log.error("%s is given up: its workers fell silent again and again", answer.execution_id)
-            elif isinstance(answer, (*PASSED_OVER, errors.StoreCorrupt)):
-                refusals.append(answer)
-            elif isinstance(answer, Exception):
-                raise answer
-        if page and any(isinstance(answer, NO_HEADROOM) for answer in others):
-            # Where there is none for one there is none for many, and one commit can block them all.
+        others = [result for result in results if not isinstance(result, CandidateClaimed)]
+        for result in others:
+            if isinstance(result, CandidateEnded):
+                log.error("%s is given up: its workers repeatedly stopped responding", result.execution_id)
+            elif isinstance(result, (*PASSED_OVER, errors.StoreCorrupt)):
+                refusals.append(result)
+            elif isinstance(result, Exception):
+                raise result
+        if page and any(isinstance(result, NO_HEADROOM) for result in others):
+            # If one candidate lacks headroom, many probably do, and one commit can block them all.
             holding = [
-                BlockForHeadroomArgs(execution_id=one.execution_id, policies=args.policies) for one in page
+                BlockForHeadroomArgs(execution_id=candidate.execution_id, policies=args.policies)
+                for candidate in page
             ]
             blocked = await block_for_headroom(engine, holding, envelope)
-            page = [one for one in page if one.execution_id not in blocked]
+            page = [candidate for candidate in page if candidate.execution_id not in blocked]
     return refusals
 
 
 def _claims_of(candidates: list[Candidate], args: ClaimBatchArgs) -> list[ClaimCandidateArgs]:
-    """Each names only its own kind where the queue tells it: checking all of an app's would cost the most."""
+    """Build the claim commands, each narrowed to its queue's kind, since validating all kinds is costly."""
     narrowed = {}
-    for scope in {one.scope for one in candidates}:
+    for scope in {candidate.scope for candidate in candidates}:
         if (kind := kind_in(scope)) in args.kinds:
             narrowed[scope] = replace(
                 args,
@@ -202,25 +207,25 @@ def _claims_of(candidates: list[Candidate], args: ClaimBatchArgs) -> list[ClaimC
             )
     return [
         ClaimCandidateArgs(
-            execution_id=one.execution_id,
-            lane_id=one.lane_id,
+            execution_id=candidate.execution_id,
+            lane_id=candidate.lane_id,
             worker_id=args.worker_id,
             worker_instance_id=args.worker_instance_id,
             worker_capabilities=args.worker_capabilities,
             lease_id=new_lease_id(),
             attempt_id=new_attempt_id(),
             lease_ttl_ms=args.lease_ttl_ms,
-            kinds=(own := narrowed.get(one.scope, args)).kinds,
-            versions=own.versions,
-            policies=own.policies,
+            kinds=(offer := narrowed.get(candidate.scope, args)).kinds,
+            versions=offer.versions,
+            policies=offer.policies,
             reports_stops=args.reports_stops,
         )
-        for one in candidates
+        for candidate in candidates
     ]
 
 
 def _positions(page: list[Candidate]) -> dict[str, Row]:
-    return {one.scope: (one.order, one.execution_id) for one in page}
+    return {candidate.scope: (candidate.order, candidate.execution_id) for candidate in page}
 
 
 @operation(ClaimForWorkerArgs)
@@ -229,9 +234,9 @@ async def claim_for_worker(
 ) -> ClaimForWorkerOutcome:
     """Reserve the most urgent execution of a lane that this worker can run."""
     plan = engine.planner.plan(envelope.namespace, (args.lane_id,), frozenset(args.worker_capabilities))
-    behind, plan.passed = plan.passed, {}
+    after, plan.passed = plan.passed, {}
     for _ in range(PAGES_MAX):
-        page, has_more = await engine.planner.look(plan, PAGE_ROWS, behind)
+        page, has_more = await engine.planner.look(plan, PAGE_ROWS, after)
         for candidate in page:
             command = IssueClaimGrantArgs(
                 execution_id=candidate.execution_id,
@@ -248,8 +253,8 @@ async def claim_for_worker(
             return WorkGranted(grant=await _grant_of(engine, candidate.execution_id))
         if not has_more:
             return NoWork()
-        behind |= _positions(page)
-    plan.passed = behind
+        after |= _positions(page)
+    plan.passed = after
     return NoWork()
 
 
@@ -269,9 +274,9 @@ async def _grant_of(engine: Context, execution_id: ExecutionId) -> ClaimGrant:
 async def mint_claim_ids(
     engine: Context, args: IssueGrantAndClaimArgs, envelope: Envelope
 ) -> IssueGrantAndClaimResult:
-    """Claim with the ids that the caller gave, and fresh ones for those it did not.
+    """Claim an execution, generating the lease id and attempt id if the caller omitted them.
 
-    A repeated request gets the first answer, with the ids that were minted then.
+    A repeated request gets the stored result, with the ids that were generated the first time.
     """
     minted = replace(
         args, lease_id=args.lease_id or new_lease_id(), attempt_id=args.attempt_id or new_attempt_id()

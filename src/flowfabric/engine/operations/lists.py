@@ -1,8 +1,8 @@
-"""Lists: pages of index rows, turned into what a reader wants to see.
+"""List operations, and helpers that turn pages of index rows into read models.
 
-A page touches what it returns and what its filters leave out on the way. Cursors name the last
-row that was returned, so a page never repeats or skips a row that stays. A caller without a
-namespace sees those of all namespaces, in every list.
+A page reads only the rows that it returns and those that its filters reject on the way. A cursor names the
+last row returned, so paging never repeats or skips a row that stays in place. A caller without a namespace
+sees all namespaces in every list.
 """
 
 from __future__ import annotations
@@ -53,16 +53,16 @@ Row = tuple[int, str]
 Scope = tuple[str, str]
 """An index and one of its scopes."""
 Group = tuple[str, str]
-"""A namespace and a lane of it."""
+"""A namespace and one of its lanes."""
 
 P = TypeVar("P", str, Row)
-"""A place in what is read: a key, or an index row."""
+"""A position in a scan: a key or an index row."""
 T = TypeVar("T")
 
 SCOPES_PER_READ: Final = 1_000
-PLACES_PER_READ: Final = 1_000
-PLACES_PER_CALL: Final = 5_000
-"""How many executions one call looks at for those that its filters let through."""
+ROWS_PER_READ: Final = 1_000
+EXAMINED_PER_CALL: Final = 5_000
+"""The most executions that one call examines in search of those that match its filters."""
 
 INDEXES_OF_STATE: Final[dict[PublicState, tuple[str, ...]]] = {
     PublicState.WAITING: (indexes.ELIGIBLE, indexes.BLOCKED),
@@ -72,12 +72,12 @@ INDEXES_OF_STATE: Final[dict[PublicState, tuple[str, ...]]] = {
     PublicState.ACTIVE: (indexes.ACTIVE,),
     PublicState.SUSPENDED: (indexes.SUSPENDED,),
 }
-"""Where the executions of a public state have their rows; all others have theirs in ``terminal``."""
+"""The indexes that hold the executions of each unfinished state. All other states are in ``terminal``."""
 
 LANE_INDEXES: Final = (*sorted(indexes.PRIMARY), indexes.LANES)
 
 LAST: Final = "\U0010ffff"
-"""Sorts behind every member, and every part of a scope."""
+"""A string that sorts after every member and every part of a scope."""
 
 BLOCKERS_OF_STATE: Final = {
     PublicState.WAITING: (BlockerKind.OPERATOR, BlockerKind.LANE, BlockerKind.ROUTE),
@@ -88,32 +88,32 @@ BLOCKERS_OF_STATE: Final = {
 
 @operation(ServerTimeArgs)
 async def server_time(engine: Context, args: ServerTimeArgs, envelope: Envelope) -> ServerTime:
-    """The store's clock."""
+    """Return the time on the store's clock."""
     return ServerTime(now_ms=await engine.store.now())
 
 
 async def load_records(store: RecordStore, keys: list[str]) -> list[Record | None]:
-    """The records with these keys, in order."""
+    """Load the records with these keys, in order, with None for each missing record."""
     if not keys:
         return []
     loaded = await store.load(keys)
-    found = {key: record for key, _, record in loaded.rows}
-    return [found[key] for key in keys]
+    records = {key: record for key, _, record in loaded.rows}
+    return [records[key] for key in keys]
 
 
 async def load_all(store: RecordStore, kind: type[AnyRecord], identities: Iterable[str]) -> list[AnyRecord]:
-    """The records of one type that exist, in order."""
+    """Load the records of one type with these identities, in order, skipping missing ones."""
     records = await load_records(store, [key_for(kind, identity) for identity in identities])
     return [record for record in records if isinstance(record, kind)]
 
 
 async def load_one(store: RecordStore, kind: type[AnyRecord], identity: str) -> AnyRecord | None:
-    """One record, if it exists."""
+    """Load one record, or return None if it does not exist."""
     return next(iter(await load_all(store, kind, [identity])), None)
 
 
 async def load_member_ids(store: RecordStore, flow: Flow, first: int, limit: int) -> dict[int, str]:
-    """The executions of one page of a flow's members, by position."""
+    """Return the execution ids of one page of a flow's members, by position."""
     positions = range(first, flow.node_count)[:limit]
     if flow.graph is not None:
         return {position: flow.graph.members[position] for position in positions}
@@ -122,20 +122,24 @@ async def load_member_ids(store: RecordStore, flow: Flow, first: int, limit: int
 
 
 async def load_executions(engine: Context, ids: Iterable[str], namespace: str | None) -> list[Execution]:
-    """The executions with these ids that exist in the namespace, in order."""
-    found = await load_all(engine.store, Execution, ids)
-    return [one for one in found if one.removing_since is None and namespace in (None, one.namespace)]
+    """Load the executions with these ids, in order, skipping any that do not exist in the namespace."""
+    executions = await load_all(engine.store, Execution, ids)
+    return [
+        execution
+        for execution in executions
+        if execution.removing_since is None and namespace in (None, execution.namespace)
+    ]
 
 
 async def require_execution(engine: Context, execution_id: str, namespace: str | None) -> Execution:
-    """One execution of the namespace, or ``ExecutionNotFound``."""
-    if found := await load_executions(engine, [execution_id], namespace):
-        return found[0]
+    """Load one execution of the namespace, or raise ``ExecutionNotFound``."""
+    if executions := await load_executions(engine, [execution_id], namespace):
+        return executions[0]
     raise ExecutionNotFound(execution_id=execution_id)
 
 
 def members(rows: Iterable[Row]) -> list[str]:
-    """The identities that index rows name."""
+    """Return the members of index rows, without their sort values."""
     return [member for _, member in rows]
 
 
@@ -143,9 +147,9 @@ def members(rows: Iterable[Row]) -> list[str]:
 async def list_executions(
     engine: Context, args: ListExecutionsArgs, envelope: Envelope
 ) -> ListExecutionsPage:
-    """Execution ids: of one partition in the order of their text, of all in the store's order of keys.
+    """Return a page of execution ids: in text order for one partition, else in the store's key order.
 
-    The latter leaves the partition aside, so ids that sort by time come in the order of their making.
+    The key order ignores the partition, so time-sortable ids come in the order of their creation.
     """
     prefix = key_for(Execution, "" if args.partition is None else f"{{fp:{args.partition}}}:")
     after = None if args.cursor is None else key_for(Execution, args.cursor)
@@ -163,7 +167,7 @@ async def list_executions(
 
 
 def may_hold(index: str, scope: str, state: PublicState, closed: frozenset[Group]) -> bool:
-    """Whether executions of this state can have rows in this scope."""
+    """Return whether executions in this state can have rows in this scope."""
     if index in (indexes.DELAYED, indexes.BLOCKED) and _group_of(scope) in closed:
         return state is PublicState.WAITING
     if index == indexes.DELAYED:
@@ -177,13 +181,13 @@ def may_hold(index: str, scope: str, state: PublicState, closed: frozenset[Group
 
 @operation(ListSuspendedArgs)
 async def list_suspended(engine: Context, args: ListSuspendedArgs, envelope: Envelope) -> ListSuspendedPage:
-    """Suspended executions, those with the earliest deadline first.
+    """Return a page of suspended executions, earliest deadline first.
 
-    The cursor is an execution, so a page continues behind the deadline that its suspension has by
-    then, or had.
+    The cursor is an execution id, so the next page continues after the current or last deadline of that
+    execution's suspension.
 
     Raises:
-        InvalidInput: the cursor's execution has no suspension that the caller could have seen.
+        InvalidInput: the cursor's execution has no suspension that is visible to the caller.
     """
     after = None if args.cursor is None else await _suspended_row(engine, args.cursor, envelope.namespace)
     scopes = await scopes_in(engine, indexes.SUSPENDED, envelope.namespace)
@@ -195,8 +199,15 @@ async def list_suspended(engine: Context, args: ListSuspendedArgs, envelope: Env
     read = merged(engine, [(indexes.SUSPENDED, scope) for scope in scopes])
     page, more, _ = await fill_page(read, keep, after, args.limit)
     executions = await load_executions(engine, members(page), None)
-    current = [f"{one.execution_id}/{one.suspension_id}" for one in executions if one.suspension_id]
-    reasons = {one.execution_id: one.reason_code for one in await load_all(engine.store, Suspension, current)}
+    current = [
+        f"{execution.execution_id}/{execution.suspension_id}"
+        for execution in executions
+        if execution.suspension_id
+    ]
+    reasons = {
+        suspension.execution_id: suspension.reason_code
+        for suspension in await load_all(engine.store, Suspension, current)
+    }
     entries = tuple(
         SuspendedExecutionEntry(execution_id=member, suspended_at_ms=sort, reason=reasons.get(member, ""))
         for sort, member in page
@@ -205,28 +216,32 @@ async def list_suspended(engine: Context, args: ListSuspendedArgs, envelope: Env
 
 
 async def _suspended_row(engine: Context, cursor: str, namespace: str | None) -> Row:
-    """Where a cursor's execution stands, or stood, in the order of deadlines."""
+    """Return the current or former index row of a cursor's execution in the order of deadlines."""
     for execution in await load_executions(engine, [cursor], namespace):
-        # The latest first. Only the attempt names a suspension that a cancellation or a deadline ended.
+        # Latest first. A suspension ended by a cancellation or deadline is only recorded in the attempt.
         of_attempt = execution.attempt and execution.attempt.suspension_id
         ids = filter(None, (execution.suspension_id, of_attempt, execution.resumed_suspension_id))
-        if found := await load_all(engine.store, Suspension, [f"{cursor}/{one}" for one in ids]):
-            return found[0].timeout_at or indexes.FOREVER, cursor
+        if suspensions := await load_all(
+            engine.store, Suspension, [f"{cursor}/{suspension_id}" for suspension_id in ids]
+        ):
+            return suspensions[0].timeout_at or indexes.FOREVER, cursor
     rule = "an execution that is or was suspended; begin again without a cursor"
     raise InvalidInput(field="cursor", value=cursor, rule=rule)
 
 
 @operation(ListLanesArgs)
 async def list_lanes(engine: Context, args: ListLanesArgs, envelope: Envelope) -> ListLanesPage:
-    """Every lane that has executions, ended ones included, or that an operator has set."""
-    store, found = engine.store, set[Group]()
+    """Return a page of the lanes that have executions, even finished ones, or an operator-set state."""
+    store, all_groups = engine.store, set[Group]()
     namespaces = set(await namespaces_in(engine, indexes.CREATED, envelope.namespace))
     if envelope.namespace is None:
         namespaces.update(_group_of(scope)[0] for scope in await scopes_in(engine, indexes.LANES, None))
     for namespace, index in product(sorted(namespaces), LANE_INDEXES):
         in_index, lane = set[Group](), args.cursor
         while len(in_index) <= args.limit:
-            after = None if lane is None else scope_of(namespace, lane, LAST)  # however many scopes it has
+            after = (
+                None if lane is None else scope_of(namespace, lane, LAST)
+            )  # skip all remaining scopes of this lane
             scopes = await store.index_scopes(
                 index, namespace + SEPARATOR, after=after, limit=SCOPES_PER_READ
             )
@@ -234,10 +249,10 @@ async def list_lanes(engine: Context, args: ListLanesArgs, envelope: Envelope) -
             if len(scopes) < SCOPES_PER_READ:
                 break
             _, lane = _group_of(scopes[-1])
-        found |= in_index
-    names = sorted({name for _, name in found})
+        all_groups |= in_index
+    names = sorted({name for _, name in all_groups})
     page = tuple(names[: args.limit])
-    groups = sorted((group for group in found if group[1] in page), key=lambda group: group[::-1])
+    groups = sorted((group for group in all_groups if group[1] in page), key=lambda group: group[::-1])
     lanes = await _load_lanes(engine, groups)
     return ListLanesPage(
         lanes=page,
@@ -257,31 +272,33 @@ async def _load_lanes(engine: Context, groups: Iterable[Group]) -> dict[Group, L
 
 
 async def lanes_set(engine: Context, namespace: str | None, lane_id: str | None = None) -> dict[Group, Lane]:
-    """The lanes whose state an operator has set, in one namespace or in all."""
+    """Load the lanes whose state an operator has set, in one namespace or in all."""
     scopes = await scopes_in(engine, indexes.LANES, namespace, lane_id)
     return await _load_lanes(engine, [_group_of(scope) for scope in scopes])
 
 
 def closed_lanes(lanes: dict[Group, Lane]) -> frozenset[Group]:
-    """Those of the lanes that give no work."""
+    """Return those lanes from which workers may not claim."""
     return frozenset(group for group, lane in lanes.items() if lane.state in GIVES_NO_WORK)
 
 
 @operation(ScanEligibleArgs)
 async def scan_eligible(engine: Context, args: ScanEligibleArgs, envelope: Envelope) -> EligibleExecutions:
-    """What waits for a worker, in claiming order; nothing in a lane that is paused or disabled.
+    """Return the executions waiting for a worker, in claim order, skipping paused and disabled lanes.
 
-    Lapsed leases that wait for a reclaim are left out.
+    Executions whose lease has expired and that are waiting to be reclaimed are not included.
     """
     closed = closed_lanes(await lanes_set(engine, envelope.namespace, args.lane_id))
-    found = await scopes_in(engine, indexes.ELIGIBLE, envelope.namespace, args.lane_id)
-    scopes = [scope for scope in found if _group_of(scope) not in closed]
+    all_scopes = await scopes_in(engine, indexes.ELIGIBLE, envelope.namespace, args.lane_id)
+    scopes = [scope for scope in all_scopes if _group_of(scope) not in closed]
     tag = "" if args.partition is None else f"{args.partition.key}:"
 
     async def keep(rows: list[Row]) -> list[ExecutionId]:
         ids = [member for _, member in rows if member.startswith(tag)]
         executions = await load_executions(engine, ids, envelope.namespace)
-        return [found.execution_id for found in executions if found.phase is LifecyclePhase.RUNNABLE]
+        return [
+            execution.execution_id for execution in executions if execution.phase is LifecyclePhase.RUNNABLE
+        ]
 
     read = merged(engine, [(indexes.ELIGIBLE, scope) for scope in scopes])
     page, _, _ = await fill_page(read, keep, None, args.limit)
@@ -292,7 +309,7 @@ async def scan_eligible(engine: Context, args: ScanEligibleArgs, envelope: Envel
 async def list_expired_leases(
     engine: Context, args: ListExpiredLeasesArgs, envelope: Envelope
 ) -> ListExpiredLeasesPage:
-    """Leases that have lapsed, marked or not, the oldest first."""
+    """Return a page of expired leases, oldest first, whether or not they are marked as expired yet."""
     now = await engine.store.now()
     lanes = [(indexes.ACTIVE, scope) for scope in await scopes_in(engine, indexes.ACTIVE, envelope.namespace)]
 
@@ -306,7 +323,7 @@ async def list_expired_leases(
         entries = {execution.execution_id: _expired_lease(execution, now) for execution in executions}
         return [(row, entry) for row in rows if (entry := entries.get(row[1])) is not None]
 
-    # The cursor names a row of the caller's own: another one's id is not for its eyes.
+    # The cursor must name one of the caller's own rows, so as not to leak another namespace's ids.
     page, more, _ = await fill_page(read, keep, parse_cursor(args.cursor), args.limit)
     return ListExpiredLeasesPage(
         entries=tuple(entry for _, entry in page),
@@ -315,7 +332,7 @@ async def list_expired_leases(
 
 
 def _expired_lease(execution: Execution, now: int) -> ExpiredLeaseEntry | None:
-    """The lapsed lease, unless somebody has reclaimed the execution since its row was read."""
+    """Return the execution's expired lease, or None if it was reclaimed since its index row was read."""
     lease, attempt = execution.lease, execution.attempt
     if lease is None or attempt is None:
         return None
@@ -335,32 +352,33 @@ async def fill_page(
     keep: Callable[[list[P]], Awaitable[list[T]]],
     after: P | None,
     limit: int,
-    places_max: int | None = None,
+    examined_max: int | None = None,
 ) -> tuple[list[T], bool, P | None]:
-    """Read behind ``after``, in growing steps, until ``keep`` has let a full page through.
+    """Read after a position, in growing steps, until ``keep`` has accepted a full page.
 
     Returns:
-        The page, whether more follows for certain, and where to go on if ``places_max`` cut the page short.
+        The page, whether more items certainly follow, and the position at which to resume if
+        ``examined_max`` cut the page short.
     """
-    found: list[T] = []
-    step, looked_at = limit + 1, 0
-    while len(found) <= limit:
-        places = await read(after, step)
-        found += await keep(places)
-        looked_at += len(places)
-        if len(places) < step:
+    items: list[T] = []
+    step, examined = limit + 1, 0
+    while len(items) <= limit:
+        positions = await read(after, step)
+        items += await keep(positions)
+        examined += len(positions)
+        if len(positions) < step:
             break
-        after = places[-1]
-        if places_max is not None and looked_at >= places_max and len(found) <= limit:
-            return found, False, after
-        step = min(2 * step, max(PLACES_PER_READ, limit + 1))
-    return found[:limit], len(found) > limit > 0, None
+        after = positions[-1]
+        if examined_max is not None and examined >= examined_max and len(items) <= limit:
+            return items, False, after
+        step = min(2 * step, max(ROWS_PER_READ, limit + 1))
+    return items[:limit], len(items) > limit > 0, None
 
 
 async def index_pages(
     store: Store, index: str, scope: str, size: int, *, after: Row | None = None, upto: int | None = None
 ) -> AsyncIterator[list[Row]]:
-    """The rows of one scope. Each page is read when the one before has been dealt with."""
+    """Yield the rows of one scope in pages, reading each only after the previous one was consumed."""
     while page := await store.read_index(index, scope, after=after, upto=upto, limit=size):
         yield page
         after = page[-1]
@@ -369,7 +387,7 @@ async def index_pages(
 def merged(
     engine: Context, scopes: list[Scope], *, descending: bool = False, upto: int | None = None
 ) -> Callable[[Row | None, int], Awaitable[list[Row]]]:
-    """How to read several scopes as if they were one."""
+    """Return a function that reads several scopes as one sorted sequence."""
 
     async def read(after: Row | None, limit: int) -> list[Row]:
         pages = [
@@ -393,7 +411,7 @@ async def newest_records(
     limit: int,
     since: int | None = None,
 ) -> tuple[list[AnyRecord], str | None]:
-    """A page of the records in an index by time that has a scope for each namespace, and the next cursor."""
+    """Return a page of records, newest first, and the next cursor, from a time index scoped by namespace."""
     scopes = await namespaces_in(engine, index, namespace)
     read = merged(engine, [(index, scope) for scope in scopes], descending=True, upto=since)
     rows = await read(parse_cursor(cursor), limit + 1)
@@ -404,18 +422,18 @@ async def newest_records(
 async def scopes_in(
     engine: Context, index: str, namespace: str | None, lane_id: str | None = None
 ) -> list[str]:
-    """Every scope of an index, of one namespace or of all, of one lane or of all."""
+    """Return all scopes of an index, optionally restricted to one namespace and one lane."""
     prefix = "" if namespace is None else namespace + SEPARATOR + (lane_id or "")
-    found: list[str] = []
+    all_scopes: list[str] = []
     while True:
-        after = found[-1] if found else None
+        after = all_scopes[-1] if all_scopes else None
         scopes = await engine.store.index_scopes(index, prefix, after=after, limit=SCOPES_PER_READ)
-        found += scopes
+        all_scopes += scopes
         if len(scopes) < SCOPES_PER_READ:
-            # A prefix that ends in a lane's name also begins the names of other lanes.
-            return [scope for scope in found if lane_id is None or scope.split(SEPARATOR)[1] == lane_id]
+            # A prefix that ends in a lane's name also matches lanes with longer names.
+            return [scope for scope in all_scopes if lane_id is None or scope.split(SEPARATOR)[1] == lane_id]
 
 
 async def namespaces_in(engine: Context, index: str, namespace: str | None) -> list[str]:
-    """The caller's namespace or, for an unrestricted caller, all that are scopes of the index."""
+    """Return the caller's namespace or, for an unrestricted caller, all namespaces in the index."""
     return await scopes_in(engine, index, None) if namespace is None else [namespace]

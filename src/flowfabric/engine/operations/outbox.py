@@ -1,7 +1,8 @@
-"""The outbox: effects of a commit elsewhere. Messages, members of cancelled flows, headroom that returned.
+"""The outbox, which delivers a commit's effects on other records and partitions.
 
-The rows of these indexes are the durable list. The engine sees to what a commit has added before
-it answers; a duty of the scanners sees to the rest, and to what a crash left.
+These are messages, cancellations of flow members, and wake-ups after headroom has returned. The rows of the
+outbox indexes are the durable queue. The engine dispatches a commit's new entries before it responds;
+background duties handle the rest, including entries left by a crash.
 """
 
 from __future__ import annotations
@@ -45,51 +46,51 @@ if TYPE_CHECKING:
 
 ACTOR: Final = "engine"
 ROUNDS_MAX: Final = 8
-"""How many steps deep entries are dispatched before their commit is answered; a duty does the rest."""
+"""The most rounds of follow-up entries dispatched before a commit responds. A duty handles the rest."""
 
 log = logging.getLogger("flowfabric.engine")
 
 
 class Delivery(msgspec.Struct, frozen=True):
-    """How an entry is seen to.
+    """The commands that dispatch one type of outbox entry.
 
-    What lies in two partitions takes two commands: one has the effect, and may be repeated; the
-    other one, after it, removes the entry.
+    An entry that spans two partitions takes two commands: an idempotent one that has the effect, and a second
+    one that then removes the entry.
     """
 
     act: Callable[[str], Command[Any]]
     forget: Callable[[str], Command[Any]] | None = None
-    carry_out: Callable[[Dispatcher, Any, Envelope], Awaitable[object]] | None = None
-    """What carries the command out if it takes more than its rule."""
+    operation: Callable[[Dispatcher, Any, Envelope], Awaitable[object]] | None = None
+    """The operation that executes the command, if its rule alone is not enough."""
 
 
 def deliver(member: str) -> DeliverMessageArgs:
-    """The command for an entry of the messages that are due."""
+    """Build the command that delivers a due message."""
     return DeliverMessageArgs(message_id=member)
 
 
 def cancel_member(member: str) -> CancelFlowMemberArgs:
-    """The command for an entry of the members that are to be cancelled."""
+    """Build the command that cancels a member of a cancelled flow."""
     return CancelFlowMemberArgs(member_id=member)
 
 
 def apply_pending_release(member: str) -> ApplyPendingReleaseArgs:
-    """The command for an entry of the admissions that are not needed any more."""
+    """Build the command that returns an unneeded admission to its quota policy."""
     return ApplyPendingReleaseArgs(release_id=member)
 
 
 def forget_pending_release(member: str) -> ForgetPendingReleaseArgs:
-    """The command for such an entry once its quota policy knows."""
+    """Build the command that removes a pending release once its quota policy has applied it."""
     return ForgetPendingReleaseArgs(release_id=member)
 
 
 def release_first_page(member: str) -> ReleaseBlockedWorkArgs:
-    """The command for headroom that has returned. One page; a duty does the rest."""
+    """Build the command that unblocks one page of work after headroom returned. A duty does the rest."""
     return ReleaseBlockedWorkArgs(subject=member, pages=1)
 
 
 def wake_first_page(member: str) -> WakeWaitersArgs:
-    """The command for the end of an execution that others wait for. One page; a duty does the rest."""
+    """Build the command that wakes one page of a finished execution's waiters. A duty does the rest."""
     return WakeWaitersArgs(ended_id=member, first_page_only=True)
 
 
@@ -97,25 +98,24 @@ DELIVERIES: Final[dict[str, Delivery]] = {
     DUE_MESSAGE: Delivery(deliver),
     DUE_MEMBER_CANCEL: Delivery(cancel_member),
     DUE_PENDING_RELEASE: Delivery(apply_pending_release, forget_pending_release),
-    DUE_HEADROOM: Delivery(release_first_page, carry_out=release_blocked_work),
-    DUE_WAITERS: Delivery(wake_first_page, carry_out=wake_waiters),
+    DUE_HEADROOM: Delivery(release_first_page, operation=release_blocked_work),
+    DUE_WAITERS: Delivery(wake_first_page, operation=wake_waiters),
 }
 
 
 class Entry(msgspec.Struct, frozen=True, gc=False):
-    """One entry, and how it is seen to."""
+    """An outbox entry: a member of one of the outbox indexes."""
 
     index: str
     member: str
 
     @property
     def delivery(self) -> Delivery:
-        """How it is seen to."""
         return DELIVERIES[self.index]
 
 
 def local_deliveries(works: Iterable[Work], now: int) -> list[DeliverMessageArgs]:
-    """The commands that deliver those messages of a batch that stay in their partition and are due."""
+    """Return the commands that deliver a batch's messages that are due and stay in their partition."""
     return [
         deliver(record.identity)
         for work in works
@@ -125,7 +125,7 @@ def local_deliveries(works: Iterable[Work], now: int) -> list[DeliverMessageArgs
 
 
 def entries_of(commit: Commit) -> list[Entry]:
-    """What a commit has added to these indexes and is due at once."""
+    """Return the outbox entries that a commit added and that are already due."""
     return [
         Entry(index, member)
         for index, _, sort, member in commit.rows_added
@@ -134,13 +134,13 @@ def entries_of(commit: Commit) -> list[Entry]:
 
 
 class Dispatcher:
-    """Dispatches the entries of one commit, and those that follow from them.
+    """Dispatches the outbox entries of one commit, and the entries that those create in turn.
 
     Args:
-        store: where they are.
-        execute: runs commands for an actor at once, and adds their new entries to a backlog.
-        envelope: for operations.
-        backlog: the entries.
+        store: the store that holds the entries.
+        execute: a function that runs commands immediately for an actor, and adds new entries to a backlog.
+        envelope: the envelope to pass to operations.
+        backlog: the entries to dispatch.
     """
 
     def __init__(
@@ -156,36 +156,42 @@ class Dispatcher:
         self._backlog = backlog
 
     async def run(self) -> set[str]:
-        """Returns the indexes in which entries may be left for the duties."""
+        """Dispatch the backlog, and return the indexes that may still have entries for the duties."""
         left: list[Entry] = []
         for _ in range(ROUNDS_MAX):
             entries, self._backlog = self._backlog[:BATCH_MAX], self._backlog[BATCH_MAX:]
             if not entries:
                 break
-            acts = {one: one.delivery.act(one.member) for one in entries if not one.delivery.carry_out}
+            acts = {
+                entry: entry.delivery.act(entry.member) for entry in entries if not entry.delivery.operation
+            }
             failed = await self._failures(acts)
-            done = [one for one in acts if one not in failed]
-            removals = {one: one.delivery.forget(one.member) for one in done if one.delivery.forget}
+            done = [entry for entry in acts if entry not in failed]
+            removals = {entry: entry.delivery.forget(entry.member) for entry in done if entry.delivery.forget}
             left += failed + await self._failures(removals)
-            for one in entries:
-                if one.delivery.carry_out:  # one after the other: each takes several commits, and does a part
-                    left.append(one)
+            for entry in entries:
+                if (
+                    entry.delivery.operation
+                ):  # sequentially: each takes several commits and handles only one page
+                    left.append(entry)
                     try:
-                        await one.delivery.carry_out(self, one.delivery.act(one.member), self._envelope)
-                    except Exception as error:  # noqa: BLE001 - the commit stands, whatever becomes of this
-                        log.warning("%s is left to the scanners: %s", one.member, error)
-        return {one.index for one in left + self._backlog}
+                        await entry.delivery.operation(self, entry.delivery.act(entry.member), self._envelope)
+                    except Exception as error:  # noqa: BLE001 - the commit has succeeded, whatever happens to its dispatch
+                        log.warning("%s is left to the background duties: %s", entry.member, error)
+        return {entry.index for entry in left + self._backlog}
 
     async def execute_unrestricted(
         self, commands: Sequence[Command[Any]], *, actor: str = ACTOR
     ) -> list[Any]:
-        """Carry out commands that rules alone answer, in any namespace."""
+        """Execute commands that need only a rule, without a namespace restriction."""
         return await self._execute(commands, actor, self._backlog)
 
     async def _failures(self, commands: dict[Entry, Command[Any]]) -> list[Entry]:
         failed = []
-        for one, answer in zip(commands, await self.execute_unrestricted([*commands.values()]), strict=True):
-            if isinstance(answer, Exception):
-                log.warning("%s is left to the scanners: %s", type(commands[one]).__name__, answer)
-                failed.append(one)
+        for entry, result in zip(
+            commands, await self.execute_unrestricted([*commands.values()]), strict=True
+        ):
+            if isinstance(result, Exception):
+                log.warning("%s is left to the background duties: %s", type(commands[entry]).__name__, result)
+                failed.append(entry)
         return failed

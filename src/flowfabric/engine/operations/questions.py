@@ -1,4 +1,4 @@
-"""The inbox: open questions, read from indexes that hold nothing else."""
+"""The inbox of open questions, which is read from dedicated indexes."""
 
 from __future__ import annotations
 
@@ -34,10 +34,10 @@ PREVIEW_BYTES: Final = 512
 
 @operation(ListQuestionsArgs)
 async def list_questions(engine: Context, args: ListQuestionsArgs, envelope: Envelope) -> QuestionsPage:
-    """A page of open questions, with their answers and the beginning of their executions' inputs."""
+    """Return a page of open questions, with their answers so far and a preview of each execution's input."""
     after, now = parse_cursor(args.cursor), await engine.store.now()
 
-    async def wanted(identities: Iterable[str]) -> list[tuple[Waitpoint, Question]]:
+    async def load_matching(identities: Iterable[str]) -> list[tuple[Waitpoint, Question]]:
         return [
             (waitpoint, question)
             for waitpoint in await load_all(engine.store, Waitpoint, dict.fromkeys(identities))
@@ -48,28 +48,38 @@ async def list_questions(engine: Context, args: ListQuestionsArgs, envelope: Env
         ]
 
     if args.execution_id is None:
-        scopes = [(QUESTIONS, one) for one in await namespaces_in(engine, QUESTIONS, envelope.namespace)]
+        scopes = [
+            (QUESTIONS, namespace) for namespace in await namespaces_in(engine, QUESTIONS, envelope.namespace)
+        ]
         if args.of is not None:
-            scopes = [(ASKED, scope_of(one, asked)) for _, one in scopes for asked in (args.of, ANYBODY)]
+            scopes = [
+                (ASKED, scope_of(namespace, person))
+                for _, namespace in scopes
+                for person in (args.of, ANYBODY)
+            ]
         read = merged(engine, scopes)
-        page, more, _ = await fill_page(read, lambda rows: wanted(members(rows)), after, args.limit)
+        page, more, _ = await fill_page(read, lambda rows: load_matching(members(rows)), after, args.limit)
     else:
         executions = await load_executions(engine, [args.execution_id], envelope.namespace)
-        found = await wanted(f"{one.identity}/{own}" for one in executions for own in one.open_waitpoint_ids)
-        found = sorted((asked for asked in found if after is None or _row(asked) > after), key=_row)
-        page, more = found[: args.limit], len(found) > args.limit
+        matching = await load_matching(
+            f"{execution.identity}/{waitpoint_id}"
+            for execution in executions
+            for waitpoint_id in execution.open_waitpoint_ids
+        )
+        matching = sorted((pair for pair in matching if after is None or _row(pair) > after), key=_row)
+        page, more = matching[: args.limit], len(matching) > args.limit
 
     keys = [key_for(kind, waitpoint.execution_id) for waitpoint, _ in page for kind in (Execution, Payload)]
     keys += [_answer_key(waitpoint, vote.sequence) for waitpoint, question in page for vote in question.votes]
-    records = {one.key: one for one in await load_records(engine.store, list(set(keys))) if one}
+    records = {record.key: record for record in await load_records(engine.store, list(set(keys))) if record}
     return QuestionsPage(
         questions=tuple(_describe(waitpoint, question, records, now) for waitpoint, question in page),
         next_cursor=format_cursor(_row(page[-1])) if more and page else None,
     )
 
 
-def _row(asked: tuple[Waitpoint, Question]) -> tuple[int, str]:
-    waitpoint, question = asked
+def _row(pair: tuple[Waitpoint, Question]) -> tuple[int, str]:
+    waitpoint, question = pair
     return question_order(question), waitpoint.identity
 
 

@@ -1,4 +1,4 @@
-"""Quota policies and their keys: admission in the order of submission, changed limits, and the lists."""
+"""Quota policies and their keys: admission in submission order, propagating new limits, and listing."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from flowfabric.engine.context import Context
 
 AHEAD_MAX: Final = 4
-"""For how many earlier executions one admission asks. With more room they run side by side anyway."""
+"""The most earlier executions that one admission also admits. With more room they run concurrently anyway."""
 WAITING_MAX: Final = 10_000
 KEYS_PAGE: Final = 250
 
@@ -46,31 +46,33 @@ KEYS_PAGE: Final = 250
 async def admit_in_order(
     engine: Context, args: CheckAdmissionArgs, envelope: Envelope
 ) -> CheckAdmissionResult:
-    """Ask for the admission of an execution after asking for those before it in the queue of its key.
+    """Request an execution's admission, after requesting it for those ahead of it in its key's queue.
 
-    Workers meet work in no strict order. This way the room goes to the first of the queue whichever is met.
+    Workers pick up work in no strict order. This gives free slots to the head of the queue regardless.
     """
     quota_id = quota_key_id_of(args.quota_policy_id, args.quota_key)
-    keys = [key_for(QuotaPolicy, quota_identity(one)) for one in (args.quota_policy_id, quota_id)]
+    keys = [key_for(QuotaPolicy, quota_identity(policy_id)) for policy_id in (args.quota_policy_id, quota_id)]
     policy, copy, execution = await load_records(engine.store, [*keys, key_for(Execution, args.execution_id)])
     if isinstance(policy, QuotaPolicy) and isinstance(copy, QuotaPolicy):
         await _update_keys(engine, policy, [copy])
     queued = await _ahead(engine, execution, envelope) if isinstance(execution, Execution) else []
-    ahead = [one for one in queued if one.quota_id in (None, quota_id)]
+    ahead = [earlier for earlier in queued if earlier.quota_id in (None, quota_id)]
     blocked = [
-        UnblockWaiterArgs(execution_id=one.execution_id, waits_for=quota_id) for one in ahead if one.blockers
+        UnblockWaiterArgs(execution_id=earlier.execution_id, waits_for=quota_id)
+        for earlier in ahead
+        if earlier.blockers
     ]
     if blocked:
         await engine.execute_many(blocked, namespace=envelope.namespace)
     first: list[tuple[Command[Any], Envelope]] = [
         (
-            replace(args, execution_id=one.execution_id),
-            replace(envelope, request_id=f"{envelope.request_id}/{one.execution_id}"),
+            replace(args, execution_id=earlier.execution_id),
+            replace(envelope, request_id=f"{envelope.request_id}/{earlier.execution_id}"),
         )
-        for one in ahead
+        for earlier in ahead
     ]
-    answer: CheckAdmissionResult = unwrap((await engine.decide([*first, (args, envelope)]))[-1])
-    return answer
+    result: CheckAdmissionResult = unwrap((await engine.decide([*first, (args, envelope)]))[-1])
+    return result
 
 
 async def _ahead(engine: Context, execution: Execution, envelope: Envelope) -> list[Execution]:
@@ -86,7 +88,7 @@ async def _ahead(engine: Context, execution: Execution, envelope: Envelope) -> l
 
 @operation(UpdateQuotaKeysArgs)
 async def update_quota_keys(engine: Context, args: UpdateQuotaKeysArgs, _envelope: Envelope) -> Settled:
-    """Give the keys in use the limits of their policy, first those for which work waits."""
+    """Copy a policy's limits to its keys in use, starting with the keys that have waiting work."""
     store = engine.store
     policy = await load_one(store, QuotaPolicy, args.quota_identity)
     if policy is None or policy.keys_due_at is None or policy.keys_due_at > await store.now():
@@ -105,31 +107,31 @@ async def update_quota_keys(engine: Context, args: UpdateQuotaKeysArgs, _envelop
 
 
 async def _update_keys(engine: Context, policy: QuotaPolicy, copies: list[QuotaPolicy]) -> None:
-    if stale := [one for one in copies if one.limits_revision < policy.limits_revision]:
-        await execute_all(engine, [UpdateQuotaKeyArgs(quota_identity=one.identity) for one in stale])
+    if stale := [copy for copy in copies if copy.limits_revision < policy.limits_revision]:
+        await execute_all(engine, [UpdateQuotaKeyArgs(quota_identity=copy.identity) for copy in stale])
 
 
 @operation(ListQuotaPoliciesArgs)
 async def list_quota_policies(
     engine: Context, args: ListQuotaPoliciesArgs, envelope: Envelope
 ) -> QuotaPoliciesPage:
-    """A page of the quota policies that the caller may see."""
+    """Return a page of the quota policies that the caller may see."""
     scope = envelope.namespace or args.namespace or EVERYWHERE
     if args.namespace not in (None, scope):
         return QuotaPoliciesPage(quotas=())
     rows = await engine.store.read_index(QUOTAS, scope, after=parse_cursor(args.cursor), limit=args.limit + 1)
     page = rows[: args.limit]
     reads = [ReadQuotaPolicyLimitsArgs(quota_policy_id=member.rpartition(":")[2]) for _, member in page]
-    found = map(unwrap, await engine.decide([(read, envelope) for read in reads]) if reads else ())
+    results = map(unwrap, await engine.decide([(read, envelope) for read in reads]) if reads else ())
     return QuotaPoliciesPage(
-        quotas=tuple(one for one in found if one is not None),
+        quotas=tuple(quota for quota in results if quota is not None),
         next_cursor=format_cursor(page[-1]) if len(rows) > args.limit else None,
     )
 
 
 @operation(ListQuotaKeysArgs)
 async def list_quota_keys(engine: Context, args: ListQuotaKeysArgs, envelope: Envelope) -> QuotaKeys:
-    """The busiest keys of a quota policy; none if there is no such policy."""
+    """Return the busiest keys of a quota policy, or no keys if the policy does not exist."""
     store, keys = engine.store, []
     rows = await store.read_index(QUOTA_KEYS, args.quota_policy_id, limit=args.limit, descending=True)
     for quota in await load_all(store, QuotaPolicy, members(rows)):

@@ -1,7 +1,7 @@
-"""Operations that one rule alone cannot answer: they read indexes, wait, or take several commands.
+"""The registry of operations: commands that read indexes, wait, or need several rules.
 
-An operation is registered for a command type and is carried out instead of a rule, unless its
-``applies`` says that the rule alone is enough for this command.
+An operation is registered for a command type and runs instead of that type's rule, unless its ``applies``
+predicate is false for the command.
 """
 
 from __future__ import annotations
@@ -17,54 +17,54 @@ if TYPE_CHECKING:
 C = TypeVar("C")
 R = TypeVar("R")
 
-CarryOut: TypeAlias = "Callable[[Context, C, Envelope], Awaitable[R]]"
+OperationFunction: TypeAlias = "Callable[[Context, C, Envelope], Awaitable[R]]"
 
 
 class Operation(NamedTuple):
-    """How a command type is carried out."""
+    """The function that executes a command type, and an optional predicate for when to use it."""
 
-    carry_out: CarryOut[Any, Any]
+    carry_out: OperationFunction[Any, Any]
     applies: Callable[[Any], bool] | None
 
 
 OPERATIONS: Final[dict[type[Command[Any]], Operation]] = {}
 
 
-def operation_for(command: Command[Any]) -> CarryOut[Any, Any] | None:
-    """The operation that carries this command out, or None if its rule does."""
-    found = OPERATIONS.get(type(command))
-    if found is None or (found.applies is not None and not found.applies(command)):
+def operation_for(command: Command[Any]) -> OperationFunction[Any, Any] | None:
+    """Return the operation that executes this command, or None if its rule alone does."""
+    registered = OPERATIONS.get(type(command))
+    if registered is None or (registered.applies is not None and not registered.applies(command)):
         return None
-    return found.carry_out
+    return registered.carry_out
 
 
 def operation(
     command_type: type[C], *, applies: Callable[[C], bool] | None = None
-) -> Callable[[CarryOut[C, R]], CarryOut[C, R]]:
-    """Register a coroutine function that gets the engine, the checked command and its envelope."""
+) -> Callable[[OperationFunction[C, R]], OperationFunction[C, R]]:
+    """Register a coroutine function that receives the engine, the validated command and its envelope."""
 
-    def register(carry_out: CarryOut[C, R]) -> CarryOut[C, R]:
+    def register(function: OperationFunction[C, R]) -> OperationFunction[C, R]:
         assert command_type not in OPERATIONS, f"{command_type.__name__} already has an operation"
-        OPERATIONS[command_type] = Operation(carry_out, applies)  # type: ignore[index]
-        return carry_out
+        OPERATIONS[command_type] = Operation(function, applies)  # type: ignore[index]
+        return function
 
     return register
 
 
 async def decide_one(engine: Context, command: Command[R], envelope: Envelope) -> R:
-    """Run the rule of a command, bypassing its operation. A refusal is raised."""
-    answers: list[R | Exception] = await engine.decide([(command, envelope)])
-    return unwrap(answers[0])
+    """Run a command's rule, bypassing its operation, and raise any refusal."""
+    results: list[R | Exception] = await engine.decide([(command, envelope)])
+    return unwrap(results[0])
 
 
 async def execute_all(engine: Context, commands: Sequence[Command[Any]], actor: str = "scanner") -> None:
-    """Carry out commands of the engine's own, and raise the first refusal."""
-    for answer in await engine.execute_unrestricted(commands, actor=actor):
-        unwrap(answer)
+    """Execute internal commands, and raise the first refusal."""
+    for result in await engine.execute_unrestricted(commands, actor=actor):
+        unwrap(result)
 
 
-def unwrap(answer: R | Exception) -> R:
-    """Return an outcome, or raise the exception that stands in its place."""
-    if isinstance(answer, Exception):
-        raise answer
-    return answer
+def unwrap(result: R | Exception) -> R:
+    """Return a result, or raise it if it is an exception."""
+    if isinstance(result, Exception):
+        raise result
+    return result

@@ -1,7 +1,7 @@
-"""Backfill: adding what earlier releases have stored to the indexes that they did not have.
+"""Backfill: adding executions stored by earlier releases to the indexes that those releases lacked.
 
-It goes from the newest execution of a namespace to the oldest. So the oldest one says whether it is finished,
-and one that was interrupted needs no record to be found again. Until then searches use the older indexes.
+It proceeds from a namespace's newest execution to its oldest, so the oldest shows whether the backfill is
+complete, and an interrupted backfill needs no progress record. Until then, searches use the older indexes.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ PAGE: Final = 200
 
 
 async def is_indexed(engine: Context, namespace: str) -> bool:
-    """Whether every execution of the namespace is in all indexes."""
+    """Return whether every execution of the namespace is in all indexes."""
     rows = await engine.store.read_index(CREATED, namespace, limit=1)
     try:
         oldest = await load_executions(engine, members(rows), namespace)
@@ -34,7 +34,7 @@ async def is_indexed(engine: Context, namespace: str) -> bool:
 
 
 async def backfill_indexes(engine: Context) -> int:
-    """Index every execution that is not indexed yet. Returns how many there were."""
+    """Index every execution that is not indexed yet, and return how many there were."""
     count = 0
     for namespace in await scopes_in(engine, CREATED, None):
         after: Row | None = None
@@ -42,14 +42,18 @@ async def backfill_indexes(engine: Context) -> int:
             rows = await engine.store.read_index(CREATED, namespace, after=after, limit=PAGE, descending=True)
             if not rows:
                 break
-            # The last row may be the oldest of all, which has to wait until the others are done.
+            # The last row may be the oldest execution, which must be indexed after all the others.
             rows = rows[:-1] or rows
             try:
-                found = await load_executions(engine, members(rows), namespace)
-            except StoreCorrupt as error:  # raising would have the whole walk repeated each second
+                executions = await load_executions(engine, members(rows), namespace)
+            except StoreCorrupt as error:  # raising would restart the whole scan every second
                 log.warning("searches in %r stay slow until this is repaired: %s", namespace, error)
                 break
-            commands = [IndexExecutionArgs(execution_id=one.execution_id) for one in found if not one.indexed]
+            commands = [
+                IndexExecutionArgs(execution_id=execution.execution_id)
+                for execution in executions
+                if not execution.indexed
+            ]
             await execute_all(engine, commands)
             count += len(commands)
             after = rows[-1]

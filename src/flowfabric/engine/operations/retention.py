@@ -1,7 +1,7 @@
-"""Carrying out the retention: what is due is removed step by step, each step a small commit.
+"""Retention: deleting expired executions, flows and events in a series of small commits.
 
-The rules decide; here is only looked up what there is to remove. Whatever is stopped half-way is
-still in the index of what is due, so the next sweep goes on with it.
+The rules decide; this module only looks up the records to delete. An interrupted deletion stays in the index
+of due entries, so the next sweep resumes it.
 """
 
 from __future__ import annotations
@@ -62,72 +62,75 @@ log = logging.getLogger("flowfabric.retention")
 
 RECORDS_PER_STEP: Final = 100
 LARGE_RECORDS_PER_STEP: Final = 10
-"""Records with payloads are loaded before they are removed, so only few at once."""
+"""The most payload records deleted per commit. It is low because records are loaded before deletion."""
 EVENTS_PER_STEP: Final = 500
 PAGE: Final = 1_000
-"""How many entries of what is due are read at once."""
+"""The number of due entries that are read at once."""
 PIECE_MIN: Final = 16
 PIECE_MAX: Final = 64
 PIECE_S: Final = 0.04
-"""Executions are removed in pieces that share a commit. These shrink when they take longer than this.
+"""The target duration for deleting one chunk of executions in one commit. Slower chunks are made smaller.
 
-With a shorter time they would shrink beside every busy worker, too, and not keep up with it."""
+With a shorter target, any busy worker would make the chunks shrink, and retention would fall behind it.
+"""
 
 _Removal = RemoveExecutionArgs | RemoveFlowArgs
-_FLOWS_OWN: Final = (Flow.KIND, FlowProgress.KIND)
-_SCANNER: Final = Envelope(request_id="retention", actor="scanner")
-"""A removal has no subject that would remember its request id."""
+_FLOW_KINDS: Final = (Flow.KIND, FlowProgress.KIND)
+_DUTY_ENVELOPE: Final = Envelope(request_id="retention", actor="scanner")
+"""The envelope of the retention duty. Its request id can be fixed, as a deletion stores no result."""
 
 
 # Executions and flows
 
 
-async def trim_executions(engine: Context, trims: Sequence[Any], envelope: Envelope = _SCANNER) -> list[Any]:
-    """Carry out many ``TrimExecutionArgs``. Each has its outcome, or the exception that stopped it.
+async def trim_executions(
+    engine: Context, trims: Sequence[Any], envelope: Envelope = _DUTY_ENVELOPE
+) -> list[Any]:
+    """Execute many ``TrimExecutionArgs``, and return each one's outcome or exception.
 
-    A piece takes one listing, one load and one commit. Only what needs more steps goes on by itself.
+    A chunk takes one listing, one load and one commit. Executions that need more steps continue individually.
     """
-    answers: list[Any] = []
+    results: list[Any] = []
     size = PIECE_MIN
-    while piece := trims[len(answers) : len(answers) + size]:
+    while piece := trims[len(results) : len(results) + size]:
         began = time.perf_counter()
         listings = await _list_owned(engine.store, [trim.execution_id for trim in piece])
         steps = {
-            place: _next_step(_removal(trim), owned)
-            for place, (trim, owned) in enumerate(zip(piece, listings, strict=True))
+            index: _next_step(_removal(trim), owned)
+            for index, (trim, owned) in enumerate(zip(piece, listings, strict=True))
             if not _pending_releases(owned)
         }
         decided = await engine.decide([(step, envelope) for step in steps.values()])
         settled = {
-            place: answer
-            for place, answer in zip(steps, decided, strict=True)
-            if isinstance(answer, Exception) or answer.action not in (REMOVING, MAY_BE_NEEDED)
+            index: result
+            for index, result in zip(steps, decided, strict=True)
+            if isinstance(result, Exception) or result.action not in (REMOVING, MAY_BE_NEEDED)
         }
         rest = {
-            place: trim_execution(engine, trim, envelope)
-            for place, trim in enumerate(piece)
-            if place not in settled
+            index: trim_execution(engine, trim, envelope)
+            for index, trim in enumerate(piece)
+            if index not in settled
         }
         settled.update(zip(rest, await asyncio.gather(*rest.values(), return_exceptions=True), strict=True))
-        answers += [settled[place] for place in range(len(piece))]
+        results += [settled[index] for index in range(len(piece))]
         is_quick = time.perf_counter() - began < PIECE_S
         size = min(size + PIECE_MIN, PIECE_MAX) if is_quick else max(size * 3 // 4, PIECE_MIN)
-    return answers
+    return results
 
 
 @operation(TrimExecutionArgs)
 async def trim_execution(engine: Context, args: TrimExecutionArgs, envelope: Envelope) -> RetentionSettled:
-    """Remove an execution whose retention is over, with all its records and frames."""
-    answer = await _remove_all(engine, _removal(args), args.execution_id, envelope)
-    if answer.action != MAY_BE_NEEDED:
-        return answer
+    """Delete an execution whose retention has expired, with all its records and frames."""
+    result = await _remove_all(engine, _removal(args), args.execution_id, envelope)
+    if result.action != MAY_BE_NEEDED:
+        return result
     execution = await load_one(engine.store, Execution, args.execution_id)
-    asked = replace(_removal(args), is_needed=execution is not None and await _is_needed(engine, execution))
-    return await _remove_all(engine, asked, args.execution_id, envelope)
+    removal = replace(_removal(args), is_needed=execution is not None and await _is_needed(engine, execution))
+    return await _remove_all(engine, removal, args.execution_id, envelope)
 
 
 async def _is_needed(engine: Context, execution: Execution) -> bool:
-    """Whether it has waiters, or its limits bound a descendant that has not ended."""
+    """Return whether an execution has waiters, or has limits that apply to an unfinished descendant."""
     if await has_waiters(engine.store, execution):
         return True
     return bounds_others(execution) and await has_open_descendants(engine, execution.execution_id)
@@ -135,31 +138,35 @@ async def _is_needed(engine: Context, execution: Execution) -> bool:
 
 @operation(TrimFlowArgs)
 async def trim_flow(engine: Context, args: TrimFlowArgs, envelope: Envelope) -> RetentionSettled:
-    """Remove a flow whose retention is over, with its members, edges and joins."""
-    store, identity, asked = engine.store, args.flow_identity, RemoveFlowArgs(**asdict(args))
+    """Delete a flow whose retention has expired, with its members, edges and joins."""
+    store, identity, removal = engine.store, args.flow_identity, RemoveFlowArgs(**asdict(args))
     flow, progress = await load_one(store, Flow, identity), await load_one(store, FlowProgress, identity)
     kept = executions = 0
-    due_at = flow_due_at(flow, progress, asked) if flow and progress and flow.removing_since is None else None
+    due_at = (
+        flow_due_at(flow, progress, removal) if flow and progress and flow.removing_since is None else None
+    )
     if flow and due_at is not None and due_at <= (now := await store.now()):
-        asked = replace(asked, members_checked_for=due_at)
+        removal = replace(removal, members_checked_for=due_at)
         for start in range(0, flow.node_count, PIECE_MAX):
             ids = (await load_member_ids(store, flow, start, PIECE_MAX)).values()
             for member in await load_all(store, Execution, ids):
                 kept = max(kept, kept_until(member))
                 if await _is_needed(engine, member) or await load_all(store, Execution, member.fork_ids):
                     kept = max(kept, look_again_at(now, args.retention_ms))
-    begun = await decide_one(engine, replace(asked, members_kept_until=kept), envelope)
+    begun = await decide_one(engine, replace(removal, members_kept_until=kept), envelope)
     if begun.action != REMOVING or flow is None:
         return begun
     for start in range(0, flow.node_count, PIECE_MAX):
         ids = (await load_member_ids(store, flow, start, PIECE_MAX)).values()
-        trims = [TrimExecutionArgs(execution_id=one, retention_ms=args.retention_ms) for one in ids]
-        answers = [unwrap(answer) for answer in await trim_executions(engine, trims, envelope)]
-        executions += sum(answer.executions for answer in answers)
-        if any(answer.action == KEPT for answer in answers):
-            # A member runs again; the next sweep looks whether it has ended.
+        trims = [
+            TrimExecutionArgs(execution_id=member_id, retention_ms=args.retention_ms) for member_id in ids
+        ]
+        results = [unwrap(result) for result in await trim_executions(engine, trims, envelope)]
+        executions += sum(result.executions for result in results)
+        if any(result.action == KEPT for result in results):
+            # A member is running again; the next sweep checks whether it has finished.
             return replace(begun, executions=executions)
-    return replace(await _remove_all(engine, asked, identity, envelope), executions=executions)
+    return replace(await _remove_all(engine, removal, identity, envelope), executions=executions)
 
 
 def _removal(trim: TrimExecutionArgs) -> RemoveExecutionArgs:
@@ -167,30 +174,32 @@ def _removal(trim: TrimExecutionArgs) -> RemoveExecutionArgs:
 
 
 async def _remove_all(
-    engine: Context, asked: _Removal, identity: str, envelope: Envelope
+    engine: Context, removal: _Removal, identity: str, envelope: Envelope
 ) -> RetentionSettled:
-    """Remove step by step all records below an identity, its own at the very end.
+    """Delete all records owned by an identity in several steps, and its main record last.
 
     Raises:
-        FlowFabricError: a quota policy cannot be told of a release now. The execution is kept until it can.
+        FlowFabricError: a pending quota release cannot be applied now. The execution is kept until it is.
     """
     while True:
         [owned] = await _list_owned(engine.store, [identity])
-        if releases := _pending_releases(owned):  # nobody else would tell the quota policies
+        if releases := _pending_releases(owned):  # apply them first, or the quota slots would leak
             now = await engine.store.now()
-            if any(one.is_held(now) for one in await load_all(engine.store, PendingRelease, releases)):
+            if any(
+                pending.is_held(now) for pending in await load_all(engine.store, PendingRelease, releases)
+            ):
                 return RetentionSettled(action=KEPT)
             for command in (apply_pending_release, forget_pending_release):
                 await execute_all(engine, [command(release) for release in releases])
             continue
-        answer = await decide_one(engine, _next_step(asked, owned), envelope)
-        if answer.action != REMOVING:
-            return answer
+        result = await decide_one(engine, _next_step(removal, owned), envelope)
+        if result.action != REMOVING:
+            return result
 
 
 async def _list_owned(store: Store, identities: list[str]) -> list[list[Key]]:
-    """The records of each: more than one step removes, if there are more."""
-    limit = RECORDS_PER_STEP + len(_FLOWS_OWN) + 1
+    """List the keys that each identity owns, up to slightly more than one step deletes."""
+    limit = RECORDS_PER_STEP + len(_FLOW_KINDS) + 1
     if list_many := getattr(store, "list_owned_many", None):
         return list(await list_many(identities, limit=limit))
     return [await store.list_owned(identity, limit=limit) for identity in identities]
@@ -200,32 +209,32 @@ def _pending_releases(owned: list[Key]) -> list[str]:
     return [key.partition("/")[2] for key in owned if kind_of(key) == PendingRelease.KIND]
 
 
-def _next_step(asked: _Removal, owned: list[Key]) -> _Removal:
-    """The command that removes as many of these records as one commit should."""
-    own = _FLOWS_OWN if isinstance(asked, RemoveFlowArgs) else (Execution.KIND,)
+def _next_step(removal: _Removal, owned: list[Key]) -> _Removal:
+    """Build the command that deletes as many of these records as fit into one commit."""
+    main_kinds = _FLOW_KINDS if isinstance(removal, RemoveFlowArgs) else (Execution.KIND,)
     keys: list[Key] = []
     large = 0
     for key in owned:
-        if (kind := kind_of(key)) not in own:
+        if (kind := kind_of(key)) not in main_kinds:
             large += RECORD_TYPES[kind].LARGE
             if large > LARGE_RECORDS_PER_STEP or len(keys) == RECORDS_PER_STEP:
-                return replace(asked, keys=tuple(keys))
+                return replace(removal, keys=tuple(keys))
             keys.append(key)
-    return replace(asked, keys=tuple(keys), last=True)
+    return replace(removal, keys=tuple(keys), last=True)
 
 
-# The log
+# The event log
 
 
 async def trim_log(engine: Context, retention_ms: int) -> int:
-    """Remove the events that are older than the retention. Returns how many there were."""
+    """Delete the events that are older than the retention period, and return how many there were."""
     store, count = engine.store, 0
     horizon = await store.now() - retention_ms
     while True:
         page = await _readable_events(store, await store.trimmed_events())
         old = list(takewhile(lambda stored: stored.event.at_ms <= horizon, page))
         if old:
-            await asyncio.sleep(0)  # an embedded store does not let others run by itself
+            await asyncio.sleep(0)  # an embedded store never yields to the event loop by itself
             await store.trim_events(old[-1].sequence, sparing=SPARED)
         count += sum(stored.event.family not in SPARED for stored in old)
         if not old or len(old) < len(page):
@@ -233,10 +242,11 @@ async def trim_log(engine: Context, retention_ms: int) -> int:
 
 
 async def trim_operator_log(engine: Context, retention_ms: int) -> int:
-    """Remove entries of the operator log once they have outlived its own, longer retention.
+    """Delete the operator log entries that have outlived that log's own, longer retention period.
 
-    An entry tells how far the log was trimmed. It is committed first, so that whoever follows the
-    log learns of what is gone; and it is written once in a while, not for each entry that is due.
+    A new entry records how far the log was trimmed. It is committed first, so that readers of the log learn
+    of
+    the gap. Trimming is batched, so that this entry is not written for every expired one.
     """
     store = engine.store
     kept_ms = max(retention_ms, OPERATOR_LOG_RETENTION_MS)
@@ -246,8 +256,8 @@ async def trim_operator_log(engine: Context, retention_ms: int) -> int:
     if not old or old[0].event.at_ms > now - kept_ms - DAY_MS:
         return 0
     upto = old[-1].sequence
-    told = LogActArgs(act="log_trimmed", namespace="", told={"entries": len(old), "upto": upto})
-    await execute_all(engine, [told])
+    entry = LogActArgs(act="log_trimmed", namespace="", told={"entries": len(old), "upto": upto})
+    await execute_all(engine, [entry])
     await store.forget_events(Family.OPERATOR, upto)
     return len(old)
 
@@ -255,7 +265,7 @@ async def trim_operator_log(engine: Context, retention_ms: int) -> int:
 async def _readable_events(
     store: Store, after: int, families: frozenset[Family] | None = None
 ) -> list[StoredEvent]:
-    """The next events around damaged entries. Those are trimmed once an event behind them is old enough."""
+    """Read the next events, skipping corrupt entries. Those are trimmed together with a later event."""
     limit = EVENTS_PER_STEP
     while True:
         try:
@@ -269,15 +279,15 @@ async def _readable_events(
                 after, limit = int(error.details["sequence"]), EVENTS_PER_STEP
 
 
-# One pass over everything
+# A full retention pass
 
 
 @operation(TrimRetentionArgs)
 async def trim_retention(engine: Context, args: TrimRetentionArgs, envelope: Envelope) -> RetentionTrimmed:
-    """One pass over all that is due, the oldest first."""
+    """Make one pass over all executions, flows and events past their retention, oldest first."""
     if envelope.namespace is not None:
-        raise errors.Unauthorized("Retention concerns all namespaces. Ask without being bound to one.")
-    # Logged before anything is removed: what follows are many commits, and any may be the last.
+        raise errors.Unauthorized("Retention covers all namespaces. Run it without a namespace restriction.")
+    # Log before deleting: many commits follow, and a crash could come after any of them.
     logged = LogActArgs(act="retention_trimmed", namespace="", told={"retention_ms": args.retention_ms})
     await execute_all(engine, [logged], envelope.actor)
     kept: dict[str, Any] = {
@@ -293,16 +303,16 @@ async def trim_retention(engine: Context, args: TrimRetentionArgs, envelope: Env
                 break
             left -= len(due)
             if scope == FLOW_SCOPE:
-                trims = [TrimFlowArgs(flow_identity=one, **kept) for one in due]
-                answers = await engine.execute_unrestricted(trims)
+                trims = [TrimFlowArgs(flow_identity=identity, **kept) for identity in due]
+                results = await engine.execute_unrestricted(trims)
             else:
-                answers = await trim_executions(
-                    engine, [TrimExecutionArgs(execution_id=one, **kept) for one in due]
+                results = await trim_executions(
+                    engine, [TrimExecutionArgs(execution_id=identity, **kept) for identity in due]
                 )
-            for member, answer in zip(due, answers, strict=True):
-                if isinstance(answer, Exception):
-                    engine.fault_log.warn(log, f"retention: {member}", answer)
+            for member, result in zip(due, results, strict=True):
+                if isinstance(result, Exception):
+                    engine.fault_log.warn(log, f"retention: {member}", result)
                 else:
-                    executions, flows = executions + answer.executions, flows + answer.flows
+                    executions, flows = executions + result.executions, flows + result.flows
     events = await trim_log(engine, args.retention_ms)
     return RetentionTrimmed(executions=executions, flows=flows, events=events, more=not left)

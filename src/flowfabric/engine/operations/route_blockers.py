@@ -24,29 +24,35 @@ if TYPE_CHECKING:
 
 PAGE: Final = 250
 HELD_BACK_MAX: Final = 1_000
-"""How much held-back work a new worker retries in each lane. The rest waits for its backoff."""
+"""The most held-back executions per lane that a new worker retries. The rest wait for their backoff."""
 
 
 async def unblock_for_worker(engine: Context, worker: RegisterWorkerArgs, *, is_new: bool) -> None:
-    """Unblock all work that has waited for a worker like this. A new worker also retries held-back work.
+    """Unblock the executions waiting for a worker like this one. A new worker also retries held-back work.
 
     Raises:
-        FlowFabricError: some work is still blocked. Registering again finishes the job.
+        FlowFabricError: some executions are still blocked. Registering again unblocks the rest.
     """
     for lane_id in worker.lanes:
         retries_left = HELD_BACK_MAX if is_new and worker.release else 0
         scope = scope_of(worker.namespace, lane_id, BlockerKind.ROUTE)
         async for page in index_pages(engine.store, indexes.BLOCKED, scope, PAGE):
             commands: list[Command[Any]] = []
-            for one in await load_executions(engine, members(page), worker.namespace):
-                if route_blocker(one) is not None:
-                    if _can_run(worker, one):
-                        commands.append(UnblockRouteArgs(execution_id=one.execution_id, has_worker=True))
-                elif retries_left and one.held_back_by != worker.release and _has_kind(worker, one):
-                    commands.append(RetryHeldBackArgs(execution_id=one.execution_id, release=worker.release))
+            for execution in await load_executions(engine, members(page), worker.namespace):
+                if route_blocker(execution) is not None:
+                    if _can_run(worker, execution):
+                        commands.append(
+                            UnblockRouteArgs(execution_id=execution.execution_id, has_worker=True)
+                        )
+                elif (
+                    retries_left and execution.held_back_by != worker.release and _has_kind(worker, execution)
+                ):
+                    commands.append(
+                        RetryHeldBackArgs(execution_id=execution.execution_id, release=worker.release)
+                    )
                     retries_left -= 1
-            for answer in await engine.execute_unrestricted(commands):
-                unwrap(answer)
+            for result in await engine.execute_unrestricted(commands):
+                unwrap(result)
 
 
 @operation(UnblockRouteArgs)

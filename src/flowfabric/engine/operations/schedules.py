@@ -1,4 +1,4 @@
-"""The list of schedules."""
+"""Listing schedules."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 @operation(ListSchedulesArgs)
 async def list_schedules(engine: Context, args: ListSchedulesArgs, envelope: Envelope) -> SchedulesPage:
-    """A page of the schedules that the caller may see."""
+    """Return a page of the schedules that the caller may see."""
     scope = envelope.namespace or args.namespace or EVERYWHERE
     if args.namespace not in (None, scope):
         return SchedulesPage(schedules=())
@@ -27,8 +27,8 @@ async def list_schedules(engine: Context, args: ListSchedulesArgs, envelope: Env
         SCHEDULES, scope, after=parse_cursor(args.cursor), limit=args.limit + 1
     )
     page = rows[: args.limit]
-    found = await load_all(engine.store, Schedule, [member.rpartition(" ")[2] for _, member in page])
+    schedules = await load_all(engine.store, Schedule, [member.rpartition(" ")[2] for _, member in page])
     return SchedulesPage(
-        schedules=tuple(schedule_info(one) for one in found if not one.ended),
+        schedules=tuple(schedule_info(schedule) for schedule in schedules if not schedule.ended),
         next_cursor=format_cursor(page[-1]) if len(rows) > args.limit else None,
     )

@@ -1,7 +1,7 @@
-"""Finding executions by filter: the narrowest index is read, and what it names is checked.
+"""Finding executions by filter: read the narrowest index, then check each execution against the filter.
 
-One call looks at a bounded number of executions and says where to go on. Its cursor names the index that was
-chosen, so that all pages of a search have one order.
+One call examines a bounded number of executions and returns a cursor. The cursor records the chosen index,
+so that all pages of a search have the same order.
 """
 
 from __future__ import annotations
@@ -48,30 +48,30 @@ if TYPE_CHECKING:
 
 FAILED_STATES: Final = (PublicState.FAILED, PublicState.EXPIRED)
 ROWS_COMPARED: Final = 2_000
-"""How far two indexes are counted to find the narrower one."""
+"""The most rows counted in each candidate index in order to find the narrowest."""
 PAGES_SORTED: Final = 10
-"""Open work has no index by submission. Up to so many pages of it are loaded and sorted."""
+"""The most pages of unfinished executions that are sorted in memory, as no index has them by submission."""
 PREVIEW_BYTES: Final = 512
 PAYLOADS_PER_LOAD: Final = 50
 BY_SUBMISSION: Final = "s"
-"""Begins a cursor in the order of submission where the state's own index has another."""
+"""The prefix of cursors that use submission order instead of the order of the state's index."""
 
 
 class Plan(msgspec.Struct, frozen=True):
-    """Where the executions of a filter are looked for."""
+    """The index scopes to read for a filter."""
 
     scopes: list[Scope]
     covers: tuple[str, ...] = ()
-    """The conditions that every row fits. If there are no others, rows can be counted without a load."""
+    """The filter conditions that every row satisfies. If there are no others, counting needs no load."""
     since: int | None = None
-    """The lowest sort value that can fit."""
+    """The lowest sort value that can match."""
     is_queue: bool = False
-    """Whether rows are in the order in which they are worked off, and not in that of time."""
+    """Whether the rows are in processing order rather than time order."""
     order: str = ""
 
 
-class Found(NamedTuple):
-    """One page of a search."""
+class SearchPage(NamedTuple):
+    """One page of search results."""
 
     executions: list[Execution]
     next_cursor: str | None
@@ -82,21 +82,23 @@ class Found(NamedTuple):
 async def list_execution_summaries(
     engine: Context, args: ListExecutionSummariesArgs, envelope: Envelope
 ) -> ListExecutionsResult:
-    """Executions with what a list shows."""
-    wanted = args.filter.at(await engine.store.now())
-    wanted = replace(wanted, lane=args.lane_id or wanted.lane, state=args.public_state or wanted.state)
+    """Return a page of summaries of the executions that match a filter."""
+    criteria = args.filter.at(await engine.store.now())
+    criteria = replace(
+        criteria, lane=args.lane_id or criteria.lane, state=args.public_state or criteria.state
+    )
     search = await Search.begin(engine, envelope.namespace)
-    found = await search.page(wanted, args.cursor, args.limit, newest_first=args.newest_first)
+    page = await search.page(criteria, args.cursor, args.limit, newest_first=args.newest_first)
     return ListExecutionsResult(
-        executions=await summarize(engine, found.executions, with_input=args.with_input),
-        total_returned=len(found.executions),
-        next_cursor=found.next_cursor,
-        looked_back_to=found.looked_back_to,
+        executions=await summarize(engine, page.executions, with_input=args.with_input),
+        total_returned=len(page.executions),
+        next_cursor=page.next_cursor,
+        looked_back_to=page.looked_back_to,
     )
 
 
 class Search:
-    """The searches of one request, which share what they learn of lanes and scopes."""
+    """The searches of one request, which share cached lanes and scopes."""
 
     def __init__(
         self, engine: Context, namespace: str | None, namespaces: list[str], lanes: dict[Group, Lane]
@@ -110,24 +112,24 @@ class Search:
 
     @classmethod
     async def begin(cls, engine: Context, namespace: str | None) -> Search:
-        """Prepare searches in one namespace, or in all."""
-        seen = await lists.namespaces_in(engine, indexes.CREATED, namespace)
-        return cls(engine, namespace, seen, await lists.lanes_set(engine, namespace))
+        """Create a ``Search`` for one namespace, or for all."""
+        namespaces = await lists.namespaces_in(engine, indexes.CREATED, namespace)
+        return cls(engine, namespace, namespaces, await lists.lanes_set(engine, namespace))
 
     async def page(
         self,
-        wanted: ExecutionFilter,
+        criteria: ExecutionFilter,
         cursor: str | None,
         limit: int,
         *,
         newest_first: bool = False,
         rows_max: int | None = None,
-    ) -> Found:
-        """The executions behind a cursor that fit a filter whose instants are milliseconds."""
-        plan = await self.plan(wanted, cursor)
+    ) -> SearchPage:
+        """Return the matching executions after a cursor. The filter's times must be in milliseconds."""
+        plan = await self.plan(criteria, cursor)
         read = self.reader(plan, newest_first=newest_first)
-        if wanted.flow_id is not None:
-            read = self._flow_members(wanted.flow_id)
+        if criteria.flow_id is not None:
+            read = self._flow_members(criteria.flow_id)
         elif plan.is_queue and newest_first and (not cursor or cursor.startswith(BY_SUBMISSION)):
             sorted_max = PAGES_SORTED * max(limit, 50)
             if await self.count_rows(plan, sorted_max + 1) <= sorted_max:
@@ -140,118 +142,135 @@ class Search:
 
         async def keep(rows: list[Row]) -> list[tuple[Row, Execution]]:
             loaded = await load_executions(self.engine, set(members(rows)), self._namespace)
-            seen = (under_lane(one, self._lanes.get((one.namespace, one.lane_id))) for one in loaded)
-            fitting = {one.execution_id: one for one in seen if filters.matches(one, wanted)}
+            seen = (
+                under_lane(execution, self._lanes.get((execution.namespace, execution.lane_id)))
+                for execution in loaded
+            )
+            matching = {
+                execution.execution_id: execution
+                for execution in seen
+                if filters.matches(execution, criteria)
+            }
             return [
-                (row, fitting.pop(row[1]))
+                (row, matching.pop(row[1]))
                 for row in rows
-                if row[1] in fitting and not _is_second_row(row, fitting[row[1]], read_from, plan.since)
+                if row[1] in matching and not _is_second_row(row, matching[row[1]], read_from, plan.since)
             ]
 
         page, more, stopped_at = await lists.fill_page(
-            read, keep, row_of(cursor), limit, rows_max or lists.PLACES_PER_CALL
+            read, keep, row_of(cursor), limit, rows_max or lists.EXAMINED_PER_CALL
         )
         last = page[-1][0] if more else stopped_at
-        return Found(
+        return SearchPage(
             [execution for _, execution in page],
             next_cursor=None if last is None else plan.order + format_cursor(last),
             looked_back_to=None if stopped_at is None or plan.is_queue else stopped_at[0],
         )
 
-    async def plan(self, wanted: ExecutionFilter, cursor: str | None = None) -> Plan:
-        """Choose between the index of the state and that of the rarest tag; a cursor has chosen already."""
-        if wanted.flow_id is not None:
+    async def plan(self, criteria: ExecutionFilter, cursor: str | None = None) -> Plan:
+        """Choose between the state's index and the rarest tag's, unless a cursor has fixed the choice."""
+        if criteria.flow_id is not None:
             return Plan([], is_queue=True)
-        if wanted.parent_id is not None:
-            parents = await load_executions(self.engine, [wanted.parent_id], self._namespace)
+        if criteria.parent_id is not None:
+            parents = await load_executions(self.engine, [criteria.parent_id], self._namespace)
             return Plan([(indexes.CHILDREN, parent.execution_id) for parent in parents])
-        by_state = await self._plan_by_state(wanted)
-        terms = filters.search_terms(wanted.required_tags, retrying=wanted.retrying)
+        by_state = await self._plan_by_state(criteria)
+        terms = filters.search_terms(criteria.required_tags, retrying=criteria.retrying)
         if not terms or (cursor and not cursor.startswith(BY_SUBMISSION)) or not await self.is_indexed():
             return by_state
-        covers = ("tags", "schedule", "retrying") if len(wanted.required_tags) + wanted.retrying == 1 else ()
+        covers = (
+            ("tags", "schedule", "retrying") if len(criteria.required_tags) + criteria.retrying == 1 else ()
+        )
         plans = [Plan(self.everywhere(indexes.TAGGED, term), covers, order=BY_SUBMISSION) for term in terms]
         if not cursor:
-            # If both are too long to count: most of any history has completed, and other states are rare.
-            is_rare = wanted.open or wanted.reason_id or wanted.state not in (None, PublicState.COMPLETED)
+            # Tie-break for indexes too long to count: most executions are completed; other states are rare.
+            is_rare = (
+                criteria.open or criteria.reason_id or criteria.state not in (None, PublicState.COMPLETED)
+            )
             plans.insert(0 if is_rare else len(plans), by_state)
         sizes = [await self.count_rows(plan, ROWS_COMPARED) for plan in plans]
         return plans[sizes.index(min(sizes))]
 
-    async def _plan_by_state(self, wanted: ExecutionFilter) -> Plan:
-        state, lane = wanted.state, wanted.lane
-        if wanted.open or wanted.retrying or state in INDEXES_OF_STATE:
-            states = [one for one in INDEXES_OF_STATE if state in (None, one)]
+    async def _plan_by_state(self, criteria: ExecutionFilter) -> Plan:
+        state, lane = criteria.state, criteria.lane
+        if criteria.open or criteria.retrying or state in INDEXES_OF_STATE:
+            states = [candidate for candidate in INDEXES_OF_STATE if state in (None, candidate)]
             scopes = await self._scopes_of(lane, *states)
-            # Work whose lease has lapsed is active, and has a second row among what waits for a worker.
+            # An execution with an expired lease is active, but also has a row in the eligible index.
             has_extra_rows = any(index == indexes.ELIGIBLE for index, _ in scopes) and bool(
                 await self.engine.store.read_index(indexes.LAPSED, "", limit=1)
             )
             return Plan(scopes, () if has_extra_rows else ("state", "lane", "open"), is_queue=True)
 
-        since = None if wanted.since is None else int(wanted.since)
-        if wanted.changed_after is not None and state is not None:
-            since = max(since or 0, int(wanted.changed_after))
-        if wanted.reason_id is not None:
-            states = [one for one in FAILED_STATES if state in (None, one)]
+        since = None if criteria.since is None else int(criteria.since)
+        if criteria.changed_after is not None and state is not None:
+            since = max(since or 0, int(criteria.changed_after))
+        if criteria.reason_id is not None:
+            states = [candidate for candidate in FAILED_STATES if state in (None, candidate)]
             if not await self.is_indexed():
                 return Plan(await self._scopes_of(lane, *states), since=since)
             scopes = [
-                scope for one in states for scope in self.everywhere(indexes.REASONS, one, wanted.reason_id)
+                scope
+                for failed in states
+                for scope in self.everywhere(indexes.REASONS, failed, criteria.reason_id)
             ]
             return Plan(scopes, ("state", "reason_id", "since"), since)
         if state is not None:
-            if wanted.kind is not None and state in FAILED_STATES and await self.is_indexed():
-                scopes = self.everywhere(indexes.FAILED, state, filters.digest(wanted.kind))
+            if criteria.kind is not None and state in FAILED_STATES and await self.is_indexed():
+                scopes = self.everywhere(indexes.FAILED, state, filters.digest(criteria.kind))
                 return Plan(scopes, ("state", "kind", "since"), since)
             return Plan(await self._scopes_of(lane, state), ("state", "lane", "since"), since)
-        if wanted.reason is not None and await self.is_indexed():
+        if criteria.reason is not None and await self.is_indexed():
             ended = await self._scopes_of(lane, *FAILED_STATES, PublicState.CANCELLED, PublicState.SKIPPED)
             return Plan(ended + self.everywhere(indexes.TAGGED, filters.RETRYING), since=since)
         scopes = self.everywhere(indexes.CREATED)
         if since is not None:
             scopes += await self._scopes_of(
-                lane, *(one for one in PublicState if one not in INDEXES_OF_STATE)
+                lane, *(ended_state for ended_state in PublicState if ended_state not in INDEXES_OF_STATE)
             )
         return Plan(scopes, since=since)
 
     async def _scopes_of(self, lane: str | None, *states: PublicState) -> list[Scope]:
-        """The scopes that have the executions of some states.
+        """Return the scopes that hold the executions of some states.
 
-        All that could be claimed sooner or later is ``waiting`` in a lane that is closed to workers.
+        In a lane that is closed to workers, every execution that could eventually be claimed is ``waiting``.
         """
-        closed, found = lists.closed_lanes(self._lanes), set[Scope]()
+        closed, scopes = lists.closed_lanes(self._lanes), set[Scope]()
         for state in states:
-            held = INDEXES_OF_STATE.get(state, (indexes.TERMINAL,))
-            for index in (*held, indexes.DELAYED) if closed and state is PublicState.WAITING else held:
+            state_indexes = INDEXES_OF_STATE.get(state, (indexes.TERMINAL,))
+            for index in (
+                (*state_indexes, indexes.DELAYED)
+                if closed and state is PublicState.WAITING
+                else state_indexes
+            ):
                 if index not in self._scopes:
                     self._scopes[index] = await lists.scopes_in(self.engine, index, self._namespace)
-                found.update(
+                scopes.update(
                     (index, scope)
                     for scope in self._scopes[index]
                     if lane in (None, scope.split(SEPARATOR)[1])
                     and lists.may_hold(index, scope, state, closed)
                 )
-        return sorted(found)
+        return sorted(scopes)
 
     def everywhere(self, index: str, *parts: str) -> list[Scope]:
-        """One scope of an index in each namespace that is searched."""
+        """Return the given scope of an index in each searched namespace."""
         return [(index, scope_of(namespace, *parts)) for namespace in self.namespaces]
 
     async def is_indexed(self) -> bool:
-        """Whether the indexes of failures and tags have all executions; see ``backfill``."""
+        """Return whether the failure and tag indexes cover all executions; see ``reindex``."""
         if self._is_indexed is None:
-            found = [await is_indexed(self.engine, namespace) for namespace in self.namespaces]
-            self._is_indexed = all(found)
+            results = [await is_indexed(self.engine, namespace) for namespace in self.namespaces]
+            self._is_indexed = all(results)
         return self._is_indexed
 
     def reader(self, plan: Plan, *, newest_first: bool = False) -> Read:
-        """How to read the rows of a plan in their order."""
+        """Return a function that reads a plan's rows in order."""
         descending = newest_first or not plan.is_queue
         return lists.merged(self.engine, plan.scopes, descending=descending, upto=plan.since)
 
     async def count_rows(self, plan: Plan, limit: int) -> int:
-        """How many rows a plan has, up to a limit."""
+        """Count a plan's rows, up to a limit."""
         store, count = self.engine.store, 0
         for index, scope in plan.scopes:
             if count >= limit:
@@ -268,7 +287,9 @@ class Search:
 
     async def _sorted_by_submission(self, rows: list[Row]) -> Read:
         loaded = await load_executions(self.engine, set(members(rows)), self._namespace)
-        ordered = sorted(((one.created_at, one.execution_id) for one in loaded), reverse=True)
+        ordered = sorted(
+            ((execution.created_at, execution.execution_id) for execution in loaded), reverse=True
+        )
 
         async def read(after: Row | None, limit: int) -> list[Row]:
             return [row for row in ordered if after is None or row < after][:limit]
@@ -276,7 +297,7 @@ class Search:
         return read
 
     def _flow_members(self, flow_id: str) -> Read:
-        """How to read the members of a flow in the order in which they were added."""
+        """Return a function that reads a flow's members in the order in which they were added."""
         store, identity = self.engine.store, flow_identity(flow_id)
 
         async def read(after: Row | None, limit: int) -> list[Row]:
@@ -290,14 +311,14 @@ class Search:
 
 
 def row_of(cursor: str | None) -> Row | None:
-    """The row behind which a search goes on."""
+    """Return the row after which a search cursor continues."""
     if cursor == BY_SUBMISSION:
         raise InvalidInput(field="cursor", value=repr(cursor), rule="a cursor that a list has returned")
     return parse_cursor(cursor and cursor.removeprefix(BY_SUBMISSION))
 
 
 def _is_second_row(row: Row, execution: Execution, read_from: set[str], since: int | None) -> bool:
-    """Whether the execution has two rows in the indexes that are read, and is listed at the other one."""
+    """Return whether this row duplicates another row of the execution, at which it is listed instead."""
     if indexes.CREATED in read_from:
         return execution.created_at >= (since or 0) and row[0] != execution.created_at
     lease = execution.lease
@@ -309,9 +330,9 @@ def _is_second_row(row: Row, execution: Execution, read_from: set[str], since: i
 async def summarize(
     engine: Context, executions: list[Execution], *, with_input: bool
 ) -> tuple[ExecutionSummary, ...]:
-    """What a list shows of some executions."""
+    """Build the list summaries of some executions."""
     previews: dict[str, str] = {}
-    ids = [one.execution_id for one in executions] if with_input else []
+    ids = [execution.execution_id for execution in executions] if with_input else []
     for start in range(0, len(ids), PAYLOADS_PER_LOAD):
         for payload in await load_all(engine.store, Payload, ids[start : start + PAYLOADS_PER_LOAD]):
             previews[payload.execution_id] = filters.beginning_of(payload.data, PREVIEW_BYTES)

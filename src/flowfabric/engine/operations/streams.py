@@ -1,7 +1,7 @@
-"""Reading frame streams: a range of frames, or whatever comes next.
+"""Reading frame streams, by range or by tailing.
 
-A read never shows a frame while an earlier one could still be missing: each page ends at the newest frame
-that the stream's record named before any frame was read.
+A read never returns a frame while an earlier one could still be missing: each page ends at the newest frame
+that the stream's record listed before any frame was read.
 """
 
 from __future__ import annotations
@@ -52,11 +52,12 @@ AFTER_ALL: Position = (POSITION_MAX, POSITION_MAX)
 
 @operation(ReadFramesArgs)
 async def read_frames(engine: Context, args: ReadFramesArgs, envelope: Envelope) -> ReadFramesResult:
-    """The frames between two positions, both included.
+    """Return the frames between two positions, inclusive.
+
+    An attempt that has not started, or never wrote a frame, reads as empty.
 
     Raises:
-        ExecutionNotFound: there is no such execution. An attempt that has not begun, or never
-            wrote, reads as empty.
+        ExecutionNotFound: the execution does not exist.
     """
     first = _parse_cursor(args.from_id, missing_seq=0)
     last = _parse_cursor(args.to_id, missing_seq=POSITION_MAX)
@@ -65,10 +66,10 @@ async def read_frames(engine: Context, args: ReadFramesArgs, envelope: Envelope)
 
 @operation(TailFramesArgs)
 async def tail_frames(engine: Context, args: TailFramesArgs, envelope: Envelope) -> ReadFramesResult:
-    """The frames after a position; waits for one, or for the end of the stream, if there is none.
+    """Return the frames after a position. If there are none, wait for a frame or the end of the stream.
 
-    Nothing is held while waiting: the commit that appends a frame or ends the attempt wakes the
-    reader, which then looks again.
+    No resource is held while waiting. The commit that appends a frame or ends the attempt wakes the reader,
+    which then reads again.
     """
     loop = asyncio.get_running_loop()
     deadline = loop.time() + args.block_ms / 1_000
@@ -91,7 +92,7 @@ async def _read_page(
     first: Position,
     last: Position,
 ) -> StreamFrames:
-    """A page of the frames of all visible parts of a stream, in the order of their ids."""
+    """Read a page of frames from all visible parts of a stream, in id order."""
     identity, limit = f"{args.execution_id}/{args.attempt_index}", args.count_limit
     keys = [
         key_for(Execution, args.execution_id),
@@ -113,12 +114,12 @@ async def _read_page(
     if not isinstance(stream, StreamMeta) or first > (last := min(last, (stream.last_ms, stream.last_seq))):
         return StreamFrames(frames=(), closed_at=closed_at, closed_reason=reason)
 
-    held = {DURABLE: stream.durable_retained, SUMMARY: stream.summary_retained}
+    retained = {DURABLE: stream.durable_retained, SUMMARY: stream.summary_retained}
     if args.visibility is StreamVisibility.ALL and (stream.live_expires_at or 0) > loaded.now:
-        held[LIVE] = stream.live_retained  # expired live frames are hidden before they are removed
-    parts = [stream_key(args.execution_id, args.attempt_index, part) for part in held if held[part]]
-    found = [await engine.store.read_frames(part, first=first, last=last, limit=limit) for part in parts]
-    frames = list(itertools.islice(heapq.merge(*found, key=_position), limit))
+        retained[LIVE] = stream.live_retained  # expired live frames are hidden before they are removed
+    parts = [stream_key(args.execution_id, args.attempt_index, part) for part in retained if retained[part]]
+    pages = [await engine.store.read_frames(part, first=first, last=last, limit=limit) for part in parts]
+    frames = list(itertools.islice(heapq.merge(*pages, key=_position), limit))
     shown = [decode_frame(frame) for frame in frames]
     if stream.removed or 0 < frames_kept(execution) <= 2 * stream.durable_retained:  # trimmed, or about to be
         at = next((at for at, frame in enumerate(frames) if frame.stream.endswith(f"/{DURABLE}")), None)
@@ -128,7 +129,7 @@ async def _read_page(
 
 
 async def _gap_before(engine: Context, frame: Frame, first: Position) -> StreamFrame | None:
-    """The marker for removed frames, if the first durable frame of a page is the oldest that is kept.
+    """Return a marker for removed frames if a page's first durable frame is the oldest retained, or None.
 
     The count is read after the page, so that it includes frames that were removed meanwhile.
     """

@@ -1,8 +1,8 @@
-"""Creating with an idempotency key: the key is bound first, then the execution is created.
+"""Creating an execution with an idempotency key: reserve the key first, then create the execution.
 
-The two live in different partitions, so they are two commits. A crash between them leaves a
-reservation alone; repeating the request finishes it, and a scanner frees it otherwise. The second
-commit relies on the reservation, so nothing is created under a key that was freed meanwhile.
+The two are in different partitions, so this takes two commits. A crash in between leaves only the
+reservation, which a repeat of the request completes or a background duty frees. The second commit checks the
+reservation, so nothing is created under a key that was freed meanwhile.
 """
 
 from __future__ import annotations
@@ -28,31 +28,31 @@ if TYPE_CHECKING:
 R = TypeVar("R")
 
 TRIES_MAX: Final = 3
-"""How often a key is reserved anew that was lost between the two commits."""
+"""The most tries at reserving a key that is lost between the two commits."""
 
 
 class Decider(Protocol):
-    """What creating needs of an engine."""
+    """The parts of an engine that ``create_once`` uses."""
 
     async def execute(self, command: Command[R], *, namespace: str | None = None) -> R:
-        """Carry out one command and return its outcome."""
+        """Execute one command and return its outcome."""
 
-    async def decide(self, asked: Sequence[tuple[Command[Any], Envelope]]) -> list[Any]:
-        """The outcomes of some commands, or the exceptions that refused them."""
+    async def decide(self, requests: Sequence[tuple[Command[Any], Envelope]]) -> list[Any]:
+        """Run the rules of some commands, and return each command's outcome or refusal."""
 
 
 def has_key(args: CreateExecutionArgs) -> bool:
-    """True if creating takes two commits."""
+    """Return whether a creation has an idempotency key, and therefore takes two commits."""
     return bool(args.idempotency_key)
 
 
 async def create_once(
     engine: Decider, args: CreateExecutionArgs, envelope: Envelope
 ) -> CreateExecutionResult:
-    """Create the execution unless its idempotency key is bound to one already.
+    """Create the execution, unless its idempotency key is already bound to one.
 
     Raises:
-        IdempotencyConflict: the key is bound to a request with other content.
+        IdempotencyConflict: the key is bound to a request with different content.
         InvalidInput: see ``create_execution``.
     """
     assert args.idempotency_key is not None
@@ -64,17 +64,17 @@ async def create_once(
         window_ms=idempotency_window_ms(args.policy),
         by_name=args if args.declared_parts else None,
     )
-    args = without_input_check(args)  # reserving checks it
+    args = without_input_check(args)  # the reservation validates the input
     for _ in range(TRIES_MAX):
         reserved = await engine.execute(reserving, namespace=envelope.namespace)
-        # A reservation that an earlier request left without its execution is finished here, under
-        # the id it was made for.
-        [answer] = await engine.decide([(replace(args, execution_id=reserved.execution_id), envelope)])
-        if not isinstance(answer, errors.Contention):
+        # If an earlier request reserved the key but created no execution, create it now under the reserved
+        # id.
+        [result] = await engine.decide([(replace(args, execution_id=reserved.execution_id), envelope)])
+        if not isinstance(result, errors.Contention):
             break
-    if isinstance(answer, Exception):
-        raise answer
-    created: CreateExecutionResult = answer
+    if isinstance(result, Exception):
+        raise result
+    created: CreateExecutionResult = result
     return created
 
 

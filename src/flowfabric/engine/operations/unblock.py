@@ -1,7 +1,7 @@
 """Background work for budgets and quotas: unblocking waiters, cancelling, pruning and reconciling.
 
-Everything goes in bounded pages, and the record says what is left to do. So a crash loses nothing, and
-two processes may do the same work.
+All work is done in bounded pages, and the record tracks the remaining work. A crash therefore loses nothing,
+and two processes may safely do the same work.
 """
 
 from __future__ import annotations
@@ -59,11 +59,11 @@ if TYPE_CHECKING:
 
 PAGE: Final = 100
 STEPS_MAX: Final = 10
-"""How many more pages are tried when some waiters cannot be unblocked."""
+"""The most pages that are tried when some waiters cannot be unblocked."""
 LEDGER_PAGES_MAX: Final = 100
-"""How many pages of ledgers one sweep removes. With fewer, many spenders would outrun it."""
+"""The most pages of ledgers that one sweep deletes. A lower limit could not keep up with many spenders."""
 COUNTS_MAX: Final = 3
-"""How often a reconciliation starts over because the counters changed."""
+"""The most tries of a reconciliation, which restarts whenever the counters change."""
 
 ACTOR: Final = "headroom"
 
@@ -71,19 +71,21 @@ ACTOR: Final = "headroom"
 async def release_blocked_work(
     engine: OutboxContext, args: ReleaseBlockedWorkArgs, _envelope: Envelope
 ) -> Settled:
-    """Unblock the waiters of a budget or quota, page by page, while there is room."""
-    look = _release_for_budget if kind_of(args.subject) == Budget.KIND else _release_for_quota
+    """Unblock the waiters of a budget or quota, page by page, while there is headroom."""
+    release = _release_for_budget if kind_of(args.subject) == Budget.KIND else _release_for_quota
     for _ in range(args.pages):
-        if not await look(engine, args.subject.partition("/")[2]):
+        if not await release(engine, args.subject.partition("/")[2]):
             return Settled(action="done")
     return Settled(action="more")
 
 
-operation(ReleaseBlockedWorkArgs)(release_blocked_work)  # as a decorator it would demand a whole Context
+operation(ReleaseBlockedWorkArgs)(
+    release_blocked_work
+)  # as a decorator it would widen the parameter type to Context
 
 
 async def _release_for_budget(engine: OutboxContext, identity: str) -> bool:
-    """Cancel a page of attached work and unblock a page of waiters. Returns whether to go on at once."""
+    """Cancel a page of attached work and unblock a page of waiters. Return whether to continue at once."""
     store = engine.store
     budget = await load_one(store, Budget, identity)
     if budget is None or (budget.cancelling_at is None and budget.waking_at is None):
@@ -91,7 +93,7 @@ async def _release_for_budget(engine: OutboxContext, identity: str) -> bool:
     budget_id, cancelled, woken = budget.budget_id, [], []
     if budget.cancelling_at is not None:
         rows = await store.read_index(ATTACHED, budget_id, upto=budget.cancelling_at, limit=PAGE)
-        commands = [CancelForBudgetArgs(execution_id=one, budget_id=budget_id) for one in members(rows)]
+        commands = [CancelForBudgetArgs(execution_id=member, budget_id=budget_id) for member in members(rows)]
         cancelled = await engine.execute_unrestricted(commands, actor=ACTOR)
     if budget.waking_at is not None:
         woken = await _unblock(engine, await _waiters_to_wake(engine, budget), budget_id)
@@ -107,7 +109,7 @@ async def _release_for_budget(engine: OutboxContext, identity: str) -> bool:
 
 
 async def _waiters_to_wake(engine: OutboxContext, budget: Budget) -> list[Row]:
-    """A page of those for which there is room, and of those that a cancelling budget now refuses."""
+    """Return a page of the waiters that now fit the budget, and of those that it must now cancel."""
     store, is_open = engine.store, budget.closed_at is None
     rows = await store.read_index(WAITING, budget.budget_id, limit=PAGE) if is_open else []
     usage = await load_one(store, BudgetUsage, budget.identity) if budget.largest_wanted else None
@@ -115,7 +117,7 @@ async def _waiters_to_wake(engine: OutboxContext, budget: Budget) -> list[Row]:
         return rows
     for dimension in budget.largest_wanted:
         scope, limit = scope_of(budget.budget_id, dimension), budget.hard_limits.get(dimension)
-        is_enforced = budget.enforcement_mode is EnforcementMode.STRICT  # a declaration may change that
+        is_enforced = budget.enforcement_mode is EnforcementMode.STRICT  # a declaration can change the mode
         room = limit - usage.usage.get(dimension, 0) if limit and is_enforced else None
         if is_open:
             rows += await store.read_index(WANTED, scope, upto=room and max(0, room), limit=PAGE)
@@ -126,35 +128,35 @@ async def _waiters_to_wake(engine: OutboxContext, budget: Budget) -> list[Row]:
 
 
 async def _release_for_quota(engine: OutboxContext, identity: str) -> bool:
-    """Unblock as many waiters as there is room for. Returns whether to go on at once."""
-    left = unwrap(await _run(engine, ReadRoomArgs(quota_identity=identity, page=PAGE)))
-    if not left.due:
+    """Unblock as many waiters as the quota has free slots. Return whether to continue at once."""
+    capacity = unwrap(await _run(engine, ReadRoomArgs(quota_identity=identity, page=PAGE)))
+    if not capacity.due:
         return False
-    quota_id, room, resumed, others = identity.partition("}:")[2], left.room, 0, False
-    if left.room_to_resume is not None:
-        resumed, others = await _fill_room(engine, quota_id + RESUMING, left.room_to_resume)
-        room = min(room, left.room_to_resume - resumed)
+    quota_id, room, resumed, others = identity.partition("}:")[2], capacity.room, 0, False
+    if capacity.room_to_resume is not None:
+        resumed, others = await _fill_room(engine, quota_id + RESUMING, capacity.room_to_resume)
+        room = min(room, capacity.room_to_resume - resumed)
     begun, more = await _fill_room(engine, quota_id, room)
     settling = SettleQuotaHeadroomArgs(
-        quota_identity=identity, turn=left.turn, unblocked=resumed + begun, more=others or more
+        quota_identity=identity, turn=capacity.turn, unblocked=resumed + begun, more=others or more
     )
     settled = await _run(engine, settling)
     return isinstance(settled, Settled) and settled.action != "done"
 
 
 async def _fill_room(engine: OutboxContext, scope: str, room: int) -> tuple[int, bool]:
-    """Unblock up to ``room`` waiters, the most urgent first; one that cannot be unblocked takes no room.
+    """Unblock up to ``room`` waiters, most urgent first, not counting any that cannot be unblocked.
 
-    Returns how many were unblocked, and whether others may still wait.
+    Returns the number unblocked, and whether others may still be waiting.
     """
     unblocked, any_failed = 0, False
     after: tuple[int, str] | None = None
     for _ in range(STEPS_MAX):
         wanted = room - unblocked
         rows = await engine.store.read_index(WAITING, scope, after=after, limit=wanted + 1)
-        answers = await _unblock(engine, rows[:wanted], scope.removesuffix(RESUMING))
-        unblocked += answers.count(Settled(action="unblocked"))
-        any_failed |= _any_failed(answers)
+        results = await _unblock(engine, rows[:wanted], scope.removesuffix(RESUMING))
+        unblocked += results.count(Settled(action="unblocked"))
+        any_failed |= _any_failed(results)
         if len(rows) <= wanted:
             return unblocked, any_failed
         if unblocked == room:
@@ -164,12 +166,12 @@ async def _fill_room(engine: OutboxContext, scope: str, room: int) -> tuple[int,
 
 
 async def _unblock(engine: OutboxContext, rows: Sequence[Row], waits_for: str) -> list[Any]:
-    commands = [UnblockWaiterArgs(execution_id=one, waits_for=waits_for) for one in members(rows)]
+    commands = [UnblockWaiterArgs(execution_id=member, waits_for=waits_for) for member in members(rows)]
     return await engine.execute_unrestricted(commands, actor=ACTOR)
 
 
-def _any_failed(answers: Sequence[Any]) -> bool:
-    return any(isinstance(answer, Exception) for answer in answers)
+def _any_failed(results: Sequence[Any]) -> bool:
+    return any(isinstance(result, Exception) for result in results)
 
 
 async def _run(engine: OutboxContext, command: Command[Any]) -> Any:
@@ -181,7 +183,7 @@ async def _run(engine: OutboxContext, command: Command[Any]) -> Any:
 
 @operation(PruneLedgersArgs)
 async def prune_ledgers(engine: Context, args: PruneLedgersArgs, _envelope: Envelope) -> Settled:
-    """Remove the ledgers of past periods; then, if it is due, merge those of removed executions."""
+    """Delete the ledgers of past periods; then, if due, merge the ledgers of deleted executions."""
     store, identity = engine.store, args.budget_identity
 
     async def forget(period: int, ids: list[str], *, last: bool) -> None:
@@ -198,10 +200,14 @@ async def prune_ledgers(engine: Context, args: PruneLedgersArgs, _envelope: Enve
         return Settled(action="more")
     if budget is not None and budget.joining_at is not None and budget.joining_at <= await store.now():
         async for ids in _pages(engine, BudgetLedger, f"{identity}/{budget.period}"):
-            ledgers = {one.spender: one.identity for one in await load_all(store, BudgetLedger, ids)}
+            ledgers = {ledger.spender: ledger.identity for ledger in await load_all(store, BudgetLedger, ids)}
             spenders = ledgers.keys() - {ADMIN, FORGOTTEN}
-            gone = spenders - {one.execution_id for one in await load_all(store, Execution, spenders)}
-            await forget(budget.period, [ledgers[one] for one in ledgers if one in gone], last=False)
+            gone = spenders - {
+                execution.execution_id for execution in await load_all(store, Execution, spenders)
+            }
+            await forget(
+                budget.period, [ledgers[spender] for spender in ledgers if spender in gone], last=False
+            )
         await forget(budget.period, [], last=True)
     return Settled(action="done")
 
@@ -210,7 +216,7 @@ async def prune_ledgers(engine: Context, args: PruneLedgersArgs, _envelope: Enve
 async def reconcile_budget_counters(
     engine: Context, args: ReconcileBudgetCountersArgs, envelope: Envelope
 ) -> BudgetReconciled:
-    """Add the ledgers of the current period up, and correct the usage if it differs."""
+    """Sum the ledgers of the current period, and correct the budget's usage if it differs."""
     identity = budget_identity(args.budget_id)
     for _ in range(COUNTS_MAX):
         budget, usage = await require_budget(engine, args.budget_id, envelope.namespace)
@@ -223,17 +229,17 @@ async def reconcile_budget_counters(
         correction = CorrectBudgetUsageArgs(
             budget_id=args.budget_id, period=budget.period, revision=usage.revision, usage=dict(total)
         )
-        answer = await decide_one(engine, correction, envelope)
-        if answer.action != "busy":
+        result = await decide_one(engine, correction, envelope)
+        if result.action != "busy":
             break
-    return BudgetReconciled(action=answer.action, usage=dict(total))
+    return BudgetReconciled(action=result.action, usage=dict(total))
 
 
 @operation(ReconcileQuotaCountersArgs)
 async def reconcile_quota_counters(
     engine: Context, args: ReconcileQuotaCountersArgs, envelope: Envelope
 ) -> QuotaReconciled:
-    """Count the admissions, and correct the counter if it differs."""
+    """Count a quota's admissions, and correct its counter if it differs."""
     identity = quota_identity(args.quota_policy_id)
     for _ in range(COUNTS_MAX):
         quota = await load_one(engine.store, QuotaPolicy, identity)
@@ -243,14 +249,14 @@ async def reconcile_quota_counters(
         correction = CorrectQuotaCounterArgs(
             quota_policy_id=args.quota_policy_id, revision=quota.revision, active=active
         )
-        answer = await decide_one(engine, correction, envelope)
-        if answer.action != "busy":
+        result = await decide_one(engine, correction, envelope)
+        if result.action != "busy":
             break
-    return QuotaReconciled(action=answer.action, active=active)
+    return QuotaReconciled(action=result.action, active=active)
 
 
 async def _pages(engine: Context, kind: type[Record], owner: str) -> AsyncIterator[list[str]]:
-    """The identities of the records of one type below an owner."""
+    """Yield pages of the identities of an owner's records of one type."""
     after: str | None = None
     while keys := await engine.store.list_keys(key_for(kind, f"{owner}/"), after=after, limit=PAGE):
         yield [key.partition("/")[2] for key in keys]

@@ -1,4 +1,4 @@
-"""Waiting for the end of another execution: the steps that cross partitions. See ``core.rules.waiters``."""
+"""The cross-partition steps of waiting for another execution to finish. See ``core.rules.waiters``."""
 
 from __future__ import annotations
 
@@ -30,40 +30,44 @@ PAGE: Final = 100
 async def suspend_for_executions(
     engine: Context, args: SuspendBranchesArgs, envelope: Envelope
 ) -> SuspendBranchesResult:
-    """Suspend a handler that waits for other executions, after flagging those that nobody has awaited yet."""
+    """Suspend a handler that waits for other executions, first flagging any that are not yet awaited."""
     try:
         return await decide_one(engine, args, envelope)
     except NotFlagged as refusal:
-        flagging = [(FlagAwaitedArgs(execution_id=one), envelope) for one in refusal.execution_ids]
-    for answer in await engine.decide(flagging):
-        unwrap(answer)
+        flagging = [
+            (FlagAwaitedArgs(execution_id=execution_id), envelope) for execution_id in refusal.execution_ids
+        ]
+    for result in await engine.decide(flagging):
+        unwrap(result)
     return await decide_one(engine, args, envelope)
 
 
 async def wake_waiters(engine: OutboxContext, args: WakeWaitersArgs, _envelope: Envelope) -> Settled:
-    """Wake the waiters of an execution that has ended. The outbox entry stays until all are woken."""
+    """Wake the waiters of a finished execution. The outbox entry stays until all of them are woken."""
     ended = await load_one(engine.store, Execution, args.ended_id)
     if ended is None or ended.waiters_due_at is None:
         return Settled(action="gone")
-    answers: list[Settled | Exception] = []
+    results: list[Settled | Exception] = []
     async for rows in index_pages(engine.store, WAITERS, scope_of(ended.namespace, args.ended_id), PAGE):
-        waking = [WakeWaiterArgs(execution_id=one, ended_id=args.ended_id) for one in members(rows)]
-        answers += await engine.execute_unrestricted(waking)
+        waking = [
+            WakeWaiterArgs(execution_id=waiter_id, ended_id=args.ended_id) for waiter_id in members(rows)
+        ]
+        results += await engine.execute_unrestricted(waking)
         if len(rows) < PAGE:
             break
         if args.first_page_only:
             return Settled(action="more")
-    for answer in answers:  # only now, so that a damaged waiter keeps no other one waiting
-        unwrap(answer)
+    for result in results:  # raise only now, so that one corrupt waiter does not block the others
+        unwrap(result)
     settling = SettleWaitersArgs(execution_id=args.ended_id, generation=ended.replay_count)
     settled: Settled = unwrap((await engine.execute_unrestricted([settling]))[0])
     return settled
 
 
-operation(WakeWaitersArgs)(wake_waiters)  # as a decorator it would demand a whole Context
+operation(WakeWaitersArgs)(wake_waiters)  # as a decorator it would widen the parameter type to Context
 
 
 async def has_waiters(store: Store, execution: Execution) -> bool:
-    """Whether another execution waits for this one, or was woken and may not have read its end yet."""
+    """Return whether another execution waits for this one, or was woken but may not have read its result."""
     scope = scope_of(execution.namespace, execution.execution_id)
     return execution.is_awaited and bool(await store.read_index(WAITERS, scope, limit=1))

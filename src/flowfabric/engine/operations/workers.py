@@ -1,8 +1,8 @@
-"""The worker registry: listing workers, and taking the leases of dead ones away.
+"""The worker registry: listing workers, and revoking the leases of dead ones.
 
-A death is a record of its own. Its leases are in other partitions, so they are revoked one by one,
-each by a command that looks again; the record goes when that is done, and a duty finishes what a
-crash left.
+A worker's death is stored as its own record. Its leases are in other partitions, so they are revoked one at
+a time, each by a command that checks again. The record is then deleted. After a crash, a duty finishes the
+job.
 """
 
 from __future__ import annotations
@@ -52,27 +52,27 @@ if TYPE_CHECKING:
 
 PAGE: Final = 100
 PAGES_MAX: Final = 100
-"""How many pages of leases are revoked at once; the duty goes on with what is left."""
+"""The most pages of leases that one call revokes. The duty continues with the rest."""
 
 
 @operation(RegisterWorkerArgs)
 async def register_worker(
     engine: Context, args: RegisterWorkerArgs, envelope: Envelope
 ) -> RegisterWorkerResult:
-    """Register a worker, and unblock the work that has waited for it."""
-    answer = await decide_one(engine, args, envelope)
+    """Register a worker, and unblock the executions that were waiting for a worker like it."""
+    result = await decide_one(engine, args, envelope)
     if not args.draining:
-        await unblock_for_worker(engine, args, is_new=isinstance(answer, WorkerRegistered))
-    return answer
+        await unblock_for_worker(engine, args, is_new=isinstance(result, WorkerRegistered))
+    return result
 
 
 @operation(MarkWorkerDeadArgs)
 async def mark_worker_dead(
     engine: Context, args: MarkWorkerDeadArgs, envelope: Envelope
 ) -> MarkWorkerDeadResult:
-    """Take a worker off the record and revoke its leases."""
-    if not isinstance(answer := await decide_one(engine, args, envelope), WorkerMarkedDead):
-        return answer
+    """Remove a worker from the registry and revoke its leases."""
+    if not isinstance(result := await decide_one(engine, args, envelope), WorkerMarkedDead):
+        return result
     revoked, identity = 0, worker_identity(args.namespace, args.worker_instance_id)
     for key in await engine.store.list_keys(f"{WorkerDeath.KIND}/{identity}/", limit=PAGE):
         settling = SettleWorkerDeathArgs(death_id=key.partition("/")[2])
@@ -84,24 +84,26 @@ async def mark_worker_dead(
 async def settle_worker_death(
     engine: Context, args: SettleWorkerDeathArgs, envelope: Envelope
 ) -> WorkerDeathSettled:
-    """Revoke the leases of a dead worker. Its death is forgotten once none is left to look at."""
-    answers = []
+    """Revoke a dead worker's leases, and delete its death record once all of them have been handled."""
+    results = []
     if death := await load_one(engine.store, WorkerDeath, args.death_id):
         scope = scope_of(death.namespace, death.worker_instance_id)
         async for page in index_pages(engine.store, indexes.WORKER_LEASES, scope, PAGE):
-            revoking = [project(RevokeDeadWorkersLeaseArgs, death, execution_id=one) for one in members(page)]
-            answers += await engine.execute_unrestricted(revoking)
-            if len(answers) >= PAGE * PAGES_MAX:
+            revoking = [
+                project(RevokeDeadWorkersLeaseArgs, death, execution_id=member) for member in members(page)
+            ]
+            results += await engine.execute_unrestricted(revoking)
+            if len(results) >= PAGE * PAGES_MAX:
                 break
         else:
-            if not any(isinstance(answer, Exception) for answer in answers):
+            if not any(isinstance(result, Exception) for result in results):
                 await engine.execute_unrestricted([ForgetWorkerDeathArgs(death_id=args.death_id)])
-    return WorkerDeathSettled(revoked_leases=answers.count(Settled(action="revoked")))
+    return WorkerDeathSettled(revoked_leases=results.count(Settled(action="revoked")))
 
 
 @operation(ListWorkersArgs)
 async def list_workers(engine: Context, args: ListWorkersArgs, envelope: Envelope) -> ListWorkersPage:
-    """The registered workers, the oldest registration first."""
+    """Return a page of registered workers, oldest registration first."""
     store, index, after = engine.store, indexes.WORKERS, parse_cursor(args.cursor)
     namespace = args.namespace if envelope.namespace is None else envelope.namespace
     if args.namespace not in (None, namespace):
@@ -113,10 +115,14 @@ async def list_workers(engine: Context, args: ListWorkersArgs, envelope: Envelop
         scopes = await scopes_in(engine, index, namespace, args.lane_id)
 
     async def keep(rows: list[Row]) -> list[tuple[Row, WorkerRegistration]]:
-        found = {one.identity: one for one in await load_all(store, WorkerRegistration, members(rows))}
-        return [(row, found[row[1]]) for row in rows if row[1] in found]
+        registrations = {
+            worker.identity: worker for worker in await load_all(store, WorkerRegistration, members(rows))
+        }
+        return [(row, registrations[row[1]]) for row in rows if row[1] in registrations]
 
-    page, more, _ = await fill_page(merged(engine, [(index, one) for one in scopes]), keep, after, args.limit)
+    page, more, _ = await fill_page(
+        merged(engine, [(index, name) for name in scopes]), keep, after, args.limit
+    )
     now, workers = await store.now(), []
     for _, worker in page:
         scope = scope_of(worker.namespace, worker.worker_instance_id)
