@@ -42,7 +42,7 @@ def test_what_can_be_no_token_is_told_as_a_wrong_setting(token: str) -> None:
     ("url", "rule"),
     [
         ("https://ana:secret@flows.example", "no user and no password"),
-        ("https://flows.example/?namespace=team", "without a query or fragment"),
+        ("https://flows.example/?namespace=team", "a server URL without a query or fragment"),
         ("https://", "the address of a server"),
         ("https://[::1", "the address of a server"),
         ("https://flows.example:90900", "the address of a server"),

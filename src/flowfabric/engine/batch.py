@@ -107,7 +107,7 @@ class Batcher:
     async def drain(self) -> None:
         """Wait until every command has its result. Afterwards the batcher can move to another event loop."""
         while running := [task for task in self.tasks if not task.done()]:
-            await asyncio.wait(running)  # unlike awaiting the tasks directly, this never cancels them
+            await asyncio.wait(running)  # unlike a direct await, `wait` never cancels the tasks
         self._deciding.clear()
 
     # Collect
@@ -130,8 +130,7 @@ class Batcher:
 
     async def _run_batches(self) -> None:
         # Yield once, so that tasks woken in this loop iteration join the batch: a handler that ends, for
-        # example,
-        # makes its worker claim in the next iteration.
+        # example, makes its worker claim in the next iteration.
         await asyncio.sleep(0)
         task, self._collecting = self._collecting, None
         assert task is not None
@@ -146,9 +145,7 @@ class Batcher:
                     self._subjects -= subjects
                     self._queue, self._held = self._held + self._queue, []
         finally:
-            self.tasks.discard(
-                task
-            )  # now, not in the done callback: a submission in between needs a new task
+            self.tasks.discard(task)  # before the done callback, so a new submission starts a new task
 
     def _next_batch(self) -> list[Request]:
         free: list[Request] = []
@@ -239,9 +236,8 @@ class Batcher:
         for request in aside:
             request.conflicts += 1  # constantly changing records can make a request slow again
             request.prefetch = rehearsal.loaded.keys()
-            if (
-                not request.work.seen and not request.work.changed
-            ):  # the rule was given up, or needs no records
+            # The rule was abandoned or used no records.
+            if not request.work.seen and not request.work.changed:
                 request.finish(request.answer)
             elif request.conflicts >= CONFLICTS_MAX:
                 request.finish(errors.Contention(operation=request.rule.name, tries=CONFLICTS_MAX))
@@ -274,8 +270,7 @@ class Batcher:
         """Let this engine's idle workers claim work in the same commit that makes it claimable.
 
         They get one iteration of the event loop to submit their claims. A claim that is late, refused or
-        needs
-        another record stays in the queue.
+        needs another record stays in the queue.
         """
         self._planner.arrivals.note((), offered)
         self._notifier.publish_work(offered)
@@ -323,9 +318,8 @@ class Batcher:
                     batch.append(request)
                 elif request.conflicts >= CONFLICTS_MAX:
                     request.finish(errors.Contention(record=min(changed), tries=CONFLICTS_MAX))
-                elif (
-                    request.waiter is not None
-                ):  # a delivery is retried together with the command that sends its message
+                elif request.waiter is not None:
+                    # A delivery is retried together with the command that sends its message.
                     request.prefetch = request.work.seen.union(request.prefetch)
                     again.append(request)
         working_set.clear(outdated)

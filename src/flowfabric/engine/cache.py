@@ -143,7 +143,7 @@ class RecordCache:
                 records[key] = version, record
                 self._evict()
             elif type(record) is Flow and record.sealed_at and self._shared.get(key, 0) <= time.monotonic():
-                self.add([(key, version, _detached(record))])  # read whenever a member is claimed or ends
+                self.add([(key, version, _detached(record))])  # each member's claim and end reads the flow
             elif entry is not None and entry[0] < version:
                 # Not marked as shared: the newer version may be this engine's own commit, still in flight.
                 self._drop(key)

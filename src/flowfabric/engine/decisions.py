@@ -121,7 +121,7 @@ async def try_to_decide(
             return []
         wanted = {key for keys in missing.values() for key in keys}
         doubted.update(torn)
-        for request in (*unchanging, *doubted.intersection(missing)):  # the next load must be their snapshot
+        for request in (*unchanging, *doubted.intersection(missing)):  # reload all records as one snapshot
             wanted |= request.work.seen & working_set.loaded.keys()
         undecided = [request for request in batch if request in missing or request in torn]
         reached = batch.index(undecided[0]), len(undecided[0].work.seen)

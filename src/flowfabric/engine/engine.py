@@ -28,7 +28,7 @@ from flowfabric.engine.event_loop import BaseEngine, OwnerLoop
 from flowfabric.engine.notifications.completions import CompletionWaiters
 from flowfabric.engine.notifications.notifier import Notifier
 from flowfabric.engine.notifications.watches import watch_durability, watch_store
-from flowfabric.engine.operations import catalog as _catalog  # noqa: F401 - importing it registers what can be done
+from flowfabric.engine.operations import catalog as _catalog  # noqa: F401 - registers all rules and operations
 from flowfabric.engine.operations.events import Subscribing
 from flowfabric.engine.operations.registry import operation_for
 from flowfabric.engine.queries import Queries
@@ -87,8 +87,8 @@ class Engine(Subscribing, BaseEngine):
     Args:
         store: the store, which the engine opens and closes.
         namespace: the default namespace for commands.
-        layers: the layers that wrap the entry point, innermost first: ``lambda inner: Traced(inner,
-            tracer)``.
+        layers: the layers that wrap the entry point, innermost first. For example:
+            ``lambda inner: Traced(inner, tracer)``.
         actor: the default actor for commands, as recorded in the operator log.
         observer: a receiver of metrics events, such as commits and duty sweeps.
     """

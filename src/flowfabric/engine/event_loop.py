@@ -103,9 +103,7 @@ class OwnerLoop:
                 try:
                     return call.future.result(POLL_S)
                 except TimeoutError:
-                    if (
-                        call.future.done()
-                    ):  # it has just finished, or the coroutine itself raised TimeoutError
+                    if call.future.done():  # the call just finished, or itself raised TimeoutError
                         return call.future.result()
                 call.require_progress()
         except concurrent.futures.CancelledError as error:

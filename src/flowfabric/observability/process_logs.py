@@ -97,7 +97,7 @@ class _Sender(logging.Handler):
         )
         try:
             if os.getpid() == self._pid:
-                self.format(record)  # it sets `message` and `exc_text`
+                self.format(record)  # formatting sets `message` and `exc_text`
                 attributes = {name: _to_builtins(value) for name, value in vars(record).items()}
                 attributes |= {"msg": record.message, "args": None, "exc_info": None}
                 self._send(SentRecord(attributes, handled_by))

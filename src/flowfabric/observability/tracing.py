@@ -81,7 +81,7 @@ class Tracing:
         ``OTEL_SERVICE_NAME`` the service name.
         """
         if isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider):
-            from opentelemetry.exporter.otlp.proto.http.trace_exporter import (  # noqa: PLC0415 - slow to import
+            from opentelemetry.exporter.otlp.proto.http.trace_exporter import (  # noqa: PLC0415 - heavy
                 OTLPSpanExporter,
             )
 

@@ -90,7 +90,7 @@ class Commands:
         self._is_closing = False
 
     def open(self) -> None:
-        """Enable retries, which an earlier ``close`` has disabled."""
+        """Reset the closing flag, so that failed requests are retried again after a restart."""
         self._is_closing = False
 
     async def close(self) -> None:

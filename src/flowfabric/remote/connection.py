@@ -132,17 +132,15 @@ class Connection:
         """
         error: errors.FlowFabricError = errors.Unavailable("The engine was stopped.")
         pauses = list(RETRY_PAUSES_S)
-        while (
-            client := self._waiting_client if waits else self._client
-        ):  # the client may be closed during a pause
+        # The client may be closed during a pause.
+        while client := self._waiting_client if waits else self._client:
             try:
                 with _own_request():
                     response = await client.request(method, path, **options)
             except httpx.HTTPError as fault:
                 error, retry_after_s = error_of_fault(fault), 0.0
-                may_help = not isinstance(
-                    error, errors.StoreTimeout
-                )  # a timed-out request has used up its time
+                # A timed-out request has used up its time.
+                may_help = not isinstance(error, errors.StoreTimeout)
             else:
                 if on_answer is not None:
                     on_answer(response.status_code)

@@ -45,8 +45,7 @@ def error_of(status: int, body: Any) -> errors.FlowFabricError:
     """Return the error that a problem response represents.
 
     A code from a newer server that this client does not know gets the base class of its error family, with
-    the
-    code in the details.
+    the code in the details.
     """
     problem = body if isinstance(body, dict) else {}
     code = str(problem.get("code", ""))

@@ -78,8 +78,7 @@ class BreakingStore(StoreAround):
         """Whether the fault was injected as planned; False only if the chosen call was made and did not fail.
 
         A run may make fewer calls than the run in which they were counted, because the grouping of commands
-        into
-        commits also depends on when their reads complete. No call fails in such a run.
+        into commits also depends on when their reads complete. No call fails in such a run.
         """
         fault = self._fault
         return self.failed or fault is None or self.calls[fault.call] < fault.number
@@ -270,8 +269,8 @@ def comparable(held: Dump) -> Dump:
     """Return a dump without the details that may differ between two equivalent runs.
 
     The engine numbers the request ids that it generates, including those of failed requests. Events written
-    by
-    a duty that finished interrupted work may also be interleaved differently with other executions' events.
+    by a duty that finished interrupted work may also be interleaved differently with other executions'
+    events.
     """
     events: dict[str, list[Any]] = {}
     for event in held["events"]:

@@ -1,8 +1,7 @@
 """Reading text files as editors, shells and spreadsheets save them, with or without a byte-order mark.
 
-All user-written files are read here: settings, tokens and payloads. A byte-order mark is trusted, and no
-other
-encoding than UTF-8 is guessed. Errors name the file, the line and the fix.
+All user-written files are read here: settings, tokens and payloads. A byte-order mark is trusted;
+without one, the file must be UTF-8. Errors name the file, the line and the fix.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ _TOO_DEEP: Final = "is nested too deeply. Write plain values, and lists of them"
 
 _MARKS: Final = (
     (codecs.BOM_UTF8, "utf-8-sig"),
-    (codecs.BOM_UTF32_LE, "utf-32"),  # must precede the UTF-16 mark, which is a prefix of it
+    (codecs.BOM_UTF32_LE, "utf-32"),  # test before the UTF-16 mark, which is a prefix of this mark
     (codecs.BOM_UTF32_BE, "utf-32"),
     (codecs.BOM_UTF16_LE, "utf-16"),
     (codecs.BOM_UTF16_BE, "utf-16"),

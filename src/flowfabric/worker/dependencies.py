@@ -27,8 +27,7 @@ class Providers:
     """The dependencies of one worker.
 
     Each worker-scoped dependency lives in its own asyncio task. It is therefore not cancelled with the
-    handler
-    that first requested it, and it is closed by the task that opened it, as task groups require.
+    handler that first requested it, and it is closed by the task that opened it, as task groups require.
 
     Args:
         overrides: replacement providers, keyed by the provider that they replace.
@@ -83,9 +82,8 @@ class Providers:
         keeper = asyncio.current_task()
         assert keeper is not None
         try:
-            await asyncio.sleep(
-                0
-            )  # an eager task factory would otherwise run this before it is in `_keepers`
+            # An eager task factory would otherwise run this before it is in `_keepers`.
+            await asyncio.sleep(0)
             async with _Scope(self, None) as scope:
                 value.set_result(await scope.open(dependency, within))
                 self._keepers.pop(keeper, None)

@@ -73,7 +73,7 @@ class HeldLease(Lease):
 
     @property
     def is_stopped(self) -> bool:
-        """See ``Lease``."""
+        """Whether the worker has stopped the handler."""
         return self.stopped is not None
 
     def stop(self, reason: Stop) -> None:

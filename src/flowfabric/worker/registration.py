@@ -122,7 +122,7 @@ def release_of(kinds: frozenset[str]) -> str:
     for path in sorted({getattr(module, "__file__", None) or "" for module in list(sys.modules.values())}):
         try:
             stat = Path(path).stat()
-        except OSError:  # inside an archive, or deleted since it was imported
+        except OSError:  # the module is inside an archive, or its file has been deleted
             continue
         digest.update(f"{path} {stat.st_size} {stat.st_mtime_ns}\n".encode(errors="replace"))
     return digest.hexdigest()[:16]

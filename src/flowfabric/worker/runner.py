@@ -203,9 +203,8 @@ class Runner:
         if lease.has_compensations and (lease.must_stop or lease.stopped is not None):
             current_guard.set(None)
             stopped = BeginRollbackArgs(execution_id=claim.execution_id, fence=claim.fence)
-            with suppress(
-                errors.FlowFabricError
-            ):  # no rollback is pending, or it starts when the lease expires
+            # An error here is harmless: no rollback is pending, or it starts when the lease expires.
+            with suppress(errors.FlowFabricError):
                 await self._engine.execute(stopped, namespace=self._namespace)
         return report
 
@@ -269,9 +268,8 @@ class Runner:
                             lease, leased, slot, journal, arguments, provided=provided
                         )
                     finally:
-                        lease.over = (
-                            leased.gone
-                        )  # a lease that was given up must not interrupt closing the dependencies
+                        # A lease that was given up must not interrupt closing the dependencies.
+                        lease.over = leased.gone
         return _completed(claim, value, handler.result_type, leased.unreached_steps)
 
     async def _call_with(
@@ -345,9 +343,8 @@ class Runner:
         assert error is not None
         lease.error, retry_after_ms = error, None
         if retry := timed_retry(error):
-            with suppress(
-                Interrupt, errors.FlowFabricError
-            ):  # the report will hit the same error and handle it
+            # Ignore errors here: reporting the failure will hit the same error and handle it.
+            with suppress(Interrupt, errors.FlowFabricError):
                 retry_after_ms = wait_ms_of(retry, await leased.now())
         return FailExecutionArgs(
             execution_id=claim.execution_id,

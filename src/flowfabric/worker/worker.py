@@ -160,9 +160,8 @@ class Worker:
         """The event loop that the worker runs in, once started."""
 
     async def __aenter__(self) -> Self:
-        await (
-            self._registration.publish()
-        )  # so that submissions by name in the block get the handlers' options
+        # Publish first, so that submissions by name in the block get the handlers' options.
+        await self._registration.publish()
         self._background = asyncio.create_task(self._run_in_background(), name="flowfabric worker")
         return self
 
@@ -173,7 +172,7 @@ class Worker:
     async def _run_in_background(self) -> None:
         try:
             await self.run()
-        except Exception:  # log it now: the block may run for days before it re-raises this
+        except Exception:  # log now: the `async with` block may run for days before it sees the error
             log.exception("worker %s has stopped", self.instance_id)
             raise
 

@@ -137,7 +137,7 @@ class Arrivals:
         Returns None if the queues have to be read instead.
         """
         for backlog in self._backlogs:
-            if backlog.waiting:  # another process may have claimed these
+            if backlog.waiting:  # another process may have claimed the waiting executions
                 backlog.forget()
         wanted = []
         for execution_id, queue in work.items():

@@ -46,7 +46,7 @@ READ_AHEAD_S: Final = RESERVED_MS / 1_000
 CONTENDED_S: Final = 5.0
 """How long an engine reserves the rows that it reads after it has competed with another engine."""
 RESERVED_FROM_ROWS: Final = 8
-"""Reads of this many rows are reserved whenever the store is shared, as losing them would cost more."""
+"""The read size from which rows are reserved in a shared store, as losing them would cost more."""
 GIVE_WAY_S: Final = 0.01
 """The time that each of several rival engines gets to claim its reserved rows before they are stolen."""
 BACK_OFF_MS_MAX: Final = 100
@@ -147,7 +147,7 @@ class ClaimPlanner:
         self._plans: dict[Hashable, Plan] = {}
         self._served: dict[LaneOfNamespace, int] = {}
         self._snapshots: dict[Snapshot, QueueMatcher] = {}
-        """The snapshots that must be updated after each commit."""
+        """The read-ahead snapshots that are kept up to date with this engine's commits."""
         self._reading: set[Snapshot] = set()
         self._running_low: Snapshot | None = None
         self._pages: dict[tuple[str, str | None], ScopePage] = {}
@@ -180,9 +180,8 @@ class ClaimPlanner:
                 if snapshot is None or not self._can_serve(snapshot, limit, request_number):
                     ahead = snapshot.worth_reading() if snapshot else 0
                     if ahead < READ_AHEAD_MAX:
-                        await asyncio.sleep(
-                            0
-                        )  # let other workers woken in this loop iteration share the read
+                        # Let other workers woken in this loop iteration share the read.
+                        await asyncio.sleep(0)
                     if plan.listens:
                         self.arrivals.follow(plan.backlog)
                     snapshot = plan.snapshot = await self._read(
@@ -235,9 +234,8 @@ class ClaimPlanner:
         now = time.monotonic()
         for snapshot, matcher in list(self._snapshots.items()):
             if commit.taken and commit.takes is snapshot.refill:
-                snapshot.number = (
-                    -1
-                )  # a refill skips rows reserved by others, so it cannot prove "no more work"
+                # A refill skips rows reserved by others, so it cannot prove "no more work".
+                snapshot.number = -1
                 self._fill(snapshot, commit.taken, commit.takes[0].limit)
             snapshot.gone.update(gone)
             for index, scope, order, member in added:
@@ -308,9 +306,8 @@ class ClaimPlanner:
         if len(heads) == 1:
             return next(iter(heads))
         for lane in sorted(heads.keys() - self._served.keys(), key=heads.__getitem__):
-            _remember(
-                self._served, lane, next(self._numbers)
-            )  # a new lane starts at the back of the rotation
+            # A new lane starts at the back of the rotation.
+            _remember(self._served, lane, next(self._numbers))
         if plan.by_turn:
             chosen = min(heads, key=lambda lane: self._served.get(lane, 0))
         else:
@@ -342,9 +339,8 @@ class ClaimPlanner:
             if reserved := [scope for scope in scopes if taken[scope].contended]:
                 self._contended_until = time.monotonic() + CONTENDED_S
                 snapshot.has_gaps = True
-                enough = min(
-                    max(needed, plan.wanted) + len(self.in_flight), rows
-                )  # for all claims sharing this read
+                # The number of rows needed by all claims that share this read.
+                enough = min(max(needed, plan.wanted) + len(self.in_flight), rows)
                 if all(len(taken[scope].rows) < enough for scope in scopes):
                     others = max(taken[scope].contended for scope in reserved)
                     if others > 1 and plan.listens:

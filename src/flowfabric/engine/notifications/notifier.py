@@ -176,8 +176,7 @@ class Notifier:
         """Wake all subscribers except the background duties, after a change by another process.
 
         The duties poll on their own, and the process that made the change runs duties too. Otherwise each
-        commit
-        of a busy process would trigger a sweep of every duty in every other process.
+        commit of a busy process would trigger a sweep of every duty in every other process.
 
         Args:
             sparing: topics to skip, because the caller handles them separately.
@@ -209,7 +208,7 @@ class Notifier:
         subscription.worker, subscription.serves = worker, serves
         if subscription.loop is self._loop or self._loop is None:
             self._add(subscription)
-        else:  # Add it on the owning loop, which may be iterating over the subscriptions.
+        else:  # Add the subscription on the owning loop, which may be iterating over the others.
             subscription.waker = CrossLoopEvent(subscription.event, subscription.loop)
             _call_in(self._loop, self._add, subscription)
         return subscription
@@ -285,7 +284,10 @@ class Subscription:
         self.worker = ""
         """The instance id of the worker that claims work when this subscription wakes, if any."""
         self.is_informed = False
-        """Whether only ``publish_work`` has woken the worker since its last claim, not even a timeout."""
+        """Whether all wake-ups since the worker's last claim named the new work, so no queue read is needed.
+
+        Any wake-up other than ``publish_work``, including a timeout, resets it.
+        """
         self._notifier = notifier
 
     def __enter__(self) -> Self:

@@ -112,7 +112,7 @@ async def block_for_headroom(
         ]
         if unblocking:
             await engine.execute_many(unblocking, namespace=envelope.namespace)
-    except errors.FlowFabricError as error:  # must not lose the claims made alongside it
+    except errors.FlowFabricError as error:  # raising would lose the batch's successful claims
         engine.fault_log.warn(log, "could not re-check the headroom of blocked work", error)
     return set(subjects)
 

@@ -98,8 +98,7 @@ class Feed(Generic[E]):
     """The cursor from which to resume after the last event returned.
 
     It also advances periodically while there are no matching events, so that a saved cursor does not fall
-    into
-    the trimmed part of the log.
+    into the trimmed part of the log.
     """
 
     async def __aenter__(self) -> Self:

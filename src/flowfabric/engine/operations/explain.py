@@ -110,7 +110,7 @@ async def explain_execution(
 
 
 async def _with_declared_capabilities(engine: Context, execution: Execution) -> Execution:
-    """Add its kind's declared capabilities to an execution that was submitted before the declaration."""
+    """Return the execution with its kind's declared capabilities, in case it predates the declaration."""
     if execution.capabilities or execution.attempt_count or execution.phase is not LifecyclePhase.RUNNABLE:
         return execution
     identity = kind_identity(execution.namespace, execution.execution_kind)

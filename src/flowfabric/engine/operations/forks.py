@@ -79,7 +79,7 @@ async def _journal_in_order(engine: Context, execution: Execution) -> list[Journ
 
 
 def _entries_before(step: str, entries: list[JournalRecord], failed_step: str) -> list[JournalRecord]:
-    """Return the entries recorded before the step's first trace: its result, a try, or a nested call.
+    """Return the journal entries recorded before the step's first result, try or nested call.
 
     A step inside a branch or another step can also be identified by its own name.
     """

@@ -108,8 +108,7 @@ def read_ahead(engine: Context, execution_ids: Iterable[str]) -> Journals:
     """Start reading the journals of cached, resumable executions concurrently with their claims.
 
     Such an execution had no lease when the read started. If the claim gets the next epoch, no other worker
-    has
-    held a lease since, so no entry is missing. Children and answers can write entries without a lease, so
+    has held a lease since, so no entry is missing. Children and answers can write entries without a lease, so
     executions that may receive those are skipped.
     """
     journals: Journals = {}
@@ -117,9 +116,8 @@ def read_ahead(engine: Context, execution_ids: Iterable[str]) -> Journals:
         _, execution = engine.cache.recall(key_for(Execution, execution_id)) or (0, None)
         if not isinstance(execution, Execution) or execution.attempt is None:
             continue
-        is_left_to_claim = (
-            execution.resumed_suspension_id and not execution.resumption_journalled
-        )  # only in journal format 1
+        # In journal format 1, the claim itself writes the entry that records the resumption.
+        is_left_to_claim = execution.resumed_suspension_id and not execution.resumption_journalled
         has_other_writers = execution.next_child or execution.open_waitpoint_ids or is_left_to_claim
         if execution.continuation is Continuation.RESUME and is_eligible(execution) and not has_other_writers:
             reading = asyncio.create_task(_short_journal(engine, execution))

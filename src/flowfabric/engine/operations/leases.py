@@ -128,9 +128,9 @@ async def claim_batch(engine: Context, args: ClaimBatchArgs, envelope: Envelope)
         faults.insert(0, error)
     finally:
         if offered > len(claims):
-            plan.snapshot = None  # it lacks the skipped candidates, and may be stale in other ways
+            plan.snapshot = None  # the snapshot lacks the skipped candidates, and may be stale otherwise too
         if offered > len(claims) + gone:
-            plan.backlog.forget()  # it lacks a candidate that may still be claimable
+            plan.backlog.forget()  # the backlog lacks a candidate that may still be claimable
         while plan.left_to_others:
             engine.notifier.publish_later(claimable_topic(*plan.left_to_others.pop()), RESERVED_MS)
     if faults and not claims:

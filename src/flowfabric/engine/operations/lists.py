@@ -239,9 +239,8 @@ async def list_lanes(engine: Context, args: ListLanesArgs, envelope: Envelope) -
     for namespace, index in product(sorted(namespaces), LANE_INDEXES):
         in_index, lane = set[Group](), args.cursor
         while len(in_index) <= args.limit:
-            after = (
-                None if lane is None else scope_of(namespace, lane, LAST)
-            )  # skip all remaining scopes of this lane
+            # Skip all remaining scopes of this lane.
+            after = None if lane is None else scope_of(namespace, lane, LAST)
             scopes = await store.index_scopes(
                 index, namespace + SEPARATOR, after=after, limit=SCOPES_PER_READ
             )

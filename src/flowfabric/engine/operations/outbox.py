@@ -170,9 +170,7 @@ class Dispatcher:
             removals = {entry: entry.delivery.forget(entry.member) for entry in done if entry.delivery.forget}
             left += failed + await self._failures(removals)
             for entry in entries:
-                if (
-                    entry.delivery.operation
-                ):  # sequentially: each takes several commits and handles only one page
+                if entry.delivery.operation:  # one at a time: an operation takes several commits per page
                     left.append(entry)
                     try:
                         await entry.delivery.operation(self, entry.delivery.act(entry.member), self._envelope)

@@ -183,7 +183,7 @@ async def _remove_all(
     """
     while True:
         [owned] = await _list_owned(engine.store, [identity])
-        if releases := _pending_releases(owned):  # apply them first, or the quota slots would leak
+        if releases := _pending_releases(owned):  # apply pending releases first, or quota slots would leak
             now = await engine.store.now()
             if any(
                 pending.is_held(now) for pending in await load_all(engine.store, PendingRelease, releases)
@@ -245,8 +245,7 @@ async def trim_operator_log(engine: Context, retention_ms: int) -> int:
     """Delete the operator log entries that have outlived that log's own, longer retention period.
 
     A new entry records how far the log was trimmed. It is committed first, so that readers of the log learn
-    of
-    the gap. Trimming is batched, so that this entry is not written for every expired one.
+    of the gap. Trimming is batched, so that this entry is not written for every expired one.
     """
     store = engine.store
     kept_ms = max(retention_ms, OPERATOR_LOG_RETENTION_MS)

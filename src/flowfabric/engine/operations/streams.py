@@ -121,7 +121,8 @@ async def _read_page(
     pages = [await engine.store.read_frames(part, first=first, last=last, limit=limit) for part in parts]
     frames = list(itertools.islice(heapq.merge(*pages, key=_position), limit))
     shown = [decode_frame(frame) for frame in frames]
-    if stream.removed or 0 < frames_kept(execution) <= 2 * stream.durable_retained:  # trimmed, or about to be
+    # Frames were or may be trimmed.
+    if stream.removed or 0 < frames_kept(execution) <= 2 * stream.durable_retained:
         at = next((at for at, frame in enumerate(frames) if frame.stream.endswith(f"/{DURABLE}")), None)
         if at is not None and (gap := await _gap_before(engine, frames[at], first)):
             shown.insert(at, gap)

@@ -79,9 +79,7 @@ async def release_blocked_work(
     return Settled(action="more")
 
 
-operation(ReleaseBlockedWorkArgs)(
-    release_blocked_work
-)  # as a decorator it would widen the parameter type to Context
+operation(ReleaseBlockedWorkArgs)(release_blocked_work)  # not a decorator, which would require a full Context
 
 
 async def _release_for_budget(engine: OutboxContext, identity: str) -> bool:

@@ -64,7 +64,7 @@ async def wake_waiters(engine: OutboxContext, args: WakeWaitersArgs, _envelope: 
     return settled
 
 
-operation(WakeWaitersArgs)(wake_waiters)  # as a decorator it would widen the parameter type to Context
+operation(WakeWaitersArgs)(wake_waiters)  # not a decorator, which would require a full Context
 
 
 async def has_waiters(store: Store, execution: Execution) -> bool:

@@ -76,7 +76,7 @@ class Activity:
 
     @property
     def waiters(self) -> list[Waiter]:
-        """The test's waits for runs that have not been woken yet."""
+        """The test's pending waits for runs: those that have neither been notified nor timed out."""
         return [
             waiter
             for waiter in self._waiters
