@@ -69,7 +69,8 @@ LARGE_PAGE: Final = 50
 """The number of payloads read, or records checked, at once. It is small so that they fit in memory."""
 ROWS_KEPT_MAX: Final = 50_000
 """The most index rows cached from the scan, which saves a store lookup for each."""
-CHECKS_MAX: Final = 3
+LOOKS_MAX: Final = 3
+"""The most checks of one record or index row that keeps changing during the audit."""
 VIOLATIONS_MAX: Final = 1_000
 """The most violations in a report. ``AuditReport.complete`` is false if the audit stopped at this limit."""
 
@@ -211,7 +212,7 @@ class _Auditor:
 
     async def _audit_record(self, key: Key) -> list[Violation]:
         seen = None
-        for _ in range(CHECKS_MAX):  # a record that keeps changing cannot be judged
+        for _ in range(LOOKS_MAX):  # a record that keeps changing cannot be judged
             try:
                 [(_, version, record)] = (await self.store.load([key])).rows
             except errors.StoreCorrupt as error:
@@ -356,7 +357,7 @@ class _Auditor:
 
     async def _audit_row(self, row: IndexRow) -> list[Violation]:
         key = checks.owner_key(row)
-        for _ in range(CHECKS_MAX):
+        for _ in range(LOOKS_MAX):
             owner = (await self._load([key])).get(key)
             if row[0] in checks.SUSPENSION_INDEXES and owner is not None:
                 owner = await self._find(Suspension, f"{owner.execution_id}/{owner.suspension_id}")

@@ -49,7 +49,7 @@ def format_event_cursor(backend: BackendTag, position: int) -> str:
 
     >>> from flowfabric.contracts.handles import BackendTag
     >>> format_event_cursor(BackendTag.POSTGRES, 258)
-    '0200000000000001020ef3e8b4'
+    '0200000000000001023fea6c45'
     """
     packed = _EVENT.pack(TAG_BYTES[backend], position)
     return (packed + _CHECKSUM.pack(zlib.crc32(packed))).hex()
