@@ -19,7 +19,14 @@ from flowfabric import (
     quorum,
     sync,
 )
-from flowfabric.contracts import FLOW_PARTITIONS, Amount, BudgetStatus, GetBudgetStatusArgs, flow_partition
+from flowfabric.contracts import (
+    FLOW_PARTITIONS,
+    Amount,
+    BudgetStatus,
+    GetBudgetStatusArgs,
+    ResumeCondition,
+    flow_partition,
+)
 
 ff = FlowFabric("memory://")
 blocking = sync.FlowFabric("memory://")
@@ -69,6 +76,25 @@ def plain(task: SyncTask, number: int) -> bytes:
     assert_type(task.attempt, int)
     task.no_such_thing()  # type: ignore[attr-defined]
     return b""
+
+
+@ff.handler
+def with_keywords(task: SyncTask, condition: ResumeCondition) -> None:
+    """The keyword arguments of a sync task are checked like those of an async one."""
+    assert_type(task.with_options(retries=3, backoff=ExponentialBackoff(), timeout=5), SyncTask)
+    waitpoint = task.create_waitpoint("w", expires_in=60, payload_type=bool)
+    assert_type(task.waitpoint_link(waitpoint, "go", choices={"Yes": True}), str)
+    task.wait_for_signal("go", waitpoint=waitpoint, timeout=5, choices=["Yes", "No"])
+    task.wait_for_approval(of=["ada", "bob"], quorum=2, notify=lambda request: request.person)
+    task.suspend(condition, (), timeout=5, name="either")
+    task.with_options(retry=3)  # type: ignore[call-arg]
+    task.with_options(retries="3")  # type: ignore[arg-type]
+    task.create_waitpoint("w", expires_in="1d")  # type: ignore[arg-type]
+    task.waitpoint_link(waitpoint, "go", url="https://example.com")  # type: ignore[call-arg]
+    task.wait_for_signal("go", timeout="5s")  # type: ignore[arg-type]
+    task.wait_for_approval(approvers=["ada"])  # type: ignore[call-arg]
+    task.suspend(condition, ("w",))  # type: ignore[arg-type]
+    task.suspend(condition, (), timeout_ms=5)  # type: ignore[call-arg]
 
 
 @ff.handler(lane="plain")

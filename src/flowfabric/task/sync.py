@@ -29,7 +29,16 @@ if TYPE_CHECKING:
     from flowfabric.client.approvals import Decision
     from flowfabric.client.submissions import SubmitOptions
     from flowfabric.client.sync.runs import Run
+    from flowfabric.contracts.suspensions import FreshWaitpoint, UsePendingWaitpoint
     from flowfabric.handlers import Handler
+    from flowfabric.task.options import (
+        ApprovalKwargs,
+        LinkKwargs,
+        SignalKwargs,
+        StepKwargs,
+        SuspendKwargs,
+        WaitpointKwargs,
+    )
     from flowfabric.task.task import Task
 
 P = ParamSpec("P")
@@ -66,7 +75,7 @@ class SyncTask(Claimed):
             lambda thread: run_step(task, task._journal.next_place(name), call, invoke=thread.invoke)
         )
 
-    def with_options(self, **options: Any) -> SyncTask:
+    def with_options(self, **options: Unpack[StepKwargs]) -> SyncTask:
         """See ``Task.with_options``."""
         return SyncTask(self._task.with_options(**options))
 
@@ -111,11 +120,11 @@ class SyncTask(Claimed):
             )
         )
 
-    def wait_for_signal(self, name: str, **options: Any) -> ReceivedSignal:
+    def wait_for_signal(self, name: str, **options: Unpack[SignalKwargs]) -> ReceivedSignal:
         """See ``Task.wait_for_signal``."""
         return self._wait(self._task.wait_for_signal(name, **options))
 
-    def wait_for_approval(self, name: str = "approval", **options: Any) -> Decision:
+    def wait_for_approval(self, name: str = "approval", **options: Unpack[ApprovalKwargs]) -> Decision:
         """See ``Task.wait_for_approval``."""
         return self._call(lambda thread: ApprovalWait(self._task, name, **options).decision(thread.invoke))
 
@@ -124,16 +133,19 @@ class SyncTask(Claimed):
         self._wait(self._task.sleep(duration, name))
 
     def suspend(
-        self, condition: ResumeCondition, waitpoints: Any, **options: Any
+        self,
+        condition: ResumeCondition,
+        waitpoints: tuple[FreshWaitpoint | UsePendingWaitpoint, ...],
+        **options: Unpack[SuspendKwargs],
     ) -> tuple[ResumeSignal, ...]:
         """See ``Task.suspend``."""
         return self._wait(self._task.suspend(condition, waitpoints, **options))
 
-    def create_waitpoint(self, key: str, **options: Any) -> PublishedWaitpoint:
+    def create_waitpoint(self, key: str, **options: Unpack[WaitpointKwargs]) -> PublishedWaitpoint:
         """See ``Task.create_waitpoint``."""
         return self._wait(self._task.create_waitpoint(key, **options))
 
-    def waitpoint_link(self, waitpoint: PublishedWaitpoint, name: str, **options: Any) -> str:
+    def waitpoint_link(self, waitpoint: PublishedWaitpoint, name: str, **options: Unpack[LinkKwargs]) -> str:
         """See ``Task.waitpoint_link``."""
         return self._task.waitpoint_link(waitpoint, name, **options)
 
