@@ -145,7 +145,7 @@ async def test_what_cannot_be_sent_fails_before_it_runs_and_is_not_retried(ff, s
 
 
 def test_a_handler_that_cannot_run_there_is_refused_where_it_is_written(ff):
-    with pytest.raises(TypeError, match="cannot hold a task"):
+    with pytest.raises(TypeError, match="cannot take a task"):
         ff.handler(process=True)(lambda task: None)
     with pytest.raises(TypeError, match="top of a module"):
         ff.handler(process=True)(lambda: None)

@@ -241,7 +241,7 @@ async def test_a_branch_outside_of_steps_gets_time_and_later_more_of_it(
     ff, sim, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(waits, "PATIENCE_S", 0.05)
-    monkeypatch.setattr(waits, "AWAY", 1)
+    monkeypatch.setattr(waits, "SLEEP_FACTOR", 1)
 
     async def call() -> str:
         await asyncio.sleep(0.12)

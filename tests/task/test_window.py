@@ -15,7 +15,7 @@ class Calls:
 
     async def call(self, number):
         self.ends[number] = asyncio.Event()
-        async with self.window.place():
+        async with self.window.slot():
             self.inside.append(number)
             await self.ends[number].wait()
 

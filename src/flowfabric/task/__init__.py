@@ -1,4 +1,4 @@
-"""What a handler holds: its execution, and everything it may do while it runs."""
+"""The API that a running handler uses: ``Task``, ``SyncTask`` and the types that they return."""
 
 from flowfabric.task.base import Claimed
 from flowfabric.task.signals import PublishedWaitpoint, ReceivedSignal, SignalTimeout

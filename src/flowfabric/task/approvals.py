@@ -1,7 +1,7 @@
-"""A handler's wait for an approval.
+"""Waiting for an approval.
 
-The engine counts the answers and journals the decision. The handler runs in between only to notify people:
-who is due follows from the time of the question, and each notification is a step, so nobody gets one twice.
+The engine counts the answers and journals the decision. In between, the handler runs only to send
+notifications. Their schedule follows from the time of the question, and each is a step, so none is repeated.
 """
 
 from __future__ import annotations
@@ -54,11 +54,11 @@ if TYPE_CHECKING:
 log = logging.getLogger("flowfabric.worker")
 
 REMINDERS_MAX: Final = 500
-"""After so many the approval waits in silence: each one lengthens the journal that every run reads."""
+"""The maximum number of reminders per approval. Each lengthens the journal that every re-run reads."""
 
 
 class ApprovalWait:
-    """One call of ``wait_for_approval``, which describes the arguments."""
+    """One call of ``Task.wait_for_approval``, where the arguments are documented."""
 
     def __init__(
         self,
@@ -94,11 +94,11 @@ class ApprovalWait:
         self._question = Question(task, self._first, Prompt(signal_name=name, question=question))
         self._notified: set[tuple[str, int, int]] = set()
         self._put_aside: Counter[str] = Counter()
-        """How many answers of each person were put aside. The person is asked again after each."""
+        """The number of each person's answers that were set aside. The person is asked again each time."""
         self._prepare_request()
 
     def _prepare_request(self) -> None:
-        """Set the place, the waitpoint and the request to those of the current question."""
+        """Set the journal key, the waitpoint and the request for the current question."""
         task, name = self._task, self._name
         self._place, _ = current_round(task._journal, self._question.place)
         self._waitpoint = FreshWaitpoint(
@@ -117,7 +117,7 @@ class ApprovalWait:
         )
 
     async def decision(self, invoke: Invoke | None = None) -> Decision:
-        """Wait for the decision. In a plain handler, ``invoke`` calls ``notify`` in its thread."""
+        """Wait for the decision. A sync handler passes ``invoke`` to run ``notify`` in its thread."""
         journal = self._task._journal
 
         def notify(request: ApprovalRequest) -> Awaitable[None] | None:
@@ -127,8 +127,8 @@ class ApprovalWait:
         async with journal.call(self._first) as call:
             assert call.log is not None
             call.on_cancel = partial(self._give_up, call)
-            # A failure of ``notify`` is that of the whole wait. A rollback meets that of an earlier attempt
-            # again, unless a later one has got its decision.
+            # A failure of ``notify`` fails the whole wait. A rollback raises an earlier attempt's failure
+            # again, unless a later attempt has received the decision.
             call.on_handled = self._withdraw
             is_outdated = journal.repeats_failures and self._place in journal.recorded
             await call.raise_stored_failure(None if is_outdated else self._notify)
@@ -144,7 +144,7 @@ class ApprovalWait:
             return due
 
     def _step_name(self, request: ApprovalRequest) -> str:
-        """A fork has links of its own, so the notifications that it has copied do not count."""
+        """Return a notification's step name. A fork has its own links, so it notifies people again."""
         verb = f"reminder {request.reminder} to" if request.reminder else "ask"
         fork = f" about {self._task.execution_id}" if FORKED_FROM_TAG in self._task.tags else ""
         again = f" after answer {count}" if (count := self._put_aside[request.person]) else ""
@@ -152,7 +152,7 @@ class ApprovalWait:
 
     @contextmanager
     def _notifying(self) -> Iterator[None]:
-        """Notifications are steps inside the approval."""
+        """Enter a branch in which notifications are journalled as steps inside the approval."""
         journal = self._task._journal
         branch = Branch(journal.run, step_path(*self._place), asyncio.current_task(), journal.branch())
         branch.is_in_step = True
@@ -167,13 +167,13 @@ class ApprovalWait:
         call.log.given_up.append(self._request.waitpoint_id)
 
     async def _withdraw(self) -> None:
-        """Close the question, after the handler has caught a failure of ``notify``."""
+        """Withdraw the question after the handler has caught a failure of ``notify``."""
         journal = self._task._journal
         note = beside(self._first, CLOSED, journal.count(self._first, BEGUN_ANEW))
         await journal.record_note(note, given_up=(self._request.waitpoint_id,))
 
     async def _advance(self, call: JournalCall) -> Decision | list[ApprovalRequest]:
-        """Wait until it is decided, or until people are to be notified."""
+        """Wait until the approval is decided or notifications are due, and return whichever applies."""
         task = self._task
         while True:
             place = self._request.journal_name, self._request.journal_ordinal
@@ -196,7 +196,10 @@ class ApprovalWait:
                 return decision
 
     def _due_requests(self, requested: ApprovalRequested) -> list[ApprovalRequest]:
-        """The latest notification of everybody who is missing. Reminders lost to an outage are skipped."""
+        """Return the latest due notification for each person who has not answered.
+
+        Reminders that were missed during an outage are skipped.
+        """
         if self._notify is None:
             return []
         terms, due = requested.terms, []
@@ -222,7 +225,7 @@ class ApprovalWait:
         return make_link(request.execution_id, request.waitpoint_id, token, name=request.name, person=person)
 
     def _wait(self, requested: ApprovalRequested) -> Wait:
-        """The wait for the decision, the deadline or the next notification, whichever comes first."""
+        """Return a wait for the decision, the deadline or the next notification, whichever is first."""
         request, terms, asked_at = self._request, requested.terms, requested.asked_at
         elapsed_ms = requested.now_ms - asked_at
         upcoming_ms = []
@@ -244,10 +247,10 @@ class ApprovalWait:
         )
 
     def _read(self, call: JournalCall, entry: JournalEntry) -> Decision | None:
-        """The decision; None if the type refuses answers that its schema let through."""
+        """Return the decision, or None if answers that passed the schema fail the type's validation."""
         request = self._request
         ordinal = request.journal_ordinal + PLACES_OF_ONE_WAIT
-        # Earlier releases put refusals aside too, and the handler may have acted on the next decision.
+        # Earlier releases set refusals aside too, and the handler may have acted on the next decision.
         is_last_round = (request.journal_name, ordinal) not in self._task._journal.recorded
         answers, unreadable = [], []
         for signal in entry.signals:
@@ -267,11 +270,13 @@ class ApprovalWait:
                     )
                 if is_last_round and (refusal := self._as_refusal(signal.payload or b"")) is not None:
                     log.warning(
-                        "a refusal of %r counts although its fields are wrong: %s", request.name, error
+                        "a refusal of %r is accepted although its fields are invalid: %s", request.name, error
                     )
                     answers.append(Answer(signal.source_identity, refusal))
                     continue
-                log.warning("an answer to %r is put aside, and the wait goes on: %s", request.name, error)
+                log.warning(
+                    "an invalid answer to %r is set aside, and the wait continues: %s", request.name, error
+                )
                 unreadable.append(unreadable_signal(alone, error))
                 self._put_aside[signal.source_identity] += 1
         if unreadable:
@@ -280,7 +285,7 @@ class ApprovalWait:
         return Decision(all(_approves(answer.payload) for answer in answers), answers)
 
     def _as_refusal(self, payload: bytes) -> Any:
-        """The payload of an unreadable answer if it refuses, with the fields that can be read; else None."""
+        """Return the valid fields of an undecodable answer if it is a refusal, or else None."""
         with suppress(Undecodable):
             if not decode_value(payload, None, dict).get("approved", True):
                 for data in (payload, b'{"approved":false}'):
@@ -305,5 +310,5 @@ def _approves(payload: Any) -> bool:
 
 
 async def _discard(sending: Awaitable[object]) -> None:
-    """What a mail client returns is of no use in the journal, and often cannot be stored."""
+    """Await a notification and drop its result, which is not needed and often cannot be stored."""
     await sending

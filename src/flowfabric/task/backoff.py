@@ -1,4 +1,4 @@
-"""How long to wait before the next try, where an error asks for a time."""
+"""Retry delays that an error requests, through ``Retry(after=...)`` or a ``Retry-After`` header."""
 
 from __future__ import annotations
 
@@ -11,25 +11,25 @@ from flowfabric.handlers.exceptions import Retry
 from flowfabric.task.failures import leaves
 
 HINT_MS_MAX: Final = 30 * 24 * 3_600_000
-"""The longest wait that an error may ask for."""
+"""The longest retry delay that an error may request."""
 
 
 def timed_retry(error: BaseException) -> Retry | None:
-    """The ``Retry`` that names a time, in an exception or a group of them."""
-    return next((one for one in leaves(error) if isinstance(one, Retry) and one.after is not None), None)
+    """Return the first ``Retry`` with an ``after`` value in an exception or exception group, if any."""
+    return next((leaf for leaf in leaves(error) if isinstance(leaf, Retry) and leaf.after is not None), None)
 
 
 def wait_ms_of(retry: Retry, now: int) -> int:
-    """How long a ``Retry`` asks to wait."""
+    """Return the delay that a ``Retry`` requests, in milliseconds."""
     return _bounded(retry.delay_ms or 0 if retry.instant_ms is None else retry.instant_ms - now)
 
 
 def hint_ms(error: BaseException, now: int) -> int | None:
-    """How long an error, or the one that it was raised from, asks to wait; None if neither says."""
+    """Return the retry delay that an error or its direct cause requests, or None if there is none."""
     if retry := timed_retry(error):
         return wait_ms_of(retry, now)
     for source in (error, error.__cause__):
-        # Neither the exception nor the header is ours. What cannot be read is no hint.
+        # The exception and the header come from other code. A hint that cannot be read is ignored.
         with suppress(Exception):
             headers = source.response.headers  # type: ignore[union-attr]
             text = str(next(value for name, value in headers.items() if name.lower() == "retry-after"))
@@ -38,7 +38,7 @@ def hint_ms(error: BaseException, now: int) -> int | None:
 
 
 def _retry_after_ms(text: str, now: int) -> int | None:
-    """Read a ``Retry-After`` header, which has seconds or an HTTP date."""
+    """Parse a ``Retry-After`` header, which holds seconds or an HTTP date, into a delay."""
     try:
         seconds = float(text)
     except ValueError:

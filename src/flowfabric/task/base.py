@@ -1,4 +1,4 @@
-"""What ``Task`` and ``SyncTask`` have in common: the execution that a handler runs, and its journal."""
+"""The base class of ``Task`` and ``SyncTask``."""
 
 from __future__ import annotations
 
@@ -43,33 +43,36 @@ _STEP_KEYS: Final = uuid.UUID("0d0c7c1e-3f56-4f0b-8a0e-5b1f6f2c9a44")
 
 
 class TaskNotes:
-    """The handler's copy of the notes. Nobody else writes them while it holds the lease."""
+    """The handler's copy of the execution's notes.
+
+    Only the lease holder writes notes, so it stays current.
+    """
 
     def __init__(self, document: bytes | None) -> None:
         self.document = document or EMPTY_DOCUMENT
         self.writing = asyncio.Lock()
-        """Keeps the copy and the store in one order when branches write."""
+        """Serialises concurrent writes, so that the copy and the store apply them in the same order."""
 
 
-def lazy(make: Callable[[Any], T]) -> T:
-    """A property that is made at its first use. All threads and all copies of a task get the same value."""
+def lazy(factory: Callable[[Any], T]) -> T:
+    """Return a property that is computed on first use and shared by all threads and copies of a task."""
 
     def get(task: Claimed) -> Any:
         parts = task._parts
-        return parts[make] if make in parts else parts.setdefault(make, make(task))
+        return parts[factory] if factory in parts else parts.setdefault(factory, factory(task))
 
     return cast("T", property(get))
 
 
 class Claimed(TaskParameter):
-    """The execution that a handler runs, and its journal.
+    """The attributes that ``Task`` and ``SyncTask`` share, which describe the running execution.
 
     Attributes:
-        execution_id: the execution that is being run.
+        execution_id: the id of the running execution.
         tags: the execution's tags.
-        kind: the execution kind.
-        lane: the lane it was claimed from.
-        version: the version of the handler that ran the execution first.
+        kind: the execution's kind.
+        lane: the lane that the execution was claimed from.
+        version: the version of the handler that first ran the execution.
     """
 
     _children = lazy(lambda task: Children(task._journal.recorded.values(), task._submissions))
@@ -105,41 +108,41 @@ class Claimed(TaskParameter):
         self._parts: dict[object, Any] = {}
         self._budget_ids = () if claim.policy is None else claim.policy.budget_ids or ()
         self._reopened: set[str] = set()
-        """The published waitpoints that may be waited at again, because an outcome there did not count."""
+        """The ids of published waitpoints that may be reopened, because their outcome was discarded."""
 
     @property
     def attempt(self) -> int:
-        """The attempt's index, from 0. Resuming keeps it; a retry, or a worker's death, has the next one."""
+        """The zero-based index of the attempt. A retry or a worker crash increments it; resuming does not."""
         self._note_run_state(differs=self._claim.attempt_index > 0)
         return self._claim.attempt_index
 
     @property
     def resumed(self) -> bool:
-        """True if this run continues an attempt that waited or was given back."""
+        """Whether this run continues an attempt that had waited or whose lease was released."""
         self._note_run_state()
         return self._claim.resumed
 
     @property
     def idempotency_key(self) -> str:
-        """The same for every run of this execution. For a call to a service, use ``step_key``."""
+        """A key that is the same in every run of this execution. For calls to a service, use ``step_key``."""
         return f"{self.execution_id}/{self._claim.generation}"
 
     @property
     def step_key(self) -> str:
-        """A UUID for the step that is running: pass it to a service as the idempotency key.
+        """A UUID for the running step, to pass to an external service as an idempotency key.
 
-        It differs for each round of a loop, each branch and each nested step. It stays the same in another
-        try, after a crash, and in a replay that keeps the journal. A fresh replay and a fork get new keys.
+        The key differs for each loop iteration, branch and nested step. It stays the same across tries,
+        crashes and replays that keep the journal. A fresh replay and a fork get new keys.
 
         Raises:
-            InvalidInput: it is read outside of a step, or in a thread that the step's context does not reach.
+            InvalidInput: the key was read outside a step, or in a thread without the step's context.
         """
         tries = [scope for scope in self._journal.branch().scopes if isinstance(scope, Try)]
         if not tries:
             raise errors.InvalidInput(
                 "task.step_key was read outside of a step. Read it inside the step's function, "
                 'as in task.step("charge", lambda: charge(key=task.step_key)). '
-                "A thread from run_in_executor or a pool does not know its step: pass the key to it, "
+                "A thread from run_in_executor or a pool has no step context: pass the key to it, "
                 "or use asyncio.to_thread.",
                 field="step_key",
             )
@@ -147,34 +150,34 @@ class Claimed(TaskParameter):
 
     @property
     def scheduled_at(self) -> datetime | None:
-        """The time on the schedule that this execution is for, in its zone; None without a schedule."""
+        """The time that this execution was scheduled for, in the schedule's zone, or None if unscheduled."""
         text = self.tags.get(SCHEDULED_AT_TAG)
         return None if text is None else datetime.fromisoformat(text)
 
     @property
     def notes(self) -> dict[str, Any]:
-        """A copy of the notes as they are now, also of those that earlier runs wrote further down."""
+        """A copy of the current notes, including notes that earlier runs wrote later in the handler."""
         self._note_run_state()
         return msgspec.json.decode(self._notes.document, type=dict[str, Any])
 
     @property
     def fence(self) -> tuple[str, int, str]:
-        """Lease id, lease epoch and attempt id, for downstream stores that can compare them."""
+        """The lease id, lease epoch and attempt id, for use as a fencing token in external stores."""
         return self._fence.lease_id, self._fence.lease_epoch, self._fence.attempt_id
 
     def _note_run_state(self, *, differs: bool = True) -> None:
-        """The handler reads something that differs from run to run, so it may take another way."""
+        """Note that the handler has read a value that differs between runs, so its code path may differ."""
         if differs and not is_inside_step():
             self._journal.guard.has_read_run_state = True
 
     def _with(self, options: StepOptions) -> Self:
-        """The same run with other options. So all state of a run is in objects that copies share."""
+        """Return a shallow copy with other step options. All run state must be in objects that it shares."""
         task = copy.copy(self)
         task._options = options
         return task
 
     def _usage_key(self, place: Place, run: int | None = None) -> str:
-        """The key of the report at this place: for all runs of the handler, or for one try in one run."""
+        """Return a usage report's deduplication key: for all runs, or for one try if ``run`` is given."""
         tries = (enclosing.index for enclosing in current_tries())
         key = "/".join(map(str, place if run is None else (*place, run, *tries)))
         room = NAME_CHARS_MAX - len(self.idempotency_key) - 1
@@ -183,19 +186,19 @@ class Claimed(TaskParameter):
         return f"{self.idempotency_key}/{key}"
 
     async def _begin(self, *, is_wait: bool = False) -> None:
-        """See ``Journal.begin``. Anything but a wait also needs the consent of the budgets."""
+        """Call ``Journal.begin``, then wait until the budgets admit the call, unless it is a wait."""
         await self._journal.begin(is_wait=is_wait)
         if not is_wait and (self._budget_ids or enclosing_reservations.get()):
             await self._spending.admit()
 
     async def _sleep_until(self, wake_at: int) -> None:
-        """Wait for an instant that is on record. The store is not asked about one before the claim."""
+        """Wait until a recorded wake-up time. A time before the claim needs no request to the store."""
         if wake_at > self._journal.claimed_at:
             await self._begin(is_wait=True)
             if wake_at > self._journal.now_ms:
                 await self._waits.until_over(Wait(wake_at=wake_at))
 
     async def _give_back(self) -> None:
-        """Give the lease up and leave the handler; the same attempt goes on as soon as it can."""
+        """Release the lease and leave the handler. The same attempt resumes as soon as possible."""
         delay = DelayExecutionArgs(**self._journal.work, delay_until=0, source="lease_holder")
         await self._waits.until_over(Wait(command=delay))

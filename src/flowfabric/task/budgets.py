@@ -1,9 +1,7 @@
-"""Where a handler waits for budgets.
+"""Pausing a handler while a budget is closed or lacks headroom.
 
-The rules this module keeps:
-
-- A closed budget lets steps that have begun end, and lets waits and notifications go on. Other work waits.
-- Code that has paid for a call and is not recorded yet waits on its worker: the next run would pay again.
+- A closed budget lets running steps finish, and lets waits and notifications continue. Other work waits.
+- Code that has made a paid call but is not recorded yet waits on its worker, since a re-run would pay again.
 """
 
 from __future__ import annotations
@@ -26,15 +24,15 @@ if TYPE_CHECKING:
 
 
 class Spending:
-    """The spending of one run of a handler, and the budgets that stop it."""
+    """The spending of one handler run, and the budgets that are blocking it."""
 
     def __init__(self, journal: Journal, waits: Callable[[], Waits]) -> None:
         self._journal, self._waits = journal, waits
         self._closed = list(journal.claim.closed_budget_ids)
         self._paid: set[Try | None] = set()
-        """The tries of steps that have made a paid call; None stands for the code outside steps."""
+        """The step tries that have made a paid call. None represents the code outside steps."""
         self._overdrawn: set[Try | None] = set()
-        """Those whose reports have passed a budget that pauses."""
+        """The step tries whose usage reports have exceeded a budget that pauses."""
 
     @property
     def is_paused(self) -> bool:
@@ -42,17 +40,17 @@ class Spending:
         return bool(self._closed)
 
     def note_payment(self) -> None:
-        """The calling code makes a paid call, and would make it again if it ran again."""
+        """Note that the current code makes a paid call, which it would repeat in a re-run."""
         self._paid.add(_innermost_try())
 
     async def admit(self) -> None:
-        """Return once the budgets let the current call begin. Notes and reports never wait."""
+        """Wait until the budgets allow the current call to start. Notes and usage reports never wait."""
         call = current_call.get()
         assert isinstance(call, JournalCall)
         if call.is_optional:
             return
         reservations = reservations_around()
-        is_reserved = any(one._id for one in reservations)
+        is_reserved = any(block._id for block in reservations)
         if not (is_reserved or shortened(call.key) in self._journal.claim.approval_groups):
             await self.until_open()
         for reservation in reservations:
@@ -60,22 +58,25 @@ class Spending:
             await self._journal.begin()
 
     async def until_open(self) -> None:
-        """Outside steps, wait for the budgets that are known to be closed."""
+        """Wait until the budgets known to be closed have reopened. Inside a step, return at once."""
         while self._closed and not is_inside_step():
             await self._wait_until_open(self._closed[0])
 
     async def pause(self, budget_ids: Collection[str]) -> None:
-        """A report has passed budgets. Its step may end and be recorded; a second such report in it waits."""
-        self._closed += [one for one in budget_ids if one not in self._closed]
-        if (own := _innermost_try()) in self._overdrawn:
+        """Mark budgets as closed after a usage report has exceeded them.
+
+        The current step may finish and be recorded, but a second such report in the same step waits.
+        """
+        self._closed += [budget_id for budget_id in budget_ids if budget_id not in self._closed]
+        if (current_try := _innermost_try()) in self._overdrawn:
             for budget_id in budget_ids:
                 await self._wait_until_open(budget_id)
-            self._overdrawn.discard(own)
+            self._overdrawn.discard(current_try)
         else:
-            self._overdrawn.add(own)
+            self._overdrawn.add(current_try)
 
     async def wait_for(self, headroom: HeadroomWait) -> None:
-        """Wait until it is worth asking a budget again."""
+        """Wait until a budget may have the requested headroom."""
         enclosing = (None, *current_tries())
         wait = Wait(headroom=headroom, must_stay=lambda: not self._paid.isdisjoint(enclosing))
         await self._waits().until_over(wait)

@@ -1,4 +1,4 @@
-"""The groups of children that one run of a handler has submitted, or found in its journal."""
+"""The child groups that one handler run has submitted or found in its journal."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ if TYPE_CHECKING:
 
 
 class Children:
-    """What one run of a handler knows of its children.
+    """The child groups known to one handler run.
 
     Attributes:
-        submissions: makes their commands and runs.
-        sending: submissions on their way. They outlive a branch that is cancelled, so that no child is
-            submitted that nobody knows of.
+        submissions: the builder of the children's creation commands and ``Run`` handles.
+        sending: the submissions in flight. They outlive a cancelled branch, so that every submitted child is
+            tracked.
     """
 
     def __init__(self, journal: Iterable[JournalEntry], submissions: Submissions) -> None:
@@ -32,20 +32,20 @@ class Children:
         self._in_branches: dict[str, ChildGroupEntry] = {}
 
     def sent(self, sending: asyncio.Task[Any]) -> None:
-        """A submission is over. If its branch was cancelled meanwhile, its failure concerns nobody."""
+        """Forget a finished submission. Its error is ignored if its branch was cancelled meanwhile."""
         self.sending.discard(sending)
         if not sending.cancelled():
             sending.exception()
 
     def add(self, entry: ChildGroupEntry | None) -> None:
-        """Keep a group in mind that is cancelled with its branch."""
+        """Remember a child group that must be cancelled together with its branch."""
         if entry is not None and entry.lineage:
             self._in_branches[entry.first_child_id] = entry
 
     def take_groups_of(self, branches: Collection[str]) -> list[ChildGroupEntry]:
-        """The groups of these branches, each of them once."""
+        """Remove and return the child groups that these branches submitted."""
         for recorded in self._unread:
             self.add(ChildGroupEntry.read(recorded.value))
         labels = set(branches)
-        found = [key for key, entry in self._in_branches.items() if labels.intersection(entry.lineage)]
-        return [self._in_branches.pop(key) for key in found]
+        child_ids = [key for key, entry in self._in_branches.items() if labels.intersection(entry.lineage)]
+        return [self._in_branches.pop(key) for key in child_ids]

@@ -1,8 +1,8 @@
-"""The run of a child, as ``task.submit`` returns it.
+"""The ``Run`` handle of a child, as returned by ``task.submit``.
 
-Waiting for it and cancelling it go through its parent's group, also inside of steps. Its other methods are
-journalled like those of any run. Retention does not keep a detached child for its parent, so its end is
-waited for and recorded like that of any run, too.
+Waiting for the child and cancelling it go through the parent's child group, even inside steps. The other
+methods are journalled as for any run. Retention does not keep a detached child for its parent, so waiting
+for a detached child is also journalled as for any run.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ def submit_child(
 
 
 class ChildRun(Run[T]):
-    """A child as its parent's handler holds it: waiting for it leaves the worker, and outlives crashes."""
+    """A parent's handle on its child. Waiting for the child releases the worker and survives crashes."""
 
     def __init__(self, task: Claimed, group: Group) -> None:
         leased = task._leased
@@ -61,8 +61,8 @@ class ChildRun(Run[T]):
         self._task, self._group = task, group
 
     async def result(self, timeout: timedelta | float | None = None) -> T:
-        """See ``Run.result``. It is a place of its own, so that a caught failure or timeout is recorded."""
-        if not self._is_attended:
+        """See ``Run.result``. It has its own journal key, so a caught failure or timeout is recorded."""
+        if not self._is_in_parent:
             return await super().result(timeout)
         journal, group, timeout_ms = self._task._journal, self._group, milliseconds(timeout, "timeout")
         alike = str(None if timeout_ms is None else timeout_ms / 1_000)
@@ -79,11 +79,11 @@ class ChildRun(Run[T]):
 
     async def wait(self) -> RunView:
         """See ``Run.wait``."""
-        if not self._is_attended:
+        if not self._is_in_parent:
             return await super().wait()
         journal, group = self._task._journal, self._group
         place = journal.next_place(f"end of child {group.entry.group}", alike="awaited")
-        # Earlier releases stored the end of a child that had not succeeded as a failure.
+        # Earlier releases stored an unsuccessful child's end as a failure.
         has_stored_failure = beside(place, FAILED, journal.count(place, BEGUN_ANEW)) in journal.recorded
         if group.is_detached and not has_stored_failure:
             return await self._recorded_end(place, None, must_succeed=False)
@@ -91,8 +91,8 @@ class ChildRun(Run[T]):
             return (await group.ends(call, await group.handed_before(call)))[0]
 
     async def cancel(self, reason: str = "cancelled by its parent", *, rollback: bool = True) -> None:
-        """Cancel the child. One that has ended stays as it is."""
-        if not self._is_attended:
+        """Cancel the child, unless it has already ended."""
+        if not self._is_in_parent:
             await super().cancel(reason, rollback=rollback)
             return
         task, entry = self._task, self._group.entry
@@ -113,8 +113,8 @@ class ChildRun(Run[T]):
         await run_step(task._with(NO_OPTIONS), place, partial(send))
 
     @property
-    def _is_attended(self) -> bool:
-        """Whether the code that asks is a part of the parent's handler."""
+    def _is_in_parent(self) -> bool:
+        """Whether the calling code is part of the parent's running handler."""
         branch, run = current_branch(), self._task._run
         return not run.is_over and (branch is None or branch.run is run)
 

@@ -1,7 +1,7 @@
-"""The children of a handler: submitting them once, waiting for them without a worker, reading their results.
+"""Child executions: submitting them once, waiting without a worker, and reading their results.
 
-The journal has one entry for all children of one call. Their results stay with them, and each run of the
-handler reads them again; only a small result of an only child is copied into the journal.
+The journal has one entry for all children of a call. The results stay with the children, and each re-run
+reads them again. Only the small result of a single child is copied into the journal.
 """
 
 from __future__ import annotations
@@ -45,15 +45,15 @@ if TYPE_CHECKING:
     from flowfabric.task.journal import JournalCall
 
 RESULT: Final = " result"
-"""What follows the place of a child in the name of the entry that has its result."""
+"""The suffix of the journal entry that holds a single child's result."""
 _NO_RESULT: Final = msgspec.msgpack.encode((b"null", "json"))
 
-ANEW: Final = " anew"
-"""The same, for the group that a fork submits because that of its original has not succeeded."""
+RESUBMITTED: Final = " anew"
+"""The suffix of the entry for a group that a fork resubmits, because its original's did not succeed."""
 FAILURE_CHARS_MAX: Final = 80_000
 
 FORK_POLL_MS: Final = 60_000
-"""How often a fork looks at open children of its original, which wake nobody but their parent."""
+"""How often a fork polls its original's unfinished children, which wake only their own parent."""
 
 
 def call_child(
@@ -83,7 +83,7 @@ def map_children(
 
 
 async def cancel_children_of(task: Claimed, lost: Collection[str]) -> bool:
-    """Cancel the children that these branches have submitted in any run. Returns whether there were any."""
+    """Cancel the children that these branches submitted in any run, and return whether there were any."""
     children = task._children
     if children.sending:
         await asyncio.wait(children.sending)
@@ -94,26 +94,26 @@ async def cancel_children_of(task: Claimed, lost: Collection[str]) -> bool:
 
 
 async def _cancel_group(task: Claimed, entry: ChildGroupEntry) -> None:
-    if entry.parent_id == task.execution_id:  # not a child that a fork has taken over from its original
+    if entry.parent_id == task.execution_id:  # a fork must not cancel its original's children
         reason = "the branch of its parent that waited for it was cancelled"
         await task._leased.execute(CancelChildrenArgs(**task._journal.work, group=entry.group, reason=reason))
 
 
 class FailedChildren(Exception):
-    """The failures that a handler got as values, in the form in which the journal keeps caught failures.
+    """The child failures that a handler received as values, in the journal's format for caught failures.
 
-    Its arguments are the different texts, and a row for each child that refers to them.
+    The exception's arguments are the distinct texts, and one row per failed child that refers to them.
     """
 
     @classmethod
     def among(cls, views: Sequence[RunView]) -> FailedChildren:
-        """Those of these children. Texts are cut if there are too many different ones for the journal."""
+        """Collect the failures of these children. Texts are truncated if they do not fit the journal."""
         texts: dict[str, int] = {}
         rows = []
         for position, view in enumerate(views):
             if view.public_state is not PublicState.COMPLETED:
-                own = (view.failure_category, view.failure_reason, view.cancellation_reason)
-                numbers = [texts.setdefault(text, len(texts)) for text in own]
+                reasons = (view.failure_category, view.failure_reason, view.cancellation_reason)
+                numbers = [texts.setdefault(text, len(texts)) for text in reasons]
                 rows.append(
                     [position, str(view.public_state), view.total_attempt_count, view.completed_at, *numbers]
                 )
@@ -121,7 +121,7 @@ class FailedChildren(Exception):
         return cls([text[:room] for text in texts], rows)
 
     def restore(self, views: Sequence[RunView]) -> list[RunView]:
-        """The children with the failures that they had then, also if they were replayed since."""
+        """Return the views with the stored failures applied, even if the children were replayed since."""
         (texts, rows), restored = self.args, list(views)
         for position, state, attempts, completed_at, category, reason, cancellation in rows:
             restored[position] = replace(
@@ -141,12 +141,12 @@ class FailedChildren(Exception):
 
 
 class Group:
-    """The children of one ``call``, ``submit`` or ``map``. Making it takes its place in the journal.
+    """The children of one ``call``, ``submit`` or ``map``. Constructing it allocates a journal key.
 
     Attributes:
-        entry: what the journal has about it; known once it is submitted.
-        result_type: that of the children's handler.
-        is_detached: whether its only child is nobody's.
+        entry: the group's journal entry, available once the group is submitted.
+        result_type: the result type of the children's handler.
+        is_detached: whether the group's single child is independent of its parent.
     """
 
     entry: ChildGroupEntry
@@ -173,13 +173,13 @@ class Group:
         self._result_place = beside(self._place, RESULT, 0) if is_single else None
         self._entry_place = self._place
         self._resumes = is_inside_step()
-        """Whether children go on that this attempt has cancelled: each try of a step asks for them again."""
+        """Whether to resume children that this attempt cancelled. Each try of a step needs them again."""
         self._fingerprint = 0
         self._is_new = False
-        """Whether it was submitted just now, so that there is nothing to read yet."""
+        """Whether the group was just submitted, so that there are no results to read yet."""
 
     async def call(self) -> Any:
-        """Submit the only child and return its result."""
+        """Submit the single child and return its result."""
         async with self._task._journal.call(self._place) as call:
             call.on_cancel = functools.partial(self._give_up, call)
             self._look_up()
@@ -188,7 +188,7 @@ class Group:
             return await self.only_result(call, None)
 
     async def start(self) -> None:
-        """Submit the only child."""
+        """Submit the single child without waiting for it."""
         self._resumes = False
         async with self._task._journal.call(self._place) as call:
             if (entry := self._look_up()) is not None:
@@ -201,14 +201,16 @@ class Group:
         async with self._task._journal.call(self._place) as call:
             call.on_cancel = functools.partial(self._give_up, call)
             recorded = self._look_up()
-            handed = await self.handed_before(call)
+            failures = await self.stored_failures(call)
             if not self._inputs and recorded is None:
                 return []
-            if handed is None:
+            if failures is None:
                 await self._submit(concurrency=concurrency, waits_for_all=return_exceptions)
             else:
                 self._find_entry()
-            views = await (self.ends(call, handed) if return_exceptions else self._until_decided(call, None))
+            views = await (
+                self.ends(call, failures) if return_exceptions else self._until_decided(call, None)
+            )
             results = []
             for view in views:
                 try:
@@ -222,11 +224,11 @@ class Group:
 
     @property
     def has_recorded_result(self) -> bool:
-        """Whether the engine has copied the result of the only child into the journal."""
+        """Whether the engine has copied the single child's result into the journal."""
         return self._result_place in self._task._journal.recorded
 
     async def only_result(self, call: JournalCall, deadline: Deadline | None) -> Any:
-        """Wait for the only child, and return its result."""
+        """Wait for the single child and return its result."""
         journal = self._task._journal
         recorded = None if self._result_place is None else journal.recorded.get(self._result_place)
         if recorded is not None:
@@ -240,7 +242,7 @@ class Group:
             raise
 
     def result_of(self, view: RunView) -> Any:
-        """The result of a child that has ended. One of another type holds the parent back."""
+        """Return a finished child's result. A result of the wrong type holds the parent back."""
         try:
             return result_of(view, self.result_type)
         except Undecodable as error:
@@ -248,33 +250,39 @@ class Group:
                 f"the result of the child {self._kind!r} does not fit its type: {error}"
             )
 
-    async def handed_before(self, call: JournalCall) -> FailedChildren | None:
-        """The failures that an earlier run has got as values here. What it has caught is raised again."""
+    async def stored_failures(self, call: JournalCall) -> FailedChildren | None:
+        """Return the failures that an earlier run received as values, and re-raise any that it caught."""
         try:
             await call.raise_stored_failure()
-        except FailedChildren as handed:
-            return handed
+        except FailedChildren as failures:
+            return failures
         return None
 
-    async def ends(self, call: JournalCall, handed: FailedChildren | None) -> list[RunView]:
-        """How all children have ended. Failures stay once the handler has gone on, like caught ones."""
+    async def ends(self, call: JournalCall, failures: FailedChildren | None) -> list[RunView]:
+        """Return the final views of all children.
+
+        Once the handler has continued past a failure, re-runs see the same failure, as with a caught error.
+        """
         task = self._task
         views: list[RunView] = []
-        if handed is not None:
+        if failures is not None:
             while len(views) < self.entry.size:
                 views += (await self._read(len(views), with_open=True)).ended
-            if any(view.completed_at is None for view in handed.restore(views)):
+            if any(view.completed_at is None for view in failures.restore(views)):
                 views = await self._until_decided(call, None)
-            return handed.restore(views)
+            return failures.restore(views)
         views = await self._until_decided(call, None)
         if any(view.cancellation_reason for view in views) and task._journal.compensations.replaying():
-            await task._begin()  # they were cancelled with their parent, which had got no further
+            await task._begin()  # they were cancelled with their parent, which got no further
         if any(view.public_state is not PublicState.COMPLETED for view in views):
             call.fails_with(FailedChildren.among(views))
         return views
 
     def _give_up(self, call: JournalCall) -> None:
-        """Have the children cancelled once the handler goes on. A group does that for its own members."""
+        """Schedule the children's cancellation for when the handler continues.
+
+        In a member of a race or another group, that group cancels them instead.
+        """
 
         async def cancel() -> None:
             if self._task._children.sending:
@@ -287,7 +295,7 @@ class Group:
             call.log.cleanups.append(cancel)
 
     def _look_up(self) -> JournalEntry | None:
-        """The entry at the group's place. Results that would reach other inputs hold the parent back."""
+        """Return the group's journal entry. Hold the parent back if the inputs were reordered."""
         journal, name = self._task._journal, self._place[0]
         entry = journal.find(self._place, JournalKind.STEP)
         recorded = 0 if entry is None else entry.fingerprint
@@ -301,7 +309,7 @@ class Group:
         return entry
 
     async def _submit(self, *, concurrency: int | None = None, waits_for_all: bool = False) -> None:
-        """Send the children that the engine does not have, or has to run again."""
+        """Submit the children that the engine does not have yet or must run again."""
         task, size = self._task, len(self._inputs)
         offset = await self._submit_from()
         if offset is None:
@@ -341,10 +349,10 @@ class Group:
         return submitted.submit_from
 
     def _find_entry(self) -> ChildGroupEntry | None:
-        """What the journal has about this group."""
+        """Return the group's latest journal entry, or None if it has not been submitted."""
         task = self._task
-        while beside(self._entry_place, ANEW, 0) in task._journal.recorded:
-            self._entry_place = beside(self._entry_place, ANEW, 0)
+        while beside(self._entry_place, RESUBMITTED, 0) in task._journal.recorded:
+            self._entry_place = beside(self._entry_place, RESUBMITTED, 0)
         recorded = task._journal.recorded.get(self._entry_place)
         if recorded is None:
             return None
@@ -358,7 +366,7 @@ class Group:
         return self.entry
 
     async def _submit_from(self) -> int | None:
-        """The position of the first child that has to be sent; None if earlier runs have done it all."""
+        """Return the index of the first child to submit, or None if earlier runs submitted all of them."""
         task, entry = self._task, self._find_entry()
         if entry is None:
             return 0
@@ -377,19 +385,19 @@ class Group:
             return group.submit_from
         if not group.is_lost or task._journal.compensations.replaying():
             return None
-        self._entry_place = beside(self._entry_place, ANEW, 0)
+        self._entry_place = beside(self._entry_place, RESUBMITTED, 0)
         return 0
 
     async def _stop_if_cancelled(self, ended: RunView) -> None:
-        """A parent that is cancelled stops here. A rollback meets a child's own failure again, as it was."""
+        """Stop here if the parent is cancelled. In a rollback, a child's own failure is raised as before."""
         if ended.cancellation_reason or not self._task._journal.compensations.replaying():
             await self._task._begin(is_wait=True)
 
     async def _until_decided(self, call: JournalCall, deadline: Deadline | None) -> list[RunView]:
-        """All children once they have ended, or only the one whose failure has decided the group.
+        """Wait and return all finished children, or only the child whose failure decided the group.
 
         Raises:
-            TimeoutError: the time was over first.
+            TimeoutError: the deadline passed first.
         """
         task, entry = self._task, self.entry
         views: list[RunView] = []
@@ -413,7 +421,7 @@ class Group:
         return views
 
     async def _end_wait(self, call: JournalCall, deadline: Deadline | None, ended_at: int) -> None:
-        # An earlier release may have gone on with a result that came after the deadline.
+        # An earlier release may have continued with a result that arrived after the deadline.
         if deadline is not None and not self._task._run.has_old_names:
             await deadline.require_met(ended_at)
         call.ended_at(ended_at)

@@ -1,4 +1,4 @@
-"""The compensations that a handler has registered, and the replay in which a rollback finds them again."""
+"""The compensations that a handler has registered, and the re-run in which a rollback collects them."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 class Compensation(NamedTuple):
-    """One call of ``on_rollback``."""
+    """A compensation registered by one call of ``on_rollback``."""
 
     name: str
     number: int
@@ -28,13 +28,13 @@ class Compensation(NamedTuple):
 
 
 class Compensations:
-    """The compensations that one run of a handler knows of.
+    """The compensations known to one handler run.
 
     Attributes:
-        on_record: the places of all that any run has registered.
-        found: those that this run has come by.
-        replay: what the handler runs in during a rollback; None in any other run.
-        undoing: what the compensations run in.
+        on_record: the journal keys of the compensations that any run has registered.
+        found: the compensations that this run has reached.
+        replay: the scope in which a rollback re-runs the handler. None outside a rollback.
+        undoing: the scope in which a rollback runs the compensations. None outside a rollback.
     """
 
     def __init__(self, journal: Iterable[JournalEntry], *, is_rollback: bool) -> None:
@@ -48,12 +48,12 @@ class Compensations:
         self.undoing = CancelScope() if is_rollback else None
 
     def replaying(self) -> Member | None:
-        """The replay that the calling code is a part of, in which nothing new may begin."""
+        """Return the rollback's re-run scope if the current code is in it. No new call may start there."""
         return None if self.replay is None or self.undoing in current_scopes() else self.replay
 
 
 async def park(replay: Member) -> None:
-    """Wait at a new place until the other branches have got as far as they can, and be cancelled then."""
+    """Block at an unrecorded call until the rollback cancels this branch, once all branches are blocked."""
     task = asyncio.current_task()
     if task is not None and not replay.is_stopped:
         replay.tasks[task] = None

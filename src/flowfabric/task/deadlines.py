@@ -1,7 +1,7 @@
-"""The ``timeout`` of a wait for a child, another run or a flow.
+"""The timeout of a wait for a child, another run or a flow.
 
-It counts from the first time that the handler had to wait there. A retry that its ``TimeoutError`` has caused
-counts it again.
+The timeout counts from the first time that the handler had to wait at the call. It starts again in a retry
+that its ``TimeoutError`` caused.
 """
 
 from __future__ import annotations
@@ -21,18 +21,18 @@ class Deadline:
     """The deadline of one wait.
 
     Args:
-        task: has the journal.
-        call: the wait.
-        place: its place.
-        timeout_ms: None if it has no deadline.
-        what: what it waits for, for the error.
+        task: the task that owns the journal.
+        call: the waiting call.
+        place: the call's journal key.
+        timeout_ms: the timeout, or None for no deadline.
+        subject: a description of the awaited run, for the error message.
     """
 
     def __init__(
-        self, task: Claimed, call: JournalCall, place: Place, timeout_ms: int | None, what: str
+        self, task: Claimed, call: JournalCall, place: Place, timeout_ms: int | None, subject: str
     ) -> None:
         self._task, self._journal, self._call = task, task._journal, call
-        self._timeout_ms, self._what = timeout_ms, what
+        self._timeout_ms, self._subject = timeout_ms, subject
         retries = self._journal.count(place, BEGUN_ANEW)
         self._place, self._failure_place = beside(place, TIMEOUT, retries), beside(place, FAILED, retries)
 
@@ -42,10 +42,10 @@ class Deadline:
         return None if entry is None else entry.wake_at or 0
 
     async def start(self) -> int | None:
-        """The wait begins or goes on. Returns the instant of the deadline.
+        """Start or continue the wait, and return the deadline.
 
         Raises:
-            TimeoutError: it has passed.
+            TimeoutError: the deadline has passed.
         """
         if self._timeout_ms is None:
             return None
@@ -57,14 +57,14 @@ class Deadline:
         return self._at
 
     async def require_met(self, ended_at: int | None) -> None:
-        """Raise ``TimeoutError`` for an end after the deadline, however late the handler learns of both."""
+        """Raise ``TimeoutError`` if the run ended after the deadline, however late the handler resumes."""
         at = self._at
         if at is not None and ended_at is not None and at < ended_at and at <= await self._journal.now():
             await self.expire()
 
     async def expire(self) -> NoReturn:
-        """Raise ``TimeoutError``. It is stored first, since a retry begins only a stored failure anew."""
-        journal, error = self._journal, TimeoutError(f"{self._what} has not ended in time")
+        """Store and raise ``TimeoutError``. A retry restarts the timeout only if the failure is stored."""
+        journal, error = self._journal, TimeoutError(f"{self._subject} has not ended in time")
         await self._task._begin(is_wait=True)
         journal.keep(await journal.record_value(self._failure_place, failure_of(error), StepFailure))
         try:

@@ -1,4 +1,4 @@
-"""The properties of a worker's deployment that a run of a handler depends on."""
+"""The properties of a worker's deployment that a handler run depends on."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ if TYPE_CHECKING:
 
 
 class StepTracing(Protocol):
-    """Opens a span around each try of a step; see ``flowfabric.observability.tracing``."""
+    """A tracer that opens a span around each try of a step; see ``flowfabric.observability.tracing``."""
 
     def step(self, name: str, attributes: Mapping[str, str | int]) -> AbstractContextManager[None]:
         """Return the span of one try."""
@@ -26,10 +26,10 @@ class Deployment(NamedTuple):
     """The deployment that runs a handler.
 
     Attributes:
-        release: a digest of the program's code.
+        release: a digest of the application's code.
         version: the handler's version, if it has one.
-        broken_hooks: the hooks into asyncio that do not work in this process.
-        tracing: None if tracing is off.
+        broken_hooks: the names of the asyncio hooks that do not work in this process.
+        tracing: the step tracer, or None if tracing is off.
     """
 
     release: str = ""

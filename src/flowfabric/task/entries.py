@@ -21,26 +21,26 @@ if TYPE_CHECKING:
     from flowfabric.task.lease import LeasedEngine
 
 Place = tuple[str, int]
-"""The name of an entry in the journal, and its ordinal."""
+"""The key of a journal entry: its name and its ordinal among the uses of that name."""
 
 FAILED: Final = " failed"
-"""Follows a place in the name of its stored failure."""
+"""The suffix of the entry that stores a call's failure."""
 BEGUN_ANEW: Final = " begun anew"
-"""Follows a place in the name of the note that its failure with the same ordinal is retried."""
+"""The suffix of the marker that a call's failure, stored under the same ordinal, is retried."""
 WAITS_AGAIN: Final = " waits again"
-"""Follows the place of a wait in the name of the note that its outcome does not count."""
+"""The suffix of the marker that a wait's outcome is discarded, so that the wait starts again."""
 CLOSED: Final = " closed"
-"""Follows a place in the name of the note that its failure has left no wait and no child open."""
+"""The suffix of the marker that a failed call has left no waits or children open."""
 
 
 class Entries:
-    """The entries that earlier runs have recorded, and the commands that add more under the lease.
+    """The journal entries of earlier runs, and the commands that add entries under the lease.
 
     Attributes:
-        recorded: the entries by place. Of this run's own, only those are added that it looks up again.
-        work: the fields of every command about this run.
+        recorded: the entries by key. This run's entries are added only if it needs to look them up again.
+        work: the fields that identify this run in every command.
         now_ms: the latest reading of the store's clock.
-        repeats_failures: whether failures that were retried are raised again, as a rollback needs it.
+        repeats_failures: whether retried failures are raised again, as a rollback requires.
     """
 
     def __init__(self, leased: LeasedEngine, entries: Iterable[JournalEntry]) -> None:
@@ -56,28 +56,28 @@ class Entries:
         self.repeats_failures = False
 
     def get(self, place: Place, kind: JournalKind) -> JournalEntry | None:
-        """The entry at a place. One of another kind holds the execution back."""
+        """Return the entry with a key, if any. An entry of the wrong kind holds the execution back."""
         entry = self.recorded.get(place)
         if entry is not None and entry.kind is not kind:
             self.leased.hold_back(f"{place[0]!r} is a {kind}, and the journal has a {entry.kind} there")
         return entry
 
     def count(self, place: Place, suffix: str) -> int:
-        """How many entries with a suffix are beside a place."""
+        """Return the number of a key's companion entries that have this suffix."""
         count = 0
         while beside(place, suffix, count) in self.recorded:
             count += 1
         return count
 
     def value_of(self, entry: JournalEntry, returns: Any) -> Any:
-        """Decode a recorded value. One of another type holds the execution back for code that can read it."""
+        """Decode a recorded value. A value of the wrong type holds the execution back."""
         try:
             return step_value(entry, returns)
         except Undecodable as error:
             self.leased.hold_back(f"what step {entry.name!r} has recorded does not fit its type: {error}")
 
     def keep(self, entry: JournalEntry) -> JournalEntry:
-        """Add an entry of this run to those that are looked up."""
+        """Add an entry that this run has written to ``recorded``, so that lookups find it."""
         self.recorded[entry.name, entry.ordinal] = entry
         self.now_ms = max(self.now_ms, entry.recorded_at)
         return entry
@@ -88,17 +88,17 @@ class Entries:
         return self.now_ms
 
     async def read_again(self) -> None:
-        """Read the entries that this run has recorded, too."""
+        """Reload the journal from the store, including the entries that this run has written."""
         read = ReadJournalArgs(execution_id=self.work["execution_id"], with_order=True)
         for entry in (await self.leased.execute(read)).entries:
             self.keep(entry)
 
     async def record_value(self, place: Place, value: Any, returns: Any, **fields: Any) -> JournalEntry:
-        """Record a value; ``fields`` are further ones of the command."""
+        """Encode and record a value. ``fields`` are extra fields of ``RecordStepArgs``."""
         return await self.record_bytes(place, step_bytes(place[0], value, returns), **fields)
 
     async def record_bytes(self, place: Place, value: bytes, **fields: Any) -> JournalEntry:
-        """Record a value that is encoded already."""
+        """Record a value that is already encoded."""
         command = RecordStepArgs(**self.work, name=place[0], ordinal=place[1], value=value, **fields)
         with recording():
             recorded = await self.leased.execute(command)
@@ -107,21 +107,21 @@ class Entries:
         return recorded.entry
 
     async def record_note(self, place: Place, value: Any = None, **fields: Any) -> None:
-        """Record a note about another place, unless it is there."""
+        """Record a marker entry about another call, unless the marker already exists."""
         if place not in self.recorded:
             self.keep(await self.record_value(place, value, Any, **fields))
 
     async def record_sleep(self, place: Place, wake_at: int, **fields: Any) -> JournalEntry:
-        """Record when a sleep ends. One that is on record keeps its first instant."""
+        """Record a sleep's wake-up time. If the sleep is already recorded, its first time is kept."""
         command = RecordSleepArgs(**self.work, name=place[0], ordinal=place[1], wake_at=wake_at, **fields)
         return self.keep((await self.leased.execute(command)).entry)
 
 
 def label_of(place: Place) -> str:
-    """A place as one text: its key in the order, and the prefix of the entries about it."""
+    """Format a journal key as a string, for use in the event order and in companion entries' names."""
     return f"{place[0]}[{place[1]}]"
 
 
 def beside(place: Place, suffix: str, ordinal: int) -> Place:
-    """The place of an entry about another place."""
+    """Return the key of a companion entry, which holds extra data about a call, such as its failure."""
     return journal_name(label_of(place), suffix), ordinal

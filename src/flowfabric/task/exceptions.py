@@ -1,10 +1,10 @@
-"""Storing an exception in the journal, and rebuilding it in a later run.
+"""Storing an exception in the journal, and rebuilding it in a re-run.
 
-A rebuilt exception has the class, arguments, attributes and cause of the original, without its credentials.
-Where that is not possible, the work is held back. ``stored_errors`` has the parts.
+A rebuilt exception has the original's class, arguments, attributes and cause, but no credentials. If it
+cannot be rebuilt, the execution is held back. The implementation is in ``stored_errors``.
 """
 
-# ruff: noqa: PLC0415 - the parts are loaded at the first failure, so that importing stays quick
+# ruff: noqa: PLC0415 - `stored_errors` is loaded at the first failure, to keep imports fast
 
 from __future__ import annotations
 
@@ -22,23 +22,23 @@ FAILURE_BYTES_MAX: Final = JOURNAL_BYTES_MAX // 2
 
 
 class StepFailure(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """An exception as the journal keeps it.
+    """An exception as stored in the journal.
 
     ``args``, ``attributes``, ``members``, ``cancelled_after_ms`` and ``inner`` occur only in the journals of
     store formats 1 and 2.
     """
 
     classes: tuple[tuple[str, str], ...]
-    """Module and name of its class and of that one's bases, the nearest first."""
+    """The module and name of the exception's class and of its bases, in method resolution order."""
     text: str
     args: tuple[Any, ...] = ()
     attributes: dict[str, Any] = {}
     members: tuple[StepFailure, ...] = ()
-    """What an exception group has in it."""
+    """The members of an exception group."""
     cancelled_after_ms: int | None = None
-    """For how long the step had run when it was cancelled, if it was."""
+    """How long the step had run when it was cancelled, or None if it was not cancelled."""
     inner: tuple[tuple[str, int], ...] = ()
-    """Where to note that the places inside begin anew, too, which are on record with the same exception."""
+    """The keys of the retry markers for nested calls that are stored with the same exception."""
     objects: tuple[StoredObject, ...] = ()
     """The exception, followed by the objects that it refers to."""
     object_classes: tuple[StoredClass, ...] = ()
@@ -47,19 +47,19 @@ class StepFailure(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
 
 
 def summary(error: BaseException) -> str:
-    """Class and message of an exception, for people."""
+    """Return an exception's class name and message, for display."""
     try:
         message = printable(str(error))[:TEXT_CHARS_MAX]
-    except Exception:  # noqa: BLE001 - what cannot be shown still has a type
+    except Exception:  # noqa: BLE001 - fall back to the class name
         message = type(error).__name__
     text = f"{type(error).__name__}: {message}".removesuffix(": ")
     return text.replace("\0", "")[:SUMMARY_CHARS_MAX]
 
 
 def failure_of(error: BaseException) -> StepFailure:
-    """The stored form of an exception, of at most ``FAILURE_BYTES_MAX``. This never raises.
+    """Return the stored form of an exception, at most ``FAILURE_BYTES_MAX`` in size. This never raises.
 
-    Call it before the handler sees the exception: the handler may change it, or consume its response.
+    Call this before the handler sees the exception, since the handler may change it or consume its response.
     """
     from flowfabric.task.stored_errors.redaction import Redactor
     from flowfabric.task.stored_errors.writer import Writer
@@ -67,7 +67,7 @@ def failure_of(error: BaseException) -> StepFailure:
     with inspecting(), suppress(Exception):
         redactor = Redactor()
         writer = Writer(error, redactor)
-        if redactor.seen:  # a credential may occur in a text that was written before it was recognised
+        if redactor.seen:  # a credential may appear in a text written before it was recognised
             writer = Writer(error, redactor)
         first = writer.objects[0]
         failure = StepFailure(
@@ -95,30 +95,30 @@ def error_of(failure: StepFailure, function: Any, hold_back: HoldBack) -> BaseEx
     """Rebuild a stored exception.
 
     Args:
-        failure: what was stored.
-        function: the step's function, or None. Its variables and imports lead to classes.
-        hold_back: called with a reason, now if the exception cannot be rebuilt, or later when the handler
-            uses an attribute that was not stored.
+        failure: the stored form.
+        function: the step's function, or None. Its variables and imports are searched for classes.
+        hold_back: the function that holds the execution back. It is called immediately if the exception
+            cannot be rebuilt, or later if the handler uses an attribute that was not stored.
     """
     from flowfabric.task.stored_errors.reader import Reader
 
     try:
         with inspecting():
             if not failure.objects:
-                return _error_of_plain(failure, function, hold_back)
+                return _error_of_old_format(failure, function, hold_back)
             return Reader(failure.object_classes, failure.objects, function, hold_back).exception(
                 0, is_raised=True
             )
     except NotStored as problem:
         reason = str(problem)
-    except Exception:  # noqa: BLE001 - the message may quote stored values, which a reason must not
+    except Exception:  # noqa: BLE001 - its message may quote stored values, which a reason must not
         name = ".".join(failure.classes[0]) if failure.classes else "of a step"
         reason = f"the caught exception {name} cannot be rebuilt from what was stored"
     hold_back(reason)
 
 
-def _error_of_plain(failure: StepFailure, function: Any, hold_back: HoldBack) -> BaseException:
-    """Rebuild what an earlier release has stored. It relies on the constructor for native fields."""
+def _error_of_old_format(failure: StepFailure, function: Any, hold_back: HoldBack) -> BaseException:
+    """Rebuild an exception stored by an earlier release. Only its constructor can set native fields."""
     from flowfabric.task.stored_errors.classes import ClassFinder
     from flowfabric.task.stored_errors.instances import allocate
 
@@ -129,12 +129,12 @@ def _error_of_plain(failure: StepFailure, function: Any, hold_back: HoldBack) ->
     kind = ClassFinder(function, hold_back).find_exception(stored)
     if failure.members:
         return kind(
-            *failure.args, [_error_of_plain(member, function, hold_back) for member in failure.members]
+            *failure.args, [_error_of_old_format(member, function, hold_back) for member in failure.members]
         )
     error: BaseException
     try:
         error = kind(*failure.args)
-    except Exception:  # noqa: BLE001 - it takes other arguments than those it keeps
+    except Exception:  # noqa: BLE001 - its constructor does not accept its own `args`
         error = allocate(kind, *failure.args)
     error.args = failure.args
     vars(error).update(failure.attributes)

@@ -1,8 +1,8 @@
-"""The failures of a handler's calls: which ones later runs get again, and which ones a retry begins anew.
+"""Deciding which failed calls are raised again in re-runs, and which are executed again by a retry.
 
-- A failure is stored before anything new begins after it, and later runs raise it without making the call.
-- When an attempt fails, the failures that have led to its exception are retried, and so are those after which
-  no code went on. The same holds for one try of a step, and the calls inside it.
+- A failure is stored before any later call starts. Re-runs raise it without making the call.
+- When an attempt fails, the next attempt repeats the failed calls that led to its exception, and the failed
+  calls that no code continued past. The same applies to a try of a step and the calls inside it.
 """
 
 from __future__ import annotations
@@ -28,18 +28,18 @@ Cleanup = Callable[[], Awaitable[None]]
 
 @dataclass(eq=False, kw_only=True)
 class Failure:
-    """An exception that has left a call.
+    """An exception raised by a call of ``task``.
 
     Attributes:
-        place: that of the call.
-        note: where to record that the call begins anew.
-        stored: the exception as it is stored; None if later runs get it without that.
-        stored_at: the place for that.
-        recorded_at: when it was recorded; None until later runs get it.
-        inner_notes: further notes, which earlier releases have stored with it for the calls inside.
-        on_handled: what to do once code has gone on after it.
-        key: that of the call in the order.
-        position: where it stands in the order, or would if it were listed.
+        place: the call's journal key.
+        note: the journal key of the marker that records a retry of the call.
+        stored: the exception's stored form, or None if re-runs reproduce the exception without it.
+        stored_at: the journal key for the stored form.
+        recorded_at: the time at which the failure was recorded, or None if it is not recorded yet.
+        inner_notes: the keys of retry markers for nested calls, as stored by earlier releases.
+        on_handled: the cleanup to run once the handler has continued past the failure.
+        key: the call's key in the event order.
+        position: the call's position in the event order, or the position it would have if it were listed.
     """
 
     place: Place
@@ -57,13 +57,13 @@ class Failure:
 
     @property
     def is_handled(self) -> bool:
-        """Whether code has gone on after it: in its branch, in an ancestor, or in a branch begun since."""
+        """Whether code has continued past the failure: in its branch, an ancestor or a newer branch."""
         return any(branch.went_on_at > self.tick for branch in self.branch.lineage())
 
     def is_handled_beside(self, fatal: Failure) -> bool:
-        """The same, if another failure has ended the attempt.
+        """Return whether code has continued past this failure, given that ``fatal`` ended the attempt.
 
-        An ancestor of both that goes on only cleans up after the first one, and may never see this one.
+        A common ancestor that continues is only cleaning up after ``fatal``, and may never see this failure.
         """
         below, shared = self.branch, set(fatal.branch.lineage())
         for branch in self.branch.lineage():
@@ -76,39 +76,42 @@ class Failure:
 
 
 def retried_failures(failures: Sequence[Failure], reasons: Iterable[BaseException]) -> list[Failure]:
-    """The failures that the next attempt or try begins anew."""
+    """Return the failures whose calls the next attempt or try executes again."""
     ids = {id(reason) for reason in reasons}
-    fatal = next((one for one in failures if id(one.error) in ids), None)
+    fatal = next((failure for failure in failures if id(failure.error) in ids), None)
     return [
-        one
-        for one in failures
-        if id(one.error) in ids or not (one.is_handled if fatal is None else one.is_handled_beside(fatal))
+        failure
+        for failure in failures
+        if id(failure.error) in ids
+        or not (failure.is_handled if fatal is None else failure.is_handled_beside(fatal))
     ]
 
 
 def retried_timers(
     timers: Iterable[Timer], failures: Sequence[Failure], reasons: Iterable[BaseException], called_at: int
 ) -> list[Timer]:
-    """The fired timers that start again: those behind a ``TimeoutError``, and those around a retried call.
+    """Return the fired timers to restart: those that caused a ``TimeoutError`` or enclose a retried call.
 
-    So do those that fired after ``called_at``, the tick of the last step or wait: ``asyncio.wait`` raises
-    nothing, and leaves that to its caller.
+    Timers that fired after ``called_at``, the tick of the last step or wait, also restart, because
+    ``asyncio.wait`` does not raise on a timeout and leaves that to its caller.
     """
-    raisers = {id(value) for one in reasons if isinstance(one, TimeoutError) for value in _raised_among(one)}
+    raisers = {
+        id(value) for reason in reasons if isinstance(reason, TimeoutError) for value in _raised_among(reason)
+    }
     return [
         timer
         for timer in timers
         if timer.fired_at[0] > called_at
         or any(owner is not None and id(owner) in raisers for owner in timer.owners)
         or any(
-            timer.set_at < one.tick < timer.fired_at[0] and timer.branch in [*one.branch.lineage()]
-            for one in failures
+            timer.set_at < failure.tick < timer.fired_at[0] and timer.branch in [*failure.branch.lineage()]
+            for failure in failures
         )
     ]
 
 
 def _raised_among(error: BaseException) -> Iterable[object]:
-    """The local variables where an exception was raised. A timeout's object is among them."""
+    """Return the local variables of the frame that raised an exception, such as a timeout's object."""
     entry = error.__traceback__
     while entry is not None and entry.tb_next is not None:
         entry = entry.tb_next
@@ -116,40 +119,40 @@ def _raised_among(error: BaseException) -> Iterable[object]:
 
 
 def reasons_of(error: BaseException, from_calls: Container[int]) -> list[BaseException]:
-    """An exception with the members and causes that have led to it.
+    """Return an exception together with the group members and causes that led to it.
 
-    An exception that the code raises itself in an ``except`` block passes the caught one on. One that a call
-    raises there does not: the code had gone on to a fallback.
+    If code raises its own exception in an ``except`` block, the caught exception counts as a cause. If a
+    call of ``task`` raises there, it does not, because the code had moved on to a fallback.
 
     Args:
-        error: what has ended the attempt.
-        from_calls: the ids of the exceptions that calls have raised.
+        error: the exception that ended the attempt.
+        from_calls: the ids of the exceptions that calls of ``task`` have raised.
     """
     reasons, seen = [error], {id(error)}
     for reason in reasons:
         members = reason.exceptions if isinstance(reason, BaseExceptionGroup) else ()
         context = None if id(reason) in from_calls or members else reason.__context__
-        for one in (*members, reason.__cause__, context):
-            if one is not None and id(one) not in seen:
-                seen.add(id(one))
-                reasons.append(one)
+        for related in (*members, reason.__cause__, context):
+            if related is not None and id(related) not in seen:
+                seen.add(id(related))
+                reasons.append(related)
     return reasons
 
 
 def is_out_of_budget(error: BaseException) -> bool:
-    """Whether an exception is, or was raised from, a ``BudgetExceeded`` that a retry would pay for again.
+    """Return whether an exception is, or was caused by, a ``BudgetExceeded`` that must not be retried.
 
-    ``raise Retry(...) from`` it asks for the retry all the same.
+    A retry would pay for the call again. ``raise Retry(...) from error`` still requests the retry.
     """
-    found = list(leaves(error))
-    for one in found:
-        if one.__cause__ is not None and not isinstance(one, Retry):
-            found += [cause for cause in leaves(one.__cause__) if all(cause is not seen for seen in found)]
-    return any(isinstance(one, BudgetExceeded) and "is_final" in one.details for one in found)
+    chain = list(leaves(error))
+    for link in chain:
+        if link.__cause__ is not None and not isinstance(link, Retry):
+            chain += [cause for cause in leaves(link.__cause__) if all(cause is not seen for seen in chain)]
+    return any(isinstance(link, BudgetExceeded) and "is_final" in link.details for link in chain)
 
 
 def leaves(error: BaseException) -> Iterator[BaseException]:
-    """An exception, and all that it has in it if it is a group."""
+    """Yield an exception and, if it is a group, all of its members recursively."""
     yield error
     if isinstance(error, BaseExceptionGroup):
         for member in error.exceptions:

@@ -1,6 +1,7 @@
-"""The fingerprint of a call: a digest of its name and of the plain data among its arguments.
+"""Call fingerprints: digests of a call's name and of the plain data among its arguments.
 
-The guard compares fingerprints to notice results that reach the wrong call. They never choose an entry.
+The journal guard compares fingerprints to detect results that reach the wrong call. They are never used
+to look up an entry.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ _ITEMS_MAX: Final = 100
 
 
 def _plain(value: Any) -> Any:
-    """The fields of a Pydantic model. Other objects, such as clients, count as nothing."""
+    """Return a Pydantic model's fields, or None for any other object, such as a client."""
     return vars(value) if hasattr(type(value), "__pydantic_fields__") else None
 
 
@@ -31,9 +32,9 @@ _encode: Final = msgspec.msgpack.Encoder(enc_hook=_plain, order="deterministic")
 
 
 def fingerprint_of(name: str, function: functools.partial[Any]) -> tuple[int, bool]:
-    """A step's fingerprint, and whether its function could change the arguments behind it.
+    """Return a step's fingerprint, and whether its function could mutate the fingerprinted arguments.
 
-    A function without arguments is usually a lambda, so the texts and numbers that it closes over count.
+    A function without arguments is usually a lambda, so the strings and numbers in its closure are used.
     """
     arguments = (*function.args, *function.keywords.values())
     if not arguments and isinstance(inner := function.func, FunctionType):
@@ -47,7 +48,7 @@ def fingerprint_of(name: str, function: functools.partial[Any]) -> tuple[int, bo
 
 
 def _head(value: Any) -> Any:
-    """The first items of a long list or dict, which a loop may pass to every one of its steps."""
+    """Truncate a long list or dict, which a loop may pass to every one of its steps."""
     if type(value) in (list, tuple) and len(value) > _ITEMS_MAX:
         return value[:_ITEMS_MAX]
     if type(value) is dict and len(value) > _ITEMS_MAX:
@@ -56,21 +57,21 @@ def _head(value: Any) -> Any:
 
 
 def fingerprint_of_inputs(name: str, inputs: Sequence[Any]) -> int:
-    """The fingerprint of a group of children. Only its low bits depend on the order of the inputs."""
-    digests = [digest_of(name, (one,)) for one in inputs]
+    """Return the fingerprint of a child group. Only its low bits depend on the order of the inputs."""
+    digests = [digest_of(name, (item,)) for item in inputs]
     if not any(digests):
         return 0
     order = digest_of(name, digests) % (1 << _ORDER_BITS)
     return digest_of(name, sorted(digests)) >> _ORDER_BITS << _ORDER_BITS | order
 
 
-def is_reordered(recorded: int, asked: int) -> bool:
-    """Whether two results of ``fingerprint_of_inputs`` are of the same inputs in different orders."""
-    return bool(recorded) and recorded != asked and recorded >> _ORDER_BITS == asked >> _ORDER_BITS
+def is_reordered(recorded: int, current: int) -> bool:
+    """Return whether two child group fingerprints have the same inputs in a different order."""
+    return bool(recorded) and recorded != current and recorded >> _ORDER_BITS == current >> _ORDER_BITS
 
 
 def digest_of(name: str, arguments: Any) -> int:
-    """A digest of a place's own name and some values; 0 if there are none, or they have no plain form."""
+    """Hash a journal name, without its path, and some values. Return 0 if none are given or encodable."""
     if not arguments:
         return 0
     try:

@@ -1,4 +1,4 @@
-"""Storing what has passed one gate: the order of its events, their failures, and timers' deadlines."""
+"""Storing the events that have passed one gate: their order, their failures and timer deadlines."""
 
 from __future__ import annotations
 
@@ -22,24 +22,24 @@ if TYPE_CHECKING:
 log = logging.getLogger("flowfabric.worker")
 
 EVENTS_PER_ENTRY: Final = 500
-"""With keys of the greatest length, an entry of so many events stays below the limit for a step's result."""
+"""The maximum events per order entry, which fits the size limit of a step result with any keys."""
 
 
 class GateLog:
-    """The journal's side of the handler's gate, or of that of one try of a step.
+    """The journal's record of one gate: the handler's gate, or the gate of one try of a step.
 
     Args:
         entries: the journal's entries.
-        gate: the gate, which this opens.
-        path: that of the step; empty for the handler.
-        writer: names the release and the attempt.
-        series: names the attempt and the try, in each of which a timeout starts again.
-        may_diverge: says whether the handler has read something that differs from run to run.
+        gate: the gate, which the constructor opens.
+        path: the step's label, or an empty string for the handler.
+        writer: an id of the release and the attempt.
+        series: an id of the attempt and the try. Timeouts restart in each new series.
+        may_diverge: a function that returns whether the handler has read a value that differs between runs.
 
     Attributes:
-        given_up: the waitpoints and groups of waits that the next order entry closes.
-        cleanups: what to do for cancelled calls before that entry is written.
-        is_frozen: whether the stored order stays as it is.
+        given_up: the waitpoints and wait groups that the next order entry closes.
+        cleanups: the cleanups for cancelled calls, which run before the next order entry is written.
+        is_frozen: whether the stored order must not be changed.
     """
 
     def __init__(
@@ -64,23 +64,25 @@ class GateLog:
         self._failures: list[Failure] = []
         self._unstored: list[Failure] = []
         self._unhandled: list[Failure] = []
-        """Failures with something to do once code has gone on after them."""
+        """The failures that have a cleanup to run once the code has continued past them."""
         self._saving: asyncio.Task[None] | None = None
 
         splices: list[Splice] = []
         while entry := entries.recorded.get((self._name, len(splices))):
             splices.append(decode_splice(entry.value or b""))
         self._count = len(splices)
-        self._is_same_code = not (path or self.is_frozen) and all(one.writer == writer for one in splices)
+        self._is_same_code = not (path or self.is_frozen) and all(
+            splice.writer == writer for splice in splices
+        )
         while self.is_frozen and splices and not splices[-1].writer:
-            splices.pop()  # a rollback takes the way of the attempt that has failed
+            splices.pop()  # a rollback follows the path of the failed attempt
         events: list[Event] = []
         for splice in splices:
             events[splice.start : splice.start + splice.removed] = splice.events
         self._order = Order(events)
         gate.open(self, self._order, has_history=bool(entries.recorded), is_nested=bool(path))
 
-    # What the gate asks for
+    # The ``Store`` protocol, which the gate uses
 
     @property
     def is_strict(self) -> bool:
@@ -113,7 +115,7 @@ class GateLog:
     # Storing
 
     def add_failure(self, failure: Failure) -> None:
-        """A failure has reached the code behind the gate."""
+        """Register a failure that was delivered to the gate's code."""
         delivered = self._order.delivered
         failure.position = len(delivered) - bool(delivered and delivered[-1].key == failure.key)
         self._failures.append(failure)
@@ -123,36 +125,39 @@ class GateLog:
             self._unhandled.append(failure)
 
     def take_cleanups(self) -> list[Cleanup]:
-        """What is left to do when the code behind the gate has ended, and nothing is retried."""
-        cleanups = [*self.cleanups, *(one.on_handled for one in self._unhandled if one.on_handled)]
+        """Remove and return the pending cleanups, for when the gate's code has ended without a retry."""
+        cleanups = [
+            *self.cleanups,
+            *(failure.on_handled for failure in self._unhandled if failure.on_handled),
+        ]
         self.cleanups, self._unhandled = [], []
         return cleanups
 
     @property
     def has_cleanups(self) -> bool:
-        """Whether ``take_cleanups`` would return any."""
+        """Whether any cleanups are pending."""
         return bool(self.cleanups or self._unhandled)
 
     @property
     def is_saved(self) -> bool:
-        """Whether a later run would see all that this one has."""
+        """Whether every event that this run has seen is stored."""
         is_writing = self._saving is not None and not self._saving.done()
-        return not (is_writing or self._has_news())
+        return not (is_writing or self._has_changes())
 
-    def _has_news(self) -> bool:
+    def _has_changes(self) -> bool:
         return bool(
             self._unstored
             or self.cleanups
             or (not self.is_frozen and (self.given_up or not self._order.is_saved))
-            or (self._unhandled and any(one.is_handled for one in self._unhandled))
+            or (self._unhandled and any(failure.is_handled for failure in self._unhandled))
         )
 
     async def save(self) -> None:
-        """Store all that has passed the gate. Callers share the commit, and none of them can cancel it."""
+        """Store all delivered events. Concurrent callers share one write, and none can cancel it."""
         earlier = self._saving
         if earlier is not None and not earlier.done():
             await asyncio.shield(earlier)
-        if self._saving is earlier and self._has_news():
+        if self._saving is earlier and self._has_changes():
             self._saving = asyncio.create_task(self._write(earlier), name="flowfabric order")
             self._saving.add_done_callback(lambda task: task.cancelled() or task.exception())
         if self._saving is not None:
@@ -160,15 +165,15 @@ class GateLog:
 
     async def _write(self, earlier: asyncio.Task[None] | None) -> None:
         if earlier is not None:
-            earlier.result()  # nothing may follow an entry that was not written
+            earlier.result()  # no entry may follow an entry whose write failed
         cleanups, failures, self.cleanups, self._unstored = self.cleanups, self._unstored, [], []
-        handled = [one for one in self._unhandled if one.is_handled]
-        self._unhandled = [one for one in self._unhandled if one not in handled]
+        handled = [failure for failure in self._unhandled if failure.is_handled]
+        self._unhandled = [failure for failure in self._unhandled if failure not in handled]
         change = None
         if not self.is_frozen and (self.given_up or not self._order.is_saved):
             change = self._order.take_change()
         given_up, self.given_up = self.given_up, []
-        # A later run does not repeat the cleanups of a call that is on record as cancelled or failed.
+        # Clean up first: a re-run does not repeat the cleanups of a call stored as cancelled or failed.
         for cleanup in cleanups:
             await cleanup()
         if failures:
@@ -194,7 +199,7 @@ class GateLog:
         failure.recorded_at = self._entries.keep(entry).recorded_at
 
     async def _store_change(self, change: Change, writer: str, given_up: Sequence[str] = ()) -> None:
-        """Write order entries one after the other. Each leaves an order that a later run can follow."""
+        """Write a change as a series of order entries. Each leaves an order that a re-run can follow."""
         start, removed, events = change
         for offset in range(0, max(len(events), len(given_up), 1), EVENTS_PER_ENTRY):
             part = slice(offset, offset + EVENTS_PER_ENTRY)
@@ -206,7 +211,7 @@ class GateLog:
             start, removed = start + count, removed - replaced
 
     async def record_deadline(self, timer: Timer, now_ms: int) -> None:
-        """Record when a timer is due, so that it fires although the handler leaves its worker."""
+        """Record a timer's deadline, so that it fires even if the handler leaves its worker."""
         left_ms = round((timer.when() - self.gate.run.loop.time()) * 1_000)
         due_at = max(now_ms + left_ms, timer.not_before)
         timer.due_at = (await self._entries.record_sleep(self._timer_place(timer.key), due_at)).wake_at
@@ -215,10 +220,10 @@ class GateLog:
         return f"{ORDER}timer {_digest(f'{self._series}/{key}')}", 0
 
     async def end_attempt(self, reasons: Sequence[BaseException]) -> None:
-        """Record which calls and timers the next attempt, or the next try, begins anew.
+        """Record which calls and timers the next attempt or try starts again.
 
         Args:
-            reasons: the exception that has ended this one, with those that have led to it.
+            reasons: the exception that ended this attempt or try, and the exceptions that led to it.
         """
         was_frozen, self.is_frozen, self._unstored = self.is_frozen, True, []
         if self._saving is not None:
@@ -230,18 +235,18 @@ class GateLog:
             and self._entries.leased.lease.has_compensations
             and not (was_frozen or self._order.is_saved)
         ):
-            await self._store_change(self._order.take_change(), self._writer)  # a rollback has to meet them
-        positions = [*(one.position for one in failures), *(one.fired_at[1] for one in timers)]
-        keys = {one.key for one in failures} | {one.key for one in timers}
-        stored_timers = [one for one in timers if one.fired_at[1] < self._order.saved]
+            await self._store_change(self._order.take_change(), self._writer)  # a rollback must see them fire
+        positions = [*(failure.position for failure in failures), *(timer.fired_at[1] for timer in timers)]
+        keys = {failure.key for failure in failures} | {timer.key for timer in timers}
+        stored_timers = [timer for timer in timers if timer.fired_at[1] < self._order.saved]
         change = self._order.cut(min(positions, default=self._order.saved), keys)
         if change is not None and not was_frozen:
             await self._store_change(change, "")
-        # A note's value says since when the handler has reacted to the failure; see ``versions``.
-        notes = [(beside((one.key, 0), BEGUN_ANEW, self._count), 0) for one in stored_timers]
-        for one in failures:
-            if one.recorded_at is not None:
-                notes += [(note, one.recorded_at) for note in (*one.inner_notes, one.note)]
+        # A marker's value is the time from which the handler reacted to the failure; see ``versions``.
+        notes = [(beside((timer.key, 0), BEGUN_ANEW, self._count), 0) for timer in stored_timers]
+        for failure in failures:
+            if failure.recorded_at is not None:
+                notes += [(note, failure.recorded_at) for note in (*failure.inner_notes, failure.note)]
         await asyncio.gather(*(self._entries.record_note(*note) for note in dict(notes).items()))
 
 

@@ -1,12 +1,10 @@
 """Groups of branches: ``gather``, ``race``, ``quorum`` and ``map``.
 
-The rules this module keeps:
-
-- A member's places are named by its group's place and its position, so it finds them whatever ran faster.
-- A group is handler code: later runs run all its members again, and the gate repeats what each has seen.
-- Once it is decided, no member begins anything. After a failure, steps that are running get time to finish.
-- The winners of a race are recorded too, so that no deployment or retry can change them.
-- The children of a failed group are cancelled only once the handler goes on, for a retry needs them.
+- A member's journal keys derive from the group's key and the member's index, so timing does not affect them.
+- A group is handler code: a re-run runs all members again, and the gate repeats each member's events.
+- Once a group is decided, no member starts a new call. After a failure, running steps get time to finish.
+- The winners of a race are recorded, so that no deployment or retry can change them.
+- A failed group's children are cancelled only once the handler continues, because a retry needs them.
 """
 
 from __future__ import annotations
@@ -40,12 +38,12 @@ if TYPE_CHECKING:
     from flowfabric.task.journal import JournalCall
 
 Start = Callable[[], Awaitable[Any]]
-"""Begins what a member does."""
+"""A function that starts the work of a group member."""
 
 LOOK_S: Final = 0.002
 
 CHILDREN_CANCELLED: Final = " children cancelled"
-"""What follows a group's place in the name of the note that the children of its losers are cancelled."""
+"""The suffix of the marker that the children of a group's losers have been cancelled."""
 
 
 async def gather(task: Claimed, branches: Sequence[Awaitable[Any]], *, return_exceptions: bool) -> list[Any]:
@@ -57,12 +55,14 @@ async def gather(task: Claimed, branches: Sequence[Awaitable[Any]], *, return_ex
 
 
 async def quorum(task: Claimed, name: str, k: int, branches: Sequence[Awaitable[Any]]) -> list[Any]:
-    """See ``Task.quorum``; a race is a quorum of one."""
+    """See ``Task.quorum``. A race is a quorum of one."""
     try:
         if not branches:
             raise arguments.refusal("branches", branches, "at least one branch")
         if type(k) is not int or not 1 <= k <= len(branches):
-            raise arguments.refusal("k", k, f"a number from 1 to that of the branches, {len(branches)}")
+            raise arguments.refusal(
+                "k", k, f"a whole number from 1 to {len(branches)}, the number of branches"
+            )
         return await Group(task, name, _starts(branches)).first(k)
     finally:
         _discard(branches)
@@ -77,7 +77,7 @@ async def map_items(
     return_exceptions: bool,
     invoke: Invoke | None = None,
 ) -> list[Any]:
-    """See ``Task.map``. All its steps pass the gate as one call, since no handler code runs between them."""
+    """See ``Task.map``. Its steps pass the gate as one call, since no handler code runs between them."""
     if concurrency is not None and (type(concurrency) is not int or concurrency < 1):
         raise arguments.refusal("concurrency", concurrency, "a whole number, 1 or more")
     if is_handler(function):
@@ -102,35 +102,38 @@ async def map_items(
         except Exception:
             if return_exceptions and call.failure is not None and call.log is not None:
                 call.log.add_failure(call.failure)
-                await journal.save(call.log)  # the others may take long
+                await journal.save(call.log)  # the other items may take a long time
             raise
 
     group = Group(
         task, "map", [functools.partial(step, item) for item in in_order(items, "items")], concurrency
     )
-    async with journal.call(group.place) as own:
-        own.on_handled, own.on_cancel = group.close, functools.partial(group.give_up, own)
-        await own.raise_stored_failure()
+    async with journal.call(group.place) as map_call:
+        map_call.on_handled, map_call.on_cancel = group.close, functools.partial(group.give_up, map_call)
+        await map_call.raise_stored_failure()
         return await group.outcomes(return_exceptions=return_exceptions)
 
 
-def is_handler(given: object) -> bool:
-    """Whether something is a handler, or the kind of one."""
-    return isinstance(given, (Handler, str))
+def is_handler(value: object) -> bool:
+    """Return whether a value is a handler or the name of a kind."""
+    return isinstance(value, (Handler, str))
 
 
-def in_order(given: Iterable[Any], name: str) -> list[Any]:
-    """Refuse a set: another process finds another order in it, and would mix up the recorded results."""
-    if isinstance(given, (set, frozenset)):
-        raise arguments.refusal(name, type(given), "the same order in every run, such as a sorted list")
-    return list(given)
+def in_order(values: Iterable[Any], name: str) -> list[Any]:
+    """Return the values as a list. Refuse a set, whose order differs between processes.
+
+    A different order would give the recorded results to the wrong items.
+    """
+    if isinstance(values, (set, frozenset)):
+        raise arguments.refusal(name, type(values), "the same order in every run, such as a sorted list")
+    return list(values)
 
 
 class Group:
     """One call of ``gather``, ``race``, ``quorum`` or ``map``.
 
     Attributes:
-        place: its place in the journal.
+        place: the group's journal key.
     """
 
     def __init__(
@@ -154,24 +157,24 @@ class Group:
         self._changed = Join()
 
     async def all(self, *, return_exceptions: bool) -> list[Any]:
-        """The outcome of every member, or else the first failure."""
+        """Return the outcomes of all members, or raise the first failure."""
         await self._raise_stored_failure()
         with self._closed_on_failure():
             return await self.outcomes(return_exceptions=return_exceptions)
 
     async def outcomes(self, *, return_exceptions: bool) -> list[Any]:
-        """The same for a caller that deals with a failure itself."""
+        """Run all members like ``all``, but leave storing a failure and cleaning up to the caller."""
         count = len(self._starts)
         await self._run(needed=count, tolerated=count if return_exceptions else 0)
         if self._failures and not return_exceptions:
             raise next(iter(self._failures.values()))
         if any(isinstance(error, asyncio.CancelledError) for error in self._failures.values()):
-            self._journal.require_unstopped(self._branch)  # members that were stopped with it have no outcome
+            self._journal.require_unstopped(self._branch)  # members stopped with the branch have no outcome
         outcomes = self._results | self._failures
         return [outcomes[index] for index in range(count)]
 
     async def first(self, k: int) -> list[Any]:
-        """The results of the first members that succeed, in the order of their positions."""
+        """Return the results of the first ``k`` members that succeed, in member order."""
         journal, count = self._journal, len(self._starts)
         entry = journal.get(self.place, JournalKind.STEP)
         if entry is None:
@@ -197,7 +200,7 @@ class Group:
         return [self._results[index] for index in winners]
 
     async def _repeat(self, winners: list[int]) -> None:
-        """Run a race whose winners an earlier run has recorded."""
+        """Re-run a race whose winners an earlier run has recorded."""
         if max(winners) >= len(self._starts):
             self._task._leased.hold_back(
                 f"branch {max(winners)} has won {self._path!r}, and is not there any more"
@@ -209,7 +212,10 @@ class Group:
             raise next(iter(self._failures.values()))
 
     async def _raise_stored_failure(self) -> None:
-        """Raise a failure that format 2 has stored for the whole group. Its members are only replayed."""
+        """Raise a failure that store format 2 recorded for the whole group.
+
+        The members run only to repeat their recorded calls.
+        """
         entry = self._journal.recorded.get(beside(self.place, FAILED, self._round))
         if entry is None:
             return
@@ -257,7 +263,7 @@ class Group:
     def _start(self, index: int) -> None:
         member, path = self._members[index], f"{self._path}/{index} > "
         running = begin_member(self._branch, member, path, self._run_member(index))
-        if not running.done():  # an eager task factory may have run all of it
+        if not running.done():  # an eager task factory may already have finished it
             self._running[index] = running
             member.is_stopped = self._is_decided
 
@@ -266,8 +272,8 @@ class Group:
         try:
             try:
                 result = await self._starts[index]()
-            except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 - it is the member's outcome
-                self._task._leased.require()  # a handler that leaves cancels its waits, which have not failed
+            except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 - the error is the member's outcome
+                self._task._leased.require()  # waits cancelled by a suspending handler have not failed
                 if counts and not self._is_decided:
                     self._failures[index] = error
             else:
@@ -275,7 +281,7 @@ class Group:
                     self._results[index] = result
         except GeneratorExit:
             raise
-        except BaseException as error:  # noqa: BLE001 - it is raised where the group is awaited
+        except BaseException as error:  # noqa: BLE001 - re-raised where the group is awaited
             if isinstance(error, Interrupt) or not self._is_decided:
                 self._interrupt = self._interrupt or error
         self._running.pop(index, None)
@@ -285,16 +291,16 @@ class Group:
         self._changed.wake()
 
     def _decide(self) -> None:
-        """From here on no outcome counts, and no member begins anything."""
+        """Mark the group as decided: later outcomes are ignored, and no member starts a new call."""
         if not self._is_decided:
             self._is_decided = True
             for index in self._running:
                 self._members[index].is_stopped = True
 
     async def _let_steps_finish(self) -> None:
-        """Wait until the other members have their results, so that they can register compensations.
+        """Wait until the other members' steps have finished, so that they can register compensations.
 
-        That takes another time in each run, so it is a call, and later runs find its end in the order.
+        The duration differs between runs, so the wait is a gated call whose end is stored in the event order.
         """
         run = self._task._run
         until = time.monotonic() + (GRACE_S if len(self._failures) > self._tolerated else 0.0)
@@ -309,11 +315,11 @@ class Group:
                 call.log.gate.stop_looking(call)
             if call.listed is None or call.listed.flags & Flag.HINT:
                 for member in [self._members[index] for index in self._running]:
-                    while is_at_work(member):  # noqa: ASYNC110 - threads too
+                    while is_at_work(member):  # noqa: ASYNC110 - threads must be polled too
                         await asyncio.sleep(LOOK_S)
 
     async def _stop_the_rest(self) -> None:
-        """Cancel the members that still run, and wait until they have ended."""
+        """Cancel the members that are still running, and wait until they have ended."""
         self._decide()
         for index in self._running:
             self._members[index].stop()
@@ -321,7 +327,7 @@ class Group:
             await asyncio.wait(list(self._running.values()))
 
     def give_up(self, call: JournalCall) -> None:
-        """Close the waits and children of a cancelled ``map``. Later runs begin none of its steps."""
+        """Close the waits and children of a cancelled ``map``. Re-runs start none of its steps."""
         assert call.log is not None
         call.log.given_up.append(self._label)
         call.log.cleanups.append(self.close)
@@ -331,8 +337,8 @@ class Group:
         await self._cancel_children(beside(self.place, CLOSED, self._round))
 
     async def _cancel_children(self, note: Place) -> None:
-        """Cancel the children of the members that have no result, unless an earlier run has got that far."""
-        lost = [one.label for index, one in enumerate(self._members) if index not in self._results]
+        """Cancel the children of members without a result, unless an earlier run has already done so."""
+        lost = [member.label for index, member in enumerate(self._members) if index not in self._results]
         if note not in self._journal.recorded and await cancel_children_of(self._task, lost):
             await self._journal.record_note(note)
 
@@ -348,13 +354,13 @@ def _starts(branches: Sequence[Awaitable[Any]]) -> list[Start]:
 
 
 def _discard(branches: Iterable[Any]) -> None:
-    """Close the branches that were never begun, with those that were handed to them, so that none warns."""
+    """Close unstarted coroutines, and those passed to them, to avoid "never awaited" warnings."""
     for branch in branches:
         if isinstance(branch, (list, tuple)):
-            _discard(one for one in branch if inspect.iscoroutine(one))
+            _discard(item for item in branch if inspect.iscoroutine(item))
         elif inspect.iscoroutine(branch) and inspect.getcoroutinestate(branch) == inspect.CORO_CREATED:
-            given = inspect.getcoroutinelocals(branch).values()
-            _discard([one for one in given if not asyncio.isfuture(one)])
+            values = inspect.getcoroutinelocals(branch).values()
+            _discard([value for value in values if not asyncio.isfuture(value)])
             branch.close()
         elif asyncio.isfuture(branch):
             branch.cancel()

@@ -1,12 +1,12 @@
-"""The journal of one handler run, which ``Task`` and ``SyncTask`` share.
+"""The journal of one handler run, shared by ``Task`` and ``SyncTask``.
 
-Every call of ``task`` has the same life, and ``steps.py`` shows it in full:
+Every call of ``task`` has the same life cycle, which ``steps.py`` shows in full:
 
-1. ``next_place`` names it.
-2. Inside ``async with journal.call(place)``, ``find`` looks it up.
-3. If it is new, ``begin`` waits until earlier runs are caught up with, and stores what this run has seen.
-4. Its outcome is recorded.
-5. The end of the block delivers the outcome through the gate.
+1. ``next_place`` allocates the call's journal key.
+2. Inside ``async with journal.call(key)``, ``find`` looks up the call's entry.
+3. For a new call, ``begin`` waits until this run has caught up with earlier runs, and stores its events.
+4. The call's outcome is recorded.
+5. Leaving the block delivers the outcome through the gate.
 """
 
 from __future__ import annotations
@@ -45,20 +45,21 @@ if TYPE_CHECKING:
 
 
 class Journal(Entries):
-    """The places of one run of a handler, and the order in which their outcomes reach it.
+    """The journal keys of one handler run, and the order in which their outcomes reach the handler.
 
     Args:
-        leased: the engine under the run's lease.
-        entries: what earlier runs have recorded.
-        run: the run, whose root branch gets a gate.
+        leased: the engine, used under the run's lease.
+        entries: the entries that earlier runs have recorded.
+        run: the handler run. The constructor gives its root branch a gate.
         code: the deployment that runs the handler.
 
     Attributes:
-        claimed_at: when the run began by the store's clock; in a rollback, when that was asked for.
-        release: names the code and its version.
-        root_log: stores what passes the handler's own gate.
-        logs: that one, and those of the steps that are running and have made calls.
-        leaving: held while the lease is given up: whatever a branch began then would not be recorded.
+        claimed_at: the run's start time by the store's clock. In a rollback, the time of the rollback
+            request.
+        release: an id of the code and the handler's version.
+        root_log: the log of the handler's own gate.
+        logs: the root log, and the logs of the running steps that have made calls.
+        leaving: a lock held while the lease is released, since a call started then would not be recorded.
     """
 
     def __init__(
@@ -69,7 +70,7 @@ class Journal(Entries):
         self.run, self.root = run, run.root
         self.tracing = code.tracing
         self.own_names: dict[str, str] = {}
-        """With tracing, the caller's name for each place. The journal's name may be a digest."""
+        """The caller's name for each journal name, which may be a digest. Filled only for tracing."""
         self.claimed_at = self.now_ms if claim.rollback is None else claim.rollback.requested_at
         self.ordinals: dict[str, int] = {}
         self.guard = JournalGuard(self, entries, self.ordinals, version=code.version)
@@ -81,21 +82,21 @@ class Journal(Entries):
         self.release = f"{code.release}/{code.version}"
         self._writer = hashlib.blake2b(f"{self.release}/{self._series}".encode(), digest_size=4).hexdigest()
         self._used_once: set[str] = set()
-        """Names that were used by calls in no known order. They must not be used again."""
+        """The names used by unordered calls, which must not be used again."""
         self._origins: dict[int, tuple[BaseException, str]] = {}
-        """The exceptions that calls have raised, by their ids, each with the name of the innermost call."""
+        """The exceptions that calls have raised, by id, each with the name of the innermost call."""
         self.root.gate = Gate(run, run.task if claim.rollback is None else None)
         self.root_log = self.log_of(self.root)
 
     def branch(self) -> Branch:
-        """The branch that is calling. Code that has none of this run calls in no known order."""
+        """Return the calling branch, or a new unordered branch for code outside this run's branches."""
         branch = active_branch.get()
         if branch is not None and branch.run is self.run:
             return branch
         return Branch(self.run, "", NOBODY, self.root)
 
     def log_of(self, branch: Branch) -> GateLog:
-        """The log of a branch's gate. That of a step is opened by the first call inside it."""
+        """Return the log of a branch's gate. A step's log is created by the first call inside the step."""
         gate = branch.gate
         assert gate is not None
         if isinstance(gate.store, GateLog):
@@ -106,23 +107,23 @@ class Journal(Entries):
             gate,
             path=label_of(tries[-1].place) if tries else "",
             writer=self._writer,
-            series="/".join([self._series, *(str(one.index) for one in tries)]),
+            series="/".join([self._series, *(str(enclosing.index) for enclosing in tries)]),
             may_diverge=self.guard.may_diverge,
         )
         return self.logs[gate]
 
-    # Places
+    # Journal keys
 
     def next_place(self, name: str, *, alike: str = "") -> Place:
-        """The journal's name and ordinal for the next use of a name in the branch that calls.
+        """Allocate the journal key for the next use of a name in the calling branch.
 
         Args:
-            name: what the caller says.
-            alike: what uses have in common that may take each other's places. They are told apart by it
-                where the order of the calls is not known.
+            name: the name that the caller gave.
+            alike: a text shared by interchangeable uses of the name. It is added to the name if the call is
+                unordered, to tell different uses apart.
 
         Raises:
-            JournalMismatch: the name was used before, and the next run may have another order of its uses.
+            JournalMismatch: the name was already used, and a re-run may make those uses in another order.
         """
         branch = self.branch()
         is_in_order = branch.is_calling
@@ -147,13 +148,16 @@ class Journal(Entries):
         return full_name, ordinal
 
     def rewind(self, names: set[str]) -> None:
-        """Let the next try of a step find the places that the last one has used."""
+        """Reset the ordinals of these names, so that a step's next try gets the same journal keys."""
         for name in names:
             self.ordinals.pop(name, None)
             self._used_once.discard(name)
 
     def find(self, place: Place, kind: JournalKind) -> JournalEntry | None:
-        """Look up the entry of the current call. If there is none, ``begin`` compares it with the journal."""
+        """Look up the current call's entry.
+
+        If there is none, ``begin`` will have the guard check the call.
+        """
         entry = self.get(place, kind)
         if isinstance(call := current_call.get(), JournalCall):
             if entry is None:
@@ -166,22 +170,25 @@ class Journal(Entries):
     # Calls
 
     def call(self, place: Place, *, is_optional: bool = False) -> JournalCall:
-        """The ``async with`` block of a call that has a place. A deployment may remove an optional one."""
+        """Return the context manager for a journalled call. A deployment may remove an optional call."""
         return JournalCall(self, place, label_of(place), is_optional=is_optional)
 
     def unjournalled(self, kind: str) -> JournalCall:
-        """The same for a call without a place, such as ``emit``. Only its position in the order is stored."""
+        """Return the context manager for a call without a journal key, such as ``emit``.
+
+        Only the call's position in the event order is stored.
+        """
         return JournalCall(self, None, kind, is_optional=True)
 
     async def begin(self, *, is_wait: bool = False) -> None:
-        """Return once the current call may have an effect, or may begin to wait.
+        """Wait until the current call may have an effect or start to wait.
 
-        All that earlier runs have seen is delivered by then, and all that this run has seen is stored.
+        By then, all events of earlier runs are delivered, and all events of this run are stored.
 
         Raises:
-            LeaseLostInterrupt: the handler has ended, or another worker runs it now.
-            HeldBackInterrupt: the code does not fit the journal.
-            CancelledError: this branch has lost, or the execution is rolled back.
+            LeaseLostInterrupt: the handler has ended, or another worker is running the execution.
+            HeldBackInterrupt: the code does not match the journal.
+            CancelledError: this branch has lost a race, or the execution is being rolled back.
         """
         call = current_call.get()
         assert isinstance(call, JournalCall)
@@ -191,11 +198,11 @@ class Journal(Entries):
             await log.gate.begin(call.gated, is_wait=is_wait)
         replay = self.compensations.replaying()
         if replay or (
-            branch.scopes and any(isinstance(one, Member) and one.has_lost for one in branch.scopes)
+            branch.scopes and any(isinstance(scope, Member) and scope.has_lost for scope in branch.scopes)
         ):
             if log is not None:
                 log.gate.stop_looking(call.gated)
-            await (park(replay) if replay else Join())  # until the rollback, or its group, cancels it
+            await (park(replay) if replay else Join())  # until the rollback or the group cancels it
         if log is not None:
             await self._require_fit(call, log.gate)
         await self.save(log)
@@ -208,13 +215,13 @@ class Journal(Entries):
             raise LeaseLostInterrupt("the handler had ended before this call")
 
     def require_unstopped(self, branch: Branch) -> None:
-        """Refuse a branch that has lost, and any branch once the lease is gone."""
+        """Raise if the lease is gone or the branch was stopped, as after losing a race."""
         self.leased.require()
         if branch.scopes and branch.is_stopped:
             raise asyncio.CancelledError
 
     async def save(self, log: GateLog | None) -> None:
-        """Store what has passed a gate, and return unless the handler has left meanwhile."""
+        """Store a gate's delivered events. Raise if the handler releases its lease meanwhile."""
         while True:
             if self.leaving.locked():
                 async with self.leaving:
@@ -225,12 +232,12 @@ class Journal(Entries):
                 return
 
     async def _require_fit(self, call: JournalCall, gate: Gate) -> None:
-        """Hold the execution back if the code does not fit the journal, or this Python lacks a hook."""
+        """Hold the execution back if the code does not match the journal or needs a broken asyncio hook."""
         place, call.new_place = call.new_place, None
-        # Only the stored order tells the steps of the handler's own threads from those of its branches.
-        is_judged = call.branch.is_calling and not call.branch.is_in_step
-        is_judged = is_judged and (not self._used_once or bool(gate.order.optional))
-        if place is not None and self.guard.has_records and is_judged and not gate.has_history_ready:
+        # Only the stored order distinguishes steps in the handler's own threads from steps in its branches.
+        is_checked = call.branch.is_calling and not call.branch.is_in_step
+        is_checked = is_checked and (not self._used_once or bool(gate.order.optional))
+        if place is not None and self.guard.has_records and is_checked and not gate.has_history_ready:
             await self.guard.verify(place, call.branch)
         if not self._broken_hooks:
             return
@@ -249,11 +256,11 @@ class Journal(Entries):
     # Failures
 
     def note_origin(self, error: BaseException, name: str) -> None:
-        """A call has raised an exception."""
+        """Remember which call raised an exception."""
         self._origins.setdefault(id(error), (error, name))
 
     def step_of(self, error: BaseException) -> str:
-        """The name of the call that an exception, its cause, or a member of its group has come from."""
+        """Return the name of the call that raised an exception, its cause or one of its group members."""
         for leaf in leaves(error):
             for raised in (leaf, leaf.__cause__):
                 if id(raised) in self._origins:
@@ -261,13 +268,13 @@ class Journal(Entries):
         return ""
 
     async def end_attempt(self, log: GateLog, error: BaseException) -> None:
-        """Record which calls behind a gate are retried, now that an exception has ended its code."""
+        """Record which of a gate's calls are retried, after an exception has ended the gate's code."""
         if not self.leased.is_ending():
             with engine_code():
                 await log.end_attempt(reasons_of(error, self._origins))
 
     async def end_run(self) -> None:
-        """The handler has returned, so it has handled every failure. Close what those have left open."""
+        """Close the waits and children of failed calls, which count as handled once the handler returns."""
         if self.root_log.has_cleanups:
             self.root.went_on_at = next_tick()
             with engine_code():
@@ -275,15 +282,15 @@ class Journal(Entries):
 
 
 class JournalCall(Call):
-    """One call of ``task``, as an ``async with`` block whose end passes the gate.
+    """One call of ``task``, as an ``async with`` block whose exit passes the gate.
 
-    A call that another one makes for itself, as ``map`` does with its steps, is a part of that one.
+    A call made internally by another call, such as a step of ``map``, is part of that outer call.
 
     Attributes:
-        log: that of the gate which it passes; None for an unjournalled call that passes none.
-        gated: the call that passes the gate: this one, or the one that it is a part of.
-        new_place: its place if the journal has no entry there, until the guard has judged that.
-        failure: the exception that it has raised, if a retry would begin the call anew.
+        log: the log of the call's gate, or None for an unjournalled call that bypasses the gate.
+        gated: the call that passes the gate: this call, or the outer call that it is part of.
+        new_place: the call's journal key if it has no entry yet, until the guard has checked it.
+        failure: the call's failure, if a retry would execute the call again.
     """
 
     branch: Branch
@@ -301,7 +308,7 @@ class JournalCall(Call):
 
     @property
     def gated(self) -> JournalCall:
-        """See the class."""
+        """The call that passes the gate: this call, or the outer call that it is part of."""
         return self._outer or self
 
     async def __aenter__(self) -> Self:
@@ -315,15 +322,15 @@ class JournalCall(Call):
         if self._outer is not None:
             self.log = self._outer.log
             return self
-        is_known = branch.is_calling
+        is_ordered = branch.is_calling
         if self.is_journalled:
             branch.go_on()
-        elif gate.store is None or not is_known or not gate.line(branch.path).count_call(self.key):
+        elif gate.store is None or not is_ordered or not gate.line(branch.path).count_call(self.key):
             return self
         else:
             self.key = gate.line(branch.path).next_key(self.key)
         self.log = journal.log_of(branch)
-        if not is_known:  # nothing says what else goes on, or whether a later run makes this call
+        if not is_ordered:  # other code may run concurrently, and a re-run may omit this call
             self.is_optional = self._is_beside = True
             gate.add_branch(branch.path, branch.path)
         gate.enter(self)
@@ -332,8 +339,8 @@ class JournalCall(Call):
     async def __aexit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
         journal, log = self._journal, self.log
         is_gated = log is not None and self._outer is None
-        # From here on it is handler code again, so the gate sees a cancellation that is on its way to it.
-        with suppress(ValueError):  # the garbage collector closes a coroutine in any context
+        # Switch back to handler code now, so that the gate sees a cancellation that is about to arrive.
+        with suppress(ValueError):  # the garbage collector may close a coroutine in another context
             current_call.reset(self._token)
         try:
             if isinstance(error, (Interrupt, GeneratorExit)):
@@ -360,7 +367,7 @@ class JournalCall(Call):
             self._report_failure()
 
     def deliver(self) -> None:
-        """Its failure is stored with the first order entry that lists it."""
+        """Deliver the call. A failure is stored together with the first order entry that lists the call."""
         super().deliver()
         if not (self.is_cancelled or isinstance(self.error, Interrupt)):
             self._report_failure()
@@ -372,7 +379,7 @@ class JournalCall(Call):
                 self.log.add_failure(self.failure)
 
     def was_acted_on(self, entry: JournalEntry) -> bool:
-        """Whether an earlier run has gone on with the answer in a wait's entry, and so has accepted it."""
+        """Return whether an earlier run continued with the answer in a wait's entry, and so accepted it."""
         journal = self._journal
         if (entry.name, entry.ordinal + PLACES_OF_ONE_WAIT) in journal.recorded:
             return False
@@ -381,17 +388,17 @@ class JournalCall(Call):
         return self.is_alone and journal.guard.has_unasked_since(entry.recorded_at)
 
     def remembered(self, value: Any) -> Any:
-        """The value that an earlier run has got from this unjournalled call, or else this one."""
+        """Return the value that this unjournalled call had in an earlier run, or else keep ``value``."""
         if self.log is None or self.branch.is_in_step:
             return value
         self.value = value if self.listed is None or self.listed.value is None else self.listed.value
         return self.value
 
     async def raise_stored_failure(self, function: Any = None) -> None:
-        """Raise the failure that an earlier run has stored for this call. If there is none, store the next.
+        """Raise the failure that an earlier run stored for this call, or prepare to store a new failure.
 
         Args:
-            function: that of a step, whose variables and imports lead to the exception's class.
+            function: the step's function, whose variables and imports are searched for the exception's class.
         """
         journal, place = self._journal, self._place
         assert place is not None
@@ -412,13 +419,13 @@ class JournalCall(Call):
         raise error
 
     async def expect_cancellation(self, after_ms: int) -> None:
-        """Give the code time to cancel this call as it did before. Format 2 did not store the order."""
+        """Give the code time to cancel this call again. Store format 2 did not record the event order."""
         assert self.log is not None
         self.log.gate.stop_looking(self.gated)
         await asyncio.sleep(1.0 + 2 * after_ms / 1_000)
 
     def fails_with(self, error: BaseException) -> None:
-        """Have an exception stored for later runs. Call it after ``raise_stored_failure``."""
+        """Mark an exception to be stored for re-runs. Call this after ``raise_stored_failure``."""
         assert self._place is not None
         assert self._stored_at is not None
         self.failure = Failure(
@@ -434,7 +441,7 @@ class JournalCall(Call):
     def fails_again(
         self, error: BaseException, note: Place, recorded_at: int, inner_notes: Sequence[Place] = ()
     ) -> None:
-        """The call ends with an exception that later runs get too, until a retry records ``note``."""
+        """Fail the call with an exception that re-runs also get, until a retry records ``note``."""
         assert self._place is not None
         self._stored_at = None
         self.failure = Failure(
@@ -449,5 +456,5 @@ class JournalCall(Call):
 
 
 def waits_label(place: Place) -> str:
-    """The group that the waits inside a step belong to, by which they are closed when the step is over."""
+    """Return the label that groups the waits inside a step, so that they are closed when the step ends."""
     return shortened(label_of(place))

@@ -1,9 +1,10 @@
-"""One lease of a worker, and the engine as its holder uses it.
+"""A worker's lease on one execution, and the engine commands sent under that lease.
 
-The rules it keeps: an outage never reaches the handler (see ``engine.outages``). Its calls wait; if one alone
-keeps failing while the lease is renewed, the execution is held back, which uses no retry.
-What the store refuses because somebody else has the work ends the handler. The clock ends nothing: whoever
-comes back after a pause in which the lease has run out asks first, before anything new begins.
+- An outage never reaches the handler; its calls wait instead (see ``engine.outages``). If a single call keeps
+  failing while lease renewals succeed, the execution is held back, which uses no retry.
+- The handler ends when the store refuses a command because another worker owns the execution.
+- The local clock never ends a handler. If the lease may have expired during a pause, the worker checks with
+  the store before it starts new work.
 """
 
 from __future__ import annotations
@@ -40,25 +41,25 @@ LEASE_LOST: Final = (
     errors.ExecutionNotFound,
     errors.StoreReplaced,
 )
-"""Refusals that tell a worker that its lease is gone, the last one together with the store that gave it."""
+"""The errors that mean that the lease is gone. With ``StoreReplaced``, its store is gone too."""
 
 PATIENCE_S: Final = 60.0
-"""How long one call may keep failing while the store renews its lease, unless the error promises to pass."""
+"""How long a call may keep failing with a non-transient error while lease renewals succeed."""
 
 
 class Lease:
-    """How long a lease lasts, by the clocks of its holder.
+    """A lease and its remaining time, as measured by the worker's clocks.
 
-    They count from before the claim or the renewal was sent, so they are never behind the store's. The wall
-    clock counts too, since the other one stands still while a machine sleeps.
+    The time counts from before the claim or renewal was sent, so the lease never expires later here than in
+    the store. The wall clock is checked too, since the monotonic clock stops while a machine sleeps.
 
     Attributes:
-        asked_at: when the claim or the last renewal was sent, on the monotonic clock.
-        alone: whether nothing else runs in this process.
-        is_abandoned: whether its worker counts as dead although the process lives; see ``Worker.abandon``.
-        has_compensations: whether the execution may have to be rolled back.
-        is_given_up: whether the handler has returned it in order to wait.
-        must_stop: whether the store has said that nothing new may begin under this lease.
+        asked_at: the monotonic time at which the claim or the last renewal was sent.
+        alone: whether this execution is the only one running in the process.
+        is_abandoned: whether the worker counts as dead although its process lives; see ``Worker.abandon``.
+        has_compensations: whether the execution may need a rollback.
+        is_given_up: whether the handler has released the lease in order to wait.
+        must_stop: whether the store has forbidden new work under this lease.
     """
 
     def __init__(self, claim: ClaimedWork, asked_at: float) -> None:
@@ -70,12 +71,12 @@ class Lease:
         self.keep(asked_at)
 
     def keep(self, asked_at: float) -> None:
-        """Count anew, from before a renewal was sent."""
+        """Restart the lease's time from the moment at which a renewal was sent."""
         self.asked_at = asked_at
         self._asked_at_by_the_wall = time.time() - (time.monotonic() - asked_at)
 
     def has_run_out(self) -> bool:
-        """Whether somebody else may have taken the work by now."""
+        """Return whether the lease may have expired, so that another worker may own the execution."""
         return (
             self.is_abandoned
             or time.monotonic() - self.asked_at >= self._ttl_s
@@ -83,17 +84,17 @@ class Lease:
         )
 
     def fails_alone(self, error: Exception, since: float) -> bool:
-        """Whether a call has failed for long, since this monotonic time, although renewals succeed."""
-        passes = isinstance(error, errors.StoreFull) or getattr(error, "retryable", False)
-        return not passes and self.asked_at - since >= PATIENCE_S
+        """Return whether a call has failed for too long since ``since``, although renewals succeed."""
+        is_transient = isinstance(error, errors.StoreFull) or getattr(error, "retryable", False)
+        return not is_transient and self.asked_at - since >= PATIENCE_S
 
     @property
     def is_stopped(self) -> bool:
-        """Whether its worker has stopped the handler."""
+        """Whether the worker has stopped the handler."""
         return False
 
     def renewal(self) -> RenewLeaseArgs:
-        """The command that renews it."""
+        """Return the command that renews the lease."""
         return RenewLeaseArgs(
             execution_id=self.claim.execution_id,
             attempt_index=self.claim.attempt_index,
@@ -104,23 +105,23 @@ class Lease:
 
 
 class LeasedEngine:
-    """Sends the commands of one task.
+    """The engine as one handler run uses it: commands are sent under its lease and retried in outages.
 
     Attributes:
-        gone: True once the lease is lost or given up. From then on nothing is sent.
-        held_back: why this version of the code cannot go on; None if it can.
-        has_begun: False if the handler could not even be called, and its journal is empty.
-        namespace: the namespace that the task works in.
-        lease: under which it works.
-        notifier: wakes those who wait for something in this process.
+        gone: whether the lease is lost or released. No fenced command is sent after that.
+        held_back: the reason why this version of the code cannot continue, or None.
+        has_begun: False if the handler could not be called at all and its journal is empty.
+        namespace: the execution's namespace.
+        lease: the lease under which commands are sent.
+        notifier: the engine's notifier, which wakes waiters in this process.
     """
 
     def __init__(self, engine: AnyEngine, namespace: str, lease: Lease, outage: Outage) -> None:
         self.gone = False
         self.failure_step = ""
-        """The step whose error has ended the handler, if one has."""
+        """The name of the step whose error ended the handler, if any."""
         self.unreached_steps = ""
-        """The recorded steps that the handler did not reach before it returned, in words."""
+        """A description of the recorded steps that the handler did not reach before it returned."""
         self.held_back: str | None = None
         self.has_begun = True
         self.namespace = namespace
@@ -130,11 +131,11 @@ class LeasedEngine:
         self.notifier = engine.notifier
 
     async def execute(self, command: Command[R]) -> R:
-        """Carry out one command.
+        """Execute a command under the lease, retrying it during an outage.
 
         Raises:
-            LeaseLostInterrupt: the lease is gone, and with it the handler's right to do anything.
-            FlowFabricError: another refusal.
+            LeaseLostInterrupt: the lease is gone, so the handler may not continue.
+            FlowFabricError: the engine refused the command for another reason.
         """
         self.require()
         try:
@@ -144,14 +145,14 @@ class LeasedEngine:
             raise LeaseLostInterrupt(str(error)) from error
 
     async def execute_unfenced(self, command: Command[R]) -> R:
-        """Carry out a command that needs no lease. Once the handler is ending it is not repeated."""
+        """Execute a command that needs no lease. It is not retried once the handler is ending."""
         return await self.persist(self._sender_of(command))
 
     async def report(self, command: Command[R], is_lost: Callable[[], bool]) -> R:
-        """Send the outcome of a handler that has ended, until it is answered or the lease is lost.
+        """Send a finished handler's outcome, retrying until the store answers or the lease is lost.
 
         Raises:
-            HeldBackInterrupt: this command alone keeps failing.
+            HeldBackInterrupt: this command keeps failing although lease renewals succeed.
         """
 
         def should_repeat(error: Exception, since: float) -> bool:
@@ -167,7 +168,7 @@ class LeasedEngine:
         return engine is self._engine and (not self.gone or self._was_stopped())
 
     def repeat(self, send: Callable[[str], Awaitable[R]]) -> Awaitable[R]:
-        """See ``OutageGuard``. Only an asyncio task that has outlived its handler gets an outage's error.
+        """See ``OutageGuard``. An outage error reaches only an asyncio task that outlived its handler.
 
         Raises:
             LeaseLostInterrupt: the handler was stopped during an outage.
@@ -178,7 +179,7 @@ class LeasedEngine:
                 raise LeaseLostInterrupt("the handler was stopped while the store was away") from error
             if not is_outage(error) or not self._should_repeat(error, since):
                 return False
-            # The caller may hold the lock itself, in a transaction that only an interrupt will end.
+            # The caller itself may hold the lock, in a transaction that only an interrupt will end.
             if isinstance(error, errors.StoreTimeout) and time.monotonic() - since >= PATIENCE_S:
                 self.hold_back(f"one of its calls keeps failing, maybe on a lock that it holds: {error}")
             return True
@@ -186,7 +187,7 @@ class LeasedEngine:
         return self._outage.outlast(send, should_repeat)
 
     def persist(self, send: Callable[[str], Awaitable[R]], request_id: str | None = None) -> Awaitable[R]:
-        """Repeat a call while its error may pass. Once the handler is ending, that error is raised."""
+        """Retry a call while its error is transient. Once the handler is ending, the error is raised."""
         return self._outage.outlast(send, self._should_repeat, request_id)
 
     def _was_stopped(self) -> bool:
@@ -216,20 +217,20 @@ class LeasedEngine:
             self.hold_back(f"one of its calls keeps failing although the store answers others: {cause}")
 
     def is_ending(self) -> bool:
-        """Whether the lease is gone, or the handler was stopped."""
+        """Return whether the lease is gone or the handler was stopped."""
         return self.gone or self.lease.is_stopped
 
     async def now(self) -> int:
-        """The store's clock, in milliseconds."""
+        """Return the store's time in milliseconds."""
         return (await self.execute(ServerTimeArgs())).now_ms
 
     async def confirm(self) -> None:
-        """Before anything new begins: ask whether a lease still counts that has run out.
+        """Renew a lease that may have expired, to confirm that it is still valid before new work starts.
 
-        Also tells the store of a handler that begins to run alone.
+        The renewal also informs the store when a handler starts to run alone in its process.
 
         Raises:
-            LeaseLostInterrupt: somebody else has the work.
+            LeaseLostInterrupt: another worker owns the execution.
         """
         if self.lease.has_run_out() or self.lease.alone:
             asked_at = time.monotonic()
@@ -237,19 +238,15 @@ class LeasedEngine:
             self.lease.keep(asked_at)
 
     def require(self) -> None:
-        """Make sure that the handler may still do something.
-
-        Raises:
-            LeaseLostInterrupt: the lease is gone.
-        """
+        """Raise ``LeaseLostInterrupt`` if the lease is lost or released."""
         if self.gone:
             raise LeaseLostInterrupt("the lease was given up or lost before this call")
 
     def hold_back(self, reason: str) -> NoReturn:
-        """Leave the handler, because this version of the code cannot go on with what is stored.
+        """Interrupt the handler, because this version of the code cannot continue with the stored state.
 
-        The worker gives the execution back for this reason, even if the handler keeps the interrupt
-        to itself, as ``asyncio.gather(..., return_exceptions=True)`` does.
+        The worker releases the execution with this reason even if the handler swallows the interrupt, as
+        ``asyncio.gather(..., return_exceptions=True)`` does.
         """
         if not self.gone:
             self.gone, self.held_back = True, reason
@@ -257,31 +254,34 @@ class LeasedEngine:
 
 
 def _is_fenced_outage(error: Exception) -> bool:
-    """No rule refuses a lease holder as ``Unauthorized``: then the worker's token has lost its role."""
+    """Return whether to retry a fenced command after this error.
+
+    No rule refuses a lease holder with ``Unauthorized``, so it means that the worker's token lost its role.
+    """
     return not isinstance(error, errors.StoreReplaced) and (
         may_pass(error) or isinstance(error, errors.Unauthorized)
     )
 
 
 class Window:
-    """Lets several calls run at a time, none of them far ahead of the earliest that still runs.
+    """A sliding window that limits how far concurrent calls may get ahead of the oldest running call.
 
-    A call whose answer was lost is repeated. What it changed remembers the answers of the latest
-    requests only, so not more of them than these may come between the call and its repetition.
+    A call whose response was lost is repeated. The record that it changed keeps the results of only the
+    latest requests, so no more than that many may come between the call and its repetition.
 
     Args:
-        size: how far ahead a call may be.
+        size: the window size, in calls.
     """
 
     def __init__(self, size: int) -> None:
         self._size = size
         self._next = 0
         self._running: dict[int, asyncio.Future[None]] = {}
-        """By number, so the first one is the earliest."""
+        """The running calls by sequence number, oldest first."""
 
     @asynccontextmanager
-    async def place(self) -> AsyncIterator[None]:
-        """A place for one call, which is free for others when the block is left."""
+    async def slot(self) -> AsyncIterator[None]:
+        """Wait until the call is inside the window, and hold its slot until the block ends."""
         number, self._next = self._next, self._next + 1
         over = self._running[number] = asyncio.get_running_loop().create_future()
         try:

@@ -1,4 +1,4 @@
-"""What a handler notes about its execution."""
+"""Writing an execution's notes from its handler."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 async def write_notes(task: Claimed, notes: dict[str, Any]) -> None:
-    """Change the notes: once outside of steps, and inside of one whenever it runs."""
+    """Update the notes: only in the first run if outside steps, and every time if inside a step."""
     patch, _ = encode_value(notes)
     journal, place = task._journal, None
     if not is_inside_step():

@@ -1,7 +1,7 @@
-"""A pool of processes for functions that compute. A process that dies fails its own call and no other.
+"""A process pool for CPU-bound functions. A process that dies fails only its own call.
 
-Calls and answers are pickled, on a pipe between a worker and the processes that it has started itself.
-Nothing that comes from a store or from the network is ever read that way.
+Calls and results are pickled and sent over a pipe between a worker and the processes that it started.
+Data from a store or from the network is never unpickled.
 """
 
 from __future__ import annotations
@@ -37,19 +37,19 @@ if TYPE_CHECKING:
     from multiprocessing.connection import Connection
 
 LOOK_S: Final = 0.2
-"""How often a process that does not answer is looked at: one that it has forked may keep its pipe open."""
+"""How often to check that a silent process is alive. A process that it forked may keep the pipe open."""
 
 _Outcome: TypeAlias = "tuple[ProcessUsage, Any, _SentError | Exception | None]"
 """A call's resource usage, result and error."""
 
 
 class RemoteTraceback(Exception):
-    """The last cause of an exception that was raised in another process: its traceback there."""
+    """The traceback of an exception from another process, attached as its innermost cause."""
 
 
 @dataclass(frozen=True)
 class Answer:
-    """What has come of one call."""
+    """The outcome of one call in a pool process."""
 
     usage: ProcessUsage
     value: Any = None
@@ -57,10 +57,10 @@ class Answer:
 
 
 class ProcessPool:
-    """Starts processes when they are needed, and uses them again.
+    """A pool that starts processes on demand and reuses them.
 
     Args:
-        size: how many there may be; one for each core that this process may use when absent.
+        size: the maximum number of processes. Defaults to the number of cores available to this process.
     """
 
     def __init__(self, size: int | None = None) -> None:
@@ -75,20 +75,25 @@ class ProcessPool:
         timeout_ms: int | None = None,
         in_trace: Callable[[], AbstractContextManager[object]] = nullcontext,
     ) -> Answer:
-        """Call a function in a process, which logs through the caller's handlers. Cancelling kills it.
+        """Call a function in a pool process. Cancelling the call kills the process.
+
+        The process logs through the caller's log handlers.
 
         Args:
-            function: with its arguments.
-            timeout_ms: after which it is killed. Waiting for a process, and its start, do not count.
-            in_trace: continues the caller's trace in the process.
+            function: the function with its arguments.
+            timeout_ms: the time after which the process is killed. Waiting for a process and starting it do
+                not count.
+            in_trace: a function that continues the caller's trace in the process.
 
         Raises:
-            Unencodable: the function or an argument cannot be sent; nothing has run.
+            Unencodable: the function or an argument cannot be pickled. The function has not run.
         """
         request = _dumps(
-            function, "a process takes a function at the top of a module, and arguments that can be pickled"
+            function,
+            "a function that runs in a process must be defined at the top of a module, "
+            "and its arguments must be picklable",
         )
-        surroundings = bytes(ForkingPickler.dumps((LogContext.current(), in_trace)))
+        call_context = bytes(ForkingPickler.dumps((LogContext.current(), in_trace)))
         async with self._room:
             while self._idle and not self._idle[-1].is_alive:
                 self._idle.pop().close()
@@ -96,7 +101,7 @@ class ProcessPool:
             self._busy.add(process)
             try:
                 usage, value, error = await run_in_thread(
-                    process.call, request, surroundings, timeout_ms, name="flowfabric-process"
+                    process.call, request, call_context, timeout_ms, name="flowfabric-process"
                 )
             except BaseException:
                 process.kill()
@@ -115,7 +120,7 @@ class ProcessPool:
 
 
 class _Process:
-    """One process of the pool, as the worker holds it. It starts with its first call."""
+    """The worker's handle on one pool process. The process starts at the first call."""
 
     def __init__(self) -> None:
         context = multiprocessing.get_context("spawn")
@@ -127,8 +132,8 @@ class _Process:
     def is_alive(self) -> bool:
         return not self._is_killed and self._process.is_alive()
 
-    def call(self, request: bytes, surroundings: bytes, timeout_ms: int | None) -> _Outcome:
-        """Send a call and block until it is over."""
+    def call(self, request: bytes, call_context: bytes, timeout_ms: int | None) -> _Outcome:
+        """Send a call to the process and block until it has finished."""
         if self._process.pid is None:
             with self._far_end:
                 self._process.start()
@@ -136,21 +141,21 @@ class _Process:
         timeout_s = math.inf if timeout_ms is None else timeout_ms / 1_000
         try:
             if self._is_killed:
-                raise EOFError  # noqa: TRY301 - it ends like any other that was killed
+                raise EOFError  # noqa: TRY301 - handled like any other killed process
             self._pipe.send_bytes(request)
-            self._pipe.send_bytes(surroundings)
-            self._receive(math.inf)  # the function is imported, and begins
+            self._pipe.send_bytes(call_context)
+            self._receive(math.inf)  # signals that the function is imported and starting
             deadline = time.monotonic() + timeout_s
             while isinstance(message := self._receive(deadline), SentRecord):
                 message.write()
                 if time.monotonic() >= deadline:
-                    raise TimeoutError  # noqa: TRY301 - one that keeps logging is never found silent
+                    raise TimeoutError  # noqa: TRY301 - `_receive` never times out if it keeps logging
             outcome: _Outcome = message
             return outcome
         except TimeoutError:
             error = TimeoutError(f"the step took longer than its timeout of {timeout_s:g} s")
         except (EOFError, OSError):
-            self._process.join(0 if self._is_killed else 1)  # for its own exit code
+            self._process.join(0 if self._is_killed else 1)  # to get its real exit code
         self.close()
         pid, code = self._process.pid or 0, self._process.exitcode or 0
         how = f"signal {-code} ({signal.strsignal(-code)})" if code < 0 else f"exit code {code}"
@@ -166,7 +171,7 @@ class _Process:
         return self._pipe.recv()
 
     def kill(self) -> None:
-        """Kill it with what it has started. The thread that waits for its answer closes it."""
+        """Kill the process and its descendants. The thread that waits for its result closes the pipe."""
         self._is_killed = True
         if self._process.pid is not None and not self._pipe.closed:
             _kill_group(self._process.pid)
@@ -180,18 +185,18 @@ class _Process:
 
 def _kill_group(pid: int) -> None:
     if hasattr(os, "killpg"):
-        with suppress(ProcessLookupError, PermissionError):  # it has no group yet, or none any more
+        with suppress(ProcessLookupError, PermissionError):  # the group does not exist yet, or any more
             os.killpg(pid, signal.SIGKILL)
 
 
-# In the other process
+# Code that runs in the pool process
 
 
 def _serve(pipe: Connection) -> None:
-    """Answer calls until the worker is gone."""
+    """Serve calls until the worker exits."""
     if hasattr(os, "setsid"):
-        os.setsid()  # Ctrl-C is meant for the worker, which lets its work finish
-    multiprocessing.current_process().daemon = False  # the function may start processes, too
+        os.setsid()  # Ctrl-C is meant for the worker, which lets running work finish
+    multiprocessing.current_process().daemon = False  # lets the function start processes of its own
     threading.Thread(target=_end_with_worker, daemon=True).start()
     with suppress(EOFError, OSError):
         while True:
@@ -207,24 +212,23 @@ def _end_with_worker() -> None:
 
 
 def _answer(pipe: Connection) -> None:
-    """Receive one call. Say that it begins, send its log records, and then its outcome."""
-    request, surroundings = pipe.recv_bytes(), pipe.recv_bytes()
+    """Serve one call: report that it is starting, then send its log records and its outcome."""
+    request, call_context = pipe.recv_bytes(), pipe.recv_bytes()
     with suppress(OSError):
-        Path("/proc/self/clear_refs").write_bytes(b"5")  # Linux counts the highest memory anew
+        Path("/proc/self/clear_refs").write_bytes(b"5")  # resets the peak memory counter on Linux
     began_s, sending, is_answered = _cpu_s(), threading.RLock(), False
 
     def send_record(record: SentRecord) -> None:
-        with sending:  # any thread may log, also one that outlives the call
+        with sending:  # any thread may log, even a thread that outlives the call
             if not is_answered:
                 pipe.send(record)
 
     with ExitStack() as stack:
         try:
             try:
-                function = ForkingPickler.loads(
-                    request
-                )  # first, for its module may configure logs and traces
-                logs, in_trace = ForkingPickler.loads(surroundings)
+                # Load the function first, because its module may configure logging and tracing.
+                function = ForkingPickler.loads(request)
+                logs, in_trace = ForkingPickler.loads(call_context)
                 stack.enter_context(in_trace())
             finally:
                 pipe.send(None)
@@ -232,11 +236,11 @@ def _answer(pipe: Connection) -> None:
                 value = function()
                 if inspect.iscoroutine(value):
                     value = asyncio.run(value)
-            rule = "the result of a process must be one that can be pickled"
+            rule = "the result of a process must be picklable"
             outcome = _dumps((_usage(began_s), value, None), rule)
-        except BaseException as error:  # noqa: BLE001 - it is raised again in the worker
+        except BaseException as error:  # noqa: BLE001 - the worker re-raises it
             outcome = bytes(ForkingPickler.dumps((_usage(began_s), None, _SentError.of(error))))
-        with suppress(OSError, ValueError, AttributeError):  # there may be nowhere to write to
+        with suppress(OSError, ValueError, AttributeError):  # stdout may be closed or missing
             sys.stdout.flush()
         with sending:
             is_answered = True
@@ -255,7 +259,7 @@ def _usage(began_s: float) -> ProcessUsage:
     return ProcessUsage(pid=os.getpid(), cpu_ms=round((_cpu_s() - began_s) * 1_000), peak_bytes=peak_bytes)
 
 
-# Between the two
+# Pickling, used by both processes
 
 
 def _dumps(value: Any, rule: str) -> bytes:
@@ -269,7 +273,7 @@ def _dumps(value: Any, rule: str) -> bytes:
 
 class _Pickler(ForkingPickler):
     def reducer_override(self, value: Any) -> Any:
-        """Find a function also when its name in its module stands for the handler that was made of it."""
+        """Pickle a function even if its module-level name refers to the handler that wraps it."""
         if inspect.isfunction(value) and value.__module__ in sys.modules:
             with suppress(AttributeError):
                 if _function_of_handler(value.__module__, value.__qualname__) is value:
@@ -285,12 +289,12 @@ def _function_of_handler(module: str, name: str) -> Any:
 class _SentError:
     """An exception with its causes, in a form that can be pickled.
 
-    Pickle drops causes, and calls an exception's class with its ``args``, which many classes refuse or
-    misread. So each exception of a chain is sent by itself, in its stored form if pickle would change it.
+    Pickle drops causes, and calls an exception's class with its ``args``, which many classes reject or
+    misread. So each exception in the chain is sent separately, in its stored form if pickle would change it.
 
     Attributes:
-        chain: the exception and its causes, the outermost first.
-        traceback: as text.
+        chain: the exception and its causes, outermost first.
+        traceback: the formatted traceback.
     """
 
     chain: tuple[BaseException | _StoredError, ...]
@@ -301,12 +305,12 @@ class _SentError:
         """Prepare an exception for sending. This never raises."""
         text = "\n" + "".join(traceback.format_exception(error)).rstrip()
         chain = [error]
-        while (cause := chain[-1].__cause__) is not None and all(cause is not one for one in chain):
+        while (cause := chain[-1].__cause__) is not None and all(cause is not link for link in chain):
             chain.append(cause)
-        return cls(tuple(one if _survives_pickle(one) else _stored(one) for one in chain), text)
+        return cls(tuple(link if _survives_pickle(link) else _stored(link) for link in chain), text)
 
     def rebuilt(self, function: Any) -> BaseException:
-        """The exception. The variables and imports of the function that has raised it lead to classes."""
+        """Rebuild the exception. The variables and imports of ``function`` are searched for classes."""
         cause: BaseException = RemoteTraceback(self.traceback)
         for sent in reversed(self.chain):
             error = sent if isinstance(sent, BaseException) else sent.rebuilt(function)
@@ -319,10 +323,10 @@ class _StoredError:
     """An exception that cannot be pickled.
 
     Attributes:
-        failure: its stored form.
-        summary: its class and message.
-        classes: those of its class and bases that can be pickled. Loading them imports their modules.
-        attributes: those that can be pickled, which keeps more than the stored form does.
+        failure: the exception's stored form.
+        summary: the exception's class name and message.
+        classes: the picklable classes in the exception's MRO. Unpickling them imports their modules.
+        attributes: the picklable attributes. Pickling preserves more than the stored form does.
     """
 
     failure: StepFailure
@@ -341,7 +345,7 @@ class _StoredError:
 
 def _survives_pickle(error: BaseException) -> bool:
     if isinstance(error, BaseExceptionGroup) and any(
-        one.__cause__ is not None or not _survives_pickle(one) for one in error.exceptions
+        member.__cause__ is not None or not _survives_pickle(member) for member in error.exceptions
     ):
         return False
     with suppress(Exception):
@@ -359,7 +363,7 @@ def _stored(error: BaseException) -> _StoredError:
 
 
 def _copy(value: Any) -> Any:
-    """What would arrive of a value; None if nothing would."""
+    """Return a value after a pickle round trip, or None if the round trip fails."""
     with suppress(Exception):
         return ForkingPickler.loads(ForkingPickler.dumps(value))
     return None

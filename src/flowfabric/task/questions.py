@@ -1,12 +1,13 @@
-"""The question of an approval or of a wait for a signal: an answer counts only for the text that was shown.
+"""The question of an approval or a signal wait. An answer is valid only for the text that was shown.
 
-The journal records each question before it is asked. If a later run has another text or other choices, the
-old question is withdrawn, and the wait begins again at a later ordinal, with a new waitpoint. The exceptions:
+The journal records each question before it is asked. If a re-run has a different text or different choices,
+the old question is withdrawn, and the wait starts again at a later ordinal with a new waitpoint. The
+question is not asked again in these cases:
 
-- Recorded steps have followed the answer, the input is the same, and the text is volatile, or a deployment
-  has changed it in the same attempt or for an earlier round of a loop.
-- The text is volatile: it differs in every run, as a timestamp does. The handler runs once more to find out.
-- It has been asked again too often in this attempt.
+- Steps were recorded after the answer, the input is unchanged, and either the text is volatile or a
+  deployment changed it within the same attempt or for an earlier loop iteration.
+- The text is volatile: it differs in every run, as a timestamp does. An extra re-run detects this.
+- The question was already repeated too often in this attempt.
 """
 
 from __future__ import annotations
@@ -36,12 +37,12 @@ if TYPE_CHECKING:
 log = logging.getLogger("flowfabric.worker")
 
 QUESTION: Final = " question"
-"""Follows the place of a wait in the names of the entries that say what it asks."""
+"""The suffix of the journal entries that record a wait's question."""
 
 CHANGES_MAX: Final = 3
-"""How often deployments have a question asked again in one attempt. Workers may differ in their releases."""
+"""How often a changed question is repeated per attempt, since workers may run different releases."""
 RELEASES_MAX: Final = 8
-"""How many deployments are recorded that have asked the same."""
+"""The maximum number of releases that are recorded as having asked the same question."""
 
 _NO_STEP: Final = re.compile(
     r"race|quorum|[0-9a-f]{64}|(note '|usage |on_rollback |waitpoint ).*|.*\[\d+\] [a-z ]+"
@@ -49,19 +50,19 @@ _NO_STEP: Final = re.compile(
 
 
 class Asked(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A journal entry about a question. The latest one applies.
+    """A journal entry that describes a question. The latest entry applies.
 
     Attributes:
-        ordinal: where its wait begins.
-        text: what people see.
-        choices: labels, each with the JSON that it sends.
-        attempt: names the attempt, and the tries of the steps around the wait.
-        releases: those whose code has asked this.
+        ordinal: the ordinal at which the question's wait starts.
+        text: the text shown to people.
+        choices: the label of each choice, with the JSON payload that it sends.
+        attempt: an id of the attempt and of the step tries that enclose the wait.
+        releases: digests of the releases that have asked this question.
         input: a digest of the execution's input.
-        published_id: the published waitpoint that the handler has named for it.
-        changes: how often it was asked again in this attempt.
-        other: a digest of another text that the same code has had in this attempt.
-        is_volatile: whether its text changes by itself.
+        published_id: the id of the published waitpoint that the handler passed for this question.
+        changes: how often the question was asked again in this attempt.
+        other: a digest of a different text that the same code produced in this attempt.
+        is_volatile: whether the text differs in every run.
     """
 
     ordinal: int
@@ -77,13 +78,13 @@ class Asked(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class Question:
-    """What one call asks, and what earlier runs have asked there.
+    """The question that one call asks, and the questions that earlier runs asked in the same call.
 
     Args:
-        task: the handler's.
-        first: the place of the call.
-        prompt: what this run asks.
-        published_id: the published waitpoint at which it is to be answered, if any.
+        task: the handler's task.
+        first: the call's journal key.
+        prompt: the question and choices of this run.
+        published_id: the id of the published waitpoint that receives the answer, if any.
     """
 
     def __init__(self, task: Claimed, first: Place, prompt: Prompt, published_id: str = "") -> None:
@@ -99,7 +100,7 @@ class Question:
             ordinal=first[1],
             text=prompt.question,
             choices=tuple((choice.label, choice.payload) for choice in prompt.choices),
-            attempt="/".join(map(str, (*series, *(one.index for one in current_tries())))),
+            attempt="/".join(map(str, (*series, *(enclosing.index for enclosing in current_tries())))),
             releases=(_digest(journal.release),),
             input=hashlib.blake2b(claim.input_payload, digest_size=8).hexdigest(),
             published_id=published_id,
@@ -107,13 +108,15 @@ class Question:
         self._current = self._history[-1] if self._history else self._own
         compensations = journal.compensations
         if compensations.replaying() and compensations.on_record - compensations.found.keys():
-            # If the new question is open, only an earlier answer leads a rollback to its compensations.
-            answered = [one for one in self._history if (first[0], one.ordinal) in journal.recorded]
+            # If the new question is unanswered, a rollback needs the earlier answer to reach compensations.
+            answered = [
+                question for question in self._history if (first[0], question.ordinal) in journal.recorded
+            ]
             self._current = answered[-1] if answered else self._current
 
     @property
     def place(self) -> Place:
-        """Where the wait for the current question begins."""
+        """The journal key at which the wait for the current question starts."""
         return self._first[0], self._current.ordinal
 
     @property
@@ -124,54 +127,57 @@ class Question:
 
     @property
     def is_waitpoint_withdrawn(self) -> bool:
-        """Whether links to the published waitpoint were handed out for another question."""
-        earlier = (one for one in self._history if one.ordinal < self._current.ordinal)
-        return any(one.published_id == self._own.published_id for one in earlier)
+        """Whether links to the published waitpoint were issued for a different question."""
+        earlier = (question for question in self._history if question.ordinal < self._current.ordinal)
+        return any(question.published_id == self._own.published_id for question in earlier)
 
     async def record(self, call: JournalCall, waitpoint_at: Callable[[Place], str]) -> None:
-        """Record a new question, or decide what becomes of a changed one.
+        """Record a new question, or decide whether a changed question is asked again.
 
         Args:
-            call: the wait's.
-            waitpoint_at: the id of the open waitpoint, given the place where the wait has begun.
+            call: the waiting call.
+            waitpoint_at: a function from the journal key at which a wait started to its open waitpoint's id.
         """
-        journal, last, own = self._journal, self._current, self._own
+        journal, last, proposed = self._journal, self._current, self._own
         if journal.compensations.replaying():
             return
         begun = unused = current_round(journal, self.place)[0]
         outcome = None
         while unused in journal.recorded:
             outcome, unused = journal.recorded[unused], (unused[0], unused[1] + PLACES_OF_ONE_WAIT)
-        if not self._history:  # an outcome without a question is that of an earlier release
+        if not self._history:  # an outcome without a question comes from an earlier release
             if journal.find(begun, JournalKind.WAIT) is None:
                 await self._task._begin(is_wait=True)
-            await self._note(own)
-        elif (own.text, own.choices) == (last.text, last.choices):
-            if own.releases[0] not in last.releases and len(last.releases) < RELEASES_MAX:
-                await self._note(replace(last, releases=last.releases + own.releases))
+            await self._note(proposed)
+        elif (proposed.text, proposed.choices) == (last.text, last.choices):
+            if proposed.releases[0] not in last.releases and len(last.releases) < RELEASES_MAX:
+                await self._note(replace(last, releases=last.releases + proposed.releases))
         elif not (outcome and outcome.timed_out) and await self._is_changed(call, outcome):
             await self._task._begin(is_wait=True)
             changed = replace(
-                own,
-                ordinal=unused[1] + PLACES_OF_ONE_WAIT,  # an answer may be on its way to the unused place
-                changes=last.changes + 1 if own.attempt == last.attempt else 0,
+                proposed,
+                ordinal=unused[1] + PLACES_OF_ONE_WAIT,  # an answer may be about to arrive at the unused key
+                changes=last.changes + 1 if proposed.attempt == last.attempt else 0,
                 is_volatile=last.is_volatile,
             )
             await self._append(changed, withdrawn_question=waitpoint_at(begun))
             log.info("the question %r has changed, and is asked again", self._name)
 
     def find(self, place: Place) -> JournalEntry | None:
-        """Look up an outcome. The guard is not asked about a repeated question: steps may follow it."""
+        """Look up the wait's outcome. A repeated question skips the guard, since steps may follow it."""
         look_up = self._journal.find if self.place == self._first else self._journal.get
         return look_up(place, JournalKind.WAIT)
 
     async def _is_changed(self, call: JournalCall, answer: JournalEntry | None) -> bool:
-        """Whether this run's other text is a new question; see the module."""
-        last, own = self._current, self._own
-        is_same_attempt, is_same_code = own.attempt == last.attempt, own.releases[0] in last.releases
+        """Return whether this run's different text counts as a new question; see the module docstring."""
+        last, proposed = self._current, self._own
+        is_same_attempt, is_same_code = (
+            proposed.attempt == last.attempt,
+            proposed.releases[0] in last.releases,
+        )
         has_gone_on = answer is not None and call.was_acted_on(answer)
         if is_same_attempt and is_same_code:
-            other = _digest((own.text, own.choices))
+            other = _digest((proposed.text, proposed.choices))
             if last.is_volatile:
                 return False
             if has_gone_on or last.changes or last.other not in ("", other):
@@ -187,14 +193,14 @@ class Question:
                 await self._append(replace(last, other=other))
                 await self._task._give_back()
             return True
-        if answer is not None and has_gone_on and own.input == last.input:
-            # A stored order that this very code has made cannot lose the call.
+        if answer is not None and has_gone_on and proposed.input == last.input:
+            # If this same code produced the stored order, the call cannot be dropped from it.
             is_bound = call.listed is not None and call.log is not None and call.log.is_strict
-            # A retry may run a failed step on what was approved, unless the loop has gone on since.
+            # A retry may repeat a failed step under this approval, unless the loop has moved on since.
             next_round = beside((self._first[0], self._first[1] + 1), QUESTION, 0)
             is_reworded = not is_same_code and (is_same_attempt or next_round in self._journal.recorded)
             if is_bound or ((last.is_volatile or is_reworded) and self._has_steps_since(call, answer)):
-                await self._note(replace(own, ordinal=last.ordinal, is_volatile=last.is_volatile))
+                await self._note(replace(proposed, ordinal=last.ordinal, is_volatile=last.is_volatile))
                 return False
         if is_same_attempt and last.changes >= CHANGES_MAX:
             log.warning("the question %r has changed too often, and is not asked again", self._name)
@@ -202,7 +208,7 @@ class Question:
         return True
 
     def _has_steps_since(self, call: JournalCall, answer: JournalEntry) -> bool:
-        """Whether a step or a child was recorded after an answer, other than in a branch that runs beside."""
+        """Return whether a step or child was recorded after an answer, except in concurrent branches."""
         journal, lineage = self._journal, list(call.branch.lineage())
         for entry in journal.recorded.values():
             path = "".join(entry.name.rpartition(" > ")[:2])
@@ -214,27 +220,29 @@ class Question:
                 or _NO_STEP.fullmatch(entry.name.removeprefix(path))
             ):
                 continue
-            ancestor = next(one for one in lineage if path.startswith(one.path))
+            ancestor = next(branch for branch in lineage if path.startswith(branch.path))
             below = path.removeprefix(ancestor.path)
-            is_beside = ancestor.gate is not None and ancestor.gate.has_line(path)
-            if not below or not (is_beside or "] > " in below):
+            is_concurrent = ancestor.gate is not None and ancestor.gate.has_line(path)
+            if not below or not (is_concurrent or "] > " in below):
                 return True
         return False
 
-    async def _note(self, asked: Asked) -> None:
-        """Append an entry that asks nothing. A dry run has no lease, and would stop at the write."""
+    async def _note(self, question: Asked) -> None:
+        """Append an entry that needs no answer. A dry run skips it, since it has no lease for writing."""
         if self._task._claim.lease_epoch:
-            await self._append(asked)
+            await self._append(question)
 
-    async def _append(self, asked: Asked, *, withdrawn_question: str | None = None) -> None:
+    async def _append(self, question: Asked, *, withdrawn_question: str | None = None) -> None:
         place = beside(self._first, QUESTION, len(self._history))
-        entry = await self._journal.record_value(place, asked, Asked, withdrawn_question=withdrawn_question)
+        entry = await self._journal.record_value(
+            place, question, Asked, withdrawn_question=withdrawn_question
+        )
         self._current = self._journal.value_of(self._journal.keep(entry), Asked)
         self._history.append(self._current)
 
 
 def current_round(journal: Journal, first: Place) -> tuple[Place, int]:
-    """Where a wait stands, and how many of its outcomes were set aside with ``WAITS_AGAIN``."""
+    """Return the journal key of a wait's current round, and the number of discarded earlier rounds."""
     name, ordinal = first
     starts = [ordinal]
     while (name, ordinal) in journal.recorded:
@@ -247,7 +255,7 @@ def current_round(journal: Journal, first: Place) -> tuple[Place, int]:
         and is_not_over
         and journal.recorded[name, ordinal - PLACES_OF_ONE_WAIT].timed_out
     ):
-        starts.pop()  # a rollback meets the timeout that has ended the attempt
+        starts.pop()  # a rollback must see the timeout that ended the attempt
     return (name, starts[-1]), len(starts) - 1
 
 

@@ -1,12 +1,10 @@
-"""Reservations as a handler holds them: made before a paid call, and settled when its block is left.
+"""Budget reservations in a handler: made before a paid call, and settled when their block ends.
 
-The rules this module keeps:
-
-- A block with steps or children pays in them. Its reservation lasts over waits and is settled once. A later
-  run passes over the block, and reserves again only before a step that the earlier reservation cannot cover.
-- A block without any is the paid call itself, so it counts each time that it runs.
-- The journal says which kind a block is and what it holds: see ``BlockState``. A block inside a step writes
-  nothing unless it has steps of its own.
+- In a block with steps or children, those make the paid calls. The reservation persists across waits and is
+  settled once. A re-run reserves again only before a step that the earlier reservation cannot cover.
+- A block without steps or children is itself the paid call, so it counts every time it runs.
+- The journal records the kind of each block and its reservation; see ``BlockState``. A block inside a step
+  writes no entries unless it contains steps.
 """
 
 from __future__ import annotations
@@ -41,23 +39,24 @@ if TYPE_CHECKING:
 Amounts = dict[str, int]
 
 NAME: Final = "usage (reservation)"
-"""The name of a block in the journal."""
+"""The journal name of a ``task.reserve`` block."""
 STATE: Final = " state"
-"""Follows a block's place in the names of the entries that say how its state has changed."""
+"""The suffix of the journal entries that record changes to a block's state."""
 
 _RESERVATION_IDS: Final = uuid.UUID("3c1f6f0e-7a52-4d0b-9d5e-8a4b2c7e91f3")
 
 
 class BlockState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A journal entry about a block. The latest one applies.
+    """A journal entry that describes a ``task.reserve`` block. The latest entry applies.
 
     Attributes:
-        execution_id: who wrote it. A fork does not hold the reservation of its original.
-        attempt_index: the attempt that wrote it.
-        reservation_id: the reservation that the block holds; empty if it holds none.
-        step: the step that begins under it. One that begins again in another attempt was cut off.
-        counted: the part of the block's cost that earlier reservations have counted.
-        has_raised: whether the block was left with an exception, so that a retry may settle more.
+        execution_id: the execution that wrote the entry. A fork does not inherit its original's reservation.
+        attempt_index: the attempt that wrote the entry.
+        reservation_id: the block's current reservation, or an empty string if it has none.
+        step: the step that is starting under the reservation. If it starts again in another attempt, it was
+            interrupted.
+        counted: the part of the block's cost that was already charged through earlier reservations.
+        has_raised: whether the block ended with an exception, so that a retry may settle a higher cost.
     """
 
     execution_id: str
@@ -69,7 +68,7 @@ class BlockState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class Reservation:
-    """Amounts that are held while a paid call runs; see ``Task.reserve``."""
+    """Budget amounts that are held while a paid call runs; see ``Task.reserve``."""
 
     def __init__(self, task: Claimed, budget: str | None, amounts: Amounts) -> None:
         if not checked_amounts(amounts, "amounts"):
@@ -81,22 +80,25 @@ class Reservation:
         self._amounts = amounts
         named = task._budget_ids if budget is None else [budget_id_of(task._leased.namespace, budget)]
         self._accounts: list[str | None] = [*sorted(named), None]
-        """The budgets, then None for the execution's costs. In one order, two cannot refuse each other."""
+        """The budgets, then None for the execution's own limits.
+
+        The fixed order keeps two concurrent reservations from blocking each other.
+        """
         self._is_open = False
         self._spent: Amounts = {}
         self._at_work = ExitStack()
 
     def settle(self, **amounts: int) -> None:
-        """Say what the block has cost. It counts in full when the block is left, also past a limit.
+        """Set the block's actual cost, which is charged in full when the block ends, even beyond a limit.
 
-        Called again, the later amount of a dimension counts.
+        If this method is called again, the later amount for a dimension replaces the earlier amount.
 
         Raises:
-            InvalidInput: an amount is negative or no whole number.
-            RuntimeError: the block has been left.
+            InvalidInput: an amount is negative or not an integer.
+            RuntimeError: the method was called outside the block.
         """
         if not self._is_open:
-            raise RuntimeError("settle() belongs inside the block of task.reserve()")
+            raise RuntimeError("settle() must be called inside the block of task.reserve()")
         spent = {**self._spent, **checked_amounts(amounts, "amounts")}
         check(SettleUsageArgs(execution_id=self._task.execution_id, reservation_id=NAME, spent=spent))
         self._spent = spent
@@ -113,7 +115,7 @@ class Reservation:
     # Entering
 
     async def _enter(self) -> None:
-        """Reserve, unless an earlier run has done so for the steps of this block."""
+        """Reserve the amounts, unless an earlier run has reserved them for this block's steps."""
         if self._is_open:
             raise RuntimeError("this reservation is in use; call task.reserve() for each paid call")
         self._load()
@@ -123,15 +125,15 @@ class Reservation:
             else:
                 await self._enter_outside_steps()
             if not self._has_steps:
-                await self._task._leased.confirm()  # as before a step: the block may be the paid call
+                await self._task._leased.confirm()  # as before a step, since the block may be the paid call
         except BaseException:
-            if self._id != self._inherited_id:  # it was cancelled on its way into the block
+            if self._id != self._inherited_id:  # the block failed or was cancelled after reserving
                 with suppress(errors.FlowFabricError):
                     await self._settle(self._id, {})
             raise
 
     def _load(self) -> None:
-        """Take the next place, and read what earlier runs have recorded about it."""
+        """Allocate the block's journal key, and load the states that earlier runs recorded for it."""
         journal = self._journal
         self._place = journal.next_place(NAME, alike=str(sorted(self._amounts.items())))
         places = [
@@ -151,11 +153,11 @@ class Reservation:
         self._id = self._inherited_id = (
             last.reservation_id if last.execution_id == self._task.execution_id else ""
         )
-        """The reservation that it holds, and the one that an earlier run has left to it."""
+        """The block's current reservation, and the reservation inherited from an earlier run."""
         self._begun = {
             state.step: state.attempt_index for state in self._states if state.reservation_id == self._id
         }
-        """The steps that have begun under that reservation, each with its attempt."""
+        """The steps that have started under the current reservation, each with its attempt index."""
 
     async def _enter_in_step(self) -> None:
         async with self._journal.unjournalled("reserve"):
@@ -170,7 +172,7 @@ class Reservation:
             await call.raise_stored_failure()
             entry = journal.find(self._place, JournalKind.STEP)
             if entry is None:
-                # Earlier releases recorded no blocks. They have counted those before a recorded step.
+                # Earlier releases did not record blocks, but did charge those before a recorded step.
                 if not (self._has_steps or (journal.run.has_old_names and journal.guard.unreached_steps())):
                     await task._begin()
                     await task._spending.until_open()
@@ -183,7 +185,7 @@ class Reservation:
             is_same_attempt = self._states[-1].attempt_index == claim.attempt_index
             if self._has_steps or (self._id and (is_same_attempt or claim.rollback is not None)):
                 return
-            # Its code runs again. An attempt that continues has to take the same way, so it is not refused.
+            # The block's code runs again. A resumed attempt must take the same path, so it is not refused.
             self._id = self._inherited_id = ""
             if not claim.resumed:
                 await task._spending.until_open()
@@ -192,43 +194,45 @@ class Reservation:
                 await self._record(reservation_id=self._id)
 
     def _open(self) -> None:
-        """Begin the block, in the context and the thread of its code."""
+        """Open the block. This runs in the context and thread of the block's own code."""
         self._is_open = True
-        enclosing_reservations.set((*(one for one in enclosing_reservations.get() if one._is_open), self))
+        enclosing_reservations.set(
+            (*(block for block in enclosing_reservations.get() if block._is_open), self)
+        )
         self._at_work.enter_context(self._task._run.in_step(current_caller()))
 
     # The steps in the block
 
     def _is_around_caller(self) -> bool:
-        """Whether the calling code is in the block, and not in one of its steps."""
+        """Return whether the calling code is directly in the block, not inside one of its steps."""
         return self._is_open and self._level == _step_level()
 
     def _note_result(self) -> None:
-        """A step in the block is answered from the journal."""
+        """Note that a step in the block was answered from the journal."""
         self._has_steps = self._has_results = True
 
     async def _cover(self, step: str) -> None:
-        """Return once a reservation is held for a step that is about to begin, and that is on record."""
+        """Wait until a reservation is held and recorded for a step that is about to start."""
         attempt_index = self._task._claim.attempt_index
         while True:
             async with self._lock:
                 if self._id and self._begun.get(step, attempt_index) != attempt_index:
                     await self._settle(self._id, self._worst_case())
                     self._id = ""
-                wanted = None
+                headroom = None
                 if not self._id:
                     self._begun = {}
                     self._counted = _largest(self._counted, self._spent) if self._has_results else {}
-                    wanted = await self._try_to_reserve(new_uuid4(), self._uncounted(self._amounts))
-                if wanted is None:
+                    headroom = await self._try_to_reserve(new_uuid4(), self._uncounted(self._amounts))
+                if headroom is None:
                     await self._record_step(step)
                     return
-            await self._task._spending.wait_for(wanted)
+            await self._task._spending.wait_for(headroom)
 
     async def _record_step(self, step: str) -> None:
         if step in self._begun:
             return
-        if not self._has_steps:  # a worker that died in the block before its first step has paid nothing
+        if not self._has_steps:  # a worker that died before the block's first step paid nothing
             for earlier_id in {state.reservation_id: None for state in self._states}:
                 await self._settle("" if earlier_id == self._id else earlier_id, {})
         self._has_steps = self._has_begun_steps = True
@@ -238,7 +242,7 @@ class Reservation:
     # Leaving
 
     async def _leave(self, *, has_raised: bool) -> None:
-        """Settle, unless the handler leaves its worker and a later run comes back into the block."""
+        """Settle the reservation, unless the handler is suspending and a re-run will re-enter the block."""
         self._is_open = False
         leased = self._task._leased
         is_cut_off = has_raised and (leased.is_ending() or bool(self._journal.compensations.replaying()))
@@ -254,14 +258,17 @@ class Reservation:
             await asyncio.shield(leaving)
 
     async def _stop(self) -> None:
-        """A step may be cut off at an unknown cost. The next run must know before the reservation is gone."""
+        """Charge the worst case for an interrupted step, whose cost is unknown.
+
+        The state is recorded first, so that the next run finds it before the reservation is gone.
+        """
         if self._has_begun_steps:
             with suppress(errors.FlowFabricError):
                 await self._record(counted=self._counted)
                 await self._settle(self._id, self._worst_case())
 
     async def _count(self, cost: Amounts, *, has_raised: bool, is_cut_off: bool) -> None:
-        """Count the part of the block's cost that no earlier run has counted."""
+        """Charge the part of the block's cost that no earlier run has charged."""
         may_reserve = not (is_cut_off or self._task._leased.is_ending())
         is_on_record, has_raised_before = self._is_on_record, self._states and self._states[-1].has_raised
         if self._has_steps:
@@ -272,19 +279,21 @@ class Reservation:
             has_run_steps = any(state.step for state in self._states)
             await self._settle(self._id, more if has_run_steps else {})
         else:
-            if self._id == self._inherited_id and may_reserve:  # that one is for the run that left it
+            if (
+                self._id == self._inherited_id and may_reserve
+            ):  # the inherited reservation pays for the earlier run
                 await self._settle(self._id, cost)
                 await self._try_to_reserve(new_uuid4(), self._amounts, is_forced=True)
             await self._settle(self._id, cost)
             if any(cost.values()):
                 self._task._spending.note_payment()
         if is_on_record and self._task._claim.rollback is None:
-            with suppress(errors.FlowFabricError):  # a later run settles again, which changes nothing
+            with suppress(errors.FlowFabricError):  # a re-run settles again, which is idempotent
                 await self._record(counted=_largest(self._counted, cost), has_raised=has_raised)
 
     @property
     def _is_on_record(self) -> bool:
-        """Whether a later run would take over the reservation that it holds."""
+        """Whether the current reservation is in the journal, so that a re-run would inherit it."""
         return bool(self._id and self._states and self._states[-1].reservation_id == self._id)
 
     def _uncounted(self, cost: Amounts) -> Amounts:
@@ -296,23 +305,23 @@ class Reservation:
     # Commands
 
     async def _reserve(self, reservation_id: str, *, is_forced: bool = False) -> None:
-        """Reserve all amounts, waiting for budgets that ask for that."""
-        while wanted := await self._try_to_reserve(reservation_id, self._amounts, is_forced=is_forced):
-            await self._task._spending.wait_for(wanted)
+        """Reserve all amounts, waiting for headroom in budgets that pause."""
+        while headroom := await self._try_to_reserve(reservation_id, self._amounts, is_forced=is_forced):
+            await self._task._spending.wait_for(headroom)
 
     async def _try_to_reserve(
         self, reservation_id: str, amounts: Amounts, *, is_forced: bool = False
     ) -> HeadroomWait | None:
-        """Reserve in all accounts or in none. Returns what to wait for before asking again, if anything.
+        """Reserve in all accounts or in none. Return None on success, or else the headroom to wait for.
 
         Raises:
-            BudgetExceeded: an account refuses.
+            BudgetExceeded: an account refused the reservation.
         """
-        task, asked = self._task, self._accounts[:0]
+        task, tried = self._task, self._accounts[:0]
         with task._run.in_step(current_caller()):
             try:
                 for budget_id in self._accounts:
-                    asked.append(budget_id)
+                    tried.append(budget_id)
                     command = ReserveUsageArgs(
                         execution_id=task.execution_id,
                         fence=task._fence,
@@ -332,22 +341,22 @@ class Reservation:
                     return None
             except BaseException:
                 with suppress(errors.FlowFabricError):
-                    await self._settle(reservation_id, {}, asked)
+                    await self._settle(reservation_id, {}, tried)
                 raise
-            await self._settle(reservation_id, {}, asked[:-1])
+            await self._settle(reservation_id, {}, tried[:-1])
         if refused.on_hard_limit is OnHardLimit.CANCEL and budget_id in task._budget_ids:
-            await task._give_back()  # the cancellation is on its way, and a failure must not overtake it
+            await task._give_back()  # a cancellation is coming, and a failure must not overtake it
         if budget_id is None or refused.on_hard_limit is not OnHardLimit.PAUSE:
             raise exceeded(refused, is_own=budget_id is None)
         amount = amounts.get(refused.dimension, 0)
         return HeadroomWait(budget_id=budget_id, dimension=refused.dimension, amount=amount)
 
     def _held_around(self, budget_id: str | None) -> Amounts:
-        """What enclosing blocks hold in an account."""
+        """Return the amounts that enclosing blocks hold in an account."""
         held: Counter[str] = Counter()
-        for one in enclosing_reservations.get():
-            if one is not self:
-                held.update(one._held_in(budget_id))
+        for block in enclosing_reservations.get():
+            if block is not self:
+                held.update(block._held_in(budget_id))
         return dict(held)
 
     def _held_in(self, budget_id: str | None) -> Amounts:
@@ -372,7 +381,7 @@ class Reservation:
         return BlockState(execution_id=claim.execution_id, attempt_index=claim.attempt_index, **fields)
 
     async def _record(self, **fields: Any) -> None:
-        """Append a state to the journal. It is also tried once the handler is being stopped."""
+        """Append a state to the journal. The write is attempted even while the handler is stopping."""
         leased, state = self._task._leased, self._state(**fields)
         (name, ordinal), self._changes = beside(self._place, STATE, self._changes), self._changes + 1
         self._states.append(state)
@@ -383,16 +392,16 @@ class Reservation:
 
 
 def _step_level() -> tuple[int, bool]:
-    """How deep in steps the calling code is. The notifications of an approval count as inside a step."""
+    """Return the current step depth, and whether the code is in a step or an approval's notification."""
     return len(current_tries()), is_inside_step()
 
 
-def _largest(one: Amounts, other: Amounts) -> Amounts:
-    return {name: max(one.get(name, 0), other.get(name, 0)) for name in one | other}
+def _largest(first: Amounts, second: Amounts) -> Amounts:
+    return {name: max(first.get(name, 0), second.get(name, 0)) for name in first | second}
 
 
 def exceeded(limit: OverLimit, *, is_own: bool) -> errors.BudgetExceeded:
-    """What a handler gets to see of a hard limit."""
+    """Build the ``BudgetExceeded`` error that a handler gets for a hard limit."""
     used = f"{limit.current_usage} of {limit.hard_limit} {limit.dimension} are spent or reserved"
     return errors.BudgetExceeded(
         f"The limits of {limit.name} leave no room for this amount: {used}. Replay it with higher limits."
@@ -408,7 +417,7 @@ def exceeded(limit: OverLimit, *, is_own: bool) -> errors.BudgetExceeded:
 
 
 def current_step() -> str:
-    """The innermost step that this code runs in, as ``name[ordinal]``; empty outside of steps."""
+    """Return the innermost enclosing step as ``name[ordinal]``, or an empty string outside steps."""
     branch = current_branch()
     path = branch.path if branch is not None and branch.is_in_step else ""
     return path[: path.rfind("] > ") + 1][-NAME_CHARS_MAX:]

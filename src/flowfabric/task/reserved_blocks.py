@@ -1,4 +1,4 @@
-"""The ``task.reserve`` blocks around the running code, as the journal and the budget waits see them."""
+"""The ``task.reserve`` blocks that enclose the running code, for use by the journal and budget waits."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Final, Protocol
 
 
 class ReservedBlock(Protocol):
-    """The internal side of a ``Reservation``."""
+    """The internal interface of a ``Reservation``."""
 
     _is_open: bool
     _id: str
@@ -24,9 +24,9 @@ class ReservedBlock(Protocol):
 enclosing_reservations: Final[ContextVar[tuple[ReservedBlock, ...]]] = ContextVar(
     "flowfabric_reservations", default=()
 )
-"""The blocks that this code was begun in. Some may have been left since."""
+"""The reservation blocks in which the current code was started. Some may have ended since."""
 
 
 def reservations_around() -> list[ReservedBlock]:
-    """The open blocks that the calling code is directly in, the outermost first."""
-    return [one for one in enclosing_reservations.get() if one._is_around_caller()]
+    """Return the open blocks that contain the calling code with no step in between, outermost first."""
+    return [block for block in enclosing_reservations.get() if block._is_around_caller()]

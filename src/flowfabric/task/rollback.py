@@ -1,8 +1,9 @@
-"""Compensations: what a handler registers with ``on_rollback``, and the run that carries them out.
+"""Registering compensations with ``on_rollback``, and executing them in a rollback.
 
-Functions cannot be stored, so the journal only says that a compensation was registered, and when. To find
-them again, a rollback replays the handler: recorded places answer, and each branch is parked at its first new
-place. When all are parked the handler is cancelled, and the compensations run as steps, the last one first.
+Functions cannot be stored, so the journal records only that a compensation was registered, and when. To
+recover the functions, a rollback re-runs the handler: recorded calls return from the journal, and each
+branch is parked at its first new call. Once all are parked, the handler is cancelled and the compensations
+run as steps, in reverse order.
 """
 
 from __future__ import annotations
@@ -34,17 +35,17 @@ if TYPE_CHECKING:
 
 RETRIES: Final = 10
 DONE: Final = " done"
-"""What follows the place of a compensation in the name of the step that carries it out."""
+"""The suffix of the step that executes a compensation."""
 
 REPLAY_S: Final = 300.0
-"""How long the code outside of steps may take to reach all compensations that are on record."""
+"""How long code outside steps may take to reach all registered compensations in a rollback."""
 GRACE_S: Final = 1.0
-"""How long it may take after that: it may be in the very await at which it was cancelled."""
+"""The extra time after all compensations are found. The code may be stuck where it was cancelled."""
 LOOK_S: Final = 0.005
 
 
 async def on_rollback(task: Claimed, name: str, call: functools.partial[Any]) -> None:
-    """See ``Task.on_rollback``. A branch that is being stopped may still register what it has just done."""
+    """See ``Task.on_rollback``. A branch that is being stopped may still register a compensation."""
     if is_inside_step():
         raise arguments.refusal(
             "name", name, "on_rollback outside of steps: a recorded step does not run again"
@@ -59,26 +60,26 @@ async def on_rollback(task: Claimed, name: str, call: functools.partial[Any]) ->
         await journal.record_value(place, number, int, compensation=CompensationState.REGISTERED)
         compensations.found[place] = Compensation(name, number, task._options, call)
 
-    async with journal.call(place, is_optional=True) as own:
+    async with journal.call(place, is_optional=True) as journal_call:
         if (entry := journal.get(place, JournalKind.STEP)) is not None:
             compensations.found[place] = Compensation(name, journal.value_of(entry, int), task._options, call)
-            own.ended_at(entry.recorded_at, is_wait=False)
+            journal_call.ended_at(entry.recorded_at, is_wait=False)
             return
         if compensations.replay is not None and compensations.replay.is_stopped:
             raise asyncio.CancelledError
         require_recordable(task, place, int)
         task._leased.lease.has_compensations = True
         with recording():
-            await uninterrupted(register(own.log))
-        if own.is_cancel_requested:
+            await uninterrupted(register(journal_call.log))
+        if journal_call.is_cancel_requested:
             raise asyncio.CancelledError
 
 
 async def roll_back(task: Claimed, handler: Callable[[], Any], *, is_async: bool) -> None:
-    """Find the compensations of a handler, and run those that have not run.
+    """Re-run a handler to collect its compensations, and execute those that have not run yet.
 
     Raises:
-        ExceptionGroup: some have failed for good, or were not found. All others have run.
+        ExceptionGroup: some compensations failed permanently or were not found. All others have run.
     """
     journal = task._journal
     compensations = journal.compensations
@@ -94,7 +95,7 @@ async def roll_back(task: Claimed, handler: Callable[[], Any], *, is_async: bool
     journal.root.scopes += (compensations.undoing,)
     failed: list[tuple[str, Exception]] = []
     for place, (name, _, options, call) in sorted(
-        compensations.found.items(), key=lambda one: -one[1].number
+        compensations.found.items(), key=lambda item: -item[1].number
     ):
         if await _is_left_to_others(task, place):
             continue
@@ -102,7 +103,7 @@ async def roll_back(task: Claimed, handler: Callable[[], Any], *, is_async: bool
         invoke = None if is_async else run_branch_in_thread
         try:
             await run_step(undoer, beside(place, DONE, 0), call, invoke=invoke, is_compensation=True)
-        except Exception as error:  # noqa: BLE001 - the others still run
+        except Exception as error:  # noqa: BLE001 - the other compensations must still run
             failed.append((name, error))
     failed += [
         (place[0], LookupError(f"the handler did not register it again; it ended with {ending}"))
@@ -114,7 +115,7 @@ async def roll_back(task: Claimed, handler: Callable[[], Any], *, is_async: bool
 
 
 async def _is_left_to_others(task: Claimed, place: Place) -> bool:
-    """Whether a fork or the original shares this compensation, and it is not this rollback's to run."""
+    """Return whether a compensation is shared with a fork or its original, and is theirs to run."""
     if task._claim.rollback is None or not task._claim.rollback.is_shared:
         return False
     claiming = ClaimCompensationArgs(**task._journal.work, name=place[0], ordinal=place[1])
@@ -122,7 +123,7 @@ async def _is_left_to_others(task: Claimed, place: Place) -> bool:
 
 
 async def _replay(task: Claimed, handler: Callable[[], Any]) -> str:
-    """Run the handler as far as its journal goes, and cancel it there. Returns how it has ended, in words."""
+    """Re-run the handler to the end of its journal, cancel it, and return a description of its end."""
     journal, gate = task._journal, task._journal.root_log.gate
     compensations = journal.compensations
     replay = compensations.replay
@@ -134,7 +135,7 @@ async def _replay(task: Claimed, handler: Callable[[], Any]) -> str:
         try:
             await handler()
             ending = "a result"
-        except BaseException as error:  # noqa: BLE001 - nothing that it does changes the end
+        except BaseException as error:  # noqa: BLE001 - the handler's outcome does not affect the rollback
             ending = summary(error)
 
     journal.repeats_failures, gate.fires_timeouts = True, False
@@ -159,7 +160,7 @@ async def _replay(task: Claimed, handler: Callable[[], Any]) -> str:
 
 
 async def _is_at_work(task: Claimed, *, at_locks: bool) -> bool:
-    """Whether any part of the replayed handler still does something; it is given a moment then."""
+    """Return whether any part of the re-run handler is still busy, after a short pause if it is."""
     await task._run.settle()
     if at_work := task._journal.root_log.gate.is_busy or task._run.branches_at_work(at_locks=at_locks):
         await asyncio.sleep(LOOK_S)

@@ -1,12 +1,10 @@
-"""A handler's calls to other runs: ``ff.submit``, the methods of ``Run`` and ``FlowRun``, and the like.
+"""Journalling a handler's calls to other runs, such as ``ff.submit`` and the methods of ``Run``.
 
-The rules this module keeps:
-
-- Each call has a journal entry with its value, so later runs do not depend on the other run being kept.
-- The effect and its entry are two commits, maybe in two stores. Request ids, and the ids of what is created,
-  follow from the call's place, so a call that is repeated after a crash finds its own effect.
-- A submission that a closed lane refuses waits for the lane: an operator's measure fails no work.
-- Journals of earlier releases have no such entries. So a new call is never a mismatch with the journal.
+- Each call's result is journalled, so re-runs do not depend on the other run being retained.
+- The effect and its entry are two commits, possibly in two stores. Request ids and the ids of created objects
+  derive from the call's journal key, so a call that is repeated after a crash is idempotent.
+- A submission to a closed lane waits until the lane reopens, so that an operator's action fails no work.
+- Journals of earlier releases have no such entries, so a new call never counts as a journal mismatch.
 """
 
 from __future__ import annotations
@@ -49,34 +47,36 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 PART: Final = " part"
-"""Follows a place in the names of the entries with the pieces of a value that is too large for one."""
+"""The suffix of the entries that hold the parts of a value that is too large for one entry."""
 PART_BYTES: Final = JOURNAL_BYTES_MAX - 1_024
 POLLED_SINCE: Final = " polled since"
-"""Follows a place in the name of the entry that says when its wait began to poll."""
+"""The suffix of the entry that records when a wait started polling."""
 
 POLL_MS_MIN: Final = 250
 POLL_MS_MAX: Final = 3_600_000
 POLL_SHARE: Final = 10
-"""The pause between two polls is a tenth of the time waited so far, within these bounds. Where the end of an
-execution will most likely wake the handler, it is the longest from the start."""
+"""The polling interval is the time waited so far divided by this number, within the bounds above.
+
+If the end of an execution will most likely wake the handler, the maximum interval is used from the start.
+"""
 LANE_POLL_MS_MIN: Final = 30_000
-"""A lane stays closed for long, and many handlers may wait for it."""
+"""The minimum polling interval for a closed lane, which may stay closed long and block many handlers."""
 
 _IDS: Final = uuid.UUID("7c1f4d0a-52b9-4e37-9d6c-0e8a3b5f21c4")
 _PLAIN_WORD: Final = re.compile(r"[\w.:{}/@-]{1,80}")
 
 
 class Recorded(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What the journal keeps of a call. It is MessagePack, so that a server can mask tokens in it."""
+    """A call's result in the journal. It uses MessagePack, so that a server can mask tokens in it."""
 
     value: bytes = b""
     ended_at: int | None = None
     parts: tuple[int, ...] = ()
-    """The ordinals of the entries that have the value instead."""
+    """The ordinals of the entries that hold the value in parts, if it is too large for this entry."""
 
 
 class JournalledCalls:
-    """The ``RunCalls`` of one run of a handler."""
+    """The implementation of ``RunCalls`` for one handler run."""
 
     def __init__(self, task: Claimed) -> None:
         self._task, self._journal = task, task._journal
@@ -90,14 +90,14 @@ class JournalledCalls:
         returns: Any,
         arguments: tuple[Any, ...],
     ) -> T:
-        """Return the recorded value of a call. If it has none, make the call and record its value first."""
+        """Return a call's recorded result, or make the call and record its result."""
         task, journal = self._task, self._journal
         if running_loop() is not self.loop:
             return await self._from_other_loop(lambda: self.call(sender, name, perform, returns, arguments))
         own_name = _name_of(name)
         fingerprint = digest_of(own_name, arguments)
         place = journal.next_place(own_name, alike=f"{fingerprint:x}")
-        if self._is_left_behind():  # its ids keep a later run of the handler from acting a second time
+        if self._is_left_behind():  # the derived ids keep a re-run from repeating the effect
             return await perform(RepeatableSender(task, place, sender))
         async with journal.call(place, is_optional=True) as call:
             entry = journal.get(place, JournalKind.STEP)
@@ -107,7 +107,7 @@ class JournalledCalls:
                 value: T = self._read(entry, returns)[0]
                 return value
             await call.raise_stored_failure(perform)
-            if self._is_behind_compensations():
+            if self._blocks_old_rollback():
                 return await perform(RepeatableSender(task, place, sender))
             while True:
                 await task._begin()
@@ -124,11 +124,13 @@ class JournalledCalls:
             return value
 
     async def send(self, sender: Sender, name: CallName, command: Command[T]) -> T:
-        """The same for a call that is one command."""
+        """Journal a call that consists of a single command; see ``call``."""
         from flowfabric.core.registry import result_type_of  # noqa: PLC0415 - it loads all records
 
         returns = result_type_of(type(command))
-        return await self.call(sender, name, lambda own: own.execute(command), returns, (command,))
+        return await self.call(
+            sender, name, lambda repeatable: repeatable.execute(command), returns, (command,)
+        )
 
     async def wait(self, sender: Sender, name: CallName, awaited: Awaited, timeout_ms: int | None) -> Any:
         """See ``RunCalls``."""
@@ -144,12 +146,15 @@ class JournalledCalls:
                 return cast("Ended", await awaited.look(sender)).unwrap()
         if running_loop() is self.loop:
             return await wait(may_leave=True)
-        # The journal knows nothing of that loop's timers and tasks, so they would end with the handler.
+        # The other loop's timers and tasks are not journalled, so a suspension would end them.
         may_leave = not has_other_work(asyncio.get_running_loop())
         return await self._from_other_loop(lambda: wait(may_leave=may_leave))
 
     def _is_left_behind(self) -> bool:
-        """Whether an asyncio task calls that has outlived the handler's run, and may serve the process."""
+        """Return whether the caller is an asyncio task that has outlived the handler run.
+
+        Such a task may be serving the whole process.
+        """
         run, branch = self._task._run, self._journal.branch()
         return run.is_over and not branch.is_member and run.is_branch(branch.caller)
 
@@ -162,7 +167,7 @@ class JournalledCalls:
         *,
         may_leave: bool = True,
     ) -> Any:
-        """Return the end that is recorded at a place. If there is none, wait for it and record it first."""
+        """Return the recorded outcome of a wait for another run, or wait for the outcome and record it."""
         task, journal = self._task, self._journal
         async with journal.call(place, is_optional=True) as call:
             if (entry := journal.get(place, JournalKind.STEP)) is not None:
@@ -171,9 +176,9 @@ class JournalledCalls:
                 return value
             await call.raise_stored_failure(awaited.look)
             sender = RepeatableSender(task, place, sender)
-            if self._is_behind_compensations():
-                if isinstance(found := await awaited.look(sender), Ended):
-                    return found.unwrap()
+            if self._blocks_old_rollback():
+                if isinstance(status := await awaited.look(sender), Ended):
+                    return status.unwrap()
                 if timeout_ms is not None:
                     raise TimeoutError(f"{awaited.what} has not ended in time")
             await task._begin(is_wait=True)
@@ -200,26 +205,26 @@ class JournalledCalls:
     # Waiting
 
     async def _until_ended(self, place: Place, sender: Sender, awaited: Awaited, deadline: Deadline) -> Ended:
-        """Wait without the worker. What cannot wake the handler, as a run in another store, is polled."""
+        """Wait without a worker. A run that cannot wake the handler, as in another store, is polled."""
         task, journal = self._task, self._journal
         silent = {None, task.execution_id}
-        """Executions whose end the handler's store does not report."""
-        while isinstance(found := await awaited.look(sender), Open):
+        """The executions whose end the handler's store will not report."""
+        while isinstance(status := await awaited.look(sender), Open):
             await task._begin(is_wait=True)
             instants = [await deadline.start()]
-            waker = None if found.execution_id in silent else found.execution_id
+            waker = None if status.execution_id in silent else status.execution_id
             if waker is None:
                 instants.append(await self._next_poll(place, POLL_MS_MIN))
-            elif found.may_end_earlier:
+            elif status.may_end_earlier:
                 instants.append(await journal.now() + POLL_MS_MAX)
             wake_at = min(filter(None, instants), default=None)
             await task._waits.until_over(Wait(execution_id=waker, wake_at=wake_at))
             if wake_at is None or journal.now_ms < wake_at:
-                silent.add(waker)  # it has ended, or the store does not have it
-        return found
+                silent.add(waker)  # it has ended, or is not in this store
+        return status
 
     async def _next_poll(self, place: Place, least_ms: int) -> int:
-        """When the call at a place looks again for something that cannot wake the handler."""
+        """Return the time of a call's next poll, for a condition that cannot wake the handler."""
         journal = self._journal
         now, since = await journal.now(), beside(place, POLLED_SINCE, 0)
         began_at = (journal.recorded.get(since) or await journal.record_sleep(since, 0)).recorded_at
@@ -228,9 +233,9 @@ class JournalledCalls:
     async def _until_ended_here(
         self, call: JournalCall, sender: Sender, awaited: Awaited, deadline: Deadline
     ) -> Ended:
-        """Wait on the worker, with its slot lent."""
+        """Wait on the worker, lending the handler's slot meanwhile."""
         assert call.log is not None
-        while isinstance(found := await awaited.look(sender), Open):
+        while isinstance(status := await awaited.look(sender), Open):
             call.log.gate.stop_looking(call)
             at = await deadline.start()
             try:
@@ -238,16 +243,16 @@ class JournalledCalls:
                     await awaited.wait_here()
             except TimeoutError:
                 await deadline.expire()
-        return found
+        return status
 
-    def _is_behind_compensations(self) -> bool:
-        """Whether a rollback has to get past a call that an earlier release has made without a record."""
+    def _blocks_old_rollback(self) -> bool:
+        """Return whether a rollback must get past a call that an earlier release made without an entry."""
         compensations = self._journal.compensations
         is_old_replay = self._task._run.has_old_names and compensations.replaying() is not None
         return is_old_replay and not compensations.on_record <= compensations.found.keys()
 
     async def _from_other_loop(self, make: Callable[[], Awaitable[T]]) -> T:
-        """Make a call for code in another event loop, such as that of ``asyncio.run`` in a plain handler."""
+        """Make a call on behalf of another event loop, such as ``asyncio.run`` in a sync handler."""
         if not has_other_work(asyncio.get_running_loop()):
             return self.block(make)
         run, parent = self._task._run, self._journal.branch()
@@ -268,7 +273,7 @@ class JournalledCalls:
     # The journal
 
     async def _record(self, place: Place, value: Any, ended_at: int | None = None, **fields: Any) -> None:
-        """Record a value of any size. Pieces that a crash has left without their entry are passed over."""
+        """Record a value of any size. Parts that were orphaned by a crash are skipped."""
         journal, data = self._journal, msgspec.msgpack.encode(value)
         recorded = Recorded(data, ended_at)
         if len(data) > PART_BYTES:
@@ -280,7 +285,7 @@ class JournalledCalls:
         await journal.record_bytes(place, _packed(msgspec.msgpack.encode(recorded)), **fields)
 
     def _read(self, entry: JournalEntry, returns: Any) -> tuple[Any, int | None]:
-        """A recorded value, and when the run that was waited for ended."""
+        """Return a recorded value, and the time at which the awaited run ended."""
         journal, place = self._journal, (entry.name, entry.ordinal)
         try:
             recorded = msgspec.msgpack.decode(journal.value_of(entry, bytes), type=Recorded)
@@ -293,7 +298,7 @@ class JournalledCalls:
 
 
 class RepeatableSender(Sender):
-    """The sender of the call at one place. It waits for a store that is away, and mints nothing by chance."""
+    """The sender for one journalled call. It retries during outages and derives all ids from the key."""
 
     __slots__ = ("_base", "_count", "_leased")
 
@@ -305,7 +310,7 @@ class RepeatableSender(Sender):
         self._count = 0
 
     def execute(self, command: Command[T], *, namespace: str | None = None) -> Awaitable[T]:
-        """The n-th command of the call has the same request id in every run."""
+        """Execute a command. The call's n-th command has the same request id in every run."""
         self._count += 1
         return self._send(command, namespace or self.namespace, f"{self.uuid()}-{self._count}")
 
@@ -321,12 +326,12 @@ class RepeatableSender(Sender):
             raise
 
     async def execute_many(self, commands: Sequence[Command[T]]) -> list[T | Exception]:
-        """Those that meet an outage are repeated one by one."""
+        """Execute a batch of commands. Those that fail because of an outage are retried one by one."""
         try:
             outcomes = await self.engine().execute_many(
                 commands, request_ids=[None] * len(commands), namespace=self.namespace
             )
-        except Exception as error:  # noqa: BLE001 - it is the outcome of each
+        except Exception as error:  # noqa: BLE001 - the error is the outcome of every command
             outcomes = [error] * len(commands)
         for index, outcome in enumerate(outcomes):
             if isinstance(outcome, Exception) and may_pass(outcome):
@@ -341,12 +346,12 @@ class RepeatableSender(Sender):
         return (await self.execute(ServerTimeArgs())).now_ms
 
     def uuid(self, index: int = 0) -> str:
-        """See ``Sender``. It has version 4, since version 5 marks a flow that has an idempotency key."""
+        """See ``Sender``. The UUID has version 4, since version 5 marks flows with an idempotency key."""
         return str(uuid.UUID(int=(self._base + index) % 2**128, version=4))
 
 
 def _name_of(name: CallName) -> str:
-    """The name of a call in the journal. Keys that could be mistaken for a path become digests."""
+    """Return a call's journal name. Words that could be mistaken for a path are replaced by digests."""
     words = [word if _PLAIN_WORD.fullmatch(word) else _digest(word) for word in map(str, name)]
     return f"ff.{' '.join(words)}"
 
@@ -356,5 +361,5 @@ def _digest(text: str) -> str:
 
 
 def _packed(data: bytes) -> bytes:
-    """Bytes in the form of a step's result."""
+    """Encode bytes in the format of a step result."""
     return msgspec.msgpack.encode((data, BYTES))

@@ -1,12 +1,12 @@
-"""A handler's waits for signals.
+"""Waiting for signals in a handler.
 
-A wait has one identity in every run: its place in the journal, from which the id of its waitpoint follows.
-Entries are written once, so a wait whose outcome does not count goes on at a later ordinal. That is so if
+A wait is identified in every run by its journal key, from which its waitpoint id is derived. Entries are
+immutable, so a wait whose outcome is discarded continues at a later ordinal. That happens if:
 
-- the signal could not be read;
-- the call was cancelled before it got the signal, which then goes back to the mailbox;
-- it has timed out, and that failure is retried;
-- its question has changed; see ``questions``.
+- the signal could not be decoded;
+- the call was cancelled before it received the signal, which then returns to the mailbox;
+- the wait timed out, and that failure is retried;
+- the wait's question has changed; see ``questions``.
 """
 
 from __future__ import annotations
@@ -64,9 +64,9 @@ log = logging.getLogger("flowfabric.worker")
 Binding = FreshWaitpoint | UsePendingWaitpoint
 
 TIMEOUT: Final = " timeout"
-"""Follows the place of a wait in the name of the entry that says when its time is over."""
+"""The suffix of the journal entry that records a wait's deadline."""
 WAITPOINTS: Final = " waitpoints"
-"""The same, for the ids that the first run has chosen for the waitpoints of ``suspend``."""
+"""The suffix of the entry that records the waitpoint ids that the first run passed to ``suspend``."""
 
 _WAITPOINT_IDS: Final = uuid.UUID("6b5f6f6d-5a0e-4f0e-9a53-0a35c4c3a7c5")
 
@@ -103,7 +103,7 @@ async def wait_for_signal(
             wait = SignalWait(task, call, first, question)
         schema = answer_schema(payload_type, question.prompt if question else None, stated_schema)
         unreadable: UnreadableSignal | None = None
-        # The waitpoint stays when an answer is put aside, so that its link takes the corrected one.
+        # The waitpoint is kept when an answer is set aside, so that its link accepts a corrected answer.
         binding, key = binding_at(wait.place, schema)
         condition = Single(waitpoint_key=key, matcher=ByName(name=name))
         while wait.place[1] < U32_MAX:
@@ -119,7 +119,7 @@ async def wait_for_signal(
                         return received(entry, name, payload_type, was_accepted=True)
                 if is_of_another_release(entry, schema):
                     task._leased.hold_back(f"the answer to {name!r} does not fit its type any more: {error}")
-                log.warning("the answer to %r is put aside, and the wait goes on: %s", name, error)
+                log.warning("the invalid answer to %r is set aside, and the wait continues: %s", name, error)
                 unreadable = unreadable_signal(entry, error)
             wait.place = first[0], wait.place[1] + PLACES_OF_ONE_WAIT
         raise errors.LimitExceeded(signal=name, answers_of_another_type=U32_MAX // PLACES_OF_ONE_WAIT)
@@ -156,7 +156,7 @@ async def suspend(
             validate_suspend(command)
             if resume_policy is None and timeout_behavior is TimeoutBehavior.AUTO_RESUME_WITH_TIMEOUT_SIGNAL:
                 waitpoints = await _lasting(task, wait, waitpoints)
-            else:  # these apply to the execution as a whole, so it waits for nothing else meanwhile
+            else:  # these options apply to the whole execution, so it has no other waits meanwhile
                 await task._begin(is_wait=True)
                 await task._waits.until_over(Wait(command=command))
                 await journal.read_again()
@@ -164,30 +164,33 @@ async def suspend(
 
 
 async def _lasting(task: Claimed, wait: SignalWait, waitpoints: tuple[Binding, ...]) -> tuple[Binding, ...]:
-    """The waitpoints with the ids of the first run: a handler may mint new ones in each."""
+    """Return the waitpoints with their ids from the first run, since each run may generate new ids."""
     journal, place = task._journal, beside(wait.place, WAITPOINTS, 0)
-    ids = [one.waitpoint_id for one in waitpoints]
+    ids = [waitpoint.waitpoint_id for waitpoint in waitpoints]
     if task._run.has_old_names:
-        ids = [waitpoint_id(task, wait.place, getattr(one, "waitpoint_key", "")) for one in waitpoints]
-    elif any(isinstance(one, FreshWaitpoint) for one in waitpoints):
+        ids = [
+            waitpoint_id(task, wait.place, getattr(waitpoint, "waitpoint_key", ""))
+            for waitpoint in waitpoints
+        ]
+    elif any(isinstance(waitpoint, FreshWaitpoint) for waitpoint in waitpoints):
         if place not in journal.recorded:
             await task._begin(is_wait=True)
             await journal.record_note(place, ids)
         recorded: list[str] = journal.value_of(journal.recorded[place], list[str])
         ids[: len(recorded)] = recorded
     return tuple(
-        replace(one, waitpoint_id=own_id) if isinstance(one, FreshWaitpoint) else one
-        for one, own_id in zip(waitpoints, ids, strict=False)
+        replace(waitpoint, waitpoint_id=own_id) if isinstance(waitpoint, FreshWaitpoint) else waitpoint
+        for waitpoint, own_id in zip(waitpoints, ids, strict=False)
     )
 
 
 def waitpoint_id(task: Claimed, place: Place, key: str) -> str:
-    """The id of a wait's waitpoint, the same in every run."""
+    """Return the id of a wait's waitpoint, which is the same in every run."""
     return str(uuid.uuid5(_WAITPOINT_IDS, f"{task.idempotency_key}/{place}/{key}"))
 
 
 def note_end(call: JournalCall, entry: JournalEntry) -> None:
-    """Tell the gate when a wait has ended."""
+    """Set a wait's end time from its journal entry, so that the gate can order it."""
     moments = [(signal.accepted_at, signal.sequence) for signal in entry.signals]
     call.ended_at(*max(moments, default=(entry.recorded_at, AFTER_SIGNALS)))
 
@@ -196,8 +199,8 @@ class SignalWait:
     """One call that waits for signals.
 
     Attributes:
-        place: where its outcome is recorded.
-        waitpoints: where it waits.
+        place: the journal key at which the outcome is recorded.
+        waitpoints: the waitpoints that receive the signals.
     """
 
     def __init__(
@@ -221,9 +224,11 @@ class SignalWait:
         *,
         instead_of: UnreadableSignal | None = None,
     ) -> JournalEntry:
-        """The entry that ends the wait. The handler may be left before there is one."""
+        """Wait for the journal entry that ends the wait. The handler may be suspended meanwhile."""
         journal, self.waitpoints = self._journal, waitpoints
-        published = {one.waitpoint_id for one in waitpoints if isinstance(one, UsePendingWaitpoint)}
+        published = {
+            waitpoint.waitpoint_id for waitpoint in waitpoints if isinstance(waitpoint, UsePendingWaitpoint)
+        }
         if self._is_repeated:
             self._task._reopened.update(published)
         entry = (
@@ -253,11 +258,13 @@ class SignalWait:
         return entry
 
     def _give_up(self) -> None:
-        """The call is cancelled: close its waitpoints, and keep a signal that has come for the next wait."""
+        """Close a cancelled call's waitpoints, and keep any received signal for the next wait."""
         gate_log, waits = self._call.log, self._task._waits
         assert gate_log is not None
-        gate_log.given_up += [one.waitpoint_id for one in self.waitpoints if isinstance(one, FreshWaitpoint)]
-        # In a group that is on record as ended, that record has returned the signal.
+        gate_log.given_up += [
+            waitpoint.waitpoint_id for waitpoint in self.waitpoints if isinstance(waitpoint, FreshWaitpoint)
+        ]
+        # If the group is recorded as ended, that record has already returned the signal.
         if not self._has_lost and (waits.asking.locked() or self.place in self._journal.recorded):
             gate_log.cleanups.append(self._return_signals)
 
@@ -267,4 +274,4 @@ class SignalWait:
         if entry is not None and entry.signals and not entry.timed_out:
             unused = tuple(signal.sequence for signal in entry.signals)
             await self._journal.record_note(beside(self.place, WAITS_AGAIN, 0), unused_signals=unused)
-            self._task._reopened.update(one.waitpoint_id for one in self.waitpoints)
+            self._task._reopened.update(waitpoint.waitpoint_id for waitpoint in self.waitpoints)

@@ -1,4 +1,4 @@
-"""What a handler gets from signals, and the waitpoints where they arrive."""
+"""The signals that a handler receives, and the waitpoints at which they arrive."""
 
 from __future__ import annotations
 
@@ -25,16 +25,19 @@ if TYPE_CHECKING:
     from flowfabric.contracts.journal import JournalEntry
 
 PLACES_OF_ONE_WAIT: Final = 1 << 18
-"""A wait whose answer could not be read goes on at another place in the journal, which keeps what it has:
-so far behind that no loop gets there, and more often than an execution takes signals."""
+"""The distance between the ordinals of two rounds of one wait.
+
+Entries are immutable, so a wait whose answer cannot be decoded continues at a higher ordinal. The distance
+is too large for a loop to reach, and allows more rounds than an execution accepts signals.
+"""
 
 
 class SignalTimeout(TimeoutError):
-    """The signal did not come in time."""
+    """The awaited signal or approval did not arrive in time."""
 
 
 class ReceivedSignal(msgspec.Struct, frozen=True, kw_only=True):
-    """A signal that a handler waited for."""
+    """A signal returned by ``Task.wait_for_signal``."""
 
     name: str
     payload: Any
@@ -45,12 +48,12 @@ class ReceivedSignal(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class PublishedWaitpoint(msgspec.Struct, frozen=True, kw_only=True):
-    """A place where a signal may arrive before or after the handler waits for it."""
+    """A waitpoint that accepts a signal before or after the handler starts waiting for it."""
 
     waitpoint_id: str
     waitpoint_key: str
     token: str
-    """Whoever holds it may signal this waitpoint. Treat it as a secret."""
+    """The token that authorises signals to this waitpoint. Treat it as a secret."""
 
     def __repr__(self) -> str:
         return f"<PublishedWaitpoint {self.waitpoint_key!r} {self.waitpoint_id}>"
@@ -59,7 +62,7 @@ class PublishedWaitpoint(msgspec.Struct, frozen=True, kw_only=True):
 def binding_for(
     waitpoint: PublishedWaitpoint | None, fresh_id: str, key: str, schema: str, prompt: Prompt | None
 ) -> tuple[FreshWaitpoint | UsePendingWaitpoint, str]:
-    """How a wait binds its waitpoint, and the waitpoint's key."""
+    """Return a wait's waitpoint binding, new or published, and the waitpoint's key."""
     if waitpoint is None:
         fresh = FreshWaitpoint(waitpoint_id=fresh_id, waitpoint_key=key, payload_schema=schema, prompt=prompt)
         return fresh, key
@@ -68,21 +71,23 @@ def binding_for(
 
 
 def prompt_for(name: str, question: str, choices: Mapping[str, Any] | Iterable[str] | None) -> Prompt:
-    """What the inbox shows of a wait. A choice without a payload sends its label."""
-    payloads = choices if isinstance(choices, Mapping) else {one: one for one in names(choices, "choices")}
+    """Build the prompt that the inbox shows for a wait. A choice without a payload sends its label."""
+    payloads = choices if isinstance(choices, Mapping) else {text: text for text in names(choices, "choices")}
     offered = (Choice(label=label, payload=write_json(value).decode()) for label, value in payloads.items())
     return Prompt(signal_name=name, question=question, choices=tuple(offered))
 
 
 def answer_schema(payload_type: Any, prompt: Prompt | None, schema: Mapping[str, Any] | None) -> str:
-    """What answers are checked against: the schema if one is given, else the choices, else the type."""
+    """Return the JSON Schema for answers: the explicit schema, else the choices, else the type's schema."""
     if schema is None and prompt is not None and prompt.choices:
-        return msgspec.json.encode({"enum": [msgspec.Raw(one.payload) for one in prompt.choices]}).decode()
+        return msgspec.json.encode(
+            {"enum": [msgspec.Raw(choice.payload) for choice in prompt.choices]}
+        ).decode()
     return payload_schema(payload_type) if schema is None else stated_schema(schema)
 
 
 def is_of_another_release(entry: JournalEntry, schema: str) -> bool:
-    """Whether an answer had the type that was asked for, and another one is asked for now."""
+    """Return whether an answer was valid when it arrived, but the code now requires a different type."""
     signal = entry.signals[-1]
     return entry.is_checked and (
         not schema or payload_misfit(schema, signal.payload, signal.payload_encoding) is not None
@@ -90,7 +95,7 @@ def is_of_another_release(entry: JournalEntry, schema: str) -> bool:
 
 
 def unreadable_signal(entry: JournalEntry, error: Undecodable) -> UnreadableSignal:
-    """What the engine is told of an answer that could not be read."""
+    """Describe an undecodable answer for the engine."""
     reason = str(error).replace("\0", "").encode(errors="replace").decode()
     return UnreadableSignal(sequence=entry.signals[-1].sequence, reason=reason[:TEXT_CHARS_MAX])
 
@@ -98,11 +103,11 @@ def unreadable_signal(entry: JournalEntry, error: Undecodable) -> UnreadableSign
 def received(
     entry: JournalEntry, name: str, payload_type: Any, *, was_accepted: bool = False
 ) -> ReceivedSignal:
-    """The signal that ended a wait. The validators of its type cannot refuse one that was accepted before.
+    """Return the signal that ended a wait. Validators cannot reject a signal that was accepted before.
 
     Raises:
-        SignalTimeout: none came in time.
-        Undecodable: its payload has another type.
+        SignalTimeout: no signal arrived in time.
+        Undecodable: the payload has the wrong type.
     """
     if entry.timed_out or not entry.signals:
         raise SignalTimeout(f"no signal {name!r} came before the wait ended")

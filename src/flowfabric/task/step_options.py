@@ -25,7 +25,7 @@ class StepOptions:
 
     @property
     def in_callers_thread(self) -> bool:
-        """Whether a plain function is simply called."""
+        """Whether a sync function is called directly, without another thread or a process."""
         return self.timeout_ms is None and not self.process
 
 
@@ -39,7 +39,7 @@ def step_options(
     *,
     process: bool,
 ) -> StepOptions:
-    """Check what a handler has passed to ``with_options``."""
+    """Validate the arguments of ``with_options`` and return them as ``StepOptions``."""
     if type(retries) is not int or retries < 0:
         raise arguments.refusal("retries", retries, "a whole number, 0 or more")
     if backoff is None:

@@ -34,14 +34,14 @@ if TYPE_CHECKING:
     from flowfabric.contracts.journal import JournalEntry
 
 _RUNNERS: Final = {"to_thread": 0, "run_in_executor": 1, "Context.run": 0}
-"""Unannotated functions of the standard library that return the result of an argument, with its position."""
+"""Unannotated standard library functions that call an argument, with that argument's position."""
 _RUNNER_MODULES: Final = ("asyncio.", "uvloop.")
 
 _AWAITABLES: Final = (abc.Awaitable, abc.Coroutine)
 
 
 def step_bytes(name: str, value: Any, returns: Any) -> bytes:
-    """What the journal keeps of a step's result. What cannot be read back is not recorded."""
+    """Encode a step's result for the journal. A result that could not be decoded again is refused."""
     try:
         packed = msgspec.msgpack.encode(encode_result(value, returns, name))
         require_size(packed, JOURNAL_BYTES_MAX, "it")
@@ -51,22 +51,22 @@ def step_bytes(name: str, value: Any, returns: Any) -> bytes:
 
 
 def step_value(entry: JournalEntry, returns: Any) -> Any:
-    """What a recorded step has returned."""
+    """Decode the result in a step's journal entry."""
     return value_from_bytes(entry.value or b"", returns)
 
 
 def value_from_bytes(packed: bytes, returns: Any) -> Any:
-    """Read what ``step_bytes`` has written."""
+    """Decode a result that ``step_bytes`` has encoded."""
     data, encoding = msgspec.msgpack.decode(packed, type=tuple[bytes, str])
     return decode_result(data, encoding, returns)
 
 
 def return_type(function: Callable[..., Any]) -> Any:
-    """What a call results in, once awaited; Any where that cannot be found out.
+    """Return the type of a call's awaited result, or ``Any`` if it cannot be determined.
 
     Args:
-        function: the callable, or a ``functools.partial`` of it with the call's arguments. These decide the
-            type of a call such as ``asyncio.to_thread(quote)``.
+        function: the callable, or a ``functools.partial`` with the call's arguments. The arguments determine
+            the type of a call such as ``asyncio.to_thread(quote)``.
     """
     call = function
     while type(function) is not FunctionType:
@@ -98,7 +98,7 @@ def return_type(function: Callable[..., Any]) -> Any:
 
 
 def _arguments(call: Any) -> tuple[tuple[Any, ...], dict[str, Any]]:
-    """The positional and keyword arguments that a partial passes."""
+    """Return the positional and keyword arguments that a partial passes."""
     if not isinstance(call, functools.partial):
         return (), {}
     arguments, keywords = _arguments(call.func)
@@ -106,7 +106,7 @@ def _arguments(call: Any) -> tuple[tuple[Any, ...], dict[str, Any]]:
 
 
 def _wrapped(function: Any) -> Any:
-    """What a callable object calls; None for a function, a method or a class."""
+    """Return the function that a callable object wraps, or None for a function, method or class."""
     if isinstance(function, (type, MethodType, BuiltinFunctionType)):
         return None
     if isinstance(function, Handler):
@@ -128,19 +128,22 @@ def _runner_position(function: Any) -> int | None:
 
 
 def _resolved(annotation: Any, function: Any) -> tuple[Any, bool]:
-    """The result type that an annotation names, and whether it depends on the call."""
+    """Return the result type that an annotation names, and whether it depends on the call's arguments."""
     written = inspect.unwrap(function) if hasattr(function, "__wrapped__") else function
     module = getattr(written, "__module__", None) or ""
     try:
-        found = None if getattr(written, "__type_params__", None) else _in_module(annotation, module)
-    except TypeError:  # annotations may hold anything, hashable or not
-        found = None
-    return found or _result_type(annotation, function_scope(function, may_import=False))
+        cached = None if getattr(written, "__type_params__", None) else _in_module(annotation, module)
+    except TypeError:  # an annotation may be unhashable
+        cached = None
+    return cached or _result_type(annotation, function_scope(function, may_import=False))
 
 
 @functools.lru_cache(1_024)
 def _in_module(annotation: Any, module: str) -> tuple[Any, bool] | None:
-    """Steps run often, and resolving takes long. None if the annotation needs the function's local names."""
+    """Resolve an annotation in its module, or return None if it needs the function's local names.
+
+    The result is cached, because steps run often and resolving is slow.
+    """
     try:
         return _result_type(annotation, Scope(globals_of(module)))
     except NameError:
@@ -150,7 +153,9 @@ def _in_module(annotation: Any, module: str) -> tuple[Any, bool] | None:
 def _result_type(annotation: Any, scope: Scope) -> tuple[Any, bool]:
     hint = _awaited(without_metadata(resolve(annotation, scope)))
     parts = parts_of(hint)
-    return hint, any(isinstance(one, TypeVar) or one is typing.Self or model_variables(one) for one in parts)
+    return hint, any(
+        isinstance(part, TypeVar) or part is typing.Self or model_variables(part) for part in parts
+    )
 
 
 def _awaited(hint: Any) -> Any:
@@ -162,19 +167,19 @@ def _awaited(hint: Any) -> Any:
 def _type_variables(function: Any, arguments: tuple[Any, ...], keywords: dict[str, Any]) -> dict[Any, Any]:
     """Infer ``Self``, and ``T`` from parameters annotated ``Callable[..., T]`` or ``type[T]``."""
     owner = getattr(function, "__self__", None)
-    found: dict[Any, Any] = {
+    inferred: dict[Any, Any] = {
         typing.Self: Any if owner is None else owner if inspect.isclass(owner) else type(owner)
     }
-    with suppress(TypeError, ValueError):  # the call will say what is wrong with its arguments
+    with suppress(TypeError, ValueError):  # the call itself will report invalid arguments
         call = signature_of(function).bind_partial(*arguments, **keywords)
-        for name, given in call.arguments.items():
+        for name, argument in call.arguments.items():
             annotation = call.signature.parameters[name].annotation
-            if not callable(given):
+            if not callable(argument):
                 continue
             with suppress(NameError):
                 for hint in parts_of(_resolved(annotation, function)[0]):
                     origin, parts = typing.get_origin(hint), typing.get_args(hint)
                     result = _awaited(parts[-1]) if origin in (type, abc.Callable) and parts else None
                     if isinstance(result, TypeVar):
-                        found[result] = given if origin is type else return_type(given)
-    return found
+                        inferred[result] = argument if origin is type else return_type(argument)
+    return inferred

@@ -1,8 +1,8 @@
-"""The life of a step: look it up, run it, record it, deliver it.
+"""The life cycle of a step: look it up, run it, record its result and deliver the result.
 
-- A try that fails is recorded with the instant of the next one. A try whose worker dies leaves no record, so
-  it is not counted.
-- A step has all its tries again in each retry or replay of the execution, and in each try of an outer step.
+- A failed try is recorded with the time of the next try. A try whose worker dies leaves no record, so it is
+  not counted.
+- A step's tries are reset in each retry or replay of the execution, and in each try of an outer step.
 """
 
 from __future__ import annotations
@@ -45,10 +45,10 @@ if TYPE_CHECKING:
     from flowfabric.task.base import Claimed
 
 Invoke = Callable[[Callable[[], Any]], Awaitable[Any]]
-"""Calls a step's function in another thread than that of the event loop."""
+"""A function that calls a step's function in a thread other than the event loop's."""
 
 PROCESS: Final = " process"
-"""Follows a step's place in the names of the entries that say what each try has used of a process."""
+"""The suffix of the journal entries that record each try's resource usage in a pool process."""
 
 NEVER_RETRIED: Final = (Fatal, errors.BudgetExceeded, errors.JournalMismatch, Undecodable, Unencodable)
 
@@ -62,22 +62,22 @@ async def run_step(
     is_compensation: bool = False,
     call: JournalCall | None = None,
 ) -> Any:
-    """Return a step's recorded result. If it has none, run it and record the result first.
+    """Return a step's recorded result, or run the step and record its result.
 
     Args:
-        task: has the journal, and the options for the step.
-        place: that of the step.
-        function: its function with the arguments.
-        invoke: calls the function in a plain handler.
-        is_compensation: whether it undoes a step. Its result is not kept.
-        call: its call, where the caller looks at that afterwards.
+        task: the task that provides the journal and the step options.
+        place: the step's journal key.
+        function: the step's function with its arguments.
+        invoke: how to call the function in a sync handler's thread.
+        is_compensation: whether the step is a compensation, whose result is discarded.
+        call: the step's ``JournalCall``, if the caller needs to inspect it afterwards.
     """
     journal = task._journal
     returns = Any if is_compensation else return_type(function)
     fingerprint, is_mutable = fingerprint_of(place[0], function)
 
-    # The end of this block delivers the result or the exception to the handler, when it has its turn.
-    async with call or journal.call(place) as call:  # noqa: PLR1704 - the same one
+    # Leaving this block delivers the result or exception to the handler, when the gate allows.
+    async with call or journal.call(place) as call:  # noqa: PLR1704 - the same object
         # Look up
         entry = journal.find(place, JournalKind.STEP)
         journal.guard.compare(place, 0 if entry is None else entry.fingerprint, fingerprint)
@@ -96,7 +96,7 @@ async def run_step(
 
         # Record
         if is_mutable and fingerprint_of(place[0], function)[0] != fingerprint:
-            fingerprint = 0  # it has changed its arguments, and a later run will not
+            fingerprint = 0  # the function mutated its arguments, which a re-run will not do
         entry = await journal.record_value(
             place,
             None if is_compensation else value,
@@ -110,11 +110,11 @@ async def run_step(
 
 
 def require_recordable(task: Claimed, place: Place, returns: Any) -> None:
-    """Refuse a step that the journal could not take, before it has an effect.
+    """Raise before a step has any effect if the journal could not record it.
 
     Raises:
-        Unencodable: no result of this type can be read back.
-        InvalidInput: the name breaks a rule.
+        Unencodable: no result of this type can be decoded.
+        InvalidInput: the step's name is invalid.
     """
     require_result_type(returns, f"the result of step {place[0]!r}")
     check(RecordStepArgs(**task._journal.work, name=place[0], ordinal=place[1], value=b""))
@@ -126,10 +126,10 @@ def _close_inner_waits(call: JournalCall, place: Place) -> None:
 
 
 class Tries:
-    """The tries of one step, beginning with those that earlier runs have recorded.
+    """The tries of one step, including the tries that earlier runs have recorded.
 
     Attributes:
-        has_made_calls: whether the function has made journalled calls of its own.
+        has_made_calls: whether the step's function has made journalled calls of its own.
     """
 
     def __init__(self, task: Claimed, call: JournalCall, place: Place, invoke: Invoke | None) -> None:
@@ -138,9 +138,13 @@ class Tries:
         self._call, self._place, self._invoke = call, place, invoke
         self._next_at: int | None = None
         claim = self._journal.claim
-        self._series = (claim.replay_count, claim.retry_count, *(one.index for one in current_tries()))
+        self._series = (
+            claim.replay_count,
+            claim.retry_count,
+            *(enclosing.index for enclosing in current_tries()),
+        )
         self._failed = 0
-        """How many tries of this series have failed."""
+        """The number of failed tries since the step's tries were last reset."""
         index = 0
         while (entry := self._journal.recorded.get(beside(place, TRY, index))) and entry.failed_try:
             index += 1
@@ -151,11 +155,11 @@ class Tries:
 
     @property
     def took_ms(self) -> int:
-        """For how long the latest try has run."""
+        """The duration of the latest try."""
         return round((time.monotonic() - self._began) * 1_000)
 
     async def until_success(self, function: functools.partial[Any]) -> Any:
-        """Try until the function returns, or raise the error of the last try."""
+        """Call the function until it succeeds, or raise the error of the last try."""
         journal, outer = self._journal, self._call.log
         assert outer is not None
         try_once = self._try_once if journal.tracing is None else self._try_in_span
@@ -173,7 +177,9 @@ class Tries:
                     await journal.end_attempt(inner, error)
                 if isinstance(error, Exception) and await self._retry_after(error):
                     continue
-                if inner is not None:  # a retry of the attempt needs its waits and children, so not yet
+                if (
+                    inner is not None
+                ):  # defer the cleanups: a retry of the attempt needs its waits and children
                     inner.is_frozen = True
                     outer.cleanups += inner.take_cleanups()
                     _close_inner_waits(self._call, self._place)
@@ -204,7 +210,7 @@ class Tries:
             return await call_in_process(self._task, self._place, function)
         if timeout_ms is None:
             return await self._call_function(function, gate, self._invoke)
-        # A plain function gets a thread, or nothing could stop waiting for it.
+        # A sync function runs in a thread, or else the timeout could not interrupt the wait for it.
         invoke = None if inspect.iscoroutinefunction(function) else run_branch_in_thread
         limit = asyncio.timeout(timeout_ms / 1_000)
         try:
@@ -218,7 +224,7 @@ class Tries:
             ) from error
 
     async def _call_function(self, function: Callable[[], Any], gate: Gate, invoke: Invoke | None) -> Any:
-        """The function is handler code again, behind its own gate. Its places are named after the step."""
+        """Call the function as handler code with its own gate, and with the step's path as its prefix."""
         branch = Branch(self._journal.run, step_path(*self._place), self._call.task, self._call.branch)
         branch.gate, branch.is_in_step = gate, True
         branch.scopes += (self._try,)
@@ -239,18 +245,18 @@ class Tries:
             active_branch.reset(in_branch)
 
     async def _retry_after(self, error: Exception) -> bool:
-        """Record that a try has failed, and say whether another one follows."""
+        """Record a failed try, and return whether the step is tried again."""
         journal, options = self._journal, self._options
         if options.retries or options.timeout_ms:
             self._try.stop()
         if not options.retries:
             return False
-        is_final = is_marked_final(error) or any(isinstance(one, NEVER_RETRIED) for one in leaves(error))
+        is_final = is_marked_final(error) or any(isinstance(leaf, NEVER_RETRIED) for leaf in leaves(error))
         is_last = is_final or is_out_of_budget(error) or self._failed >= options.retries
         now = await journal.now()
-        asked_ms = None if is_last else hint_ms(error, now)
-        wait_ms = asked_ms or 0
-        if asked_ms is None and not is_last:
+        requested_ms = None if is_last else hint_ms(error, now)
+        wait_ms = requested_ms or 0
+        if requested_ms is None and not is_last:
             wait_ms = retry_delay_ms(options.backoff, self._failed, random.random())  # noqa: S311 - jitter
         self._failed += 1
         failed_try = FailedTry(
@@ -259,7 +265,7 @@ class Tries:
             series=self._series,
             error=summary(error),
             is_last=is_last,
-            is_hinted=asked_ms is not None,
+            is_hinted=requested_ms is not None,
         )
         self._next_at = min(now + wait_ms, SAFE_INTEGER_MAX)
         place = beside(self._place, TRY, self._try.index)
@@ -272,7 +278,7 @@ class Tries:
 
 
 async def call_in_process(task: Claimed, place: Place, function: functools.partial[Any]) -> Any:
-    """Make one try in a process of the worker's pool, and record what it has used."""
+    """Run one try in the worker's process pool, and record its resource usage."""
     journal = task._journal
     in_trace = nullcontext if journal.tracing is None else journal.tracing.for_process()
     answer = await task._processes.call(function, task._options.timeout_ms, in_trace)

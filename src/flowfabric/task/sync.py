@@ -1,4 +1,4 @@
-"""What a plain function holds as a handler: the same as an async one, without ``await``."""
+"""``SyncTask``: the blocking version of ``Task``, for sync handlers."""
 
 from __future__ import annotations
 
@@ -48,15 +48,15 @@ MAP_THREADS: Final = 64
 
 
 class SyncTask(Claimed):
-    """A ``Task`` for handlers that are plain functions: the same methods, without ``await``.
+    """The first argument of a sync handler. It has the same methods as ``Task``, without ``await``.
 
-    The handler runs in a thread of its own; each call waits for the event loop's answer.
+    The handler runs in its own thread, and each call blocks until the worker's event loop has executed it.
     """
 
     _is_async = False
 
     def __init__(self, task: Task, loop: object = None) -> None:
-        """``loop`` is accepted for programs of earlier releases. Calls go to the loop of ``task``."""
+        """Wrap ``task``. ``loop`` is ignored, and accepted only for backward compatibility."""
         vars(self).update(vars(task))
         self._task = task
 
@@ -69,7 +69,7 @@ class SyncTask(Claimed):
     def step(self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
 
     def step(self, name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        """See ``Task.step``. A plain function runs in the handler's thread."""
+        """See ``Task.step``. A sync function runs in the handler's thread."""
         task, call = self._task, functools.partial(function, *args, **kwargs)
         return self._call(
             lambda thread: run_step(task, task._journal.next_place(name), call, invoke=thread.invoke)
@@ -82,15 +82,15 @@ class SyncTask(Claimed):
     def on_rollback(
         self, name: str, function: Callable[P, Any], /, *args: P.args, **kwargs: P.kwargs
     ) -> None:
-        """See ``Task.on_rollback``. A plain function will run in a thread."""
+        """See ``Task.on_rollback``. A sync function will run in a thread."""
         self._wait(self._task.on_rollback(name, function, *args, **kwargs))
 
     def gather(self, *branches: Callable[[], Any], return_exceptions: bool = False) -> list[Any]:
-        """See ``Task.gather``. A branch is a function without arguments, and runs in a thread."""
+        """See ``Task.gather``. Each branch is a function without arguments, and runs in its own thread."""
         return self._wait(self._task.gather(*_in_threads(branches), return_exceptions=return_exceptions))
 
     def race(self, *branches: Callable[[], T]) -> T:
-        """See ``Task.race``. A thread cannot be cancelled: a loser ends at its next step or wait."""
+        """See ``Task.race``. Threads cannot be cancelled, so a loser stops at its next step or wait."""
         return self._wait(self._task.race(*_in_threads(branches)))
 
     def quorum(self, k: int, branches: Iterable[Callable[[], T]]) -> list[T]:
@@ -105,8 +105,8 @@ class SyncTask(Claimed):
         concurrency: int | None = None,
         return_exceptions: bool = False,
     ) -> list[Any]:
-        """See ``Task.map``. A function runs in threads, in 64 at once unless ``concurrency`` is given."""
-        items = in_order(items, "items")  # a cursor may belong to this thread
+        """See ``Task.map``. A function runs in up to 64 threads, unless ``concurrency`` is given."""
+        items = in_order(items, "items")  # a database cursor may be bound to this thread
         if concurrency is None and not is_handler(function_or_handler):
             concurrency = MAP_THREADS
         return self._wait(
@@ -187,7 +187,7 @@ class SyncTask(Claimed):
     def call(
         self,
         handler: Handler[..., Any] | str,
-        input: Any = None,  # noqa: A002 - the word users know
+        input: Any = None,  # noqa: A002 - the public parameter name
         **options: Unpack[SubmitOptions],
     ) -> Any:
         """See ``Task.call``."""
@@ -211,7 +211,7 @@ class SyncTask(Claimed):
     def submit(
         self,
         handler: Handler[..., Any] | str,
-        input: Any = None,  # noqa: A002 - the word users know
+        input: Any = None,  # noqa: A002 - the public parameter name
         *,
         detach: bool = False,
         **options: Unpack[SubmitOptions],
@@ -240,10 +240,11 @@ class SyncTask(Claimed):
                 coroutine.close()
 
     def _call(self, make: Callable[[CallingThread], Awaitable[T]]) -> T:
-        """Have the event loop carry out a call of the async task, and block until it has ended."""
-        if running_loop() is self._run.loop:  # in an async function that a step of a plain handler calls
+        """Execute a call of the async task in the event loop, and block until it returns."""
+        if running_loop() is self._run.loop:  # an async step function of a sync handler is calling
             raise RuntimeError(
-                "a blocking call would stop the worker here; make this function plain, or the handler async"
+                "a SyncTask call from async code would block the worker's event loop; "
+                "make this function sync, or the handler async"
             )
         try:
             return CallingThread(self._run, self._journal.root).call(make)
@@ -253,7 +254,7 @@ class SyncTask(Claimed):
 
 
 class SyncReservation:
-    """A ``Reservation`` for handlers that are plain functions: ``with`` in place of ``async with``."""
+    """A ``Reservation`` for sync handlers, used with ``with`` instead of ``async with``."""
 
     def __init__(self, task: SyncTask, reservation: Reservation) -> None:
         self._task = task
@@ -278,7 +279,7 @@ def _in_threads(branches: Iterable[Callable[[], T]]) -> list[Coroutine[Any, Any,
     for function in functions:
         if not callable(function) or inspect.iscoroutinefunction(function):
             raise TypeError(
-                "a branch of a plain handler is a plain function without arguments, such as "
+                "in a sync handler, a branch must be a sync function without arguments, such as "
                 f"lambda: task.step(...), not {type(function).__name__}"
             )
     return [run_branch_in_thread(function, is_beside=True) for function in functions]

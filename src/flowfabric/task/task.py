@@ -1,7 +1,7 @@
-"""What an async handler holds: its execution, and everything it may do while it runs.
+"""``Task``: the API through which an async handler runs steps, waits and submits children.
 
-A handler may run more than once: after a crash, a retry, a sleep or a wait. Code inside ``step``
-runs again only if it died before it was recorded; code outside steps runs again each time.
+A handler may run more than once: after a crash, a retry, a sleep or a wait. A step runs again only if it
+was interrupted before its result was recorded. Code outside steps runs again every time.
 """
 
 from __future__ import annotations
@@ -59,7 +59,10 @@ T = TypeVar("T")
 
 
 class Task(Claimed):
-    """One run of a handler; see ``Claimed`` for what it says about its execution."""
+    """The first argument of an async handler: its API for steps, waits, children and budgets.
+
+    Each run of the handler gets a new ``Task``. ``TaskBase`` has the attributes that describe the execution.
+    """
 
     _is_async = True
 
@@ -76,32 +79,32 @@ class Task(Claimed):
     def step(
         self, name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any
     ) -> Coroutine[Any, Any, Any]:
-        """Run a function once and record what it returns; later runs get the recorded value.
+        """Run a function once and record its result in the journal. Re-runs get the recorded result.
 
         Args:
-            name: the step's name. The n-th use of a name is its own entry, so loops may repeat it, and
-                each branch of the handler counts its own uses.
-            function: sync or async. It runs again only if it died before its result was recorded.
-                A plain function runs in the event loop; hand slow ones to ``asyncio.to_thread``.
-            *args: for the function.
-            **kwargs: for the function.
+            name: the step's name. Each use of a name gets its own journal entry, so a loop may repeat a name.
+                Each branch of the handler counts its uses separately.
+            function: a sync or async function. It runs again only if it was interrupted before its result was
+                recorded. A sync function blocks the event loop, so pass a slow one to ``asyncio.to_thread``.
+            *args: positional arguments for the function.
+            **kwargs: keyword arguments for the function.
 
         Returns:
-            What was recorded. It went through JSON, into the type that the function's annotation
-            names; without an annotation that can be resolved it is plain data. So the first run
-            gets what later ones will get.
+            The recorded result, after a round trip through JSON, so that the first run and re-runs get the
+            same value. It has the type of the function's return annotation, or is plain JSON data if there is
+            no annotation that can be resolved.
 
         Raises:
-            JournalMismatch: the name was used before in another thread.
-            Unencodable, Undecodable: the result cannot be stored, or not be read back. If the function's
-                annotation says so, it is not called.
-            Exception: whatever the function raises. If the handler goes on after it, later runs raise
-                it again without calling the function.
+            JournalMismatch: the name was already used in another thread.
+            Unencodable, Undecodable: the result cannot be stored or read back. If the return annotation
+                already shows that, the function is not called.
+            Exception: any exception that the function raises. If the handler catches it and continues,
+                re-runs raise it again without calling the function.
         """
         return self._step(self._journal.next_place(name), functools.partial(function, *args, **kwargs))
 
     async def _step(self, place: Place, call: functools.partial[Any]) -> Any:
-        """A coroutine of this module, by which an asyncio task that runs it is known to be the handler's."""
+        """Run a step. The task factory recognises a step's asyncio task by this coroutine's module."""
         return await run_step(self, place, call)
 
     def with_options(
@@ -112,36 +115,38 @@ class Task(Claimed):
         timeout: timedelta | float | None = None,
         process: bool = False,
     ) -> Task:
-        """The same task, with other options for the steps that are run through it.
+        """Return a copy of this task that runs steps with the given options.
 
         Args:
-            retries: how often a step is tried again before its error reaches the handler. ``Fatal`` and
-                ``BudgetExceeded`` reach it at once. No worker is held between two tries.
-            backoff: how long to wait between them: a backoff policy, or a fixed time; 1, 2, 4 … 60 seconds
-                when absent. ``Retry(after=...)`` and a ``Retry-After`` in ``error.response.headers`` win.
-            timeout: seconds or a timedelta, after which one try fails with ``TimeoutError``. An async
-                function is cancelled. A plain one runs in a thread, whose late result is thrown away.
-            process: run the function in a process of the worker's pool, which is killed at the timeout. The
-                function must be importable, its arguments and its result picklable.
+            retries: how many times a failed step is retried before its error reaches the handler. ``Fatal``
+                and ``BudgetExceeded`` are never retried. The worker is released between tries.
+            backoff: the delay between tries, as a backoff policy or a fixed duration. The default is 1, 2, 4
+                … 60 seconds. ``Retry(after=...)`` and a ``Retry-After`` in ``error.response.headers`` take
+                precedence.
+            timeout: the time limit of each try, in seconds or as a timedelta. A try that exceeds it fails
+                with ``TimeoutError``. An async function is cancelled. A sync function runs in a thread, and
+                its late result is discarded.
+            process: whether to run the function in the worker's process pool. The process is killed at the
+                timeout. The function must be importable, and its arguments and result must be picklable.
         """
         return self._with(step_options(retries, backoff, timeout, process=process))
 
     async def on_rollback(
         self, name: str, function: Callable[P, Any], /, *args: P.args, **kwargs: P.kwargs
     ) -> None:
-        """Register a compensation: what to call if the execution fails for good, is cancelled or expires.
+        """Register a compensation, to be called if the execution fails permanently, is cancelled or expires.
 
-        Compensations run before the execution ends, the last one first, each as a step with ten retries.
-        The registration is on record when this returns.
+        Compensations run before the execution ends, in reverse order, each as a step with ten retries.
+        The registration is stored by the time this method returns.
 
         Args:
-            name: the compensation's name; loops may repeat it.
-            function: sync or async. What it returns is not kept.
-            *args: for the function.
-            **kwargs: for the function.
+            name: the compensation's name. A loop may repeat a name.
+            function: a sync or async function. Its result is discarded.
+            *args: positional arguments for the function.
+            **kwargs: keyword arguments for the function.
 
         Raises:
-            InvalidInput: it is called inside of a step.
+            InvalidInput: this method was called inside a step.
         """
         await rollback.on_rollback(self, name, functools.partial(function, *args, **kwargs))
 
@@ -152,31 +157,33 @@ class Task(Claimed):
     async def gather(self, *branches: Awaitable[T], return_exceptions: bool) -> list[T | BaseException]: ...
 
     async def gather(self, *branches: Awaitable[Any], return_exceptions: bool = False) -> list[Any]:
-        """Run coroutines at the same time, and return their results in the order of the arguments.
+        """Run coroutines concurrently and return their results in argument order.
 
         Args:
-            *branches: each finds its own steps and waits again in later runs, by its position.
-            return_exceptions: wait for all, and return errors in place of results. Otherwise the first
-                failure is raised, once the others' running steps have ended or had 30 seconds.
+            *branches: the coroutines. In a re-run, each is matched to its recorded steps and waits by its
+                position.
+            return_exceptions: whether to wait for all branches and return exceptions in place of results.
+                Otherwise the first failure is raised, after the other branches' running steps have had up to
+                30 seconds to finish.
         """
         return await groups.gather(self, branches, return_exceptions=return_exceptions)
 
     async def race(self, *branches: Awaitable[T]) -> T:
-        """Run coroutines at the same time, and return the result of the first that succeeds.
+        """Run coroutines concurrently and return the result of the first that succeeds.
 
-        The winner is recorded. The others are cancelled with their children, and their waits are closed.
+        The winner is recorded. The losers and their children are cancelled, and their waits are closed.
 
         Raises:
-            ExceptionGroup: all have failed.
+            ExceptionGroup: all branches failed.
         """
         winner: T = (await groups.quorum(self, "race", 1, branches))[0]
         return winner
 
     async def quorum(self, k: int, branches: Iterable[Awaitable[T]]) -> list[T]:
-        """A ``race`` with ``k`` winners, whose results are in the order of ``branches``.
+        """Run a ``race`` with ``k`` winners, and return their results in the order of ``branches``.
 
         Raises:
-            ExceptionGroup: so many have failed that ``k`` cannot succeed.
+            ExceptionGroup: too many branches failed for ``k`` of them to succeed.
         """
         return await groups.quorum(self, "quorum", k, groups.in_order(branches, "branches"))
 
@@ -191,11 +198,11 @@ class Task(Claimed):
         """Call a function or a handler for each item, and return the results in the order of the items.
 
         Args:
-            function_or_handler: a function runs here, as one step for each item. A handler runs on any
-                worker, as one child for each item.
-            items: the same in every run: take them from the input or from a step.
-            concurrency: how many run at once; all when absent.
-            return_exceptions: as for ``gather``.
+            function_or_handler: a function runs on this worker, as one step per item. A handler runs on any
+                worker, as one child execution per item.
+            items: the items, which must be the same in every run. Take them from the input or from a step.
+            concurrency: the maximum number of items processed at once. Unlimited by default.
+            return_exceptions: whether to return exceptions in place of results, as in ``gather``.
         """
         return await groups.map_items(
             self, function_or_handler, items, concurrency=concurrency, return_exceptions=return_exceptions
@@ -213,26 +220,29 @@ class Task(Claimed):
         choices: Mapping[str, Any] | Iterable[str] | None = None,
         schema: Mapping[str, Any] | None = None,
     ) -> ReceivedSignal:
-        """Wait until a signal with this name arrives. No worker is held meanwhile.
+        """Wait for a signal with the given name, without occupying a worker.
 
-        The handler stops here and runs again from the top when the signal is there; the journal
-        then answers this call at once. While a branch of the handler is at work, it waits here.
+        The handler stops here and runs again from the top when the signal arrives. This call then returns
+        at once, from the journal. While another branch is busy, the handler waits on its worker instead.
 
         Args:
             name: the signal's name.
-            timeout: seconds or a timedelta; None waits for ever.
-            payload_type: the type that the signal's payload must have. Whoever sends another one is refused
-                and told what is wrong; one that turns out wrong here is put aside, and the wait goes on.
-            waitpoint: a waitpoint published before; without one a new waitpoint is made.
-            reason: why the execution waits, for those who look at it.
-            question: what people are asked. With it, or with one of the next two, the wait is in the inbox.
-                If a later run has another question or other choices, people are asked again.
-            choices: the only answers: texts, or labels with their payloads, ``{"Yes": True, "No": False}``.
-            schema: a JSON Schema for the payload and its form, where no ``payload_type`` describes it.
+            timeout: how long to wait, in seconds or as a timedelta. None waits indefinitely.
+            payload_type: the required type of the signal's payload. A signal with another payload is refused,
+                with the reason. If a payload only fails validation in the handler, the signal is set aside
+                and the wait continues.
+            waitpoint: a waitpoint from ``create_waitpoint``. By default a new waitpoint is created.
+            reason: the suspension reason shown to operators.
+            question: the question to show to people. The wait appears in the inbox if ``question``,
+                ``choices`` or ``schema`` is given. If a re-run has a different question or different choices,
+                people are asked again.
+            choices: the allowed answers, as strings or as a mapping from label to payload, such as ``{"Yes":
+                True, "No": False}``.
+            schema: a JSON Schema for the payload and its input form, as an alternative to ``payload_type``.
 
         Raises:
-            SignalTimeout: the signal did not come in time.
-            Unencodable: no payload can ever have this type.
+            SignalTimeout: the signal did not arrive in time.
+            Unencodable: no payload can be decoded into ``payload_type``.
         """
         require_type(payload_type, f"the payload of {name!r}")
         prompt = prompt_for(name, question, choices) if question or choices or schema else None
@@ -261,26 +271,28 @@ class Task(Claimed):
         escalate_after: timedelta | float | None = None,
         escalate_to: Iterable[str] = (),
     ) -> Decision:
-        """Wait until enough people have approved, or one has refused. No worker is held meanwhile.
+        """Wait until enough people have approved or one person has refused, without occupying a worker.
 
-        Times are seconds or timedeltas, and count from when the question was first asked.
+        Durations are seconds or timedeltas, counted from when the question was first asked.
 
         Args:
-            name: what ``Run.approve`` and the command line call it.
-            question: what people are asked. If a later run has another one, they are asked again.
-            of: who may answer; without it, anybody who gives a name.
+            name: the approval's name, as used by ``Run.approve`` and the command line.
+            question: the question to show to people. If a re-run has a different question, they are asked
+                again.
+            of: the people who may answer. By default, anyone who gives a name may answer.
             quorum: how many different people must approve.
-            payload_type: the type of an answer; it has a field ``approved: bool``.
-            timeout: how long answers are taken; None waits for ever.
-            notify: tells one person. It runs as a step: at the start, at reminders, at the escalation.
-            remind_every: how often those who have not answered are notified again.
-            escalate_after: when the people of ``escalate_to`` are asked too.
-            escalate_to: who may answer from then on, besides ``of``.
+            payload_type: the type of an answer, which must have a field ``approved: bool``.
+            timeout: how long answers are accepted. None waits indefinitely.
+            notify: a function that notifies one person. It runs as a step: at the start, for each reminder
+                and at the escalation.
+            remind_every: the interval between reminders to people who have not answered.
+            escalate_after: the delay after which the people in ``escalate_to`` are asked too.
+            escalate_to: the people who may answer after the escalation, in addition to ``of``.
 
         Raises:
-            SignalTimeout: it was not decided in time.
-            InvalidInput: fewer people are named than the quorum needs, or another value breaks a rule.
-            TypeError: the type has no field ``approved``.
+            SignalTimeout: the approval was not decided in time.
+            InvalidInput: fewer people are named than the quorum needs, or another argument is invalid.
+            TypeError: ``payload_type`` has no field ``approved``.
         """
         return await ApprovalWait(
             self,
@@ -297,11 +309,11 @@ class Task(Claimed):
         ).decision()
 
     async def sleep(self, duration: timedelta | float, name: str = "sleep") -> None:
-        """Sleep without holding a worker. The handler runs again from the top afterwards.
+        """Sleep without occupying a worker. Afterwards the handler runs again from the top.
 
         Args:
-            duration: seconds or a timedelta, counted from the first time this place is reached.
-            name: the journal's name for this sleep.
+            duration: seconds or a timedelta, counted from the first time the handler reaches this call.
+            name: the name of this sleep in the journal.
         """
         journal, duration_ms = self._journal, _milliseconds(duration)
         place = journal.next_place(name, alike=f"{duration_ms} ms")
@@ -311,7 +323,7 @@ class Task(Claimed):
                 await self._begin(is_wait=True)
                 entry = await journal.record_sleep(place, await journal.now() + duration_ms)
             else:
-                call.new_place = place  # no step of this branch can be on record behind a sleep that lasts
+                call.new_place = place  # no later step of this branch can be stored while the sleep lasts
             await self._sleep_until(entry.wake_at or 0)
             call.ended_at(entry.wake_at or 0)
 
@@ -326,19 +338,19 @@ class Task(Claimed):
         reason: SuspensionReasonCode = SuspensionReasonCode.WAITING_FOR_SIGNAL,
         name: str = "suspend",
     ) -> tuple[ResumeSignal, ...]:
-        """Suspend on any condition; the full form of ``wait_for_signal``.
+        """Suspend the execution until a condition is met. This is the general form of ``wait_for_signal``.
 
         Args:
-            condition: what has to happen before the handler runs again.
-            waitpoints: where signals arrive; the first is the primary one.
-            timeout: seconds or a timedelta; None waits for ever.
-            timeout_behavior: what happens when the time is over.
-            resume_policy: what happens when the condition is met.
-            reason: why the execution waits, for those who look at it.
-            name: the journal's name for this wait.
+            condition: the condition for resuming the execution.
+            waitpoints: the waitpoints that receive the signals. The first is the primary waitpoint.
+            timeout: how long to wait, in seconds or as a timedelta. None waits indefinitely.
+            timeout_behavior: the action to take when the timeout expires.
+            resume_policy: how the execution resumes when the condition is met.
+            reason: the suspension reason shown to operators.
+            name: the name of this wait in the journal.
 
         Returns:
-            The signals that met the condition, in the order of their arrival.
+            The signals that met the condition, in order of arrival.
         """
         return await signal_waits.suspend(
             self,
@@ -356,14 +368,15 @@ class Task(Claimed):
     ) -> PublishedWaitpoint:
         """Publish a waitpoint before waiting on it, so that an early signal is not lost.
 
-        It is recorded like a step, in the commit that opens it: every later run gets the same waitpoint
-        and token, and what was answered meanwhile. A replay that keeps the journal opens it again.
+        The waitpoint is recorded like a step, in the commit that opens it. Every re-run gets the same
+        waitpoint and token, and any answer that has arrived. A replay that keeps the journal reopens it.
 
         Args:
             key: a name for the waitpoint.
-            expires_in: seconds or a timedelta, after which it takes no answer any more. One that was
-                accepted does not expire; without one, waiting for it raises ``SignalTimeout``.
-            payload_type: what ``wait_for_signal`` will ask for, so that an early answer is checked, too.
+            expires_in: how long the waitpoint accepts an answer, in seconds or as a timedelta. An accepted
+                answer does not expire. Waiting on an expired, unanswered waitpoint raises ``SignalTimeout``.
+            payload_type: the type that ``wait_for_signal`` will require, so that an early answer is validated
+                too.
         """
         journal = self._journal
         place = journal.next_place(f"waitpoint {key}")
@@ -404,19 +417,19 @@ class Task(Claimed):
         public_url: str | None = None,
         person: str | None = None,
     ) -> str:
-        """The link with which somebody outside answers a waitpoint in a browser, once.
+        """Return a single-use link with which an external person can answer a waitpoint in a browser.
 
         Args:
-            waitpoint: one that was published with ``create_waitpoint``.
-            name: what ``wait_for_signal`` waits for.
-            question: what is asked, as the page shows it.
-            choices: what can be chosen, with the payload of each: ``{"Yes": True, "No": False}``;
-                without any, the page asks for a text.
-            public_url: where outsiders reach the server; ``FF_PUBLIC_URL`` when absent.
-            person: makes the link theirs: it answers under this name and no other.
+            waitpoint: a waitpoint from ``create_waitpoint``.
+            name: the signal name that ``wait_for_signal`` waits for.
+            question: the question shown on the page.
+            choices: a mapping from label to payload, such as ``{"Yes": True, "No": False}``. Without choices,
+                the page asks for free text.
+            public_url: the server's external URL. Defaults to ``FF_PUBLIC_URL``.
+            person: binds the link to a person, so that it can only answer under this name.
 
         Raises:
-            InvalidInput: nobody has said where the server is, or the link would be too long.
+            InvalidInput: no public URL is configured, or the link would be too long.
         """
         return make_link(
             self.execution_id,
@@ -437,14 +450,14 @@ class Task(Claimed):
         correlation_id: str | None = None,
         mode: StreamMode | None = None,
     ) -> None:
-        """Append a frame to this attempt's stream. Readers see it at once.
+        """Append a frame to this attempt's stream. Readers see the frame immediately.
 
         Args:
             frame_type: a name for the kind of frame, such as ``token``.
-            payload: bytes and text stay as they are, other values become JSON.
-            correlation_id: ties frames together that belong together.
-            mode: of ``flowfabric.contracts``: ``SummaryMode()`` merges the payload, a dict, into the document
-                of ``Run.summary``; ``BestEffortMode(ttl_ms=...)`` keeps the frame only briefly.
+            payload: the frame's content. Bytes and text are stored unchanged, other values as JSON.
+            correlation_id: an id shared by related frames.
+            mode: a stream mode from ``flowfabric.contracts``. ``SummaryMode()`` merges a dict payload into
+                the document of ``Run.summary``. ``BestEffortMode(ttl_ms=...)`` keeps the frame only briefly.
         """
         data, encoding = _frame_payload(payload)
         frame = AppendFrameArgs(
@@ -459,23 +472,23 @@ class Task(Claimed):
             correlation_id=correlation_id,
             mode=mode or DurableMode(),
         )
-        async with self._journal.unjournalled("emit"), self._frames.place():
+        async with self._journal.unjournalled("emit"), self._frames.slot():
             await self._leased.execute(frame)
 
     async def note(self, /, **notes: Any) -> None:
-        """Say something about the run, for ``Run.notes`` and its followers: ``note(phase="drafting")``.
+        """Update the notes that clients read with ``Run.notes`` or follow live: ``note(phase="drafting")``.
 
-        None removes a note, and a dict is merged into the one that is there. Notes outlive attempts and
-        waits. Outside of steps this is journalled, so later runs of the handler do not write it again.
+        None removes a note, and a dict is merged into the existing dict. Notes persist across attempts and
+        waits. Outside steps this call is journalled, so re-runs do not write the notes again.
 
         Raises:
-            InvalidInput: all notes together would have more than 64 KiB of JSON; nothing was changed.
-            Unencodable: a value has no JSON form.
+            InvalidInput: the notes would exceed 64 KiB of JSON in total. Nothing was changed.
+            Unencodable: a value cannot be encoded as JSON.
         """
         await write_notes(self, notes)
 
     async def progress(self, percent: int | None = None, message: str | None = None) -> None:
-        """Say how far the work is. What is None keeps its value."""
+        """Report the execution's progress. An argument that is None keeps its previous value."""
         update = UpdateProgressArgs(
             execution_id=self.execution_id,
             lease_id=self._fence.lease_id,
@@ -488,49 +501,50 @@ class Task(Claimed):
             await self._leased.execute(update)
 
     def reserve(self, budget: str | None = None, /, **amounts: int) -> Reservation:
-        """Hold amounts while a paid call runs: ``async with task.reserve(tokens=4_000) as spent``.
+        """Reserve budget for a paid call: ``async with task.reserve(tokens=4_000) as spent``.
 
-        The block is entered only if they fit under all hard limits. ``spent.settle(tokens=310)`` says what
-        the call has cost. What is not settled is free again if the block raises, and counts in full
-        otherwise, also if the worker dies. A block around steps counts once, however often the handler runs.
-        A block without steps is the paid call itself and counts each time, so put it inside a step.
+        The block is entered only if the amounts fit under all hard limits. Report the actual cost with
+        ``spent.settle(tokens=310)``. An unsettled amount is released if the block raises. Otherwise it
+        counts in full, even if the worker dies.
+
+        A block around steps counts once, however often the handler runs. A block without steps is treated
+        as the paid call itself and counts every time it runs, so put it inside a step.
 
         Args:
-            budget: a name or id. Without one: all budgets of this execution that have the dimension.
-                The limits of this execution and of its ancestors count in both cases.
-            amounts: the most that the call can cost, by dimension.
+            budget: a budget's name or id. By default, all of the execution's budgets that have the dimension.
+                The limits of the execution and its ancestors apply in either case.
+            amounts: the maximum cost of the call, by dimension.
 
         Raises:
-            BudgetExceeded: they do not fit. A budget that pauses has the handler wait instead, unless
-                they are above the limit itself. So does one that cancels, while only other reservations
-                are in the way.
-            BudgetNotFound: there is no such budget.
+            BudgetExceeded: the amounts do not fit. A budget that pauses makes the handler wait instead,
+                unless the amounts exceed the limit itself. A budget that cancels also makes it wait, as long
+                as only other reservations are in the way.
+            BudgetNotFound: the budget does not exist.
         """
         return Reservation(self, budget, amounts)
 
     async def report_usage(
         self, budget: str | None = None, /, *others: str, **amounts: int
     ) -> UsageApplied | UsageSoftBreach | UsageAlreadyApplied:
-        """Count what this execution has spent of a budget: ``report_usage("team", tokens=310)``.
+        """Charge usage to a budget after it was spent: ``report_usage("team", tokens=310)``.
 
-        It counts also beyond a hard limit, because it cannot be unspent. Inside of a step it counts
-        each time that the step runs, for the step has spent it again. Outside of steps it is recorded
-        like one: later runs of the handler do not count it again.
+        The usage counts even beyond a hard limit, because it is already spent. Inside a step it counts
+        every time the step runs. Outside steps it is recorded like a step, so re-runs do not count it again.
 
         Args:
-            budget: a name or id. Without one: all budgets of this execution that have the dimension.
-                The limits of this execution and of its ancestors count in both cases.
-            *others: further budgets that it is to be counted in, before any of them can stop the handler.
-            amounts: how much of which dimension.
+            budget: a budget's name or id. By default, all of the execution's budgets that have the dimension.
+                The limits of the execution and its ancestors apply in either case.
+            *others: more budgets to charge. All are charged before any of them can stop the handler.
+            amounts: the amounts spent, by dimension.
 
         Returns:
-            Whether a soft limit is passed.
+            The outcome of the report, which is a ``UsageSoftBreach`` if a soft limit is exceeded.
 
         Raises:
-            BudgetExceeded: a hard limit is passed; spend no more. A step that it ends is not retried.
-                An attached budget that pauses raises nothing: the step is recorded, and the next one
-                waits for headroom.
-            BudgetNotFound: there is no such budget.
+            BudgetExceeded: a hard limit is exceeded, so the handler should stop spending. A step that fails
+                with this error is not retried. An attached budget that pauses raises nothing: the current
+                step is recorded, and the next step waits for headroom.
+            BudgetNotFound: the budget does not exist.
         """
         budgets = others if budget is None else (budget, *others)
         return await usage.report_usage(self, budgets, amounts)
@@ -548,22 +562,23 @@ class Task(Claimed):
     def call(
         self,
         handler: Handler[..., Any] | str,
-        input: Any = None,  # noqa: A002 - the word users know
+        input: Any = None,  # noqa: A002 - the public parameter name
         **options: Unpack[SubmitOptions],
     ) -> Coroutine[Any, Any, Any]:
-        """Have a handler run as a child, and return its result. No worker is held meanwhile.
+        """Run a handler as a child execution and return its result, without occupying a worker meanwhile.
 
-        The child is submitted once, however often this handler runs. It shares this execution's budgets
-        and limits, and is cancelled if this execution is cancelled, fails for good or expires.
+        The child is submitted once, however often the parent runs. It shares the parent's budgets and
+        limits, and is cancelled if the parent is cancelled, fails permanently or expires.
 
         Args:
-            handler: a handler, or the kind of one that another program has.
-            input: what it is called with.
-            **options: those of ``FlowFabric.submit``, without ``idempotency_key`` and ``execution_id``.
+            handler: a handler, or the kind of a handler that is defined in another program.
+            input: the child's input.
+            **options: the options of ``FlowFabric.submit``, except ``idempotency_key`` and ``execution_id``.
 
         Raises:
-            RunFailed, RunCancelled, RunExpired: the child has ended so.
-            InvalidInput: the input or an option is wrong, or there are too many children or levels of them.
+            RunFailed, RunCancelled, RunExpired: the child failed, was cancelled or expired.
+            InvalidInput: the input or an option is invalid, or the children are too many or nested too
+                deeply.
         """
         return children.call_child(self, handler, input, options)
 
@@ -585,26 +600,27 @@ class Task(Claimed):
     def submit(
         self,
         handler: Handler[..., Any] | str,
-        input: Any = None,  # noqa: A002 - the word users know
+        input: Any = None,  # noqa: A002 - the public parameter name
         *,
         detach: bool = False,
         **options: Unpack[SubmitOptions],
     ) -> Coroutine[Any, Any, Run[Any]]:
-        """Submit a child like ``call``, and go on. It outlives this execution if that completes.
+        """Submit a child like ``call``, but do not wait for it. The child outlives a parent that completes.
 
         Args:
-            handler: a handler, or the kind of one that another program has.
-            input: what it is called with.
-            detach: make it nobody's child: it is not cancelled along, and shares no budgets or limits.
-            **options: see ``call``.
+            handler: a handler, or the kind of a handler that is defined in another program.
+            input: the child's input.
+            detach: whether to make the new execution independent, so that it is not cancelled with this
+                execution and shares none of its budgets or limits.
+            **options: the same options as for ``call``.
 
         Returns:
-            Its run, the same in every run of this handler. Its ``result()`` waits like ``call``.
+            The child's ``Run``, which is the same in every re-run. Its ``result()`` waits like ``call``.
         """
         return child_runs.submit_child(self, handler, input, options, detach=detach)
 
     async def resume_signals(self) -> tuple[ResumeSignal, ...]:
-        """The signals that resumed this attempt; empty if it was not resumed by signals."""
+        """Return the signals that resumed this attempt, or an empty tuple if no signal resumed it."""
         self._note_run_state()
         attempt = self._claim.attempt_index
         observe = ObserveSignalsArgs(execution_id=self.execution_id, fence=self._fence, attempt_index=attempt)
@@ -612,40 +628,43 @@ class Task(Claimed):
             return (await self._leased.execute(observe)).signals
 
     async def inputs(self, expected: Any = Any) -> dict[str, Any]:
-        """What the executions that this one depends on hand down to it.
+        """Return the results of this execution's upstream flow members.
 
         Args:
             expected: the type that every result must have.
 
         Returns:
-            The results of the upstreams that have succeeded, by the ``data_passing_ref`` of the
-            edge. An edge without one hands nothing down.
+            The results of the upstream members that have succeeded, keyed by the ``data_passing_ref`` of
+            their edge. An edge without a ``data_passing_ref`` passes no result.
         """
         async with self._journal.unjournalled("inputs") as call:
-            handed = (
+            upstreams = (
                 await self._leased.execute(ReadParentResultsArgs(execution_id=self.execution_id))
             ).results
-            names = call.remembered([found.name for found in handed])  # after a quorum, more may succeed
+            # The names are stored, because more upstreams may succeed after a quorum is reached.
+            names = call.remembered([upstream.name for upstream in upstreams])
         results: dict[str, Any] = {}
-        for found in (one for one in handed if one.name in names):
+        for upstream in (candidate for candidate in upstreams if candidate.name in names):
             try:
-                data = found.result
-                results[found.name] = (
-                    None if data is None else decode_result(data, found.encoding, expected, is_own_type=False)
+                data = upstream.result
+                results[upstream.name] = (
+                    None
+                    if data is None
+                    else decode_result(data, upstream.encoding, expected, is_own_type=False)
                 )
             except Undecodable as error:
-                self._leased.hold_back(f"what {found.name!r} hands down does not fit its type: {error}")
+                self._leased.hold_back(f"what {upstream.name!r} hands down does not fit its type: {error}")
         return results
 
     async def now(self) -> int:
-        """The store's clock, in milliseconds. Outside of steps, later runs get the same reading here."""
+        """Return the store's time in milliseconds. Outside steps, re-runs get the first run's value."""
         async with self._journal.unjournalled("now") as call:
             now: int = call.remembered(await self._journal.now())
             return now
 
 
 def _milliseconds(duration: timedelta | float) -> int:
-    """A duration in milliseconds; numbers are seconds."""
+    """Convert seconds or a timedelta to milliseconds."""
     return round((duration.total_seconds() if isinstance(duration, timedelta) else duration) * 1_000)
 
 

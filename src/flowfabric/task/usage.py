@@ -1,4 +1,4 @@
-"""Counting what a handler has spent, in budgets and in the execution's own cost, and obeying their limits."""
+"""Charging a handler's usage to budgets and to the execution's own cost, and enforcing their limits."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from flowfabric.task.step_options import NO_OPTIONS
 from flowfabric.task.steps import run_step
 
 COUNTED: Final = " counted"
-"""Follows the place of a report in the name of the note that it has counted, although it has raised."""
+"""The suffix of the marker that a usage report was charged although it raised an error."""
 
 
 async def report_usage(
@@ -57,7 +57,7 @@ async def report_usage(
 async def _report_once(
     task: Claimed, budgets: tuple[str, ...], amounts: dict[str, int], place: tuple[str, int]
 ) -> UsageApplied | UsageSoftBreach | UsageAlreadyApplied:
-    """A report outside steps. After it has raised, a retry or a fork only checks the limits again."""
+    """Report usage outside steps. If the report has raised, a retry or fork only rechecks the limits."""
     journal, note = task._journal, beside(place, COUNTED, 0)
     if note in journal.recorded:
         return await _report_spent(task, budgets, dict.fromkeys(amounts, 0), place, is_again=False)
@@ -76,13 +76,13 @@ async def _report_spent(
     *,
     is_again: bool,
 ) -> UsageApplied | UsageSoftBreach | UsageAlreadyApplied:
-    """Count it in all budgets, then obey them. ``is_again`` says that each run of the place counts."""
+    """Charge all budgets, then enforce their limits. With ``is_again``, every run is charged."""
     is_named, budgets = bool(budgets), budgets or task._budget_ids
-    told = [
+    results = [
         await _count_spent(task, budget, amounts, place, is_again=is_again, is_named=is_named)
         for budget in budgets
     ]
-    own = await task._leased.execute(
+    own_cost = await task._leased.execute(
         RecordCostArgs(
             execution_id=task.execution_id,
             fence=task._fence,
@@ -91,16 +91,16 @@ async def _report_spent(
             step=current_step(),
         )
     )
-    if isinstance(own, OverLimit):
-        raise exceeded(own, is_own=True)
+    if isinstance(own_cost, OverLimit):
+        raise exceeded(own_cost, is_own=True)
     pausing: dict[str, UsageHardBreach] = {}
-    for budget, answer in zip(budgets, told, strict=True):
+    for budget, answer in zip(budgets, results, strict=True):
         if not isinstance(answer, UsageHardBreach):
             continue
         budget_id = budget_id_of(task._leased.namespace, budget)
         is_attached = budget_id in task._budget_ids
         if answer.on_hard_limit is not OnHardLimit.PAUSE or not is_attached:
-            # A retry helps only if it waits for headroom, and does not run a step that has paid.
+            # A retry helps only if it waits for headroom and does not repeat a step that has paid.
             may_retry = is_attached and (not is_again or answer.on_hard_limit is OnHardLimit.CANCEL)
             finality: dict[str, Any] = {} if may_retry else {"is_final": True}
             raise errors.BudgetExceeded(
@@ -111,14 +111,14 @@ async def _report_spent(
                 **finality,
             )
         pausing[budget_id] = answer
-    if pausing and task._leased.lease.claim.rollback is None:  # no budget holds a rollback back
+    if pausing and task._leased.lease.claim.rollback is None:  # budgets never pause a rollback
         async with task._journal.unjournalled("pause"):
             await task._spending.pause(pausing.keys())
         breach = next(iter(pausing.values()))
         return UsageSoftBreach(
             dimension=breach.dimension, current_usage=breach.current_usage, soft_limit=breach.hard_limit
         )
-    counted = [answer for answer in told if not isinstance(answer, UsageHardBreach)] or [UsageApplied()]
+    counted = [answer for answer in results if not isinstance(answer, UsageHardBreach)] or [UsageApplied()]
     return next((answer for answer in counted if isinstance(answer, UsageSoftBreach)), counted[0])
 
 
@@ -146,5 +146,5 @@ async def _count_spent(
     except errors.IdempotencyConflict:
         if is_again:
             raise
-        # An earlier run has spent another amount here, so this is not the same money.
+        # An earlier run reported a different amount here, so this is a separate expense.
         return await _count_spent(task, budget, amounts, place, is_again=True, is_named=is_named)

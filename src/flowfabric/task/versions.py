@@ -1,9 +1,10 @@
-"""Noticing code that does not fit its journal.
+"""Detecting handler code that does not match its journal. There are two symptoms:
 
-- Something new would begin before a recorded step is reached. That is what a renamed, removed or moved step
-  looks like, and going on could repeat its effect. Each branch is judged by itself. The inside of a step is
-  not judged, since it may differ from one try to the next.
-- A recorded result has answered a call with other arguments, and its own arguments appear at another place.
+- A new call would start before a recorded step is reached. This suggests a renamed, removed or moved step,
+  and continuing could repeat its effect. Each branch is checked separately. Code inside a step is not
+  checked, since it may differ between tries.
+- A recorded result was returned to a call with different arguments, and the recorded arguments appear under
+  another journal key.
 """
 
 from __future__ import annotations
@@ -37,39 +38,42 @@ if TYPE_CHECKING:
 log = logging.getLogger("flowfabric.worker")
 
 CATCH_UP_S: Final = 30.0
-"""How long a step that runs as an asyncio task waits for the code that started it to reach its own steps."""
+"""How long a step in its own asyncio task waits for the code that started it to reach its own steps."""
 LOOK_S: Final = 0.01
 UNREACHED_SHOWN: Final = 10
 
 NOT_REMEMBERED: Final = " not remembered"
-"""Follows a place in the note of format 2 that a caught failure could not be stored."""
+"""The suffix of store format 2's marker that a caught failure could not be stored."""
 
 _NAME: Final = re.compile(r"(?P<path>(?:.*(?:\[\d+\]|/\d+) > )?)(?P<own>.*)")
 _MEMBER_PATH: Final = re.compile(r"(.*)\[(\d+)\]/\d+ > ")
 _TASK_PATH: Final = re.compile(r"(?:.* > )?[^ \]]+/\d+ > ")
-"""The path of an asyncio task, which is named after its function."""
+"""Matches the path of an asyncio task, which is named after its function."""
 _PLACE_END: Final = re.compile(r"\[(\d+)\](?: |/\d+ > )")
-"""Ends the place in the name of an entry that is about that place, or lies inside of it."""
+"""Matches the end of a journal key in the name of a companion entry or a nested entry."""
 _NO_STEP: Final = re.compile(r"note '.*|ff\.(?!submit).*|[0-9a-f]{64}|.*\[\d+\] [a-z ]+")
-"""Notes, calls to existing runs, digests, which show no branch, and entries about another place."""
+"""Matches names that are not checked as steps: notes, calls to runs, digests and companion entries.
+
+Submissions are checked. Digests are not, because they do not reveal their branch.
+"""
 _INSIDE_A_CALL: Final = re.compile(r"\[\d+\] > |(?:^| > )map\[\d+\]/")
 _ABOUT_A_PLACE: Final = re.compile(r"\[\d+\] |^[0-9a-f]{64}$")
 _MAY_BE_ADDED: Final = ("note '", "usage ", "on_rollback ")
 
 
 class JournalGuard:
-    """Compares what one run of a handler asks for with what earlier runs have recorded.
+    """The comparison of one handler run's calls with the entries that earlier runs have recorded.
 
     Args:
-        journal: holds the execution back.
-        entries: those of earlier runs.
-        ordinals: how often the run has used each name so far.
-        version: that of the handler. With one, a mismatch holds the execution back; otherwise it is logged.
+        journal: the journal, whose lease is used to hold the execution back.
+        entries: the entries of earlier runs.
+        ordinals: how often this run has used each name so far.
+        version: the handler's version. If set, a mismatch holds the execution back. Otherwise it is logged.
 
     Attributes:
-        has_records: whether there is anything to compare.
-        has_read_run_state: whether the handler has read something that differs from run to run by its nature,
-            such as ``task.attempt``.
+        has_records: whether there are entries to compare with.
+        has_read_run_state: whether the handler has read a value that differs between runs by nature, such as
+            ``task.attempt``.
     """
 
     def __init__(
@@ -86,47 +90,47 @@ class JournalGuard:
         self._entries = entries
         self._ordinals = ordinals
         self._version = version
-        self._given_away: dict[int, Place] = {}
-        """The fingerprints of entries that have answered calls with other ones."""
+        self._misdelivered: dict[int, Place] = {}
+        """The keys of entries that were returned to calls with other arguments, by recorded fingerprint."""
 
     def may_diverge(self) -> bool:
-        """Whether unchanged code may take another way than earlier runs took."""
+        """Return whether unchanged code may take a different path than in earlier runs."""
         return self.has_read_run_state and (self._version or 1) == self._leased.lease.claim.version
 
-    def compare(self, place: Place, recorded: int, asked: int) -> None:
-        """Compare a call's fingerprint with that of its entry, which is 0 if there is none.
+    def compare(self, place: Place, recorded: int, current: int) -> None:
+        """Compare a call's fingerprint with the recorded fingerprint, which is 0 if there is no entry.
 
-        Other arguments alone prove nothing: they may be times, ids or a new prompt.
+        Different arguments alone prove nothing, since they may be timestamps, ids or a new prompt.
 
         Raises:
-            HeldBackInterrupt: results have reached the wrong calls.
+            HeldBackInterrupt: recorded results have reached the wrong calls.
         """
-        if recorded == asked:
+        if recorded == current:
             return
-        if (other := self._given_away.get(asked, place)) != place:
+        if (other := self._misdelivered.get(current, place)) != place:
             self._leased.hold_back(
                 f"{_shown(place)} has the arguments that {_shown(other)} was recorded with, and that one "
                 "has other arguments now. Make the calls in the same order in every run: sort a set, and "
                 "take the items from the input or from a step"
             )
         if recorded:
-            self._given_away[recorded] = place
+            self._misdelivered[recorded] = place
 
     async def verify(self, place: Place, branch: Branch) -> None:
-        """Let a new place begin unless a recorded step was passed over.
+        """Check that no recorded step was skipped before a new call starts.
 
         Raises:
-            HeldBackInterrupt: one was, and the handler has a version.
+            HeldBackInterrupt: a recorded step was skipped, and the handler has a version.
         """
         if _split(place[0])[1].startswith(_MAY_BE_ADDED) or self.may_diverge():
             return
-        if self._version and any(isinstance(one, Member) and one.has_won for one in branch.scopes):
+        if self._version and any(isinstance(scope, Member) and scope.has_won for scope in branch.scopes):
             self._leased.hold_back(f"{_shown(place)} would begin in a branch that has already won its race")
         gate = branch.gate
         assert gate is not None
         if self._passed_over(place, gate) is None:
             return
-        # Without a stored order, calls that run as asyncio tasks may ask for their places a little later.
+        # Without a stored order, calls that run as asyncio tasks may allocate their keys slightly later.
         run, starter, until = branch.run, branch.begun_by, time.monotonic() + CATCH_UP_S
         await asyncio.sleep(0)
         await run.settle()
@@ -147,7 +151,7 @@ class JournalGuard:
         log.warning("%s: %s. It runs; a handler with version= would be held back", execution_id, reason)
 
     def require_compensations(self, missing: Sequence[Place]) -> None:
-        """Hold a rollback back if code with a version has not registered compensations that are on record."""
+        """Hold a rollback back if a versioned handler has not reached all stored compensations."""
         if self._version and missing and not self.may_diverge():
             detours = _detours(self._entries)
             for entry in self._entries:
@@ -158,7 +162,7 @@ class JournalGuard:
                     )
 
     def has_unasked_since(self, instant: int) -> bool:
-        """Whether an earlier run has recorded a call since an instant that this run has yet to make."""
+        """Return whether a call that this run has yet to make was recorded at or after ``instant``."""
         return any(
             entry.recorded_at >= instant
             and entry.ordinal % PLACES_OF_ONE_WAIT >= self._ordinals.get(entry.name, 0)
@@ -167,8 +171,8 @@ class JournalGuard:
         )
 
     def unreached_steps(self) -> str:
-        """The recorded steps that this run has not asked for, in words; empty if there are none."""
-        if not self.has_records:  # there are none, or a warning has named them
+        """Describe the recorded steps that this run has not reached, or return an empty string."""
+        if not self.has_records:  # there are none, or a warning has already named them
             return ""
         places = [
             (entry.name, entry.ordinal)
@@ -180,7 +184,7 @@ class JournalGuard:
         return ", ".join(map(_shown, places[:UNREACHED_SHOWN])) + more
 
     def _passed_over(self, new: Place, gate: Gate) -> Place | None:
-        """The first recorded step beside a new place, or beside its new group, that was not asked for."""
+        """Return the first recorded step that a new call or its new group would skip in its branch."""
         path = ""
         for path, place in _with_groups(new):
             if place in self._begun:
@@ -190,9 +194,10 @@ class JournalGuard:
         return self._renamed_from(path, gate)
 
     def _renamed_from(self, path: str, gate: Gate) -> Place | None:
-        """A step of an asyncio task that this run has not begun, if the task at a path has recorded nothing.
+        """Detect a renamed task function, and return a step that was recorded under its old name.
 
-        Tasks are named after their functions, so this is what a renamed function looks like.
+        Tasks are named after their functions. After a rename, the task at ``path`` has no entries, while a
+        sibling with recorded steps has not started.
         """
         if not _TASK_PATH.fullmatch(path) or path in self._paths:
             return None
@@ -201,7 +206,10 @@ class JournalGuard:
         return None if other is None else self._first_unasked(other, gate)
 
     def _first_unasked(self, path: str, gate: Gate) -> Place | None:
-        """Steps of threads that the handler has started itself do not count: they may come at any time."""
+        """Return the first recorded step of a branch that this run has not reached.
+
+        Steps in threads that the handler started itself are ignored, since they may run at any time.
+        """
         recorded = self._recorded.get(path)
         while recorded:
             name, ordinal = place = recorded[0]
@@ -213,7 +221,7 @@ class JournalGuard:
 
     @cached_property
     def _begun(self) -> set[Place]:
-        """Places that earlier runs have reached without finishing them."""
+        """The keys of the calls that earlier runs started, as shown by their companion or nested entries."""
         return {
             (entry.name[: end.start()], int(end[1]))
             for entry in self._entries
@@ -222,17 +230,17 @@ class JournalGuard:
 
     @cached_property
     def _paths(self) -> set[str]:
-        """The paths below which earlier runs have recorded anything."""
+        """The branch paths under which earlier runs have recorded entries."""
         return {entry.name[: end.end()] for entry in self._entries for end in re.finditer(" > ", entry.name)}
 
     @cached_property
     def _unbegun(self) -> list[str]:
-        """The paths of the asyncio tasks with recorded steps that this run may not have begun."""
+        """The paths of asyncio tasks that have recorded steps and that this run may not have started."""
         return [path for path in self._recorded if _TASK_PATH.fullmatch(path)]
 
     @cached_property
     def _recorded(self) -> dict[str, deque[Place]]:
-        """The steps by the path of their branch, from the first that this run may not have asked for."""
+        """The recorded steps by branch path, starting at the first that this run may not have reached."""
         recorded: dict[str, deque[Place]] = defaultdict(deque)
         detours = _detours(self._entries)
         for entry in self._entries:
@@ -252,7 +260,7 @@ def _is_submission(name: str) -> bool:
 
 
 def _detours(entries: Sequence[JournalEntry]) -> list[tuple[int, float]]:
-    """From when to when the handler reacted to a failure that later runs need not meet again."""
+    """Return the time spans in which the handler reacted to a failure that re-runs may not see again."""
     at = {(entry.name, entry.ordinal): entry.recorded_at for entry in entries}
     spans: list[tuple[int, float]] = []
     for entry in entries:
@@ -269,7 +277,7 @@ def _detours(entries: Sequence[JournalEntry]) -> list[tuple[int, float]]:
 
 
 def _with_groups(place: Place) -> list[tuple[str, Place]]:
-    """A place and those of the groups that it is a member of, each with the path of its branch."""
+    """Return a journal key and the keys of its enclosing groups, each with its branch path."""
     path = _split(place[0])[0]
     group = _MEMBER_PATH.fullmatch(path)
     return [(path, place), *(_with_groups((group[1], int(group[2]))) if group else ())]

@@ -1,12 +1,10 @@
-"""Everything that a handler waits for, all of it at once. Every wait goes through here.
+"""The coordination of all of a handler's concurrent waits. Every wait goes through this module.
 
-The rules this module keeps:
-
-- The handler leaves its worker when there is nothing left but to wait. All that it has seen is on record
-  then, and so are the deadlines of the asyncio timeouts around its waits.
-- Until then each wait ends where it is: no branch at work keeps an answer, or the time, from another one.
-- A branch that does something outside of steps may begin again, so it is not waited for without end. It gets
-  more time whenever that was not enough.
+- The handler leaves its worker when all of its code is waiting. By then its events are stored, and so are the
+  deadlines of the asyncio timeouts around its waits.
+- Until then, waits end on the worker, so a busy branch never delays another branch's signal or timer.
+- A branch that is busy outside steps can be restarted, so the handler waits for it only for a limited time.
+  That time grows whenever it was not enough.
 """
 
 from __future__ import annotations
@@ -52,31 +50,32 @@ if TYPE_CHECKING:
 log = logging.getLogger("flowfabric.worker")
 
 LOOK_S: Final = 1.0
-"""How often the store is asked while a branch is at work, if no commit tells."""
+"""How often to poll the store while a branch is busy, unless a commit notification arrives first."""
 LOOK_S_MIN: Final = 0.02
-"""The same if commits tell all the time, as those of a branch that emits frames do."""
+"""The minimum polling interval, for when commits arrive constantly, as from a branch emitting frames."""
 
 PATIENCE_S: Final = 300.0
-"""How long a branch that is in no step keeps the handler from leaving, the first time."""
-AWAY: Final = 10
-"""How many times as long the handler is away afterwards, unless something wakes it."""
+"""How long a branch that is busy outside steps initially delays the handler's suspension."""
+SLEEP_FACTOR: Final = 10
+"""After interrupting a busy branch, the handler sleeps for this multiple of the time that it waited."""
 LEFT_AT_WORK: Final = "left at work"
-"""The name in the journal of the sleeps after which such a branch gets another, longer time."""
+"""The journal name of the sleeps after which an interrupted branch restarts with a longer time limit."""
 
 
 class Wait:
-    """What one call waits for.
+    """The condition that one call is waiting for.
 
     Args:
-        wake_at: an instant.
-        signals: signals at waitpoints.
-        deadline_place: where their ``timeout_at`` has to be recorded if the handler may come back to them.
-        group: a group of children.
-        headroom: room in a budget.
-        must_stay: says whether the handler has to keep its worker meanwhile.
-        execution_id: the end of an execution that is no child.
-        command: its turn to give the lease up with this command.
-        reason: why the execution waits, for those who look at it.
+        wake_at: the time to wait until.
+        signals: the signals to wait for, with their waitpoints.
+        deadline_place: the journal key under which to record the signals' ``timeout_at``, if a re-run may
+            return to this wait.
+        group: the child group to wait for.
+        headroom: the budget headroom to wait for.
+        must_stay: a function that returns whether the handler must keep its worker during the wait.
+        execution_id: an execution, other than a child, whose end to wait for.
+        command: a command with which to release the lease, once the handler can leave its worker.
+        reason: the suspension reason shown to operators.
     """
 
     def __init__(
@@ -100,7 +99,7 @@ class Wait:
         self.must_stay = must_stay
         self.execution_id = execution_id
         self.queued: QueuedWait | None = None
-        """What stands for it while more signals are waited for than one command opens."""
+        """The wait's queued form, used while there are more signal waits than one command can open."""
         match signals:
             case BranchWait(resume_condition=Single(matcher=ByName(name=name)), waitpoints=(only,)):
                 self.queued = QueuedWait(
@@ -116,12 +115,12 @@ class Wait:
         self.is_new = True
 
     @property
-    def is_asked_for(self) -> bool:
-        """Whether the store has to say when it is over."""
+    def needs_store(self) -> bool:
+        """Whether only the store can determine when the wait is over."""
         return bool(self.signals or self.headroom or self.execution_id) or self.group is not None
 
-    def takes_its_time(self) -> None:
-        """It is not over yet, so events that have happened need not wait for it."""
+    def mark_pending(self) -> None:
+        """Note that the wait is not over yet, so that the gate can deliver other events first."""
         was_new, self.is_new = self.is_new, False
         if was_new and not self.over.done() and self.call.log is not None:
             self.call.is_waiting = True
@@ -129,7 +128,7 @@ class Wait:
 
 
 def enclosing_groups() -> tuple[str, ...]:
-    """The groups and steps that this code runs in. A waitpoint is closed when one of them is over."""
+    """Return the labels of the enclosing groups and steps. A waitpoint closes when any of them ends."""
     return tuple(
         scope.group if isinstance(scope, Member) else waits_label(scope.place)
         for scope in current_scopes()
@@ -138,10 +137,10 @@ def enclosing_groups() -> tuple[str, ...]:
 
 
 class Waits:
-    """The waits of one run of a handler.
+    """The waits of one handler run.
 
     Attributes:
-        asking: held while the store is asked, and until its answers are in the journal.
+        asking: a lock held from a request to the store until its results are in the journal.
     """
 
     def __init__(self, journal: Journal) -> None:
@@ -151,16 +150,16 @@ class Waits:
         self._attending: asyncio.Task[None] | None = None
         self._patient_since: float | None = None
         self._stayed_at = -math.inf
-        """When it last looked and kept the lease."""
+        """The loop time at which the waits were last checked without releasing the lease."""
 
     async def until_over(self, wait: Wait) -> Any:
-        """Wait for something. The handler may be left meanwhile, and does not come back here then."""
+        """Wait until ``wait`` is over. If the handler is suspended meanwhile, this call never returns."""
         self._waits[wait] = None
         self._run.waiting[wait.caller] += 1
         self._run.waiting[wait.call.branch.gate] += 1
         self._run.notify()
-        if not wait.is_asked_for:
-            wait.takes_its_time()
+        if not wait.needs_store:
+            wait.mark_pending()
         if self._attending is None or self._attending.done():
             self._attending = asyncio.create_task(self._attend(), name="flowfabric waits")
         try:
@@ -175,10 +174,12 @@ class Waits:
         return outcome
 
     async def _attend(self) -> None:
-        """End waits for as long as there are any, or leave with all of them."""
+        """Resolve waits until none is left, or suspend the handler with all remaining waits."""
         current_call.set(ENGINE)
-        with self._leased.notifier.subscribe(execution_topic(self._journal.claim.execution_id)) as news:
-            self._run.changed = news.event
+        with self._leased.notifier.subscribe(
+            execution_topic(self._journal.claim.execution_id)
+        ) as subscription:
+            self._run.changed = subscription.event
             while self._waits:
                 await self._run.settle()
                 try:
@@ -186,21 +187,21 @@ class Waits:
                 except Interrupt:
                     self._leave()
                     return
-                except Exception as error:  # noqa: BLE001 - it is raised where it can be dealt with
+                except Exception as error:  # noqa: BLE001 - re-raised in the waiting calls
                     pause_s = self._refuse(error)
-                await (news.wait(pause_s * 1_000) if pause_s else asyncio.sleep(0))
+                await (subscription.wait(pause_s * 1_000) if pause_s else asyncio.sleep(0))
 
     def _pending(self) -> list[Wait]:
         return [wait for wait in self._waits if not wait.over.done()]
 
     async def _look(self) -> float:
-        """End what is over, or else leave if nobody is at work.
+        """Resolve the waits that are over, or suspend the handler if no branch is busy.
 
         Returns:
-            For how many seconds there is nothing to do if nothing happens.
+            The number of seconds until the next check, unless a notification arrives first.
 
         Raises:
-            Interrupt: the lease was given up, or is lost.
+            Interrupt: the lease was released or lost.
         """
         self._leased.require()
         waits = list(self._waits)
@@ -212,7 +213,7 @@ class Waits:
         if (patience_s := self._patience_s()) > 0:
             return await self._stay(waits, patience_s)
 
-        # Nothing may happen between what is stored here and the command that gives the lease up.
+        # No event may occur between these writes and the command that releases the lease.
         for gate_log in list(self._journal.logs.values()):
             await gate_log.save()
         instants += await self._record_timers()
@@ -229,8 +230,8 @@ class Waits:
                 outcome: Any = await self._leased.execute(alone.command)
                 if isinstance(outcome, SuspendAlreadySatisfied):
                     return self._end([(alone, outcome)])
-            elif asked := _asked_for(waits):
-                if ended := await self._ask(asked, wake_at=min(instants, default=None)):
+            elif store_waits := _store_waits(waits):
+                if ended := await self._ask(store_waits, wake_at=min(instants, default=None)):
                     return self._end(ended)
             else:
                 work = self._journal.work
@@ -241,30 +242,30 @@ class Waits:
             raise ExecutionSuspendedInterrupt
 
     async def _stay(self, waits: list[Wait], patience_s: float) -> float:
-        """End the waits and timers that are over, and keep the lease. Returns the pause, as ``_look``."""
+        """Resolve finished waits and due timers while keeping the lease, and return the next pause."""
         too_early_s = self._stayed_at + LOOK_S_MIN - self._run.loop.time()
         if too_early_s > 0 and not any(wait.is_new for wait in waits):
             await asyncio.sleep(too_early_s)
             return 0.0
         self._stayed_at = self._run.loop.time()
-        asked = _asked_for(waits)
+        store_waits = _store_waits(waits)
         ended: list[tuple[Wait, JournalEntry | None]] = (
-            await self._ask(asked, keep_lease=True) if asked else []
+            await self._ask(store_waits, keep_lease=True) if store_waits else []
         )
         is_idle = not (ended or self._is_gate_busy())
         if is_idle and self._run.lend_at_locks():
             await self._record_timers()
         elif is_idle and any(wait.execution_id or wait.group is not None for wait in waits):
             self._run.lend_beside_background()
-        timers = [(one, timer) for one, timer in self._timers() if timer.due_at is not None]
+        timers = [(timer_log, timer) for timer_log, timer in self._timers() if timer.due_at is not None]
         instants = [timer.due_at for _, timer in timers]
         instants += [wait.wake_at for wait in waits]
-        instants += [wait.signals.timeout_at for wait in asked if wait.signals]
+        instants += [wait.signals.timeout_at for wait in store_waits if wait.signals]
         now = await self._journal.now() if any(instants) else 0
         ended += [(wait, None) for wait in waits if wait.wake_at is not None and wait.wake_at <= now]
         self._end(ended)
         for wait in waits:
-            wait.takes_its_time()
+            wait.mark_pending()
         for gate_log, timer in timers:
             if timer.due_at is not None and timer.due_at <= now:
                 gate_log.gate.ring(timer)
@@ -274,18 +275,18 @@ class Waits:
     async def _ask(
         self, waits: list[Wait], *, wake_at: int | None = None, keep_lease: bool = False
     ) -> list[tuple[Wait, JournalEntry | None]]:
-        """Which waits are over. If none is, the lease is given up unless it is to be kept."""
-        wanted = {wait.headroom for wait in waits if wait.headroom is not None}
-        asked = set(waits)
-        queued = {wait: wait.queued for wait in self._pending() if wait.queued and wait not in asked}
+        """Ask the store which waits are over. If none is, release the lease unless ``keep_lease`` is set."""
+        headrooms = {wait.headroom for wait in waits if wait.headroom is not None}
+        store_waits = set(waits)
+        queued = {wait: wait.queued for wait in self._pending() if wait.queued and wait not in store_waits}
         command = SuspendBranchesArgs(
             **self._journal.work,
             suspension_id=new_suspension_id(),
             waits=tuple(wait.signals for wait in waits if wait.signals is not None),
             queued=tuple(queued.values()),
             child_groups=tuple({wait.group: None for wait in waits if wait.group is not None}),
-            headroom=tuple(sorted(wanted, key=lambda one: one.amount)[:BRANCH_WAITS_MAX]),
-            executions=tuple({one.execution_id: None for one in waits if one.execution_id})[
+            headroom=tuple(sorted(headrooms, key=lambda headroom: headroom.amount)[:BRANCH_WAITS_MAX]),
+            executions=tuple({wait.execution_id: None for wait in waits if wait.execution_id})[
                 :AWAITED_EXECUTIONS_MAX
             ],
             wake_at=wake_at,
@@ -293,9 +294,8 @@ class Waits:
             keep_lease=keep_lease,
         )
         async with self.asking:
-            if (
-                not command.is_single_wait
-            ):  # otherwise the suspension keeps the deadline until the wait is over
+            # A single wait's deadline is kept by its suspension until the wait is over.
+            if not command.is_single_wait:
                 await self._record_deadlines([*waits, *queued])
             outcome = await self._leased.execute(command)
             if not isinstance(outcome, BranchesAnswered):
@@ -306,11 +306,13 @@ class Waits:
             ]
         over = {*outcome.child_groups, *outcome.headroom, *outcome.executions}
         ended += [(wait, None) for wait in waits if over & {wait.group, wait.headroom, wait.execution_id}]
-        due = [wait for wait, one in queued.items() if one.waitpoint_id in outcome.due][:BRANCH_WAITS_MAX]
+        due = [wait for wait, queued_wait in queued.items() if queued_wait.waitpoint_id in outcome.due][
+            :BRANCH_WAITS_MAX
+        ]
         if ended or not due:
             return ended
         for wait in due:
-            wait.queued = None  # once only, so that this ends even if the signal is of no use to it
+            wait.queued = None  # only once, so that the recursion ends even if the signal is of no use
         return await self._ask(due, keep_lease=True) or await self._ask(
             waits, wake_at=wake_at, keep_lease=keep_lease
         )
@@ -325,7 +327,7 @@ class Waits:
             await asyncio.gather(*writes)
 
     def _timers(self) -> list[tuple[GateLog, Timer]]:
-        """The pending asyncio timers of all gates, other than sleeps."""
+        """Return the pending asyncio timers of all gates, except sleeps."""
         return [
             (gate_log, timer)
             for gate_log in self._journal.logs.values()
@@ -334,9 +336,9 @@ class Waits:
         ]
 
     async def _record_timers(self) -> list[int]:
-        """Record the deadlines of the timers whose tasks wait for the handler's calls, and return them.
+        """Record and return the deadlines of the timers whose tasks are waiting for the handler's calls.
 
-        The timers of background tasks that do something else do not bring the handler back.
+        The timers of background tasks that are doing other work do not resume the handler.
         """
         run = self._run
         states = (State.IDLE,) if run.waiting[run.caller] else (State.IDLE, State.LOCK)
@@ -354,7 +356,7 @@ class Waits:
         return any(gate.is_busy for gate in self._journal.logs)
 
     def _patience_s(self) -> float:
-        """For how long the handler still has to stay for a step or another branch that is at work."""
+        """Return how much longer the handler must stay on its worker for a busy step or branch."""
         run = self._run
         now = run.loop.time()
         must_stay = any(wait.must_stay and wait.must_stay() for wait in self._waits)
@@ -373,21 +375,22 @@ class Waits:
         return self._patient_since + patience_s - now
 
     def _times_left(self) -> int:
-        """How often the handler has left branches at work."""
+        """Return how often the handler has been suspended while branches were busy."""
         count = 0
         while (LEFT_AT_WORK, count) in self._journal.recorded:
             count += 1
         return count
 
     async def _come_back(self, left_at_work: Iterable[str], now: int) -> int:
-        """Record when the handler begins again what it leaves at work now."""
+        """Record and return the time at which the handler restarts the busy branches that it interrupts."""
         count = self._times_left()
         log.warning(
-            "the handler of %s waits, and leaves %s at work, which will begin again: put it into a step",
+            "the handler of %s is suspended while %s is still running outside a step; "
+            "that code will start again, so put it in a step",
             self._journal.claim.execution_id,
             ", ".join(left_at_work),
         )
-        wake_at = now + int(AWAY * PATIENCE_S * 2**count * 1_000)
+        wake_at = now + int(SLEEP_FACTOR * PATIENCE_S * 2**count * 1_000)
         return (await self._journal.record_sleep((LEFT_AT_WORK, count), wake_at)).wake_at or wake_at
 
     def _end(self, ended: Iterable[tuple[Wait, Any]]) -> float:
@@ -399,12 +402,12 @@ class Waits:
         return 0.0
 
     def _refuse(self, error: Exception) -> float:
-        """Raise what went wrong where the waitpoint is waited for that it names, or else everywhere."""
+        """Raise an error in the waits on the waitpoint that it names, or in all waits if it names none."""
         named = getattr(error, "details", {}).get("waitpoint_id")
         waits = [
             wait
             for wait in self._waits
-            if wait.signals and named in [one.waitpoint_id for one in wait.signals.waitpoints]
+            if wait.signals and named in [waitpoint.waitpoint_id for waitpoint in wait.signals.waitpoints]
         ]
         for wait in waits or self._waits:
             if not wait.over.done():
@@ -412,7 +415,7 @@ class Waits:
         return 0.0
 
     def _leave(self) -> None:
-        """End the handler where it is: its execution waits now, or another worker has it."""
+        """Stop the handler, because its execution is now suspended or owned by another worker."""
         self._leased.gone = True
         for wait in self._waits:
             if wait.over.done():
@@ -426,7 +429,7 @@ class Waits:
             gate.close()
 
 
-def _asked_for(waits: list[Wait]) -> list[Wait]:
-    """The waits that one command asks the store about."""
+def _store_waits(waits: list[Wait]) -> list[Wait]:
+    """Return the waits to include in one request to the store."""
     signals = [wait for wait in waits if wait.signals is not None][:BRANCH_WAITS_MAX]
-    return signals + [wait for wait in waits if wait.signals is None and wait.is_asked_for]
+    return signals + [wait for wait in waits if wait.signals is None and wait.needs_store]

@@ -1,5 +1,5 @@
-"""How an exception and the objects that it refers to are stored and rebuilt. ``task.exceptions`` is the API.
+"""Storing and rebuilding an exception and the objects that it refers to. The API is ``task.exceptions``.
 
-Stored data never chooses code to run: it holds no function, names no module to import, and becomes an
-instance only of an exception, a data class or a class of the application, whose ``__init__`` is not called.
+Stored data never selects code to run. It contains no functions and causes no import by name. It is only
+turned into instances of exceptions, data classes and application classes, without calling ``__init__``.
 """

@@ -1,6 +1,6 @@
 """Adapters for library objects whose state is native, is a stream, or contains credentials.
 
-Most exceptions need none. A library is never imported here: its classes are recognised by name.
+Most exceptions need no adapter. This module imports no library, and recognises classes by name.
 """
 
 from __future__ import annotations
@@ -21,32 +21,32 @@ if TYPE_CHECKING:
 
 BODY_BYTES_MAX: Final = 128 * 1024
 BODY_TIMEOUT_S: Final = 2.0
-"""For each read of the body of urllib's ``HTTPError``, which is still in the socket when it is raised."""
+"""The timeout for each read of a urllib ``HTTPError`` body, which is still in the socket when raised."""
 
 Fields = dict[str, Any]
 
 
 class Withheld(NamedTuple):
-    """A value that is left out on purpose, so without a warning. It is rebuilt as a placeholder."""
+    """A value that is omitted on purpose, without a warning. It is rebuilt as a placeholder."""
 
     value: Any
 
 
 class Adapter(NamedTuple):
-    """Replaces ``attributes_of``, and optionally ``allocate`` and ``set_attributes``, for a class."""
+    """A class's replacement for ``attributes_of``, and optionally for ``allocate`` and ``set_attributes``."""
 
     fields: Callable[[Any, Redactor], Fields]
     build: Callable[[Any, Fields], Any] | None = None
 
 
 def adapter_for(kind: type) -> Adapter | None:
-    """The adapter of a class or of its nearest base that has one."""
+    """Return the adapter for a class or for its nearest base that has an adapter."""
     names = ((package_of(str(base.__module__)), base.__name__) for base in kind.__mro__)
     return next((_ADAPTERS[name] for name in names if name in _ADAPTERS), None)
 
 
 def simplified(value: Any) -> Any:
-    """A plain value that libraries accept in the place of this one; otherwise the value itself."""
+    """Return a plain value that libraries accept in place of ``value``, or else ``value`` itself."""
     if is_lazy(value):
         return evaluated(value)
     names = {(package_of(str(base.__module__)), base.__name__) for base in type(value).__mro__}
@@ -60,8 +60,8 @@ def simplified(value: Any) -> Any:
 
 
 def without_request_data(fields: Fields, redactor: Redactor) -> Fields:
-    """The fields of any library's HTTP request, without its headers and body."""
-    with suppress(Exception):  # they may be a placeholder already
+    """Return the fields of any library's HTTP request, with its headers and body withheld."""
+    with suppress(Exception):  # the headers may already be a placeholder
         _masked(fields["headers"].items(), redactor)  # a response may repeat their credentials
     private = ("headers", "unredirected_hdrs", "body", "data", "content", "json", "files", "extensions")
     return {
@@ -75,15 +75,17 @@ def _masked(headers: Iterable[tuple[str, str]], redactor: Redactor) -> list[list
 
 
 def _only(value: Any, stored: str, withheld: str) -> Fields:
-    """The named attributes that an object has."""
-    own = attributes_of(value)
-    fields = {name: own[name] for name in stored.split() if name in own}
+    """Return an object's attributes named in ``stored``, and those in ``withheld`` as ``Withheld``."""
+    attributes = attributes_of(value)
+    fields = {name: attributes[name] for name in stored.split() if name in attributes}
     return fields | {
-        name: None if own[name] is None else Withheld(own[name]) for name in withheld.split() if name in own
+        name: None if attributes[name] is None else Withheld(attributes[name])
+        for name in withheld.split()
+        if name in attributes
     }
 
 
-# httpx and httpx2, and with them the clients of model providers
+# httpx and httpx2, which the model providers' clients also use
 
 
 def _httpx_request(request: Any, redactor: Redactor) -> Fields:
@@ -150,7 +152,7 @@ def _urllib_error(error: Any, _: Redactor) -> Fields:
 
 
 def _peek_body(error: Any) -> Any:
-    """Read the body, and leave it for the handler to read again. Returns the stream if that fails."""
+    """Read an error's body while keeping it readable for the handler. Return the stream on failure."""
     stream = error.fp
     if stream is None or snapshot_of(stream) is not None:
         return stream
@@ -161,7 +163,7 @@ def _peek_body(error: Any) -> Any:
     with suppress(AttributeError):
         stream.fp.raw._sock.settimeout(BODY_TIMEOUT_S)
     body, is_whole = b"", False
-    with suppress(Exception):  # the handler meets the same error when it reads on
+    with suppress(Exception):  # the handler gets the same error when it continues reading
         while not is_whole and len(body) <= BODY_BYTES_MAX:
             part = stream.read1(BODY_BYTES_MAX)
             body, is_whole = body + part, not part
@@ -172,7 +174,7 @@ def _peek_body(error: Any) -> Any:
 
 
 class _Prefixed(io.RawIOBase):
-    """Bytes that were read from a stream, followed by the rest of it."""
+    """A stream of bytes already read from another stream, followed by that stream's remainder."""
 
     def __init__(self, start: bytes, rest: Any) -> None:
         self._start, self._rest = io.BytesIO(start), rest
@@ -197,7 +199,7 @@ def _build_urllib_error(kind: Any, fields: Fields) -> Any:
 
 
 def _validation_error(error: Any, redactor: Redactor) -> Fields:
-    """Each input is a field of its own, so that a large one does not cost the list of errors."""
+    """Return a Pydantic error's fields. Inputs are separate, so a large input cannot displace the errors."""
     title, _, input_type, hide_input = error.__reduce__()[1]
     lines = error.errors()
     inputs: dict[int, tuple[str, Any]] = {}
@@ -219,7 +221,7 @@ def _build_validation_error(kind: Any, fields: Fields) -> Any:
     for stored in fields["lines"]:
         line = stored | {"input": fields[stored["input"]]}
         is_builtin = False
-        with suppress(Exception):  # another version of Pydantic may not know the type, or word it differently
+        with suppress(Exception):  # another Pydantic version may lack the error type, or word it differently
             [built] = core.ValidationError.from_exception_data("", [line], fields["input_type"]).errors()
             is_builtin = "url" in line and built["msg"] == line["msg"]
         if not is_builtin:
@@ -239,7 +241,7 @@ def _statement_error(error: Any, _: Redactor) -> Fields:
 
 
 def _attribute_error(error: Any, _: Redactor) -> Fields:
-    """``obj`` is whatever lacked the attribute, such as the settings."""
+    """Return an ``AttributeError``'s fields, withholding ``obj``, which may be a settings object."""
     return {name: Withheld(value) if name == "obj" else value for name, value in attributes_of(error).items()}
 
 

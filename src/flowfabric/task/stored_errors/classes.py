@@ -1,7 +1,8 @@
-"""Describing a class for the journal, and finding it again in another run or process.
+"""Describing a class for the journal, and finding the class again in another run or process.
 
-Most classes are found by name. One that is defined in a function or generated at run time is searched among
-the existing classes. Where the class cannot exist yet, or exists several times, an exception gets a stand-in.
+Most classes are found by name. A class that is defined in a function or generated at run time is searched
+for among the existing classes. If an exception's class does not exist yet or is ambiguous, a stand-in is
+used.
 """
 
 from __future__ import annotations
@@ -28,11 +29,11 @@ CLASS_ATTRIBUTES_MAX: Final = 64
 CONSTANT_CHARS_MAX: Final = 200
 _MAIN: Final = ("__main__", "__mp_main__")
 _BOTOCORE: Final = "botocore.errorfactory"
-"""Each botocore session generates its own exception classes, at the first use of ``client.exceptions``."""
+"""The module of botocore's exception classes, which each session generates on first use."""
 
 
 def describe(kind: type) -> StoredClass:
-    """What the journal keeps of a class."""
+    """Return the description of a class that is stored in the journal."""
     if (stored := described_by(kind)) is not None:
         return stored
     classes = kind.__mro__[:-1] or (kind,)
@@ -51,10 +52,10 @@ def describe(kind: type) -> StoredClass:
 
 
 class ClassFinder:
-    """Finds the classes of one stored exception.
+    """A finder for the classes of one stored exception.
 
     Args:
-        function: the step's function, or None. Its variables and imports lead to classes.
+        function: the step's function, or None. Its variables and imports are searched for classes.
     """
 
     def __init__(self, function: Any, hold_back: HoldBack) -> None:
@@ -62,30 +63,32 @@ class ClassFinder:
         self._hold_back = hold_back
 
     def find(self, stored: StoredClass) -> type | None:
-        """The class; None if it is not loaded, or if there are several.
+        """Return the described class, or None if it is not loaded or is ambiguous.
 
         Raises:
-            NotStored: the program does not have it any more.
+            NotStored: the class no longer exists in the application.
         """
         candidates = self._candidates(stored.mro[0], stored)
         return candidates[0] if len(candidates) == 1 else None
 
     def find_exception(self, stored: StoredClass, *, is_raised: bool = True) -> type[BaseException]:
-        """The exception class, or a stand-in that the same ``except`` clauses catch.
+        """Return the exception class, or a stand-in that the same ``except`` clauses catch.
 
         Args:
-            stored: its description.
+            stored: the stored description of the class.
             is_raised: False for a cause or an attribute, which no ``except`` clause has to match.
 
         Raises:
-            NotStored: the program does not have it any more.
+            NotStored: the class no longer exists in the application.
         """
         module, _, lookup = stored.mro[0]
-        own = self._candidates(stored.mro[0], stored)
-        if not all(issubclass(kind, BaseException) for kind in own):
+        candidates = self._candidates(stored.mro[0], stored)
+        if not all(issubclass(kind, BaseException) for kind in candidates):
             raise NotStored(f"the class {stored.name} of a caught exception is no longer an exception class")
-        if len(own) == 1 and (module != _BOTOCORE or own == self._held_by_variables(stored.mro[0])):
-            return own[0]
+        if len(candidates) == 1 and (
+            module != _BOTOCORE or candidates == self._held_by_variables(stored.mro[0])
+        ):
+            return candidates[0]
         if is_raised and lookup == "name" and _loads_on_attribute_access(module):
             raise NotStored(
                 f"the module of the caught exception {stored.name} is not imported; "
@@ -94,13 +97,13 @@ class ClassFinder:
         bases = [kind for name in stored.mro[1:] for kind in self._candidates(name, stored)]
         if not bases or not any(issubclass(base, BaseException) for base in bases):
             raise _gone(stored.mro[0])
-        made = stand_in(stored, own + bases, self._hold_back, lambda: _named(*stored.mro[0][:2]))
+        substitute = stand_in(stored, candidates + bases, self._hold_back, lambda: _named(*stored.mro[0][:2]))
         if lookup == "generated":
-            adopt_future_classes(made, bases[0])
-        return made
+            adopt_future_classes(substitute, bases[0])
+        return substitute
 
     def _candidates(self, name: ClassName, stored: StoredClass) -> list[type]:
-        """The existing classes that a name may mean. None exist while their module is not imported."""
+        """Return the existing classes that a name may refer to, or none if its module is not imported."""
         module, qualname, lookup = name
         module = MOVED.get(module, module)
         if module not in sys.modules and _is_main(module):
@@ -116,12 +119,12 @@ class ClassFinder:
         if lookup == "local" and not any(_defines(home, qualname) for home in (module, *self._homes())):
             raise _gone(name)
         existing = _with_name(_subclasses(), name)
-        if lookup == "generated":  # it may have taken the name of another class
+        if lookup == "generated":  # a generated class may have taken another class's name
             existing = [kind for kind in existing if kind is not _named(module, qualname)]
         return existing
 
     def _moved(self, name: ClassName, stored: StoredClass) -> type:
-        """A class with this name and these bases that the step or the handler has from another module."""
+        """Find a moved class, by its name and bases, in the modules of the step and its callers."""
         qualnames = {qualname for _, qualname, _ in stored.mro}
         for home in self._homes():
             kind = _named(home, name[1])
@@ -130,12 +133,12 @@ class ClassFinder:
         raise _gone(name)
 
     def _homes(self) -> list[str]:
-        """The modules of the step and of the code that has called it."""
+        """Return the modules of the step's function and of its callers."""
         callers = (frame.f_globals.get("__name__") for frame in _frames())
         return [str(name) for name in dict.fromkeys((getattr(self.function, "__module__", ""), *callers))]
 
     def _held_by_variables(self, name: ClassName) -> list[type]:
-        """The classes of this name in the variables of the step's function, or else of its callers."""
+        """Return the classes of this name in the variables of the step's function, or else its callers'."""
         function = imports.plain_function(self.function)
         of_step = [
             getattr(self.function, "__self__", None),
@@ -146,10 +149,10 @@ class ClassFinder:
             classes = values
             if name[0] == _BOTOCORE and (client := _named("botocore.client", "BaseClient")):
                 clients = [value for value in values if issubclass(type(value), client)]
-                classes = [getattr(one.exceptions, name[1], None) for one in clients]
-            found = [kind for kind in _with_name(classes, name) if kind is not _named(*name[:2])]
-            if found:
-                return found
+                classes = [getattr(instance.exceptions, name[1], None) for instance in clients]
+            matches = [kind for kind in _with_name(classes, name) if kind is not _named(*name[:2])]
+            if matches:
+                return matches
         return []
 
 
@@ -160,30 +163,30 @@ def _name_of(kind: type) -> ClassName:
     if _defines(module, qualname):
         return module, qualname, "local"
     if issubclass(kind, BaseException):  # `Declined = make_error("Declined")` has the factory's module
-        for home, found in list(sys.modules.items()):
-            if type(found) is ModuleType and vars(found).get(kind.__name__) is kind:
+        for home, loaded in list(sys.modules.items()):
+            if type(loaded) is ModuleType and vars(loaded).get(kind.__name__) is kind:
                 return home, kind.__name__, "name"
     return module, qualname, "generated"
 
 
 def _named(module: str, qualname: str) -> type | None:
-    """A class by its name. Only classes are looked into, and no property is evaluated."""
+    """Look up a class by name, descending only into classes and evaluating no properties."""
     first, *inner = qualname.split(".")
-    found: Any = None
+    target: Any = None
     with suppress(Exception):  # the `__getattr__` of a module may warn or raise
-        found = getattr(sys.modules[module], first)
+        target = getattr(sys.modules[module], first)
     for part in inner:
-        found = inspect.getattr_static(found, part, None) if issubclass(type(found), type) else None
-    return found if issubclass(type(found), type) else None
+        target = inspect.getattr_static(target, part, None) if issubclass(type(target), type) else None
+    return target if issubclass(type(target), type) else None
 
 
 def _defines(module: str, qualname: str) -> bool:
-    """Whether a function of a module has the ``class`` statement of a local class."""
+    """Return whether a function in a module contains the ``class`` statement of a local class."""
     path, is_local, _ = qualname.partition(".<locals>.")
-    found: Any = sys.modules.get(module)
+    target: Any = sys.modules.get(module)
     for part in path.split("."):
-        found = inspect.getattr_static(found, part, None)
-    function = imports.plain_function(found) if is_local else None
+        target = inspect.getattr_static(target, part, None)
+    function = imports.plain_function(target) if is_local else None
     return function is not None and any(
         code.co_qualname == qualname for code in imports.code_within(function.__code__)
     )
@@ -191,7 +194,7 @@ def _defines(module: str, qualname: str) -> bool:
 
 def _with_name(values: Iterable[Any], name: ClassName) -> list[type]:
     module, qualname, _ = name
-    classes = (one for one in values if issubclass(type(one), type) and one.__qualname__ == qualname)
+    classes = (value for value in values if issubclass(type(value), type) and value.__qualname__ == qualname)
     return [
         kind
         for kind in dict.fromkeys(classes)
@@ -201,18 +204,20 @@ def _with_name(values: Iterable[Any], name: ClassName) -> list[type]:
 
 
 def _is_main(module: str) -> bool:
-    """Whether this process runs a module as its script, under the name ``__main__``."""
+    """Return whether this process runs a module as its script, under the name ``__main__``."""
     main = sys.modules["__main__"]
     names = (getattr(main.__spec__, "name", None), Path(getattr(main, "__file__", None) or "").stem)
     return module in (*names, *_MAIN)
 
 
 def _loads_on_attribute_access(module: str) -> bool:
-    """Whether ``except package.Error`` could import this module, after the exception has been raised."""
+    """Return whether ``except package.Error`` could import this module after the exception is raised."""
     parts = module.split(".")
     packages = (sys.modules.get(".".join(parts[:count])) for count in range(1, len(parts)))
     return any(
-        type(one) is not ModuleType or "__getattr__" in vars(one) for one in packages if one is not None
+        type(package) is not ModuleType or "__getattr__" in vars(package)
+        for package in packages
+        if package is not None
     )
 
 
@@ -224,11 +229,11 @@ def _frames() -> Iterator[FrameType]:
 
 
 def _subclasses() -> list[type]:
-    found: list[type] = [object]
-    for kind in found:
+    classes: list[type] = [object]
+    for kind in classes:
         subclasses: list[type] = type.__subclasses__(kind)
-        found += [one for one in subclasses if one.__base__ is kind]
-    return found
+        classes += [subclass for subclass in subclasses if subclass.__base__ is kind]
+    return classes
 
 
 def _is_constant(name: str, value: Any) -> bool:

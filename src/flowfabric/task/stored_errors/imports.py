@@ -1,7 +1,7 @@
-"""Importing the module of a stored class, which a new process may not have needed yet.
+"""Importing the module of a stored class, which a new process may not have loaded yet.
 
-Importing runs code, so a stored name is never imported. The candidates are the ``import`` statements in the
-step's own code, and a fixed list of libraries.
+Importing runs code, so a stored name is never imported directly. The only candidates are the ``import``
+statements in the step's own code and a fixed list of libraries.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 FUNCTIONS_MAX: Final = 100
-"""How many functions of a step are searched for ``import`` statements; further ones are ignored."""
+"""The maximum number of a step's functions to search for ``import`` statements."""
 
 LIBRARY_MODULES: Final = (
     "asyncpg",
@@ -45,22 +45,22 @@ LIBRARY_MODULES: Final = (
     "urllib.error",
     "urllib3",
 )
-"""Other libraries import these on first use, and importing them has no effect besides."""
+"""Modules that other libraries import on first use, and that can be imported without side effects."""
 
 
 def import_for(module: str, function: Any) -> None:
-    """Run imports that the step or a known library would run, until a module is loaded."""
+    """Run the imports that the step or a known library would run, until ``module`` is loaded."""
     libraries = [name for name in LIBRARY_MODULES if package_of(name) == package_of(module)]
-    own = sorted(_imported_by(function), key=lambda name: package_of(name) != package_of(module))
-    for name in (*libraries, *own):
+    step_imports = sorted(_imported_by(function), key=lambda name: package_of(name) != package_of(module))
+    for name in (*libraries, *step_imports):
         if module in sys.modules:
             return
-        with suppress(Exception):  # an optional import, or a name that is no submodule
+        with suppress(Exception):  # an optional import, or a name that is not a submodule
             importlib.import_module(name)
 
 
 def is_installed(module: str) -> bool:
-    """Whether a module could be imported. Neither it nor its packages are imported to find out."""
+    """Return whether a module could be imported, without importing it or its packages."""
     name, path = "", None
     for part in module.split("."):
         if name and path is None:
@@ -77,12 +77,12 @@ def is_installed(module: str) -> bool:
 
 
 def package_of(module: str) -> str:
-    """The top-level package of a module."""
+    """Return the top-level package of a module."""
     return module.partition(".")[0]
 
 
 def plain_function(function: Any) -> FunctionType | None:
-    """The Python function inside a method, partial, decorator, handler or callable object."""
+    """Return the Python function inside a method, partial, decorator, handler or callable object."""
     for _ in range(FUNCTIONS_MAX):
         inner = None
         for name in ("__wrapped__", "__func__", "func", "function"):
@@ -97,7 +97,7 @@ def plain_function(function: Any) -> FunctionType | None:
 
 
 def code_within(code: CodeType) -> Iterator[CodeType]:
-    """A code object, and those of the functions and classes that it defines."""
+    """Yield a code object and the code objects of the functions and classes that it defines."""
     yield code
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
@@ -105,7 +105,7 @@ def code_within(code: CodeType) -> Iterator[CodeType]:
 
 
 def variables_of(function: FunctionType) -> Iterator[Any]:
-    """The values of the closure variables and globals that a function names."""
+    """Yield the values of the closure variables and globals that a function refers to."""
     for cell in function.__closure__ or ():
         with suppress(ValueError):  # not assigned yet
             yield cell.cell_contents
@@ -114,7 +114,7 @@ def variables_of(function: FunctionType) -> Iterator[Any]:
 
 
 def _imported_by(step: Any) -> list[str]:
-    """The modules in the ``import`` statements of a function, and of those of its package that it names."""
+    """Return the modules imported by a function and by the functions of its package that it refers to."""
     first = plain_function(step)
     functions = [first] if first else []
     modules: list[str] = []
@@ -129,10 +129,12 @@ def _imported_by(step: Any) -> list[str]:
 
 
 def _import_statements(code: CodeType, package: str | None) -> Iterator[str]:
-    instructions = [one for one in dis.get_instructions(code) if one.opname != "EXTENDED_ARG"]
+    instructions = [
+        operation for operation in dis.get_instructions(code) if operation.opname != "EXTENDED_ARG"
+    ]
     for position, instruction in enumerate(instructions):
         if instruction.opname == "IMPORT_NAME":
-            level, names = (one.argval for one in instructions[position - 2 : position])
+            level, names = (operation.argval for operation in instructions[position - 2 : position])
             with suppress(ImportError, TypeError):
                 module = importlib.util.resolve_name("." * level + instruction.argval, package)
                 yield from (module, *(f"{module}.{name}" for name in names or ()))

@@ -1,4 +1,4 @@
-"""Reading the state of an object, and making an object with that state without calling its constructor."""
+"""Reading an object's state, and creating an object with that state without calling its constructor."""
 
 from __future__ import annotations
 
@@ -18,20 +18,20 @@ import msgspec
 from flowfabric.task.stored_errors.imports import package_of
 
 BUILTIN_BASES: Final = (OrderedDict, dict, list, tuple, set, frozenset, deque, str, bytes, int, float)
-"""Subclasses of these have a content besides their attributes."""
+"""The built-in types whose subclasses have content in addition to their attributes."""
 
 _NOT_STATE: Final = ("__dict__", "__weakref__", "__class__")
 
 
 def may_be_instantiated(kind: type, own_package: str) -> bool:
-    """Whether stored data may become an instance of a class that is not an exception.
+    """Return whether stored data may be turned into an instance of a class that is not an exception.
 
-    Objects of arbitrary library classes with chosen attributes can be chained to run any code. So only data
-    classes and the application's own classes are allowed, and none that acts when it is called or collected.
+    Library objects with chosen attributes can be chained to run arbitrary code. So only data classes and the
+    application's own classes are allowed, and only if they define neither ``__call__`` nor ``__del__``.
 
     Args:
-        kind: the class.
-        own_package: the package of the step's function, which counts as the application's.
+        kind: the class to check.
+        own_package: the package of the step's function, which counts as application code.
     """
     if any(name in vars(base) for base in kind.__mro__ for name in ("__del__", "__call__")):
         return False
@@ -39,7 +39,7 @@ def may_be_instantiated(kind: type, own_package: str) -> bool:
 
 
 def is_data_class(kind: type) -> bool:
-    """Whether a class is declared to hold data."""
+    """Return whether a class is a data container, such as a dataclass, a model, an enum or a collection."""
     return (
         issubclass(kind, (*BUILTIN_BASES, enum.Enum, msgspec.Struct, SimpleNamespace))
         or dataclasses.is_dataclass(kind)
@@ -50,41 +50,41 @@ def is_data_class(kind: type) -> bool:
 
 
 def is_pure_python(kind: type) -> bool:
-    """Whether attributes are all the state that instances have."""
+    """Return whether a class's instances keep all of their state in attributes."""
     return _native_base(kind) is object
 
 
 def builtin_base(kind: type) -> Any:
-    """The built-in collection or scalar that a class extends, or None."""
+    """Return the built-in collection or scalar type that a class extends, or None."""
     return next((base for base in BUILTIN_BASES if issubclass(kind, base)), None)
 
 
 def attributes_of(value: Any) -> dict[str, Any]:
-    """The slots, native fields and ``__dict__`` of an object. Properties are not evaluated."""
-    found = {}
+    """Return an object's slots, native fields and ``__dict__``, without evaluating properties."""
+    attributes = {}
     for name, descriptor in _descriptors(type(value)).items():
         with suppress(Exception):  # not set
             item = descriptor.__get__(value)
             # An unset field of a built-in exception reads as None, but setting it to None changes `str`.
             if item is not None or descriptor.__objclass__.__module__ != "builtins":
-                found[name] = item
+                attributes[name] = item
     with suppress(AttributeError):
-        own = object.__getattribute__(value, "__dict__")
-        found |= {name: item for name, item in list(own.items()) if type(name) is str}
-    return found
+        instance_dict = object.__getattribute__(value, "__dict__")
+        attributes |= {name: item for name, item in list(instance_dict.items()) if type(name) is str}
+    return attributes
 
 
 def allocate(kind: type, *arguments: Any) -> Any:
-    """An instance for which neither ``__new__`` nor ``__init__`` of a Python class has run."""
+    """Create an instance without running any ``__new__`` or ``__init__`` that is written in Python."""
     base: Any = _native_base(kind)
     return base.__new__(kind, *arguments)
 
 
 def set_attributes(value: Any, attributes: dict[str, Any]) -> None:
-    """The reverse of ``attributes_of``. It also works for frozen classes.
+    """Restore the attributes that ``attributes_of`` returned, even on an instance of a frozen class.
 
     Raises:
-        AttributeError: a read-only field has another value.
+        AttributeError: a read-only field has a different value.
     """
     descriptors = _descriptors(type(value))
     for name, item in attributes.items():
@@ -99,7 +99,7 @@ def set_attributes(value: Any, attributes: dict[str, Any]) -> None:
 
 
 def _descriptors(kind: type) -> dict[str, Any]:
-    wanted = (
+    descriptor_types = (
         (MemberDescriptorType, GetSetDescriptorType)
         if issubclass(kind, BaseException)
         else (MemberDescriptorType,)
@@ -109,7 +109,7 @@ def _descriptors(kind: type) -> dict[str, Any]:
         for base in reversed(kind.__mro__)
         if base not in (object, BaseException, BaseExceptionGroup)
         for name, descriptor in vars(base).items()
-        if type(descriptor) in wanted and name not in _NOT_STATE
+        if type(descriptor) in descriptor_types and name not in _NOT_STATE
     }
 
 

@@ -1,7 +1,7 @@
-"""Django's lazy translations, stored as the call that made them.
+"""Django's lazy translations, stored as the calls that created them.
 
-Their text is not known yet: it depends on the language that is active when it is read, and for
-``ngettext_lazy`` on the number that it is formatted with.
+Their text is not known when they are stored. It depends on the active language at the time of use, and for
+``ngettext_lazy`` on the number that the text is formatted with.
 """
 
 from __future__ import annotations
@@ -10,20 +10,20 @@ import importlib
 from typing import Any, Final
 
 LAZY_TEXT: Final = "lazy text"
-"""The tag of the stored form."""
+"""The tag of a stored lazy translation."""
 
 _MODULE: Final = "django.utils.translation"
 _FUNCTIONS: Final = {name: f"{name}_lazy" for name in ("gettext", "pgettext", "ngettext", "npgettext")}
-"""Stored data calls no other function. ``format_lazy`` would let a stored template read any attribute."""
+"""The only functions that stored data may call. ``format_lazy`` would let it read any attribute."""
 
 
 def is_lazy(value: Any) -> bool:
-    """Whether this is a proxy that Django's ``lazy`` has made."""
+    """Return whether a value is a proxy created by Django's ``lazy``."""
     return (type(value).__module__, type(value).__name__) == ("django.utils.functional", "__proxy__")
 
 
 def lazy_call(value: Any) -> list[Any] | None:
-    """Return the name, arguments and keywords that make a lazy text again; None for another lazy value."""
+    """Return the name, arguments and keywords that recreate a lazy translation, or None for other proxies."""
     rebuild, parts = value.__reduce__()
     if rebuild.__name__ == "_lazy_number_unpickle":
         function, _, number, keywords = parts
@@ -36,11 +36,11 @@ def lazy_call(value: Any) -> list[Any] | None:
 
 
 def evaluated(value: Any) -> Any:
-    """Return the value that a proxy stands for now."""
+    """Evaluate a lazy proxy and return its current value."""
     function, arguments, keywords = value.__reduce__()[1][:3]
     return function(*arguments, **keywords)
 
 
 def build_lazy_text(name: str, arguments: list[Any], keywords: dict[str, Any]) -> Any:
-    """Make the lazy text that ``lazy_call`` has described."""
+    """Recreate the lazy translation that ``lazy_call`` described."""
     return getattr(importlib.import_module(_MODULE), _FUNCTIONS[name])(*arguments, **keywords)

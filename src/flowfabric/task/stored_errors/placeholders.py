@@ -1,4 +1,4 @@
-"""Placeholders for what was not stored. A handler that uses one is held back."""
+"""Placeholders for values that were not stored. A handler that uses a placeholder is held back."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ _is_inspecting: Final = ContextVar("flowfabric_is_inspecting", default=False)
 
 
 class NotStored(Exception):
-    """Something cannot be rebuilt. The message is the reason for holding the work back."""
+    """A stored value cannot be rebuilt. The message is the reason for holding the execution back."""
 
 
 @contextmanager
 def inspecting() -> Iterator[None]:
-    """While FlowFabric itself reads an exception, using a placeholder raises ``NotStored`` instead."""
+    """Make placeholders raise ``NotStored``, instead of holding back, while FlowFabric reads an exception."""
     token = _is_inspecting.set(True)
     try:
         yield
@@ -32,9 +32,11 @@ def inspecting() -> Iterator[None]:
         _is_inspecting.reset(token)
 
 
-def refuse(hold_back: HoldBack, what: str) -> NoReturn:
-    """Hold the work back because the handler uses something that was not stored."""
-    reason = f"the handler uses {what} of a caught exception, which was not stored; read it inside the step"
+def refuse(hold_back: HoldBack, description: str) -> NoReturn:
+    """Hold the execution back because the handler uses a value that was not stored."""
+    reason = (
+        f"the handler uses {description} of a caught exception, which was not stored; read it inside the step"
+    )
     if _is_inspecting.get():
         raise NotStored(reason)
     hold_back(reason)
@@ -42,7 +44,7 @@ def refuse(hold_back: HoldBack, what: str) -> NoReturn:
 
 @dataclass(kw_only=True)
 class Snapshot:
-    """What is known about the object that a placeholder replaces."""
+    """The stored data about an object that a placeholder replaces."""
 
     path: str
     hold_back: HoldBack
@@ -57,7 +59,7 @@ class Snapshot:
 
 
 class Placeholder:
-    """Answers with the public attributes, items and texts that were stored; any other use holds back."""
+    """A proxy with an object's stored public attributes and texts. Any other use holds the execution back."""
 
     __slots__ = ("_flowfabric_snapshot",)
 
@@ -125,7 +127,7 @@ class MappingPlaceholder(Placeholder):
         return super().__getattr__(name)
 
     def get(self, key: Any, default: Any = None) -> Any:
-        """As ``dict.get``."""
+        """Return the item for a key, or ``default`` if there is none."""
         try:
             return self[key]
         except KeyError:
@@ -133,7 +135,7 @@ class MappingPlaceholder(Placeholder):
 
 
 def snapshot_of(value: Any) -> Snapshot | None:
-    """What a placeholder knows; None for any other value."""
+    """Return a placeholder's snapshot, or None for any other value."""
     return value._flowfabric_snapshot if issubclass(type(value), Placeholder) else None
 
 
@@ -147,7 +149,7 @@ def _use(placeholder: Placeholder, *_: Any, **__: Any) -> NoReturn:
     refuse(snapshot.hold_back, f"{snapshot.path} ({snapshot.stored_class.name})")
 
 
-# Python looks operators up on the class, without `__getattr__`.
+# Python looks up operators on the class, bypassing `__getattr__`.
 _BINARY: Final = "add sub mul matmul truediv floordiv mod divmod pow lshift rshift and or xor"
 _OTHERS: Final = (
     "eq ne lt le gt ge hash len iter next reversed contains getitem setitem delitem call enter exit aenter "

@@ -1,6 +1,6 @@
 """Rebuilding an exception from its stored form.
 
-The exception, the members of a group and the causes must be rebuilt, or the work is held back at once.
+If the exception itself, a group member or a cause cannot be rebuilt, the execution is held back at once.
 Any other object that cannot be rebuilt becomes a placeholder.
 """
 
@@ -49,7 +49,7 @@ _READERS: Final[dict[str, Callable[[Any], Any]]] = {
 
 
 class Reader:
-    """Rebuilds the objects of one stored exception."""
+    """A decoder that rebuilds the objects of one stored exception."""
 
     def __init__(
         self,
@@ -65,10 +65,10 @@ class Reader:
         self._exception_classes: dict[int, type[BaseException]] = {}
 
     def exception(self, index: int, path: str = "", *, is_raised: bool = False) -> BaseException:
-        """Rebuild an exception.
+        """Rebuild the exception at an index of the object table.
 
         Raises:
-            NotStored: that is not possible.
+            NotStored: the exception cannot be rebuilt.
         """
         if issubclass(type(built := self._built.get(index)), BaseException):
             return built  # type: ignore[return-value]
@@ -118,10 +118,10 @@ class Reader:
         if stored.cause is not None:
             links["__cause__"] = self.exception(stored.cause, _at(path, "__cause__"))
         if stored.context is not None:
-            with suppress(NotStored):  # it only says what was being handled, so it holds no work back
+            with suppress(NotStored):  # the context is only informative, so losing it is harmless
                 links["__context__"] = self.exception(stored.context, _at(path, "__context__"))
         for name, value in (*links.items(), ("__suppress_context__", stored.suppress_context)):
-            vars(BaseException)[name].__set__(error, value)  # also for a frozen dataclass
+            vars(BaseException)[name].__set__(error, value)  # works even for a frozen dataclass
         return error
 
     def _value(self, form: Any, path: str) -> Any:
@@ -136,7 +136,7 @@ class Reader:
             return self._object(data, path)
         if tag == "lost":
             return Placeholder(self._snapshot(self._classes[data], path))
-        with suppress(Exception):  # a placeholder as a key, a class that is gone, an unknown time zone or tag
+        with suppress(Exception):  # a placeholder as a key, a missing class, an unknown time zone or tag
             if tag == "class":
                 kind = self._finder.find(self._classes[data])
                 if kind is not None and (issubclass(kind, BaseException) or instances.is_data_class(kind)):
@@ -155,7 +155,7 @@ class Reader:
             return self._built[index]
         stored = self._objects[index]
         described = self._classes[stored.cls]
-        with suppress(Exception):  # its class is gone, has changed, or is not one to instantiate
+        with suppress(Exception):  # its class is gone, has changed, or may not be instantiated
             if described.mro[-1][:2] == ("builtins", "BaseException") or stored.form == "exception":
                 return self.exception(index, path)
             if stored.form == "instance" and (kind := self._finder.find(described)) is not None:
@@ -211,19 +211,19 @@ class Reader:
 
 
 def _shows_as(error: BaseException, text: str | None) -> bool:
-    """Whether ``str`` gives the stored text, and neither it nor ``repr`` uses a placeholder."""
+    """Return whether ``str(error)`` gives the stored text, and ``str`` and ``repr`` use no placeholder."""
     if isinstance(error, (UnicodeDecodeError, UnicodeEncodeError, UnicodeTranslateError)):
-        wanted = bytes if isinstance(error, UnicodeDecodeError) else str
-        if type(error.object) is not wanted or error.start < 0:  # their `__str__` does not check this
+        object_type = bytes if isinstance(error, UnicodeDecodeError) else str
+        if type(error.object) is not object_type or error.start < 0:  # their `__str__` does not check this
             return False
     try:
         repr(error)
-        own = printable(str(error)[:TEXT_CHARS_MAX])[:TEXT_CHARS_MAX]
+        actual = printable(str(error)[:TEXT_CHARS_MAX])[:TEXT_CHARS_MAX]
     except NotStored:
         return False
     except Exception:  # noqa: BLE001 - it may have failed in the first run, too
         return text is None
-    return text is None or MASK in text or _ADDRESS.sub("", own) == _ADDRESS.sub("", text)
+    return text is None or MASK in text or _ADDRESS.sub("", actual) == _ADDRESS.sub("", text)
 
 
 def _at(path: str, name: str) -> str:

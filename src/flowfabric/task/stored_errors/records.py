@@ -13,24 +13,24 @@ import msgspec
 TAG: Final = "$"
 
 Lookup: TypeAlias = Literal["name", "local", "generated"]
-"""How a class is found: by its name in its module, as defined inside a function, or as made at run time."""
+"""How a class is looked up: by name in its module, inside a function, or among generated classes."""
 
 ClassName: TypeAlias = tuple[str, str, Lookup]
-"""Module, qualified name and lookup."""
+"""A class's module, qualified name and lookup method."""
 
 
 class StoredClass(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A class, with enough of it to make a stand-in for an exception class."""
+    """The description of a class, with enough detail to build a stand-in for an exception class."""
 
     mro: tuple[ClassName, ...]
     constants: dict[str, Any] = {}
     """Public class attributes that are numbers or short strings."""
     methods: tuple[str, ...] = ()
-    """The names of its other public class attributes."""
+    """The names of the public class attributes that are not in ``constants``."""
 
     @property
     def name(self) -> str:
-        """The full name, for messages."""
+        """The class's full name, for messages."""
         module, qualname, _ = self.mro[0]
         return qualname if module == "builtins" else f"{module}.{qualname}"
 
@@ -40,14 +40,14 @@ class StoredObject(msgspec.Struct, kw_only=True, omit_defaults=True):
 
     cls: int
     form: Literal["exception", "instance", "snapshot", "omitted"]
-    """A snapshot has only public attributes. Of an omitted object, only the class is known."""
+    """How completely the object is stored: a snapshot has only public attributes, omitted only a class."""
     content: Any = None
     """The ``args`` of an exception, the items of a collection, or the value of an enum member."""
     fields: dict[str, Any] = {}
     text: str | None = None
-    """``str()`` of it."""
+    """The result of ``str()`` on the object."""
     shown: str | None = None
-    """``repr()`` of a snapshot."""
+    """The result of ``repr()`` on the object, stored only for a snapshot."""
     members: tuple[int, ...] = ()
     cause: int | None = None
     context: int | None = None
@@ -55,10 +55,10 @@ class StoredObject(msgspec.Struct, kw_only=True, omit_defaults=True):
 
 
 def tagged(tag: str, data: Any) -> dict[str, Any]:
-    """The stored form of a value that JSON does not have."""
+    """Return the stored form of a value whose type JSON lacks."""
     return {TAG: tag, "v": data}
 
 
 def printable(text: str) -> str:
-    """The text without lone surrogates, which JSON cannot hold."""
+    """Escape lone surrogates in a text, since JSON cannot hold them."""
     return text.encode(errors="backslashreplace").decode()

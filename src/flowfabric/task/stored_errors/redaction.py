@@ -1,7 +1,7 @@
 """Recognising credentials in an exception, so that they are not stored.
 
-A credential is recognised by the name of its attribute, key, header or parameter, or by its position in a
-URL, or by its format. Once recognised, it is also masked wherever else it occurs, as in a response.
+A credential is recognised by the name of its attribute, key, header or parameter, by its position in a URL,
+or by its format. Once recognised, it is masked everywhere else too, for example in a response.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from typing import Any, Final
 
 MASK: Final = "***"
 CREDENTIAL_CHARS_MIN: Final = 8
-"""Shorter values are not searched for in other texts, where they would match by chance."""
+"""Shorter credentials are not searched for in other texts, where they could match by chance."""
 CREDENTIALS_MAX: Final = 100
 
 _HUMP: Final = re.compile(r"(?<=[a-z0-9])(?=[A-Z])")
@@ -23,11 +23,11 @@ _SECRET_NAME: Final = re.compile(
 _HARMLESS_TOKEN: Final = re.compile(r"(next|page|pagination|continuation|sync|idempotency|request)_token$")
 _SECRET_HOLDER: Final = re.compile(r"(^|_)(auth|credentials?|cookies?|secrets|env|environ|request_headers)$")
 _AMBIGUOUS_NAME: Final = re.compile(r"token|auth|credentials?", re.IGNORECASE)
-"""A short value under such a name is a parser's token, or the name of a method."""
+"""Names under which a short value is likely a parser token or a method name, not a credential."""
 _SECRET_IN_QUERY: Final = re.compile(r"(^|_)(key|sig|signature)$")
 _HEADER: Final = re.compile(r"(authorization|cookie)$", re.IGNORECASE)
 _PLAIN_WORD: Final = re.compile(r"[a-z]{1,12}")
-"""What validation errors say about a field: ``{"password": "required"}``."""
+"""Matches a short word, such as the validation message in ``{"password": "required"}``."""
 
 _USERINFO: Final = re.compile(r"(?<=://)[^/\s?#'\"]{1,1024}(?=@)")
 _HEADER_LINE: Final = re.compile(
@@ -38,7 +38,7 @@ _HEADER_LINE: Final = re.compile(
 _KEY_FORMATS: Final = re.compile(
     r"(?<![\w-])(?:(?:sk-|[sr]k_(?:live|test)_|gh[opsu]_|xox[abp]-)[\w-]{16,}|eyJ[\w-]{8,}\.eyJ[\w-]+\.[\w-]+)"
 )
-"""Keys of model providers, Stripe, GitHub and Slack, and JSON Web Tokens."""
+"""Matches API keys of model providers, Stripe, GitHub and Slack, and JSON Web Tokens."""
 _ASSIGNMENT: Final = re.compile(
     r"(?<![\w-])(?P<name>[\w-]{0,64}(?:passw(?:or)?d|pwd|passphrase|secret|token|key|sig|signature|auth|credential))"
     r"(?P<sign>=(?:b?['\"])?|['\"]: ?b?['\"](?=[^\s'\"]+['\"])|(?<=-key): |(?<=-token): )"
@@ -48,13 +48,13 @@ _ASSIGNMENT: Final = re.compile(
 
 
 class Redactor:
-    """Masks credentials, and remembers those that it has seen in one exception."""
+    """A masker for credentials, which remembers the credentials that it has seen in one exception."""
 
     def __init__(self) -> None:
         self.seen: set[str] = set()
 
     def is_secret_attribute(self, name: str, value: Any) -> bool:
-        """Whether an attribute holds a credential, or a collection of them."""
+        """Return whether an attribute holds a credential or a collection of credentials."""
         text = _as_text(value)
         if text is None:
             is_empty = value is None or issubclass(type(value), (int, float))
@@ -65,7 +65,7 @@ class Redactor:
         return True
 
     def is_secret_item(self, key: Any, value: Any) -> bool:
-        """Whether an item of a mapping or a header is a credential, and not a message about one."""
+        """Return whether a mapping item or header is a credential, as opposed to a message about one."""
         name, text = _as_text(key), _as_text(value)
         if not name or not text or not _is_credential(name, text):
             return False
@@ -75,7 +75,7 @@ class Redactor:
         return True
 
     def is_secret_after(self, previous: Any, value: Any) -> bool:
-        """Whether an item of a sequence is a credential: in a header pair, or after ``--password``."""
+        """Return whether a sequence item is a credential, as in a header pair or after ``--password``."""
         name, text = _as_text(previous), _as_text(value)
         if not name or not text or " " in name:
             return False
@@ -84,7 +84,7 @@ class Redactor:
         return (is_header or is_option_or_header) and self.is_secret_item(name, text)
 
     def mask(self, text: str) -> str:
-        """The text with asterisks in the place of credentials."""
+        """Return the text with its credentials replaced by asterisks."""
         for credential in sorted(self.seen, key=len, reverse=True):
             text = text.replace(credential, MASK)
         text = _KEY_FORMATS.sub(MASK, text)
@@ -92,25 +92,25 @@ class Redactor:
         text = _HEADER_LINE.sub(self._mask_header, text)
         return _ASSIGNMENT.sub(self._mask_assignment, text)
 
-    def _mask_userinfo(self, found: re.Match[str]) -> str:
-        self._remember("", found[0].split(":", 1)[-1])
+    def _mask_userinfo(self, match: re.Match[str]) -> str:
+        self._remember("", match[0].split(":", 1)[-1])
         return MASK
 
-    def _mask_header(self, found: re.Match[str]) -> str:
-        start, value = filter(None, found.groups())
+    def _mask_header(self, match: re.Match[str]) -> str:
+        start, value = filter(None, match.groups())
         if _PLAIN_WORD.fullmatch(value):
-            return found[0]
+            return match[0]
         self._remember(start, value)
         return f"{start}{MASK}"
 
-    def _mask_assignment(self, found: re.Match[str]) -> str:
-        name, sign, value = found.groups()
-        is_in_query = found.string[found.start() - 1 : found.start()] in ("?", "&")
+    def _mask_assignment(self, match: re.Match[str]) -> str:
+        name, sign, value = match.groups()
+        is_in_query = match.string[match.start() - 1 : match.start()] in ("?", "&")
         is_secret = _is_credential(name, value) or (
             is_in_query and _SECRET_IN_QUERY.search(_normalised(name))
         )
         if not is_secret or (":" in sign and _PLAIN_WORD.fullmatch(value)):
-            return found[0]
+            return match[0]
         self._remember(name, value)
         return f"{name}{sign}{MASK}"
 
@@ -126,7 +126,7 @@ class Redactor:
 
 
 def is_secret_name(name: str) -> bool:
-    """Whether text under this name is a credential.
+    """Return whether a value stored under this name is a credential.
 
     >>> [is_secret_name(name) for name in ("X-Api-Key", "accessToken", "max_tokens", "NextToken", "key")]
     [True, True, False, False, False]

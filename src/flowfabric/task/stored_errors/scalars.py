@@ -1,4 +1,4 @@
-"""Value types of the standard library that are stored as text or numbers, and come back exactly."""
+"""Standard library value types that are stored as text or numbers and restored exactly."""
 
 from __future__ import annotations
 
@@ -52,6 +52,6 @@ SCALARS: Final[dict[type, tuple[Callable[[Any], Any], Callable[[Any], Any]]]] = 
         lambda data: dt.timedelta(*data),
     ),
 }
-"""For each type, the functions that write and read it. Its tag is its name."""
+"""The encoder and decoder for each type. The type's name is its tag."""
 
 SCALAR_READERS: Final = {kind.__name__: read for kind, (_, read) in SCALARS.items()}

@@ -1,4 +1,4 @@
-"""Stand-ins: exception classes that take the name of a stored class and are caught like it."""
+"""Stand-ins: exception classes with a stored class's name, caught by the same ``except`` clauses."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _ADOPTING: Final = "_flowfabric_stand_ins"
 
 
 class _Unregistered:
-    """The first base of a stand-in. It keeps ``__init_subclass__`` of the others from registering it."""
+    """The first base of every stand-in. It stops other bases' ``__init_subclass__`` from registering it."""
 
     __slots__ = ()
 
@@ -27,7 +27,7 @@ class _Unregistered:
 
 
 class _Missing:
-    """An attribute or method of the original that a stand-in does not have."""
+    """A descriptor for an attribute or method of the original class that a stand-in lacks."""
 
     def __init__(self, name: str, hold_back: HoldBack) -> None:
         self._name, self._hold_back = name, hold_back
@@ -37,7 +37,7 @@ class _Missing:
 
 
 def described_by(kind: type) -> StoredClass | None:
-    """The class that a stand-in replaces; None for any other class."""
+    """Return the description of the class that a stand-in replaces, or None for any other class."""
     stored: StoredClass | None = vars(kind).get(_DESCRIPTION)
     return stored
 
@@ -45,13 +45,13 @@ def described_by(kind: type) -> StoredClass | None:
 def stand_in(
     stored: StoredClass, bases: Sequence[type], hold_back: HoldBack, original: Callable[[], type | None]
 ) -> type[BaseException]:
-    """A class for an exception whose own class does not exist yet, or exists several times.
+    """Build a class for an exception whose own class does not exist yet or is ambiguous.
 
     Args:
-        stored: the class that it replaces.
-        bases: every existing class that must catch it.
-        hold_back: called when the handler uses a method that none of the bases has.
-        original: finds the class for ``isinstance``, once the handler has imported its module.
+        stored: the description of the class to replace.
+        bases: every existing class that must catch the exception.
+        hold_back: the function to call when the handler uses a method that none of the bases has.
+        original: a function that finds the real class for ``isinstance``, once its module is imported.
     """
     body: dict[str, Any] = {name: value for name, value in stored.constants.items() if name[0] != "_"}
     for name in stored.methods:
@@ -63,12 +63,12 @@ def stand_in(
 
 
 def with_fixed_text(kind: type, stored: StoredClass, text: str) -> type[BaseException]:
-    """A subclass for an exception whose ``__str__`` or ``__repr__`` needs something that was not stored."""
+    """Build a subclass with a fixed message, for when ``__str__`` or ``__repr__`` needs unstored data."""
     return _subclass(stored, [kind], _texts(kind, text))
 
 
 def without_attributes(kind: type, stored: StoredClass, hold_back: HoldBack) -> type[BaseException]:
-    """A subclass for an exception of which only the class was stored."""
+    """Build a subclass for an exception of which only the class was stored."""
     # Tracebacks read the fields of these classes.
     is_shown = issubclass(kind, (AttributeError, ImportError, NameError, SyntaxError))
 
@@ -80,8 +80,8 @@ def without_attributes(kind: type, stored: StoredClass, hold_back: HoldBack) -> 
     return _subclass(stored, [kind], _texts(kind, "not stored") | {"__getattribute__": get})
 
 
-def adopt_future_classes(made: type, base: type) -> None:
-    """Make a stand-in a subclass of each class of its name that is derived from ``base`` later.
+def adopt_future_classes(substitute: type, base: type) -> None:
+    """Make a stand-in inherit from each class of the same name that later derives from ``base``.
 
     ``except client.exceptions.NoSuchKey`` generates that class only after the exception has been raised.
     """
@@ -92,17 +92,17 @@ def adopt_future_classes(made: type, base: type) -> None:
         def adopt(cls: type, /, **options: Any) -> None:
             parent: Any = super(base, cls)
             (previous.__get__(None, cls) if previous else parent.__init_subclass__)(**options)
-            for one in list(waiting):
-                if one.__name__ == cls.__name__:
+            for candidate in list(waiting):
+                if candidate.__name__ == cls.__name__:
                     with suppress(TypeError):  # an unrelated class with another layout
-                        one.__bases__ = (_Unregistered, cls, *one.__bases__[1:])
+                        candidate.__bases__ = (_Unregistered, cls, *candidate.__bases__[1:])
 
         try:
             setattr(base, _ADOPTING, waiting)
         except TypeError:  # a built-in class
             return
         base.__init_subclass__ = classmethod(adopt)  # type: ignore[assignment]
-    vars(base)[_ADOPTING].add(made)
+    vars(base)[_ADOPTING].add(substitute)
 
 
 def _texts(kind: type, text: str) -> dict[str, Any]:
@@ -119,8 +119,8 @@ def _subclass(stored: StoredClass, bases: Sequence[type], body: dict[str, Any]) 
     if not any(issubclass(base, _Unregistered) for base in nearest):
         nearest.insert(0, _Unregistered)
     try:
-        made = type(qualname.rpartition(".")[2], tuple(nearest), {**body, _DESCRIPTION: stored})
+        substitute = type(qualname.rpartition(".")[2], tuple(nearest), {**body, _DESCRIPTION: stored})
     except Exception as error:
         raise NotStored(f"the class {stored.name} of a caught exception cannot be rebuilt") from error
-    made.__module__, made.__qualname__ = module, qualname
-    return made
+    substitute.__module__, substitute.__qualname__ = module, qualname
+    return substitute

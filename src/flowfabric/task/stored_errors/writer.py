@@ -1,7 +1,7 @@
-"""Turning an exception into its stored form, within a budget of bytes and without credentials.
+"""Converting an exception to its stored form, within a size budget and without credentials.
 
 Objects are written breadth first, and one attribute may take half of the remaining budget. So the
-exception's own attributes come before those of its causes, and a large one does not displace small ones.
+exception's own attributes come before those of its causes, and a large attribute cannot displace small ones.
 """
 
 from __future__ import annotations
@@ -36,9 +36,9 @@ if TYPE_CHECKING:
 
 BUDGET_BYTES: Final = 256 * 1024
 OBJECT_BYTES: Final = 40
-"""What an entry of the table of objects costs before it has any content."""
+"""The size that an empty entry in the object table takes from the budget."""
 DEPTH_MAX: Final = 50
-"""Of objects and collections within each other, and of a chain of causes. What lies deeper is lost."""
+"""The maximum nesting depth of objects, collections and causes. Deeper values are not stored."""
 SNAPSHOT_DEPTH_MAX: Final = 3
 LOST_MAX: Final = 20
 NOTES_MAX: Final = 100
@@ -48,28 +48,28 @@ _OPAQUE_TYPES: Final = (type, ModuleType, FunctionType, MethodType, FrameType)
 _OPAQUE_NAME: Final = re.compile(
     r"(Client|Session|Connection|Engine|Config|Settings|Credentials?|Auth|Environ)$"
 )
-"""Objects of such classes hold credentials under any name, so nothing of them is stored."""
+"""Matches the names of classes that may hold credentials in any attribute, so none is stored."""
 
 
 class _TooLarge(Exception):
-    """An attribute exceeds its share of the budget, or the depth."""
+    """An attribute exceeds its share of the size budget or the maximum depth."""
 
 
 class _Position(NamedTuple):
-    """Where in the exception a value is."""
+    """The location of a value within the exception."""
 
     path: str
     depth: int = 0
     snapshots: int = 0
     is_reported: bool = True
-    """Whether a loss here is worth a warning."""
+    """Whether a value that is dropped here is reported in a warning."""
 
     def at(self, name: str) -> _Position:
         return self._replace(path=f"{self.path}.{name}".removeprefix("."), depth=self.depth + 1)
 
 
 class Writer:
-    """The stored form of one exception, which is the first of ``objects``.
+    """An encoder for one exception, which becomes the first entry of ``objects``.
 
     Attributes:
         lost: the attributes that a re-run cannot use, or can use only in part.
@@ -83,15 +83,15 @@ class Writer:
         self._own_package = _package_of_step(error)
         self._remaining = BUDGET_BYTES
         self._floor = 0
-        """The attribute that is being written is too large once less than this remains."""
+        """The remaining budget below which the attribute being written counts as too large."""
         self._sources: list[tuple[Any, _Position]] = []
         self._indexes: dict[int, int] = {}
         self._class_indexes: dict[int, tuple[int, object]] = {}
         self._reference(error, _Position(""))
-        for stored, (value, position) in zip(self.objects, self._sources, strict=False):  # both grow
+        for stored, (value, position) in zip(self.objects, self._sources, strict=False):  # both lists grow
             try:
                 self._write_object(stored, value, position)
-            except Exception:  # noqa: BLE001 - its own code has failed, or it is too large
+            except Exception:  # noqa: BLE001 - the object's own code failed, or it is too large
                 stored.form, stored.content, stored.fields, stored.members = "omitted", None, {}, ()
                 self._report(position, value)
 
@@ -132,7 +132,7 @@ class Writer:
             at = position.at("exceptions")
             stored.members = tuple(self._reference(member, at) for member in error.exceptions)
             arguments = (self._redactor.mask(error.message[:TEXT_CHARS_MAX]),)
-        if "__notes__" in fields:  # tracebacks show them, so they must not become a placeholder
+        if "__notes__" in fields:  # tracebacks show notes, so they must not become a placeholder
             notes = fields["__notes__"][:NOTES_MAX]
             fields["__notes__"] = [
                 note[:TEXT_CHARS_MAX] if type(note) is str else str(note) for note in notes
@@ -142,7 +142,7 @@ class Writer:
         elif error.__cause__ is not None:
             stored.cause = self._reference(error.__cause__, position.at("__cause__"))
         stored.suppress_context = error.__suppress_context__
-        stored.content = [self._attribute(one, position.at("args")) for one in arguments]
+        stored.content = [self._attribute(argument, position.at("args")) for argument in arguments]
         stored.fields = self._fields(fields, position)
         stored.form = "exception"
         if error.__context__ is not None and position.depth < DEPTH_MAX:
@@ -162,7 +162,7 @@ class Writer:
             items = {str.__str__(key) if isinstance(key, str) else key: value[key] for key in value}
             names = [key.swapcase() for key in items if type(key) is str and key.swapcase() not in items]
             ignores_case = bool(names) and names[0] in value
-        elif not hasattr(kind, "__iter__"):  # showing a lazy collection would run its query
+        elif not hasattr(kind, "__iter__"):  # formatting a lazy collection would run its query
             stored.text, stored.shown = self._text(str, value), self._text(repr, value)
         is_true = None if hasattr(kind, "__bool__") or hasattr(kind, "__len__") else True
         stored.content = self._attribute([is_true, items, ignores_case], inside)
@@ -193,12 +193,12 @@ class Writer:
         return written
 
     def _attribute(self, value: Any, position: _Position) -> Any:
-        """The form of one attribute, or that of a placeholder if it does not fit."""
+        """Return an attribute's stored form, or a placeholder's stored form if the attribute does not fit."""
         remaining, count, lost = self._remaining, len(self.objects), len(self.lost)
         self._floor = remaining // 2
         try:
             return self._value(value, position)
-        except Exception:  # noqa: BLE001 - too large, or its own code has failed
+        except Exception:  # noqa: BLE001 - the value is too large, or its own code failed
             for source, _ in self._sources[count:]:
                 del self._indexes[id(source)]
             del self.objects[count:], self._sources[count:], self.lost[lost:]
@@ -277,7 +277,7 @@ class Writer:
             previous = item
 
     def _reference(self, value: Any, position: _Position) -> int:
-        """The index of an object, which is written after those that were met before it."""
+        """Return an object's index in the table, queueing the object to be written if it is new."""
         if id(value) not in self._indexes:
             self._spend(OBJECT_BYTES)
             stored = StoredObject(cls=self._class_index_of(value), form="omitted")
@@ -313,7 +313,7 @@ class Writer:
     def _text(self, show: Callable[[Any], str], value: Any) -> str | None:
         try:
             text = stored_text(show(value), self._redactor)
-        except Exception:  # noqa: BLE001 - what cannot be shown still has a class
+        except Exception:  # noqa: BLE001 - the object can be stored without its text
             return None
         self._spend(_size(text))
         return text
@@ -325,12 +325,12 @@ class Writer:
 
 
 def stored_text(text: str, redactor: Redactor) -> str:
-    """A message as it is stored. It is masked before it is cut, so that no half of a credential remains."""
+    """Return a message as it is stored: masked first, so that truncating leaves no partial credential."""
     return printable(redactor.mask(text[: 2 * TEXT_CHARS_MAX]))[:TEXT_CHARS_MAX]
 
 
 def _package_of_step(error: BaseException) -> str:
-    """The package of the step's function, the first in the traceback that is not ours or Python's."""
+    """Return the step function's package: the first in the traceback outside FlowFabric and Python."""
     frames = traceback.walk_tb(error.__traceback__)
     packages = (package_of(str(frame.f_globals.get("__name__"))) for frame, _ in frames)
     return next(
@@ -339,7 +339,7 @@ def _package_of_step(error: BaseException) -> str:
 
 
 def _content_of(value: Any, base: Any) -> Any:
-    """What an instance of a subclass of a built-in type holds, as a plain value."""
+    """Return the content of an instance of a built-in type's subclass, as a plain value."""
     if issubclass(base, dict):
         return dict(base.items(value))
     if base in (str, bytes, int, float):
