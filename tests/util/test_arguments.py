@@ -66,9 +66,9 @@ async def test_what_is_no_handler_is_refused_by_its_name(app: FlowFabric) -> Non
     async def forgotten() -> None: ...
 
     for wrong in (forgotten, None):
-        with pytest.raises(TypeError, match=r"is no handler: write @ff.handler above its function"):
+        with pytest.raises(TypeError, match=r"is not a handler: decorate the function with @ff.handler"):
             await app.submit(wrong)  # type: ignore[call-overload]
-        with pytest.raises(TypeError, match="is no handler"):
+        with pytest.raises(TypeError, match="is not a handler"):
             app.flow("one").add(wrong)  # type: ignore[call-overload]
 
 

@@ -1,4 +1,4 @@
-"""Handlers: the functions that do the work, with what their decorator says about them."""
+"""``Handler``: a registered function together with the options of its decorator."""
 
 from __future__ import annotations
 
@@ -46,25 +46,25 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 _NO_INPUT: Final = (b"null", b"", b"{}")
-"""What clients send for a handler that takes no input."""
+"""The payloads that clients send to a handler that takes no input."""
 
 log = logging.getLogger("flowfabric.worker")
 
 
 class TaskParameter:
-    """The base of ``Task`` and ``SyncTask``, by which a handler's first parameter is recognised."""
+    """The base class of ``Task`` and ``SyncTask``, used to recognise a handler's task parameter."""
 
     _is_async: ClassVar[bool]
 
 
 class Handler(Generic[P, R]):
-    """A function that does the work of one execution kind. Calling it calls the function.
+    """A function registered to run the executions of one kind. Calling the handler calls the function.
 
-    ``R`` is what a run of it results in: for ``async def`` what the awaited call returns.
+    ``R`` is the result type of its runs. For an ``async def``, that is the type of the awaited result.
 
     Raises:
-        TypeError: the function cannot be a handler, or a type of it can never be read; the message says
-            what to change.
+        TypeError: the function's signature is not valid for a handler, or its input or result type cannot be
+            decoded.
     """
 
     def __init__(
@@ -90,21 +90,21 @@ class Handler(Generic[P, R]):
         self.quota_key = quota_key
         self.schedule = schedule
         self.process = process
-        self.retried_classes = tuple(one for one in retry_on if not isinstance(one, str))
+        self.retried_classes = tuple(condition for condition in retry_on if not isinstance(condition, str))
         self.dependencies = dependencies_of(function)
         self.is_async = _is_async(function)
         self.takes_task, parameter, others = _parameters(function, self.dependencies, is_async=self.is_async)
         if process and self.takes_task:
             raise TypeError(
-                f"{kind!r} cannot hold a task in another process; leave process=True out here, and "
-                "write task.with_options(process=True).step(...) for the part that computes"
+                f"{kind!r} cannot take a task in another process; remove process=True from the handler, and "
+                "use task.with_options(process=True).step(...) for the CPU-bound part"
             )
         if process and "<" in getattr(function, "__qualname__", ""):
             raise TypeError(f"another process cannot import {kind!r}; define it at the top of a module")
         self.takes_input = parameter is not None
         self.input_type = Any if parameter is None else _type_of(function, parameter.name)
         self._options = others if parameter is None else ()
-        """Parameters that a submitter may expect an input to fill, and that none does."""
+        """The parameters that a submitter might expect the input to fill, although it does not."""
         self._has_warned = False
         self.has_default = parameter is not None and parameter.default is not parameter.empty
         self.result_type = _type_of(function, "return")
@@ -124,7 +124,7 @@ class Handler(Generic[P, R]):
         self.__name__ = getattr(function, "__name__", kind)
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> Any:
-        """Call the function itself, outside of any execution; for tests."""
+        """Call the function directly, outside any execution. This is meant for tests."""
         return self.function(*args, **kwargs)
 
     def __repr__(self) -> str:
@@ -132,14 +132,17 @@ class Handler(Generic[P, R]):
 
     @property
     def refuses_input(self) -> bool:
-        """Whether it has parameters, and none of them takes an input. Without any, an input is ignored."""
+        """Whether the function has parameters but none for the input.
+
+        A function without any parameters ignores an input instead of refusing it.
+        """
         return bool(self._options)
 
     def quota_key_of(self, payload: bytes, encoding: str) -> str | None:
-        """The quota key of an encoded input. The key's function gets what the handler will get.
+        """Return the quota key for an encoded input. The key function receives the decoded input.
 
         Raises:
-            InvalidInput: the function has returned something that is no key.
+            InvalidInput: the key function did not return a str, an int, a UUID or None.
         """
         if self.quota_key is None or (self.has_default and payload == b"null"):
             return None
@@ -149,7 +152,7 @@ class Handler(Generic[P, R]):
         return None if key is None else str(key)
 
     def bound(self, arguments: Iterable[Any], provided: Mapping[str, Any]) -> functools.partial[Any]:
-        """The function with its task and its input, and with its dependencies wherever they stand."""
+        """Return the function with its task, input and dependencies bound to the right parameters."""
         positional, named = list(arguments), dict(provided)
         for index, name in enumerate(signature_of(self.function).parameters if named else ()):
             if name in named and index < len(positional):
@@ -157,11 +160,11 @@ class Handler(Generic[P, R]):
         return functools.partial(self.function, *positional, **named)
 
     def encode_input(self, value: Any) -> tuple[bytes, str]:
-        """The bytes of an input and their encoding; what this handler could not read is refused.
+        """Validate and encode an input, and return its bytes and their encoding.
 
         Raises:
-            InvalidInput: it is of another type, or meant for parameters that an input does not fill.
-            Unencodable: it cannot be stored, or a part of it would be lost.
+            InvalidInput: the input has the wrong type, or the handler has no parameter that can take it.
+            Unencodable: the input cannot be stored, or part of it would be lost.
         """
         try:
             if self.takes_input and not (value is None and self.has_default):
@@ -173,15 +176,16 @@ class Handler(Generic[P, R]):
         return payload, encoding
 
     def decode_input(self, payload: bytes, encoding: str | None, *, has_begun: bool) -> list[Any]:
-        """The input as a list of arguments: empty if the handler takes none, or its default applies.
+        """Decode an input into a list of arguments, which is empty if none is taken or the default applies.
 
         Args:
             payload: the encoded input.
-            encoding: its encoding.
-            has_begun: whether an earlier run has accepted it. No validator stops work half-way.
+            encoding: the payload's encoding.
+            has_begun: whether an earlier run has accepted the input. If so, validators cannot reject it, so
+                that work is not stopped half-way.
 
         Raises:
-            Undecodable: it is of another type, or meant for parameters that an input does not fill.
+            Undecodable: the input has the wrong type, or the handler has no parameter that can take it.
         """
         if self.takes_input:
             if self.has_default and payload == b"null":
@@ -196,15 +200,15 @@ class Handler(Generic[P, R]):
             )
         if not self._has_warned:
             self._has_warned = True
-            log.warning("handler %r takes no input, so the one that it was given is ignored", self.kind)
+            log.warning("handler %r takes no input, so the submitted input is ignored", self.kind)
         return []
 
 
 def require_handler(handler: Any) -> None:
-    """Refuse what is neither a handler nor the name of one."""
+    """Raise ``TypeError`` unless the argument is a handler or the name of a kind."""
     if not isinstance(handler, (Handler, str)):
         raise TypeError(
-            f"{handler!r} is no handler: write @ff.handler above its function, or give the name of its kind"
+            f"{handler!r} is not a handler: decorate the function with @ff.handler, or pass the name of a kind"
         )
 
 
@@ -218,21 +222,25 @@ def _is_async(function: Callable[..., Any]) -> bool:
 def _parameters(
     function: Callable[..., Any], dependencies: Container[str], *, is_async: bool
 ) -> tuple[bool, inspect.Parameter | None, tuple[str, ...]]:
-    """Whether the first parameter is the task, the parameter for the input, and those that nothing fills."""
+    """Return whether the function takes a task, its input parameter, and its unfilled parameters' names."""
     parameters = [p for p in signature_of(function).parameters.values() if p.name not in dependencies]
     takes_task = bool(parameters) and _is_task(function, parameters[0], is_async=is_async)
     rest = parameters[1:] if takes_task else parameters
-    taken = [p for p in rest if p.kind in (p.POSITIONAL_ONLY, p.POSITIONAL_OR_KEYWORD)]
+    positional = [p for p in rest if p.kind in (p.POSITIONAL_ONLY, p.POSITIONAL_OR_KEYWORD)]
     required = [
         p.name for p in rest if p.default is p.empty and p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD)
     ]
-    if len(required) > 1 or set(required) - {p.name for p in taken}:
+    if len(required) > 1 or set(required) - {p.name for p in positional}:
         names = ", ".join(required)
         raise TypeError(
             f"a handler takes a task and one positional input, got {names}; join them in one dataclass"
         )
-    filled = {*getattr(function, "keywords", ()), *(p.name for p in taken[:1])}
-    return takes_task, taken[0] if taken else None, tuple(p.name for p in rest if p.name not in filled)
+    filled = {*getattr(function, "keywords", ()), *(p.name for p in positional[:1])}
+    return (
+        takes_task,
+        positional[0] if positional else None,
+        tuple(p.name for p in rest if p.name not in filled),
+    )
 
 
 def _is_task(function: Callable[..., Any], parameter: inspect.Parameter, *, is_async: bool) -> bool:
@@ -241,13 +249,13 @@ def _is_task(function: Callable[..., Any], parameter: inspect.Parameter, *, is_a
     if not (isinstance(hint, type) and issubclass(hint, TaskParameter)):
         return hint is None and parameter.name == "task"
     if hint._is_async is not is_async:  # noqa: SLF001 - it is hidden from handlers, not from this module
-        wanted = "an async handler holds a Task" if is_async else "a plain handler holds a SyncTask"
-        raise TypeError(f"{wanted}, not a {hint.__name__}")
+        expected = "an async handler takes a Task" if is_async else "a sync handler takes a SyncTask"
+        raise TypeError(f"{expected}, not a {hint.__name__}")
     return True
 
 
 def _type_of(function: Callable[..., Any], name: str, default: Any = Any) -> Any:
-    """The type of one parameter, or of the result. Other annotations may use any names."""
+    """Resolve the annotation of one parameter, or of the result. Other annotations need not resolve."""
     written = written_function(function)
     annotations = annotations_of(written) or annotations_of(inspect.unwrap(written))
     if name not in annotations:
@@ -262,21 +270,23 @@ def _type_of(function: Callable[..., Any], name: str, default: Any = Any) -> Any
 
 
 def retry_conditions(retry_on: Iterable[str | type[Exception]] | None) -> tuple[str | type[Exception], ...]:
-    """Check the option ``retry_on``.
+    """Validate the ``retry_on`` option and return it as a tuple.
 
     Raises:
-        InvalidInput: it is not a list of categories and exception classes, or it names ``Fatal``.
+        InvalidInput: the option is not a list of categories and exception classes, or includes ``Fatal``.
     """
     rule = "a list of categories and exception classes, such as ['busy', ConnectionError]"
     if isinstance(retry_on, (str, bytes)) or not isinstance(retry_on, Iterable | None):
         raise refusal("retry_on", retry_on, rule)
-    found = tuple(retry_on or ())
-    for one in found:
-        if not (isinstance(one, str) or (inspect.isclass(one) and issubclass(one, Exception))):
-            raise refusal("retry_on", one, rule)
-        if inspect.isclass(one) and issubclass(one, Fatal):
-            raise refusal("retry_on", one, "not Fatal or a subclass of it, which are never retried")
-    return found
+    conditions = tuple(retry_on or ())
+    for condition in conditions:
+        if not (
+            isinstance(condition, str) or (inspect.isclass(condition) and issubclass(condition, Exception))
+        ):
+            raise refusal("retry_on", condition, rule)
+        if inspect.isclass(condition) and issubclass(condition, Fatal):
+            raise refusal("retry_on", condition, "not Fatal or a subclass of it, which are never retried")
+    return conditions
 
 
 def handler_policy(
@@ -293,14 +303,17 @@ def handler_policy(
     limits: Mapping[str, int] | None = None,
     max_frames: int | None = None,
 ) -> ExecutionPolicy | None:
-    """Make the policy that a handler's decorator describes; None if it describes none.
+    """Build the policy for a handler's decorator options, or return None if no policy option is set.
 
     Raises:
-        InvalidInput: a value breaks a rule.
+        InvalidInput: an option is invalid.
     """
     required = check_capabilities(frozenset(names(capabilities, "capabilities")))
-    # A policy outlives deployments, so a class is stored without its module, which may change.
-    categories = tuple(one if isinstance(one, str) else one.__name__ for one in retry_conditions(retry_on))
+    # A policy outlives deployments, so an exception class is stored without its module, which may change.
+    categories = tuple(
+        condition if isinstance(condition, str) else condition.__name__
+        for condition in retry_conditions(retry_on)
+    )
     wants_retry = retries is not None or backoff is not None or bool(categories)
     policy = ExecutionPolicy(
         retry_policy=RetryPolicy(

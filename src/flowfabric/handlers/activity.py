@@ -1,7 +1,8 @@
-"""The asyncio tasks and threads of one run of a handler, and which of them are at work.
+"""Tracking which asyncio tasks and threads of a handler run are busy.
 
-A handler may leave its worker when all that is left to do is to wait for ``task``. Each of its tasks is
-judged by what it awaits: anything but a call of ``task`` or another task of the handler counts as work.
+A handler may leave its worker once all of its code is only waiting for calls of ``task``. Each asyncio task
+is classified by the object it awaits: it is busy unless it awaits a call of ``task`` or another of the
+handler's asyncio tasks.
 """
 
 from __future__ import annotations
@@ -27,39 +28,39 @@ if TYPE_CHECKING:
 
 
 STILL_TURNS: Final = 2
-"""After so many turns of the event loop in which the handler has scheduled no callback, it is at rest."""
+"""A handler is quiescent after this many event loop iterations in which it has scheduled no callback."""
 TURNS_MAX: Final = 1_000
-"""A branch that does nothing but yield to the event loop is not waited for any longer."""
+"""The maximum number of event loop iterations to wait for a branch that keeps yielding to the loop."""
 
 THREADS_S: Final = 0.05
-"""How long the threads of a handler's own pool get to make their next call: their start cannot be seen."""
+"""How long to wait for the next call from a handler's own thread pool, whose jobs cannot be observed."""
 LEND_S: Final = 0.1
-"""How often a handler that waits for other executions is checked for other work."""
+"""How often to check whether a handler that waits for other executions can lend its slot."""
 GRACE_S: Final = 30.0
-"""How long the running steps of a failed group, and the tasks of a failed step, may take to end."""
+"""How long a failed group's running steps, or a failed step's asyncio tasks, may take to finish."""
 STEPS_S: Final = 300.0
-"""How long steps may take to end once their handler has failed."""
+"""How long running steps may take to finish after their handler has failed."""
 LOOK_S: Final = 1.0
 
 
 class WorkerSlot(Protocol):
-    """The place that a handler takes on its worker."""
+    """The concurrency slot that a handler occupies on its worker."""
 
     def lend(self) -> None:
-        """Let other handlers have it."""
+        """Let other handlers use the slot."""
 
     async def take_back(self) -> None:
-        """Wait for it, to go on."""
+        """Wait until the handler has a slot again."""
 
     def keep_for(self, threads: set[object]) -> None:
-        """Keep it after the handler's end, for as long as this set of threads is not empty."""
+        """Keep the slot occupied after the handler has ended, until ``threads`` is empty."""
 
     def thread_ended(self) -> None:
-        """A thread has left that set."""
+        """Report that a thread was removed from the set passed to ``keep_for``."""
 
 
 class Participant(Protocol):
-    """What a run has to know of a ``Branch``."""
+    """The part of the ``Branch`` interface that ``HandlerRun`` uses."""
 
     caller: object
     path: str
@@ -68,35 +69,35 @@ class Participant(Protocol):
 
     @property
     def is_frameworks(self) -> bool:
-        """Whether a framework has begun it for itself."""
+        """Whether a framework started this branch for its own use."""
 
     @property
     def gate(self) -> object:
-        """The same for all branches of one step."""
+        """The branch's gate, which all branches of a step share."""
 
     @property
     def scopes(self) -> tuple[object, ...]:
-        """The members of groups and the tries of steps that it runs in."""
+        """The group members and step tries that enclose this branch."""
 
 
 class NoSlot:
-    """Stands in for the slot of a handler that is called without a worker."""
+    """A no-op ``WorkerSlot`` for a handler that is called without a worker."""
 
     def lend(self) -> None:
-        """There is nothing to lend."""
+        """Do nothing."""
 
     async def take_back(self) -> None:
-        """There is nothing to wait for."""
+        """Return immediately."""
 
     def keep_for(self, threads: set[object]) -> None:
-        """There is nothing to keep."""
+        """Do nothing."""
 
     def thread_ended(self) -> None:
-        """There is nothing to free."""
+        """Do nothing."""
 
 
 class Counts(dict[object, int]):
-    """A ``Counter`` without the cost of making one."""
+    """A minimal ``Counter`` that is cheaper to construct."""
 
     __slots__ = ()
 
@@ -104,37 +105,38 @@ class Counts(dict[object, int]):
         return 0
 
     def subtract(self, key: object) -> None:
-        """Count one less. A key that reaches 0 goes."""
+        """Decrement a key's count, and remove the key when it reaches 0."""
         self[key] -= 1
         if not self[key]:
             del self[key]
 
 
 class HandlerRun:
-    """Who takes part in one run of a handler.
+    """The asyncio tasks and threads that take part in one run of a handler.
 
     Args:
-        slot: the place that it takes on its worker.
-        task: the asyncio task that runs the handler, or waits for its thread; the current one when absent.
-        running_threads: the set for that attribute, if the caller looks at it after the handler's end.
+        slot: the handler's slot on its worker.
+        task: the asyncio task that runs the handler or waits for its thread. Defaults to the current task.
+        running_threads: the set to use for the attribute of this name, if the caller needs to inspect it
+            after the handler has ended.
 
     Attributes:
-        caller: who makes the handler's own calls: that task, or the number of the thread.
-        package: the top-level package of the handler's function.
-        salt: sets the hashes of its tasks apart from those of other executions.
-        has_old_names: whether its journal names branches as store formats 1 and 2 did.
-        framework: tells the modules of the framework that the handler has entered, if it has.
-        has_pool_threads: whether a thread that the handler has started itself has made a call.
-        has_lent: whether its slot is lent while it stays on the worker for its waits.
-        waiting: all who wait for ``task`` at the moment, as callers, and the gates that they are behind.
-        awaiting_others: all who wait on the worker for other executions.
-        threads: the branches that run in threads which ``task`` has started, and that the handler stays for.
-        running_threads: a token for each thread that runs its code, also where nothing waits for it any more.
-        moves: how many callbacks its code has scheduled.
-        changed: set when a branch has ended; None until somebody waits for that.
+        caller: the asyncio task, or the id of the thread, that runs the handler function itself.
+        package: the top-level package of the handler function.
+        salt: a number that makes the hashes of this run's asyncio tasks differ from other executions'.
+        has_old_names: whether the journal uses the branch names of store formats 1 and 2.
+        framework: a predicate for the modules of the framework that the handler has entered, if any.
+        has_pool_threads: whether a thread started by the handler itself has called ``task``.
+        has_lent: whether the slot is lent out while the handler waits on the worker.
+        waiting: the number of pending waits for ``task``, by caller and by gate.
+        awaiting_others: the number of pending on-worker waits for other executions, by caller.
+        threads: the branches in threads started by ``task`` that keep the handler on its worker.
+        running_threads: a token for each thread that runs handler code, even if it is no longer awaited.
+        moves: the number of callbacks that the handler's code has scheduled.
+        changed: an event that is set when a branch ends. None until the first waiter needs it.
         is_over: whether the handler has ended.
-        has_left: whether it was ended because its execution waits.
-        run_calls: the ``RunCalls`` that journals its calls to other runs; None if no journal needs them.
+        has_left: whether the handler was stopped because its execution is waiting.
+        run_calls: the ``RunCalls`` that journals calls to other runs, or None if they are not journalled.
     """
 
     package = ""
@@ -163,34 +165,34 @@ class HandlerRun:
         self._slot = slot
         self._branches: dict[asyncio.Task[Any], Participant] = {}
         self._steps = Counts()
-        """How many steps, one in the other, each caller is in."""
+        """The number of nested steps that each caller is in."""
         self._left_behind: dict[object, float] = {}
-        """The gates of ended tries whose tasks still run, each with the time until which those count."""
+        """The gates of finished tries whose tasks still run, with the time until which those tasks count."""
 
     def add(self, task: asyncio.Task[Any], branch: Participant) -> None:
-        """A branch has begun to run."""
+        """Register a branch that has started."""
         self._branches[task] = branch
 
     def remove(self, task: asyncio.Task[Any]) -> None:
-        """A branch has ended."""
+        """Unregister a branch that has ended."""
         self._branches.pop(task, None)
         self.notify()
 
     def leave_behind(self, gate: object, *, has_failed: bool) -> None:
-        """A try has ended before the tasks that it has started, such as those of a connection pool.
+        """Disown the asyncio tasks that outlive the try that started them, such as a connection pool's.
 
-        They belong to the process from now on: the handler neither waits for them nor cancels them.
+        The tasks belong to the process from now on. The handler neither waits for them nor cancels them.
         """
         self._left_behind[gate] = time.monotonic() + GRACE_S if has_failed else -math.inf
 
     def add_thread(self) -> Callable[[], None]:
-        """A thread begins to run the handler's code. Returns what any thread calls when it has ended."""
+        """Register a thread that runs handler code, and return a thread-safe callback to report its end."""
         self.running_threads.add(token := object())
         self._slot.keep_for(self.running_threads)
 
         def ended() -> None:
             self.running_threads.discard(token)
-            with suppress(RuntimeError):  # the loop has ended
+            with suppress(RuntimeError):  # the loop is closed
                 self.loop.call_soon_threadsafe(self._thread_ended, context=Context())
 
         return ended
@@ -200,13 +202,13 @@ class HandlerRun:
         self.notify()
 
     def notify(self) -> None:
-        """Wake whoever waits for a change in who is at work."""
+        """Wake the coroutine that is waiting for a branch or a step to finish."""
         if self.changed is not None:
             self.changed.set()
 
     @contextmanager
     def in_step(self, caller: object) -> Iterator[None]:
-        """The caller, in any thread, does something that the handler must not leave in the middle of."""
+        """Keep the handler on its worker while ``caller`` is in this block. Any thread may use it."""
         self._steps[caller] += 1
         try:
             yield
@@ -216,16 +218,16 @@ class HandlerRun:
                 self.loop.call_soon_threadsafe(self.notify, context=Context())
 
     def enter_step(self, task: asyncio.Task[Any]) -> None:
-        """The same for a journalled call, in the event loop."""
+        """Keep the handler on its worker during a journalled call. Call this in the event loop."""
         self._steps[task] += 1
 
     def leave_step(self, task: asyncio.Task[Any]) -> None:
-        """That call has ended."""
+        """Mark the end of a journalled call; see ``enter_step``."""
         self._steps.subtract(task)
         self.notify()
 
     async def settle(self) -> None:
-        """Let all branches go on for as long as they do so by themselves."""
+        """Yield to the event loop until the handler's branches stop scheduling callbacks."""
         if self.has_pool_threads:
             await asyncio.sleep(THREADS_S)
         still = 0
@@ -237,24 +239,24 @@ class HandlerRun:
                 return
 
     def is_branch(self, caller: object) -> bool:
-        """Whether a caller is an asyncio task that the handler has begun."""
+        """Return whether a caller is an asyncio task that the handler has started."""
         return self.caller is self.task and caller is not self.task
 
     def leave(self) -> None:
-        """End the handler where it is, unless one of its own calls has waited and ends it."""
+        """Cancel the handler, unless its main code is in a wait, which raises an interrupt instead."""
         if not self.is_over and not self.waiting[self.caller]:
             self.has_left = True
             self.task.cancel()
 
     async def end(self, *, threads_s: float = 0.0) -> None:
-        """Begin nothing more, and wait until the steps that have begun are on record.
+        """Prevent new calls, and wait until the running steps are recorded.
 
-        The next attempt would do them again while they run. Only if the handler was cancelled, with its
-        lease or its time gone, they are cancelled too. A step that waits for something that the handler
-        does not do any more is not waited for without end.
+        Otherwise the next attempt would repeat those steps while they still run. They are cancelled only if
+        the handler was cancelled, after losing its lease or timing out. The wait is bounded, because a step
+        may depend on handler code that no longer runs.
 
         Args:
-            threads_s: how long to wait for cancelled steps to stop; those in threads do not notice it.
+            threads_s: how long to wait for cancelled steps to stop. Steps in threads cannot be interrupted.
         """
         self.is_over = True
         if self.task.cancelling():
@@ -274,7 +276,7 @@ class HandlerRun:
     # The slot
 
     async def lend_slot(self, caller: object) -> None:
-        """Somebody begins to wait for another execution, which may need this handler's slot."""
+        """Lend the slot while ``caller`` waits for another execution, which may need it."""
         self.awaiting_others[caller] += 1
         if self.needs_slot():
             self._lend_when_idle()
@@ -282,7 +284,7 @@ class HandlerRun:
             self._slot.lend()
 
     def lend_at_locks(self) -> bool:
-        """Lend the slot if all branches that do not wait for ``task`` wait at locks, events or queues."""
+        """Lend the slot if every branch waits for ``task`` or for a lock, an event or a queue."""
         states = {self.state_of(task) for task in self._tasks()}
         if states <= {State.IDLE, State.LOCK} and not self.steps_at_work():
             self._slot.lend()
@@ -290,20 +292,25 @@ class HandlerRun:
         return self.has_lent
 
     def lend_beside_background(self) -> None:
-        """Lend the slot unless a step is at work. Other code may be waiting for those that need the slot."""
-        threads = [one.caller for one in self.threads if one.is_in_step]
-        is_thread_at_work = not all(self.waiting[one] or self.awaiting_others[one] for one in threads)
+        """Lend the slot unless a step is busy.
+
+        Busy code outside steps may itself be waiting for the executions that need the slot.
+        """
+        threads = [branch.caller for branch in self.threads if branch.is_in_step]
+        is_thread_at_work = not all(
+            self.waiting[caller] or self.awaiting_others[caller] for caller in threads
+        )
         if not (is_thread_at_work or self._any_needs_slot(filter(self._is_in_step, self._tasks()))):
             self._slot.lend()
             self.has_lent = True
 
     async def take_slot_back(self, caller: object) -> None:
-        """That execution has ended, so somebody goes on."""
+        """Take the slot back after the execution that ``caller`` waited for has ended."""
         self.awaiting_others.subtract(caller)
         await self.keep_slot()
 
     async def keep_slot(self) -> None:
-        """Somebody goes on, while others may still wait for executions."""
+        """Take the slot back for a branch that continues. Other branches may still be waiting."""
         await self._slot.take_back()
         self.has_lent = False
         if self.awaiting_others:
@@ -314,33 +321,37 @@ class HandlerRun:
             self._lending = asyncio.create_task(self._lend_later(), name="flowfabric slot")
 
     async def _lend_later(self) -> None:
-        """Lend the slot once nobody is at work any more."""
+        """Lend the slot as soon as the handler and its steps are idle."""
         await self.settle()
-        while self.awaiting_others and self.needs_slot():  # noqa: ASYNC110 - nothing tells of all that ends it
+        while self.awaiting_others and self.needs_slot():  # noqa: ASYNC110 - no event covers every case
             await asyncio.sleep(LEND_S)
         if self.awaiting_others:
             self._slot.lend()
 
     async def in_own_loop(self, coroutine: Coroutine[Any, Any, None]) -> None:
-        """Carry something out where the worker runs; a plain handler waits in another event loop."""
+        """Run a coroutine in the worker's event loop. A sync handler may be waiting in another loop."""
         if asyncio.get_running_loop() is self.loop:
             await coroutine
         else:
             await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(coroutine, self.loop))
 
-    # Who is at work
+    # Finding busy branches
 
     def needs_slot(self) -> bool:
-        """Whether the handler or a step is at work, and not only waits for something.
+        """Return whether the handler's main code or one of its steps is busy.
 
-        What other branches do outside of steps is not asked for: they may run for ever.
+        Other branches are ignored outside steps, because they may run indefinitely.
         """
         own = [self.task] if self.caller is self.task else []
         return self._threads_at_work(lending=True) or self._any_needs_slot(own + self._in_steps())
 
     def _any_needs_slot(self, tasks: Iterable[asyncio.Task[Any]]) -> bool:
-        """A task of a step needs none at a lock that a sibling may hold while it waits for an execution."""
-        gates = {one.gate for task, one in self._branches.items() if self.awaiting_others[task]}
+        """Return whether any of the tasks is busy.
+
+        A step's inner task that waits for a lock does not count if a sibling waits for an execution, since
+        the sibling may hold that lock.
+        """
+        gates = {branch.gate for task, branch in self._branches.items() if self.awaiting_others[task]}
         return any(
             self._is_busy(task)
             for task in tasks
@@ -349,16 +360,16 @@ class HandlerRun:
         )
 
     def _is_inner_task(self, task: asyncio.Task[Any], gates: set[object]) -> bool:
-        """Whether a step with one of these gates has started a task, which is in no further step."""
+        """Return whether a task was started by a step with one of these gates, and is in no nested step."""
         branch = self._branches.get(task)
         return branch is not None and branch.is_in_step and branch.gate in gates and not self._steps[task]
 
     def steps_at_work(self, *, members: bool = True, within: object = None) -> bool:
-        """Whether a step is under way that does not wait for ``task`` itself.
+        """Return whether any running step is busy, as opposed to waiting for ``task``.
 
         Args:
-            members: count the members of groups too, unless they wait at locks.
-            within: look only at this member of a group.
+            members: whether group members count too, unless they are waiting for a lock.
+            within: a group member to which the check is restricted.
         """
         if within is None and self._threads_at_work(lending=False):
             return True
@@ -369,20 +380,24 @@ class HandlerRun:
             if counts and (within is None or within in branch.scopes) and self._is_busy(task):
                 return True
         return any(
-            within in one.scopes and one.is_in_step and not self.waiting[one.caller] for one in self.threads
+            within in thread.scopes and thread.is_in_step and not self.waiting[thread.caller]
+            for thread in self.threads
         )
 
     def branches_at_work(self, *, at_locks: bool) -> bool:
-        """Whether anybody is at work besides the task that runs the handler, or waits at a lock."""
+        """Return whether any branch but the handler's main task is busy.
+
+        With ``at_locks``, lock waits count.
+        """
         idle = {State.IDLE} if at_locks else {State.IDLE, State.LOCK}
         states = map(self.state_of, self._own_branches())
         return self._threads_at_work(lending=False) or not idle.issuperset(states)
 
     def others_at_work(self) -> list[str]:
-        """The functions of the branches that do anything but wait for ``task``, and keep the handler here.
+        """Return the function names of the busy branches that keep the handler on its worker.
 
-        While the handler's own code waits for ``task``, only steps do. Nor does a branch that waits for a
-        lock which a waiting branch holds: the end of that wait brings the handler back.
+        While the handler's main code waits for ``task``, only steps count. A branch that is blocked on a lock
+        held by a waiting branch never counts, because the end of that wait resumes the handler.
         """
         is_waiting = self.waiting[self.caller] or self.caller is not self.task
         states = {task: self.state_of(task) for task in self._tasks()}
@@ -394,18 +409,20 @@ class HandlerRun:
         if any(states[task] is State.LOCK for task in at_work):
             held = held_locks(task for task, state in states.items() if state is State.IDLE)
             at_work = [
-                one for one in at_work if states[one] is not State.LOCK or id(awaited_lock(one)) not in held
+                task
+                for task in at_work
+                if states[task] is not State.LOCK or id(awaited_lock(task)) not in held
             ]
         return [getattr(task.get_coro(), "__qualname__", "a task") for task in at_work]
 
     def state_of(self, task: asyncio.Task[Any]) -> State:
-        """What one of the handler's tasks is doing."""
+        """Return the state of one of the handler's asyncio tasks."""
         if self.waiting[task]:
             return State.IDLE
         return state_of(task, self._is_own, self._waits_for_framework)
 
     def path_of(self, task: asyncio.Task[Any]) -> str:
-        """The path of the branch that a task runs."""
+        """Return the path of the branch that a task runs."""
         return self._branches[task].path if task in self._branches else ""
 
     def _waits_for_framework(self, task: asyncio.Task[Any]) -> bool:
@@ -415,7 +432,10 @@ class HandlerRun:
         return waits_for_framework(task, self.framework, is_frameworks=is_frameworks)
 
     def _is_busy(self, task: asyncio.Task[Any]) -> bool:
-        """A step that waits at a lock is at work, unless another of its branches waits for ``task``."""
+        """Return whether a task is busy.
+
+        A step that waits for a lock is busy, unless another of its branches waits for ``task``.
+        """
         state = self.state_of(task)
         if state is not State.LOCK:
             return state is not State.IDLE
@@ -433,7 +453,7 @@ class HandlerRun:
         return {task: branch for task, branch in self._branches.items() if self._is_own(task)}
 
     def _is_own(self, task: Any) -> bool:
-        """Whether a task is a branch, and not one that an ended step has left behind."""
+        """Return whether a task is one of the handler's branches and was not disowned by a finished step."""
         if (branch := self._branches.get(task)) is None:
             return False
         until = self._left_behind.get(branch.gate)
@@ -443,10 +463,16 @@ class HandlerRun:
         return bool(self._steps[task]) or (task in self._branches and self._branches[task].is_in_step)
 
     def _in_steps(self) -> list[asyncio.Task[Any]]:
-        """The branches that run a step, a part of one, or a member of a group."""
-        return [task for task, one in self._own_branches().items() if one.is_member or self._is_in_step(task)]
+        """Return the asyncio tasks that run a step, part of a step, or a group member."""
+        return [
+            task
+            for task, branch in self._own_branches().items()
+            if branch.is_member or self._is_in_step(task)
+        ]
 
     def _threads_at_work(self, *, lending: bool) -> bool:
         threads = [branch.caller for branch in self.threads]
         threads += [caller for caller in list(self._steps) if isinstance(caller, int)]
-        return not all(self.waiting[one] or (lending and self.awaiting_others[one]) for one in threads)
+        return not all(
+            self.waiting[thread] or (lending and self.awaiting_others[thread]) for thread in threads
+        )

@@ -1,7 +1,7 @@
-"""Finding out what a suspended asyncio task, or a thread, is blocked on.
+"""Detecting the object that a suspended asyncio task or a thread is blocked on.
 
-Python has no public interface for this, so coroutine frames and the private attributes of futures are read.
-Anything that is not recognised counts as work, which only keeps the handler on its worker for longer.
+Python has no public API for this, so the module reads coroutine frames and private attributes of futures.
+Any unrecognised wait counts as work, which at worst keeps the handler on its worker for longer.
 """
 
 from __future__ import annotations
@@ -21,49 +21,49 @@ if TYPE_CHECKING:
 # ruff: noqa: SLF001 - see the module's docstring
 
 THREAD_STILL_S: Final = 0.02
-"""A thread that has stayed at one instruction for so long is taken to be blocked."""
+"""A thread that stays at the same instruction for this long is considered blocked."""
 THREAD_BUSY_S: Final = 1.0
-"""A thread that computes for longer than this between two calls is no longer waited for."""
+"""The maximum time to wait for a running thread to make its next call of ``task``."""
 
 _JOINS: Final = frozenset({"_wait", "_wait_for_one", "__aexit__", "_aexit"})
 """The functions in which ``wait``, ``as_completed`` and task groups wait for other tasks."""
 _GENERATOR_STEPS: Final = frozenset({"async_generator_asend", "async_generator_athrow", "coroutine_wrapper"})
 _HANDOVERS: Final = ("Event.wait", "Queue.get", "MemoryObject", "UnreliableObjectReceiveStream.__anext__")
-"""How the names of the functions of asyncio and AnyIO begin in which one task waits for news of another."""
+"""Name prefixes of the asyncio and AnyIO functions in which a task waits for a message from another."""
 
 Framework = Callable[[str], bool]
-"""Says whether a module belongs to a framework that runs handler code in asyncio tasks of its own."""
+"""A predicate for the modules of a framework that runs handler code in its own asyncio tasks."""
 
 
 class Join(asyncio.Future[Any]):
-    """A future that FlowFabric resolves for the handler. Awaiting it is not work."""
+    """A future that FlowFabric resolves for the handler. A task that awaits it counts as idle."""
 
     def wake(self) -> None:
-        """Resolve it, unless it is done."""
+        """Resolve the future unless it is already done."""
         if not self.done():
             self.set_result(None)
 
 
 class State(Enum):
-    """What an asyncio task or a thread is doing."""
+    """The activity of an asyncio task or a thread."""
 
     IDLE = auto()
-    """It has ended, or waits for a call of ``task`` or for other tasks of the handler."""
+    """Finished, or waiting for a call of ``task`` or for another of the handler's tasks."""
     LOCK = auto()
-    """It waits at a lock, a semaphore, an event or a queue."""
+    """Waiting for a lock, a semaphore, an event or a queue."""
     SLEEP = auto()
-    """It is in ``asyncio.sleep``."""
+    """Sleeping in ``asyncio.sleep``."""
     WORK = auto()
-    """It is runnable, or waits for I/O or for anything that is not recognised."""
+    """Runnable, or waiting for I/O or an unrecognised object."""
 
 
 def state_of(task: asyncio.Task[Any], is_own: Callable[[Any], bool], is_idle: Callable[[Any], bool]) -> State:
-    """Return the state of a task.
+    """Return the state of an asyncio task.
 
     Args:
-        task: the task.
-        is_own: tells the tasks of the same handler, which are judged separately.
-        is_idle: tells the suspended tasks that are idle whatever they await.
+        task: the task to inspect.
+        is_own: a predicate for the other tasks of the same handler, which are classified separately.
+        is_idle: a predicate for suspended tasks that are idle regardless of the object they await.
     """
     if task.done():
         return State.IDLE
@@ -73,10 +73,10 @@ def state_of(task: asyncio.Task[Any], is_own: Callable[[Any], bool], is_idle: Ca
     if _is_own_future(awaited, is_own) or is_idle(task):
         return State.IDLE
     frames = [frame for _, frame in _stack(task)][-2:]
-    places = [(str(frame.f_globals.get("__name__")), frame.f_code.co_name) for frame in frames]
-    if any(module.startswith(("asyncio.", "anyio.")) and name in _JOINS for module, name in places):
+    functions = [(str(frame.f_globals.get("__name__")), frame.f_code.co_name) for frame in frames]
+    if any(module.startswith(("asyncio.", "anyio.")) and name in _JOINS for module, name in functions):
         return State.IDLE
-    match places:
+    match functions:
         case [*_, ("asyncio.tasks", "wait_for")]:  # on Python 3.11, another task runs the awaitable
             inner = frames[-1].f_locals.get("fut")
             if isinstance(inner, asyncio.Task) and not inner.done():
@@ -91,12 +91,12 @@ def state_of(task: asyncio.Task[Any], is_own: Callable[[Any], bool], is_idle: Ca
 
 
 def waits_for_framework(task: asyncio.Task[Any], framework: Framework, *, is_frameworks: bool) -> bool:
-    """Whether a framework's code waits for another of its tasks: at a future, event, queue or stream.
+    """Return whether framework code is waiting for another of its tasks, at a future, event, queue or stream.
 
     Args:
-        task: where the code runs.
-        framework: tells its modules.
-        is_frameworks: whether it has started the task, which may then consist of nothing but the wait.
+        task: the task to inspect.
+        framework: a predicate for the framework's modules.
+        is_frameworks: whether the framework started the task, which may then contain only the wait.
     """
     awaited = getattr(task, "_fut_waiter", None)
     if type(awaited) is not asyncio.Future or any(
@@ -114,24 +114,24 @@ def waits_for_framework(task: asyncio.Task[Any], framework: Framework, *, is_fra
 
 
 def waiting_task(task: asyncio.Task[Any]) -> asyncio.Task[Any]:
-    """A task in the state ``LOCK``, or the one that runs the awaitable of its ``wait_for`` on Python 3.11."""
+    """Return the task that is blocked on a lock: ``task``, or its inner ``wait_for`` task on Python 3.11."""
     *_, (_, frame) = _stack(task)
     inner = frame.f_locals.get("fut") if frame.f_code.co_name == "wait_for" else None
     return waiting_task(inner) if isinstance(inner, asyncio.Task) else task
 
 
 def awaited_lock(task: asyncio.Task[Any]) -> object:
-    """The lock, semaphore, event or queue that a task in the state ``LOCK`` waits at."""
+    """Return the lock, semaphore, event or queue that a task in state ``LOCK`` is waiting for."""
     *_, (_, frame) = _stack(waiting_task(task))
     return frame.f_locals.get("self")
 
 
 def held_locks(tasks: Iterable[asyncio.Task[Any]]) -> set[int]:
-    """The ids of the locks and semaphores in whose ``async with`` blocks the tasks are suspended."""
+    """Return the ids of the locks and semaphores in whose ``async with`` blocks the tasks are suspended."""
     held, leave = set(), asyncio.Lock.__aexit__
     for task in tasks:
         for coroutine, frame in _stack(task):
-            # The block keeps ``__aexit__`` on the frame's stack, also while ``__aenter__`` still waits.
+            # The block keeps ``__aexit__`` on the frame's stack, even while ``__aenter__`` is still waiting.
             values = gc.get_referents(coroutine)
             for value, following in zip(values, [*values[1:], None], strict=True):
                 if getattr(type(value), "__name__", "") == "method" and value.__func__ is leave:
@@ -142,13 +142,18 @@ def held_locks(tasks: Iterable[asyncio.Task[Any]]) -> set[int]:
 
 
 def has_other_work(loop: asyncio.AbstractEventLoop) -> bool:
-    """Whether the running event loop has a timer, or another task than the current one."""
+    """Return whether the running event loop has a pending timer or a task besides the current one."""
     timers = getattr(loop, "_scheduled", None)
-    return timers is None or len(asyncio.all_tasks(loop)) > 1 or not all(one.cancelled() for one in timers)
+    return (
+        timers is None or len(asyncio.all_tasks(loop)) > 1 or not all(timer.cancelled() for timer in timers)
+    )
 
 
 def _is_own_future(future: Any, is_own: Callable[[Any], bool]) -> bool:
-    """Whether only the handler's own tasks and calls resolve a future, through ``gather`` and ``shield``."""
+    """Return whether only the handler's own tasks and calls can resolve a future.
+
+    The check looks through ``gather`` and ``shield``.
+    """
     if isinstance(future, Join) or is_own(future):
         return True
     inner = list(getattr(future, "_children", ()))
@@ -156,12 +161,14 @@ def _is_own_future(future: Any, is_own: Callable[[Any], bool]) -> bool:
         if getattr(callback, "__qualname__", "").startswith("shield.<locals>._outer"):
             cells = dict(zip(callback.__code__.co_freevars, callback.__closure__, strict=True))
             inner += [cells["inner"].cell_contents] if "inner" in cells else []
-    pending = [one for one in inner if not one.done()]  # with none, it is resolved in the next turn
-    return bool(pending) and all(_is_own_future(one, is_own) for one in pending)
+    pending = [
+        child for child in inner if not child.done()
+    ]  # if none is pending, the future is about to resolve
+    return bool(pending) and all(_is_own_future(child, is_own) for child in pending)
 
 
 def _stack(task: asyncio.Task[Any]) -> Iterator[tuple[Any, FrameType]]:
-    """The coroutines and async generators in which a task is suspended, the outermost first."""
+    """Yield the coroutines and async generators in which a task is suspended, outermost first."""
     inner: Any = task.get_coro()
     while inner is not None:
         if (wrapped := getattr(inner, "wrapped", None)) is not None:
@@ -176,12 +183,12 @@ def _stack(task: asyncio.Task[Any]) -> Iterator[tuple[Any, FrameType]]:
 
 
 class ThreadWatch:
-    """Watches a thread that runs handler code between two calls of ``task``.
+    """A monitor for a thread that runs handler code between two calls of ``task``.
 
     Args:
-        ident: the thread.
-        reports_end: whether the watch is removed when the thread's function ends. Otherwise a thread that
-            has gone counts as idle.
+        ident: the thread's id.
+        reports_end: whether the watch is removed when the thread's function returns. Otherwise a thread that
+            has exited counts as idle.
     """
 
     def __init__(self, ident: int, *, reports_end: bool) -> None:
@@ -190,13 +197,13 @@ class ThreadWatch:
         self.again()
 
     def again(self) -> Self:
-        """The thread has got the answer to a call, and runs again."""
+        """Reset the watch, because the thread's call has returned and the thread is running again."""
         self._position: tuple[int, int] | None = None
         self._since = self._moved_at = time.monotonic()
         return self
 
     def look(self, frames: dict[int, FrameType]) -> State | None:
-        """What the thread is blocked on; None while it runs and will probably make its next call soon."""
+        """Return the thread's state, or None while it is running and likely to make its next call soon."""
         frame, now = frames.get(self._ident), time.monotonic()
         if frame is None and not self._reports_end:
             return State.IDLE
@@ -218,6 +225,6 @@ class ThreadWatch:
 
 
 def thread_states(watches: Iterable[ThreadWatch]) -> set[State | None]:
-    """The states of some threads; see ``ThreadWatch.look``."""
+    """Return the states of the watched threads; see ``ThreadWatch.look``."""
     frames = sys._current_frames()
     return {watch.look(frames) for watch in watches}

@@ -1,14 +1,13 @@
-"""The branches of a handler: lines of calls that run at the same time, each with its own journal places.
+"""The branches of a handler: concurrent sequences of calls, each with its own journal keys.
 
-``asyncio.gather``, ``create_task`` and ``TaskGroup`` begin branches, and so do the groups of ``task``. The
-rules this module keeps:
+``asyncio.gather``, ``create_task``, ``TaskGroup`` and the groups of ``task`` all start branches.
 
-- A branch is named by the function that it runs, and by how many of that function its parent has begun
-  before it. So the tasks that a library starts for itself change no other name.
-- The tasks of a framework that calls the handler back, such as an agent library, have no names of their own.
-- A call is in order if the asyncio task or the thread that owns the branch makes it. The order of other
-  calls, such as those from the threads of a pool, is unknown.
-- An exception of a branch reaches the code that awaits it, and never the event loop.
+- A branch is named after the function that it runs and the number of earlier branches that its parent started
+  with that function. So a library's internal tasks do not affect other branches' names.
+- The tasks of a framework that calls back into the handler, such as an agent library, are not named.
+- A call is ordered if it comes from the asyncio task or thread that owns the branch. The order of other
+  calls, such as those from a thread pool, is unknown.
+- An exception in a branch reaches the code that awaits the branch, never the event loop.
 """
 
 from __future__ import annotations
@@ -38,22 +37,22 @@ T = TypeVar("T")
 active_branch: Final[ContextVar[Branch | None]] = ContextVar("flowfabric_branch", default=None)
 
 NOBODY: Final = object()
-"""The caller of a branch whose calls are in no known order."""
+"""The ``caller`` of a branch whose calls have no known order."""
 FRAMEWORK: Final = object()
-"""The caller of a branch that a framework runs. Frameworks move contexts between tasks, so any task calls."""
+"""The ``caller`` of a framework's branch. Frameworks move contexts between tasks, so any task may call."""
 
 
 class ExitInBranch(BaseException):
-    """A branch of the handler called ``sys.exit``, or was interrupted. Only its work has failed."""
+    """``SystemExit`` or ``KeyboardInterrupt`` in a branch, wrapped so that only its execution fails."""
 
 
 class CancelScope:
-    """A part of a handler that can be stopped while the rest goes on.
+    """A part of a handler that can be stopped while the rest continues.
 
     Attributes:
-        is_stopped: whether nothing new may begin in it.
-        tasks: the asyncio tasks that are cancelled when it is stopped, in the order of their creation.
-        recording: how many journal entries it is writing.
+        is_stopped: whether new calls in the scope are refused.
+        tasks: the asyncio tasks to cancel when the scope is stopped, in order of creation.
+        recording: the number of journal entries that are being written in the scope.
     """
 
     def __init__(self) -> None:
@@ -62,20 +61,21 @@ class CancelScope:
         self.recording = 0
 
     def stop(self) -> None:
-        """Cancel it."""
+        """Stop the scope and cancel its tasks."""
         self.is_stopped = True
         for task in self.tasks:
             task.cancel()
 
 
 class Member(CancelScope):
-    """One of the branches that were handed to ``gather``, ``race``, ``quorum`` or ``map``.
+    """One of the branches passed to ``gather``, ``race``, ``quorum`` or ``map``.
 
     Attributes:
-        group: names the call that it was handed to.
-        label: names the member. Both names are the same in every run of the handler.
-        has_won: whether the journal says that it has won its race.
-        has_lost: whether the journal says that its group ended without it. It is run only to replay it.
+        group: the name of the member's group, which is the same in every run.
+        label: the name of the member, which is the same in every run.
+        has_won: whether the journal lists the member as a winner of its race.
+        has_lost: whether the journal shows that the group ended without this member. Such a member runs only
+            to repeat its recorded calls.
     """
 
     has_won = has_lost = False
@@ -87,12 +87,12 @@ class Member(CancelScope):
 
 
 class Try(CancelScope):
-    """One call of a step's function.
+    """One invocation of a step's function.
 
     Attributes:
-        place: the step's name and ordinal.
-        index: how many failed tries of the step are on record before it.
-        names: those of the places that it has used.
+        place: the step's journal key.
+        index: the number of the step's failed tries that were recorded before this try.
+        names: the journal names that this try has used.
     """
 
     def __init__(self, place: tuple[str, int], index: int) -> None:
@@ -103,20 +103,21 @@ class Try(CancelScope):
 
 
 class Branch:
-    """One line of calls.
+    """One sequence of calls in a handler.
 
     Args:
-        run: the run of the handler that it is a part of.
-        path: the prefix of the names of its journal places.
-        caller: the asyncio task, or the number of the thread, that makes its calls; None until it runs.
-        begun_by: its parent, whose gate and scopes it shares; None for the handler's own calls.
+        run: the handler run that the branch belongs to.
+        path: the prefix of the branch's journal names.
+        caller: the asyncio task or thread id that makes the branch's calls. None until the branch starts.
+        begun_by: the parent branch, whose gate and scopes are shared. None for the root branch.
 
     Attributes:
-        gate: delivers the events of its code; None in a handler that takes no ``task``.
-        scopes: the members of groups and the tries of steps that it runs in, the outermost first.
-        framework: says which modules belong to the framework that it runs in, if there is one.
-        begun_at: the tick at which it was begun.
-        went_on_at: the latest tick at which it made a journalled call, or began a branch that has made one.
+        gate: the gate that delivers the branch's events. None if the handler takes no ``task``.
+        scopes: the group members and step tries that enclose the branch, outermost first.
+        framework: a predicate for the modules of the framework that the branch runs in, if any.
+        begun_at: the tick at which the branch was started.
+        went_on_at: the latest tick at which the branch made a journalled call, or started a branch that has
+            made one.
     """
 
     __slots__ = (
@@ -147,12 +148,12 @@ class Branch:
         self.begun_at = next_tick()
         self.went_on_at = 0
         self.begun: dict[str, int] = begun_by.begun if begun_by and begun_by.path == path else {}
-        """How many branches were begun with this path, by their label."""
+        """The counters that number the child branches of this path, by label."""
 
     @property
     def is_calling(self) -> bool:
-        """Whether this code belongs to the branch itself, so that its calls are in order."""
-        if isinstance(self.caller, int):  # whatever event loop a plain handler runs in its own thread
+        """Whether the current task or thread owns the branch, so that its calls are ordered."""
+        if isinstance(self.caller, int):  # a sync handler's thread owns it, in any event loop
             return self.caller == threading.get_ident()
         if self.caller is FRAMEWORK:
             return isinstance(task := current_caller(), asyncio.Task) and task.get_loop() is self.run.loop
@@ -160,41 +161,41 @@ class Branch:
 
     @property
     def is_frameworks(self) -> bool:
-        """Whether a framework has begun it for itself."""
+        """Whether a framework started this branch for its own use."""
         return self.caller is FRAMEWORK
 
     @property
     def is_stopped(self) -> bool:
-        """Whether it has lost a race, or belongs to a try that was given up."""
+        """Whether the branch has lost a race or belongs to an abandoned try."""
         return any(scope.is_stopped for scope in self.scopes)
 
     def path_below(self, label: str) -> str:
-        """The path of the next branch with a label."""
+        """Return the path for the next child branch with this label."""
         number = self.begun[label] = self.begun.get(label, -1) + 1
         return f"{self.path}{label}/{number} > "
 
     def lineage(self) -> Iterator[Branch]:
-        """This branch and its ancestors."""
+        """Yield this branch and its ancestors."""
         branch: Branch | None = self
         while branch is not None:
             yield branch
             branch = branch.begun_by
 
     def go_on(self) -> None:
-        """Note that it makes a journalled call, and so has dealt with the failures that came before."""
+        """Note a journalled call in this branch, which shows that earlier failures were handled."""
         self.went_on_at, branch = next_tick(), self
         while (parent := branch.begun_by) is not None and parent.went_on_at < branch.begun_at:
             parent.went_on_at, branch = branch.begun_at, parent
 
 
 class CoroutineWrapper(Coroutine[Any, Any, Any]):
-    """A coroutine whose every resumption goes through ``_resume``."""
+    """A coroutine wrapper that routes every resumption through ``_resume``."""
 
     def __init__(self, wrapped: Coroutine[Any, Any, Any]) -> None:
         self.wrapped = wrapped
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self.wrapped, name)  # so that tools see whose frames these are
+        return getattr(self.wrapped, name)  # lets tools inspect the wrapped coroutine's frames
 
     def __await__(self) -> Self:
         return self
@@ -206,15 +207,15 @@ class CoroutineWrapper(Coroutine[Any, Any, Any]):
         return self.send(None)
 
     def send(self, value: Any) -> Any:
-        """Go on with a value."""
+        """Resume the coroutine with a value."""
         return self._resume(self.wrapped.send, value)
 
     def throw(self, *error: Any) -> Any:
-        """Go on with an exception."""
+        """Resume the coroutine with an exception."""
         return self._resume(self.wrapped.throw, *error)
 
     def close(self) -> None:
-        """End the coroutine where it is."""
+        """Close the wrapped coroutine."""
         self.wrapped.close()
 
     @abstractmethod
@@ -222,15 +223,15 @@ class CoroutineWrapper(Coroutine[Any, Any, Any]):
 
 
 class BranchCoroutine(CoroutineWrapper):
-    """The coroutine of a branch as its asyncio task runs it.
+    """The wrapper that runs a coroutine as a branch in its asyncio task.
 
     Args:
-        wrapped: the coroutine.
-        branch: its branch.
-        is_beside: whether it runs beside its parent. Otherwise the parent only waits for it.
+        wrapped: the coroutine to run.
+        branch: the coroutine's branch.
+        is_beside: whether the branch runs concurrently with its parent. Otherwise the parent only waits.
 
     Attributes:
-        task_hash: the hash of its task, the same in every run; None if it needs none.
+        task_hash: a hash for the asyncio task that is the same in every run, or None if none is needed.
     """
 
     def __init__(self, wrapped: Coroutine[Any, Any, Any], branch: Branch, *, is_beside: bool) -> None:
@@ -245,17 +246,17 @@ class BranchCoroutine(CoroutineWrapper):
             self._parent_path, line = branch.begun_by.path, gate.line(branch.path)
             gate.add_branch(branch.path, self._parent_path)
             line.tasks += 1
-            own = zlib.crc32(f"{branch.path}{line.tasks}".encode(errors="replace"))
-            self.task_hash = own | branch.run.salt << 48
+            checksum = zlib.crc32(f"{branch.path}{line.tasks}".encode(errors="replace"))
+            self.task_hash = checksum | branch.run.salt << 48
 
     def close(self) -> None:
-        """End the coroutine, and its branch with it."""
+        """Close the coroutine and end its branch."""
         super().close()
         self._end()
 
     def _resume(self, resume: Callable[..., Any], *values: Any) -> Any:
         branch = self._branch
-        if self._task is None:  # the first time: this is its own context, and its own task
+        if self._task is None:  # the first resumption runs in the branch's own task and context
             self._task = asyncio.current_task()
             assert self._task is not None
             branch.run.add(self._task, branch)
@@ -265,7 +266,7 @@ class BranchCoroutine(CoroutineWrapper):
             active_branch.set(branch)
         try:
             return resume(*values)
-        except BaseException as error:  # with StopIteration it has returned
+        except BaseException as error:  # includes StopIteration, when the coroutine returns
             self._end()
             if isinstance(error, (SystemExit, KeyboardInterrupt)):
                 raise ExitInBranch(f"{type(error).__name__} in a branch of the handler") from error
@@ -282,12 +283,12 @@ class BranchCoroutine(CoroutineWrapper):
 
 
 class BranchingRun(HandlerRun):
-    """Inside of its ``with`` block, the asyncio tasks that the handler creates are its branches.
+    """A context manager in which the asyncio tasks that the handler creates become its branches.
 
-    A task that is left behind when the handler ends goes on.
+    A task that is still running when the handler ends keeps running.
 
     Attributes:
-        root: the branch of the handler's own calls.
+        root: the branch of the handler function's own calls.
     """
 
     def __enter__(self) -> Self:
@@ -308,14 +309,14 @@ class BranchingRun(HandlerRun):
 
 
 def current_branch() -> Branch | None:
-    """The branch that this code was called in; None in a thread that knows nothing of its handler."""
+    """Return the current branch, or None in a thread that has not inherited the handler's context."""
     return active_branch.get()
 
 
 def begin_member(
     parent: Branch, member: Member, path: str, coroutine: Coroutine[Any, Any, None], *, is_beside: bool = True
 ) -> asyncio.Task[None]:
-    """Run a member of a group as a branch. It is at work from now on, although it has not had a turn yet."""
+    """Start a group member as a branch. It counts as busy at once, even before its task first runs."""
     branch = Branch(parent.run, path, None, parent)
     branch.is_member = True
     branch.scopes += (member,)
@@ -329,7 +330,7 @@ def begin_member(
 
 @contextmanager
 def recording() -> Iterator[None]:
-    """Write a journal entry. A group that is decided meanwhile waits for it before it cancels this code."""
+    """Protect a journal write: a decided group does not cancel this member until the block ends."""
     scopes = current_scopes()
     for scope in scopes:
         scope.recording += 1
@@ -341,29 +342,29 @@ def recording() -> Iterator[None]:
 
 
 def current_scopes() -> tuple[CancelScope, ...]:
-    """Everything that this code can be stopped with."""
+    """Return the cancel scopes that enclose the current code."""
     branch = active_branch.get()
     return () if branch is None else branch.scopes
 
 
 def current_members() -> tuple[Member, ...]:
-    """The members of groups that this code runs in, the outermost first."""
+    """Return the group members that enclose the current code, outermost first."""
     return tuple(scope for scope in current_scopes() if isinstance(scope, Member))
 
 
 def current_tries() -> tuple[Try, ...]:
-    """The tries of steps that this code runs in, the outermost first."""
+    """Return the step tries that enclose the current code, outermost first."""
     return tuple(scope for scope in current_scopes() if isinstance(scope, Try))
 
 
 def current_lineage() -> tuple[str, ...]:
-    """The labels of ``current_members``."""
+    """Return the labels of the group members that enclose the current code."""
     return tuple(member.label for member in current_members())
 
 
 @asynccontextmanager
 async def waiting_for_others() -> AsyncIterator[None]:
-    """Wait for another execution on the worker. In a handler, that one may have its slot meanwhile."""
+    """Mark a block that waits on the worker for another execution. A handler lends its slot meanwhile."""
     branch = active_branch.get()
     if branch is None or branch.run.is_over:
         yield
@@ -379,7 +380,7 @@ async def waiting_for_others() -> AsyncIterator[None]:
 
 
 def own_branch(function: Callable[..., Any], *arguments: Any) -> Any:
-    """Call a plain handler in its own thread, whose calls are in order from now on."""
+    """Call a sync handler, making the current thread the owner of its root branch."""
     branch = active_branch.get()
     assert branch is not None
     branch.caller = branch.run.caller = threading.get_ident()
@@ -388,10 +389,10 @@ def own_branch(function: Callable[..., Any], *arguments: Any) -> Any:
 
 @contextmanager
 def framework_branch(parent: Branch, path: str, framework: Framework) -> Iterator[None]:
-    """Run a framework that makes the handler's calls from asyncio tasks of its own.
+    """Enter a branch for a framework that makes the handler's calls from its own asyncio tasks.
 
-    Those tasks change with its version, so all of them use ``path``. While they wait for each other, they do
-    not keep the handler on its worker.
+    Those tasks change between versions of the framework, so they all share ``path``. They do not keep the
+    handler on its worker while they wait for each other.
     """
     is_in_order = parent.is_calling or parent.run.has_old_names
     branch = Branch(parent.run, path, FRAMEWORK if is_in_order else NOBODY, parent)
@@ -400,28 +401,28 @@ def framework_branch(parent: Branch, path: str, framework: Framework) -> Iterato
     try:
         yield
     finally:
-        with suppress(ValueError):  # the garbage collector closes a coroutine in any context
+        with suppress(ValueError):  # the garbage collector may close a coroutine in another context
             active_branch.reset(token)
 
 
 def step_path(name: str, ordinal: int) -> str:
-    """The prefix of the names of everything that is journalled in a step."""
+    """Return the prefix of all journal names inside a step."""
     return f"{name}[{ordinal}] > "
 
 
 def journal_name(path: str, name: str) -> str:
-    """The name of a place below a path, as a digest if the path makes it longer than names may be."""
+    """Join a path and a name into a journal name, or into a digest if the result would be too long."""
     return shortened(path + name) if path else name
 
 
 def is_inside_step() -> bool:
-    """Whether this code runs in a step."""
+    """Return whether the current code runs inside a step."""
     branch = active_branch.get()
     return branch is not None and branch.is_in_step
 
 
 def current_caller() -> object:
-    """Who makes the calls of this code: an asyncio task, or a thread without an event loop."""
+    """Return the current asyncio task, or the thread id in a thread without an event loop."""
     try:
         return asyncio.current_task() or _NO_TASK
     except RuntimeError:
@@ -429,4 +430,4 @@ def current_caller() -> object:
 
 
 _NO_TASK: Final = object()
-"""The caller in a callback of the event loop, which belongs to no branch."""
+"""The caller of code in an event loop callback, which belongs to no branch."""

@@ -1,4 +1,4 @@
-"""What passes the gate: the calls of ``task``, and the asyncio timers of handler code."""
+"""The events that pass through a gate: calls of ``task``, and asyncio timers set by handler code."""
 
 from __future__ import annotations
 
@@ -19,36 +19,36 @@ if TYPE_CHECKING:
     from flowfabric.handlers.awaits import Join
 
 REPEATS_MAX: Final = 1_000
-"""How many timers and progress reports of one branch are ordered between two of its journalled calls."""
+"""The maximum number of timers and progress reports ordered between two journalled calls of a branch."""
 
 Moment = tuple[float, float]
-"""When a call ended, by the store's clock, and a number that breaks ties. It orders what is not listed."""
+"""A call's end time by the store's clock, plus a tie-breaker. It sorts events not in the stored order."""
 FIRST: Final[Moment] = (-1, 0)
 NOW: Final[Moment] = (math.inf, 0)
 LAST: Final[Moment] = (math.inf, math.inf)
 AFTER_SIGNALS: Final = 2.0**62
-"""Within one millisecond, signals come first by their sequence numbers, then other calls, then timers."""
+"""The tie-breaker for ordinary calls. Within a millisecond they come after signals and before timers."""
 
 SLEEP: Final = "sleep"
 TIMEOUT: Final = "timeout"
 ANYIO: Final = "anyio"
 OWN_KINDS: Final = (SLEEP, TIMEOUT, ANYIO)
-"""Timers of other kinds belong to libraries that may read the clock, so later runs may set other ones."""
+"""The handler's own timer kinds. Libraries may read the clock, so their timers can differ in a re-run."""
 READINGS: Final = ("now", "inputs")
-"""The unjournalled calls whose values are stored in the order."""
+"""The unjournalled calls whose results are stored in the event order."""
 
 current_call: Final[ContextVar[object | None]] = ContextVar("flowfabric_call", default=None)
-"""The ``Call`` that this code carries out, or ``ENGINE``. None in handler code."""
+"""The ``Call`` that is being executed, ``ENGINE`` in other engine code, or None in handler code."""
 ENGINE: Final = object()
-"""Marks code of the engine that a handler has started without a call of ``task``."""
+"""The ``current_call`` of engine code that a handler has started without calling ``task``."""
 
 next_tick: Final = itertools.count(1).__next__
-"""Numbers that say which of two things in this process came first."""
+"""Return the next value of a process-wide counter, which shows which of two events came first."""
 
 
 @contextmanager
 def engine_code() -> Iterator[None]:
-    """Run engine code in a handler's context: its tasks are no branches, and its timers pass no gate."""
+    """Run engine code in a handler's context: its tasks are not branches, and its timers bypass the gate."""
     token = current_call.set(current_call.get() or ENGINE)
     try:
         yield
@@ -63,22 +63,22 @@ class Origin(Protocol):
 
     @property
     def is_stopped(self) -> bool:
-        """Whether its group is decided, so that it may begin nothing more."""
+        """Whether the branch's group is decided, so that the branch may not start new calls."""
 
 
 class Call:
     """One call of ``task`` on its way through a gate.
 
     Attributes:
-        key: identifies it in the order.
-        is_journalled: whether it has a place in the journal, unlike ``emit`` and ``progress``.
-        is_optional: whether a later run may leave it out.
-        is_wait: whether it has ended because a signal, a time or another execution did.
-        is_waiting: whether it is a wait that the store has not answered.
-        is_alone: whether nothing else could happen when it was made.
-        listed: its event in the stored order, until the gate reaches that.
-        value: a result that is stored in its event.
-        on_cancel: called when it ends with a cancellation that no earlier run has recorded.
+        key: the call's key in the event order.
+        is_journalled: whether the call has a journal key, unlike ``emit`` and ``progress``.
+        is_optional: whether a re-run may omit the call.
+        is_wait: whether the call was ended by a signal, a timer or the end of another execution.
+        is_waiting: whether the call is a wait that the store has not answered yet.
+        is_alone: whether no other event was possible when the call was made.
+        listed: the call's event in the stored order, until the gate reaches that event.
+        value: a result to store in the call's event.
+        on_cancel: a callback for a cancellation of the call that no earlier run has recorded.
     """
 
     moment = NOW
@@ -102,18 +102,18 @@ class Call:
 
     @property
     def is_cancel_requested(self) -> bool:
-        """Whether its asyncio task was cancelled since it was made."""
+        """Whether the call's asyncio task was cancelled after the call was made."""
         return self.task.cancelling() > self._cancelling
 
     @property
     def is_cancelled(self) -> bool:
-        """Whether it has ended with the cancellation of its caller, rather than by itself."""
+        """Whether the call ended because its caller was cancelled."""
         return isinstance(self.error, asyncio.CancelledError) and (
             self.is_cancel_requested or self.branch.is_stopped
         )
 
     def event(self, flags: int = 0) -> Event:
-        """How the order lists its end."""
+        """Return the event that represents the end of this call in the event order."""
         if self.is_cancelled:
             flags |= Flag.CANCELLED
         if self.is_cancel_requested:
@@ -121,29 +121,29 @@ class Call:
         return Event(self.key, int(flags | (Flag.OPTIONAL if self.is_optional else 0)), self.value)
 
     def deliver(self) -> None:
-        """It is its turn."""
+        """Let the call return to its caller."""
         self.is_delivered = True
         if self.turn is not None:
             self.turn.wake()
 
     def ended_at(self, instant: float, sequence: float = AFTER_SIGNALS, *, is_wait: bool = True) -> None:
-        """Note when it ended by the store's clock. A worker that comes late delivers the earliest first."""
+        """Set the call's end time by the store's clock. A re-run delivers the earliest call first."""
         self.moment, self.is_wait = (instant, sequence), is_wait
 
 
 class Timer:
-    """A timer of handler code. It takes the place of the event loop's handle.
+    """A timer set by handler code, which stands in for the event loop's ``TimerHandle``.
 
     Attributes:
-        key: identifies it in the order.
-        kind: ``SLEEP``, ``TIMEOUT``, or the package of the library whose callback it is.
-        owners: the objects behind its callback, by which the ``TimeoutError`` that it causes is recognised.
-        handle: the event loop's timer.
-        due_at: its deadline by the store's clock, once that is in the journal.
-        is_dormant: whether ``due_at`` is that of an earlier run, and does not apply yet.
-        not_before: the earliest instant of that clock at which it can be due.
-        set_at: the tick at which it was set.
-        fired_at: the tick and the position in the order at which it was delivered.
+        key: the timer's key in the event order.
+        kind: ``SLEEP``, ``TIMEOUT``, or the package of the library that owns the callback.
+        owners: the objects that the callback refers to, used to trace a ``TimeoutError`` to this timer.
+        handle: the event loop's timer handle.
+        due_at: the deadline by the store's clock, once it is in the journal.
+        is_dormant: whether ``due_at`` comes from an earlier run and is not in effect yet.
+        not_before: the earliest time, by the store's clock, at which the timer can be due.
+        set_at: the tick at which the timer was set.
+        fired_at: the tick and the position in the event order at which the timer was delivered.
     """
 
     handle: Any = None
@@ -168,19 +168,19 @@ class Timer:
         self._is_cancelled = False
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self.handle, name)  # the event loop looks into what ``call_at`` returns
+        return getattr(self.handle, name)  # the event loop inspects the result of ``call_at``
 
     @property
     def moment(self) -> Moment:
-        """When it was due."""
+        """The time at which the timer was due."""
         return NOW if self.due_at is None else (self.due_at, math.inf)
 
     def event(self) -> Event:
-        """How the order lists it. Its duration identifies it if a deployment has changed its key."""
+        """Return the timer's event, with the duration that identifies it if a deployment changes its key."""
         return Event(self.key, int(Flag.OPTIONAL), None if self.kind == SLEEP else self._delay_ms)
 
     def has_duration_of(self, event: Event) -> bool:
-        """Whether it was set for about as long as the timer of an event."""
+        """Return whether this timer has about the same duration as the timer of a stored event."""
         return event.value is None or math.isclose(self._delay_ms, event.value, rel_tol=0.01, abs_tol=5)
 
     @property
@@ -204,14 +204,16 @@ class Timer:
 
 
 class Line:
-    """The calls and timers with one path. One without a place is named after the last step or wait.
+    """The counters that name the unjournalled calls and timers of one branch path.
+
+    These have no journal key, so they are numbered from the path's latest step or wait, called the anchor.
 
     Attributes:
-        anchor: the key of that step or wait.
-        repeats: how many sleeps and unjournalled calls were delivered since the last journalled call.
-        timeouts: the same for other timers.
-        readings: the same for ``READINGS``.
-        tasks: how many asyncio tasks have had this path.
+        anchor: the event key of the latest step or wait.
+        repeats: the number of sleeps and unjournalled calls delivered since the last journalled call.
+        timeouts: the number of other timers delivered since the last journalled call.
+        readings: the number of ``READINGS`` calls since the last journalled call.
+        tasks: the number of asyncio tasks that have used this path.
     """
 
     __slots__ = ("_uses", "anchor", "readings", "repeats", "tasks", "timeouts")
@@ -221,14 +223,17 @@ class Line:
         self.restart(anchor)
 
     def restart(self, anchor: str | None) -> None:
-        """A journalled call was made. One that a deployment may add, such as a note, is no anchor."""
+        """Reset the counters after a journalled call.
+
+        ``anchor`` is None for a call that a deployment may add, such as a note.
+        """
         self.repeats = self.timeouts = self.readings = 0
         if anchor is not None:
             self.anchor = anchor
             self._uses: dict[str, int] = {}
 
     def count_call(self, kind: str) -> bool:
-        """Count an unjournalled call. False if there have been too many to order it."""
+        """Count an unjournalled call, and return False if there have been too many to order it."""
         if kind in READINGS:
             self.readings += 1
             return self.readings <= REPEATS_MAX
@@ -236,26 +241,26 @@ class Line:
         return self.repeats <= REPEATS_MAX
 
     def next_key(self, kind: str) -> str:
-        """The key of the next timer or unjournalled call of a kind."""
+        """Return the event key for the next timer or unjournalled call of a kind."""
         number = self._uses.get(kind, 0)
         self._uses[kind] = number + 1
         return f"{self.anchor} {kind} {number}"
 
     def return_key(self, kind: str, key: str) -> None:
-        """Let the next timer have the key of one that had no effect, such as a library's connect timeout."""
+        """Free the key of a timer that never fired, such as a library's connect timeout, for reuse."""
         number = self._uses.get(kind, 0) - 1
         if key == f"{self.anchor} {kind} {number}":
             self._uses[kind] = number
 
 
 def anchor_and_kind(key: str) -> tuple[str, str] | None:
-    """The parts of a key that ``Line.next_key`` has made; None for that of a journalled call."""
+    """Split a key from ``Line.next_key`` into anchor and kind. Return None for a journalled call's key."""
     parts = key.rsplit(" ", 2)
     return (parts[0], parts[1]) if len(parts) == 3 and parts[2].isdigit() else None  # noqa: PLR2004
 
 
 def shortened(name: str) -> str:
-    """A name as it is, or its digest if it is longer than names may be."""
+    """Return a name unchanged, or its digest if it exceeds the length limit."""
     if len(name) <= NAME_CHARS_MAX:
         return name
     return hashlib.sha256(name.encode(errors="surrogatepass")).hexdigest()

@@ -1,4 +1,4 @@
-"""Dependencies: how a handler says what it needs. ``worker.dependencies`` opens and closes them."""
+"""Declaring a handler's dependencies. ``worker.dependencies`` opens and closes them."""
 
 from __future__ import annotations
 
@@ -13,25 +13,27 @@ from flowfabric.util.arguments import refusal
 Provider: TypeAlias = Callable[..., Any]
 
 
-def Depends(provider: Provider, *, scope: Literal["run", "worker"] = "run") -> Any:  # noqa: N802 - as a type
-    """Have a parameter of a handler, or of a provider, filled with what this provider makes.
+def Depends(provider: Provider, *, scope: Literal["run", "worker"] = "run") -> Any:  # noqa: N802 - named like a type
+    """Declare that a parameter of a handler or a provider is filled with the result of ``provider``.
 
-    Write it as the parameter's default, or as ``Annotated[Pool, Depends(database)]``.
+    Use it as the parameter's default, or as ``Annotated[Pool, Depends(database)]``.
 
     Args:
-        provider: a function, plain or async. A generator yields the value once, and is closed afterwards.
-        scope: ``run`` for a value of each run of the handler, which is closed when the handler ends or begins
-            to wait; ``worker`` for one that all runs share, which is closed when the worker has drained.
+        provider: a sync or async function, or a generator that yields the value once and then cleans up.
+        scope: ``run`` creates a value for each run of the handler, and closes it when the handler ends or
+            starts to wait. ``worker`` creates one value for all runs, and closes it when the worker has
+            drained.
 
     Raises:
-        TypeError: the provider needs an argument that is no dependency, or would outlive one of them.
-        InvalidInput: there is no such scope.
+        TypeError: the provider has a required parameter that is not a dependency, or would outlive one of its
+            own dependencies.
+        InvalidInput: the scope is neither ``run`` nor ``worker``.
     """
     return Dependency(provider, scope)
 
 
 class Dependency:
-    """A provider with its scope, and with what it needs itself, by the names of its parameters."""
+    """A provider with its scope and its own dependencies, keyed by parameter name."""
 
     def __init__(self, provider: Provider, scope: str) -> None:
         if scope not in ("run", "worker"):
@@ -42,12 +44,15 @@ class Dependency:
         self.scope = scope
         self.name: str = getattr(provider, "__name__", type(provider).__name__)
         self.needs = dependencies_of(provider)
-        for one in _parameters(provider):
-            needed = self.needs.get(one.name)
-            is_optional = one.default is not one.empty or one.kind in (one.VAR_POSITIONAL, one.VAR_KEYWORD)
+        for parameter in _parameters(provider):
+            needed = self.needs.get(parameter.name)
+            is_optional = parameter.default is not parameter.empty or parameter.kind in (
+                parameter.VAR_POSITIONAL,
+                parameter.VAR_KEYWORD,
+            )
             if needed is None and not is_optional:
                 raise TypeError(
-                    f"nothing provides {one.name!r} for {self.name}; give it a default or Depends(...)"
+                    f"nothing provides {parameter.name!r} for {self.name}; give it a default or Depends(...)"
                 )
             if needed is not None and (scope, needed.scope) == ("worker", "run"):
                 raise TypeError(
@@ -60,12 +65,12 @@ class Dependency:
 
 
 def dependencies_of(function: Callable[..., Any]) -> dict[str, Dependency]:
-    """The parameters of a function that are dependencies.
+    """Return a function's dependencies, keyed by parameter name.
 
     Raises:
-        TypeError: one of them cannot be passed by its name.
+        TypeError: a dependency's parameter cannot be passed by keyword.
     """
-    found = {}
+    dependencies = {}
     for parameter in _parameters(function):
         marks = [parameter.default]
         if not isinstance(parameter.default, Dependency):
@@ -73,13 +78,15 @@ def dependencies_of(function: Callable[..., Any]) -> dict[str, Dependency]:
         for mark in marks:
             if isinstance(mark, Dependency):
                 if parameter.kind not in (parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY):
-                    raise TypeError(f"the dependency {parameter.name!r} must be one that is passed by name")
-                found[parameter.name] = mark
-    return found
+                    raise TypeError(
+                        f"the dependency {parameter.name!r} must be a parameter that can be passed by keyword"
+                    )
+                dependencies[parameter.name] = mark
+    return dependencies
 
 
 def written_function(function: Callable[..., Any]) -> Callable[..., Any]:
-    """The ``def`` that a call of a partial, a class or an object comes to."""
+    """Return the function that is called by a partial, a class or a callable object."""
     while isinstance(function, functools.partial):
         function = function.func
     if inspect.isclass(function):
@@ -91,12 +98,15 @@ def written_function(function: Callable[..., Any]) -> Callable[..., Any]:
 def _parameters(function: Callable[..., Any]) -> Iterable[inspect.Parameter]:
     try:
         return signature_of(function).parameters.values()
-    except ValueError:  # built in, like ``dict``
+    except ValueError:  # a built-in without a signature, such as ``dict``
         return ()
 
 
 def _metadata(function: Callable[..., Any], parameter: inspect.Parameter) -> tuple[Any, ...]:
-    """What ``Annotated`` says besides the type. A library's class may name types that are not imported."""
+    """Return a parameter's ``Annotated`` metadata, or ``()`` if the annotation cannot be resolved.
+
+    A library's class may be annotated with types that are not imported at run time.
+    """
     annotation = parameter.annotation
     if isinstance(annotation, str):
         scope = function_scope(written_function(function), may_import=parameter.default is parameter.empty)

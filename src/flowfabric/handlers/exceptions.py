@@ -1,4 +1,4 @@
-"""What a handler may raise to say how its failure is to be treated."""
+"""Exceptions with which a handler controls whether and when it is retried."""
 
 from __future__ import annotations
 
@@ -10,40 +10,40 @@ _FINAL = "_flowfabric_final"
 
 
 class Fatal(Exception):
-    """This failure is final: no retry, whatever the policy says."""
+    """Raise this for a permanent failure, which is never retried, regardless of the retry policy."""
 
     __module__ = "flowfabric"  # journals store this name, and every release can resolve it
 
 
 def mark_final(error: BaseException) -> None:
-    """Have neither the step nor the execution retried for a library's exception, which keeps its class."""
+    """Mark a library's exception so that neither step nor execution is retried, without wrapping it."""
     vars(error)[_FINAL] = True
 
 
 def is_marked_final(error: BaseException) -> bool:
-    """Whether ``mark_final`` was called for an exception, or for all members of a group."""
+    """Return whether ``mark_final`` was called for an exception, or for all members of a group."""
     if isinstance(error, BaseExceptionGroup) and all(map(is_marked_final, error.exceptions)):
         return True
     return _FINAL in vars(error)
 
 
 class Retry(Exception):
-    """This failure may pass: retry if the policy has a retry left.
+    """Raise this for a transient failure, which is retried if the policy has a retry left.
 
     Args:
-        message: what went wrong.
-        category: matched against the policy's retryable categories.
-        after: when to try again, in place of the backoff: seconds, a timedelta, or a datetime with a
-            zone. More than 30 days count as 30 days.
+        message: a description of the failure.
+        category: the failure category, which is matched against the policy's retryable categories.
+        after: when to retry, overriding the backoff: seconds, a timedelta or a timezone-aware datetime. The
+            delay is capped at 30 days.
 
     Raises:
-        InvalidInput: ``after`` is none of these.
+        InvalidInput: ``after`` is not a number, a timedelta or a timezone-aware datetime.
     """
 
-    __module__ = "flowfabric"  # as for `Fatal`
+    __module__ = "flowfabric"  # stored in journals, like that of `Fatal`
 
     after: datetime | timedelta | float | None = None
-    # The same as numbers, which come back from the journal as they went in.
+    # `after` as plain numbers, which survive a round trip through the journal unchanged.
     delay_ms: int | None = None
     instant_ms: int | None = None
 

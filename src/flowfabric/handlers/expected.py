@@ -1,4 +1,4 @@
-"""The next stored event of a re-run, when the code has not asked for it: whether to wait for it, and how."""
+"""Deciding whether and how long a re-run waits for a stored event that its code has not reached yet."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from flowfabric.handlers.order import Order, Store
 
     class GatedCode(Protocol):
-        """The code behind a gate; see ``Gate``."""
+        """The state of the code that a gate controls; see ``Gate``."""
 
         run: HandlerRun
         order: Order
@@ -32,24 +32,24 @@ if TYPE_CHECKING:
 
 
 OUTSIDE_S: Final = 30.0
-"""How long I/O and sleeps outside steps may keep the code from making the call that is next in the order."""
+"""How long I/O and sleeps outside steps may delay the call that is next in the stored order."""
 LOCK_S: Final = 2.0
-"""The same for a lock, which another handler may hold, where a missing call would be passed over."""
+"""How long a lock, which another handler may hold, may delay a stored call that can be skipped."""
 
 _DIGEST: Final = re.compile(r"[0-9a-f]{64}")
-"""A name that was too long. It does not show its branch."""
+"""Matches a name that was shortened to a digest, and so does not reveal its branch."""
 
 
 class ExpectedEvents:
-    """Matches stored events with the code behind one gate.
+    """The matching of stored events with the code that one gate controls.
 
     Args:
-        code: that code.
+        code: the gate, which tracks the code's tasks, threads and timers.
         store: the journal.
-        calls: its pending calls, by key.
+        calls: the code's pending calls, by key.
 
     Attributes:
-        passed_anchors: the anchors that their lines have left, after which nothing more is named.
+        passed_anchors: the anchors that their branches have moved past, so that no new key can use them.
     """
 
     def __init__(self, code: GatedCode, store: Store, calls: Mapping[str, Call]) -> None:
@@ -59,33 +59,33 @@ class ExpectedEvents:
         self._missing: tuple[Event, float] | None = None
 
     def timer_of(self, event: Event, cancelled: Event | None) -> Timer | None:
-        """The pending timer that an event stands for. Added steps and timeouts shift the keys.
+        """Return the pending timer for a stored event, even if added steps or timeouts have shifted its key.
 
         Args:
-            event: the next stored one.
-            cancelled: the one after it, if that is of a call whose task was cancelled.
+            event: the next stored event.
+            cancelled: the event after ``event``, if it belongs to a call whose task was cancelled.
         """
         timer, parts = self._code.timers.get(event.key), anchor_and_kind(event.key)
         call = None if cancelled is None else self._calls.get(cancelled.key)
         if call is None or parts is None or self._store.is_strict or (timer and timer.has_duration_of(event)):
             return timer
         around = [
-            one
-            for one in self._code.timers.values()
-            if one.kind == parts[1] != SLEEP and one.has_duration_of(event)
-            if one.key not in self._code.order.listed and call.branch.path.startswith(one.branch.path)
+            other
+            for other in self._code.timers.values()
+            if other.kind == parts[1] != SLEEP and other.has_duration_of(event)
+            if other.key not in self._code.order.listed and call.branch.path.startswith(other.branch.path)
         ]
         return around[-1] if around else timer
 
     def may_pass_key_on(self, timer: Timer, event: Event) -> bool:
-        """Whether a timer with the key of an event may end without effect, and leave the key to the next."""
+        """Return whether a timer may still be cancelled, leaving the event's key to the next timer."""
         if timer.is_ready and timer.kind not in OWN_KINDS:  # a rate limiter's task waits for this very timer
             return False
         is_outside = timer.task is not None and self._run.state_of(timer.task) is State.WORK
         return is_outside and not timer.has_duration_of(event)
 
     def is_left_out(self, event: Event) -> bool:
-        """Whether a timer or a report is not worth waiting for. One that has cancelled a call always is."""
+        """Return whether to skip a stored timer or report. A timer that cancelled a call is never skipped."""
         ahead, parts = self._code.order.ahead, anchor_and_kind(event.key)
         if parts is None or (len(ahead) > 1 and ahead[1].flags & Flag.INTERRUPTED):
             return False
@@ -93,30 +93,33 @@ class ExpectedEvents:
         return is_of_library or parts[0] in self.passed_anchors
 
     def harmless_timer_among(self, ready: Iterable[Call | Timer]) -> Timer | None:
-        """A library's timer that is due and has cancelled no call, such as that of a rate limiter."""
-        for one in ready:
-            if isinstance(one, Timer) and one.kind not in OWN_KINDS:
+        """Return a due library timer that cancelled no call in earlier runs, such as a rate limiter's."""
+        for pending in ready:
+            if isinstance(pending, Timer) and pending.kind not in OWN_KINDS:
                 pairs = itertools.pairwise(
-                    self._code.order.ahead if one.key in self._code.order.listed else ()
+                    self._code.order.ahead if pending.key in self._code.order.listed else ()
                 )
-                if not any(own.key == one.key and after.flags & Flag.INTERRUPTED for own, after in pairs):
-                    return one
+                if not any(
+                    event.key == pending.key and following.flags & Flag.INTERRUPTED
+                    for event, following in pairs
+                ):
+                    return pending
         return None
 
     def advance_permit(self, event: Event) -> bool:
-        """Let the branch of an event pass a semaphore. Returns whether it was waiting at one."""
+        """Let an event's branch pass a semaphore, and return whether it was waiting at one."""
         waiting = (task for task in self._tasks_of(event) if self._run.state_of(task) is State.LOCK)
         return any(map(advance_permit, waiting))
 
     def _tasks_of(self, event: Event) -> list[asyncio.Task[Any]]:
-        """The tasks of an event's branch, or else of the nearest ancestor that is running."""
+        """Return the tasks of an event's branch, or else the tasks of its nearest running ancestor."""
         paths = {task: self._run.path_of(task) for task in self._code.tasks}
-        own = [task for task, path in paths.items() if event.key.startswith(path)]
-        longest = max((len(paths[task]) for task in own), default=0)
-        return [task for task in own if len(paths[task]) == longest]
+        matching = [task for task, path in paths.items() if event.key.startswith(path)]
+        longest = max((len(paths[task]) for task in matching), default=0)
+        return [task for task in matching if len(paths[task]) == longest]
 
     def _was_removed(self, event: Event) -> bool:
-        """Whether other code has gone on to another call in the branch of a stored call."""
+        """Return whether changed code has moved on to a different call in the branch of a stored call."""
         if (
             self._store.is_strict
             or self._code.threads
@@ -128,7 +131,7 @@ class ExpectedEvents:
         return bool(tasks) and {call.task for call in self._calls.values()}.issuperset(tasks)
 
     def may_still_come(self, event: Event) -> bool:
-        """Whether code awaits something outside steps, and is given more time to reach an event."""
+        """Return whether to keep waiting for an event, because code outside steps is still busy."""
         if anchor_and_kind(event.key) is None and self._was_removed(event):
             return False
         code, run = self._code, self._run
@@ -140,15 +143,15 @@ class ExpectedEvents:
             self._missing = event, time.monotonic()
         waited_s = time.monotonic() - self._missing[1]
         in_calls = {call.task for call in self._calls.values()}
-        if run.caller is not run.task:  # it only waits for the thread of a plain handler
+        if run.caller is not run.task:  # this task only waits for the sync handler's thread
             in_calls.add(run.task)
         states: dict[object, State | None] = {
             task: run.state_of(task) for task in code.tasks - in_calls - self._not_awaited
         }
         for ident in code.threads.keys() - self._not_awaited:
             [states[ident]] = thread_states([code.threads[ident]])
-        outside = {one: limits.get(state or State.WORK, 0) for one, state in states.items()}
+        outside = {caller: limits.get(state or State.WORK, 0) for caller, state in states.items()}
         if any(waited_s < limit_s for limit_s in outside.values()):
             return True
-        self._not_awaited.update(one for one, limit_s in outside.items() if limit_s)
+        self._not_awaited.update(caller for caller, limit_s in outside.items() if limit_s)
         return False

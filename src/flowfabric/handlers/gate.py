@@ -1,15 +1,15 @@
-"""The gate, through which handler code learns what happens: one event at a time, in a known order.
+"""The gate, which delivers events to handler code one at a time, in a reproducible order.
 
-An event is the end of a call of ``task``, or an asyncio timer. The handler has a gate, and so has each try of
-a step, for the calls inside it. The rules this module keeps:
+An event is the end of a call of ``task``, or the firing of an asyncio timer. The handler has a gate, and
+each try of a step has its own gate for the calls inside the step.
 
-- An event is delivered only while the code behind the gate is at rest. What that code does then follows from
-  the order of the events alone, also with queues, semaphores and task groups.
-- A later run is given the stored events in their order, without waiting. Nothing new begins before that.
-- Events that are not in the stored order are delivered by the time at which they happened.
-- A call with nothing beside it is not listed, and costs nothing.
+- An event is delivered only while the gate's code is quiescent, that is, has no callbacks pending. The code's
+  behaviour then depends only on the event order, even with queues, semaphores and task groups.
+- A re-run receives the stored events in their stored order, without waiting. No new call starts until then.
+- Events that are not in the stored order are delivered in the order of their timestamps.
+- A call with no concurrent activity is not listed in the order, so it adds no storage cost.
 
-Storing the order is the journal's job; see ``flowfabric.task.journal``.
+The journal stores the order; see ``flowfabric.task.journal``.
 """
 
 from __future__ import annotations
@@ -42,16 +42,16 @@ if TYPE_CHECKING:
     from flowfabric.handlers.order import Store
 
 TURNS_MAX: Final = 1_000
-"""Code that does nothing but yield to the event loop counts as at rest after so many turns."""
+"""Code that keeps yielding to the event loop counts as quiescent after this many iterations."""
 SPINNING_TURNS_MAX: Final = 8
-"""The same for further events, until the code really comes to rest."""
+"""The lower limit that replaces ``TURNS_MAX`` once it was hit, until the code is really quiescent."""
 LOOK_S: Final = 0.005
 
 _CANCELLED_TASK: Final = Flag.CANCELLED | Flag.INTERRUPTED
 
 
 class Parked(NamedTuple):
-    """A call that is about to begin something new, or a new wait."""
+    """A new call or wait that is suspended until the gate lets it start."""
 
     call: Call
     is_wait: bool
@@ -59,22 +59,22 @@ class Parked(NamedTuple):
 
 
 class Gate:
-    """Delivers the events of one handler run, or of one try of a step.
+    """The gate for one handler run, or for one try of a step.
 
     Args:
-        run: the run of the handler.
-        owner: the asyncio task of the code that has no branch of its own; None if a thread runs it.
+        run: the handler run.
+        owner: the asyncio task that runs the gate's main code, or None if a thread runs that code.
 
     Attributes:
-        store: set by the first journalled call. Until then timers fire by themselves.
-        moves: how many callbacks the code behind the gate has scheduled.
-        tasks: the asyncio tasks of its branches.
-        threads: its threads that are not in a call.
+        store: the journal, set by the first journalled call. Until then, timers fire normally.
+        moves: the number of callbacks that the gate's code has scheduled.
+        tasks: the asyncio tasks of the gate's branches.
+        threads: the gate's threads that are not currently in a call.
         timers: the pending timers, by key.
-        fired: the timers that were delivered, other than sleeps.
+        fired: the delivered timers, except sleeps.
         called_at: the tick of the latest step or wait.
-        fires_timeouts: False in a rollback, which goes no further than the handler had got.
-        has_missed_timer: whether a timeout was set that the hook for timers did not see.
+        fires_timeouts: False during a rollback, which must not get further than the handler did.
+        has_missed_timer: whether a timeout was set that the timer hook did not intercept.
     """
 
     # Most steps make no calls, so a gate has to be cheap until it is opened.
@@ -94,13 +94,13 @@ class Gate:
         self._lines: dict[str, Line] = {}
 
     def open(self, store: Store, order: Order, *, has_history: bool, is_nested: bool) -> None:
-        """Begin to order events.
+        """Start ordering events.
 
         Args:
             store: the journal.
-            order: the stored order.
-            has_history: whether the journal has entries, which are delivered before anything new begins.
-            is_nested: whether it is the gate of a step, whose code may differ from one try to the next.
+            order: the stored event order.
+            has_history: whether the journal has entries, which are delivered before any new call starts.
+            is_nested: whether this is the gate of a step, whose code may differ between tries.
         """
         self.store, self.order = store, order
         self.fired: list[Timer] = []
@@ -108,11 +108,11 @@ class Gate:
         self._is_catching_up = has_history
         self._calls: dict[str, Call] = {}
         self._looking: set[Call] = set()
-        """Calls that are still finding out whether they have ended already."""
+        """The calls that are still checking whether their outcome is already available."""
         self._parked: list[Parked] = []
         self._ready: dict[str, Call | Timer] = {}
         self._unlisted: list[tuple[Moment, int, Call | Timer]] = []
-        """A heap of those that are ready and not in the stored order."""
+        """A heap of the calls and timers that are ready but not in the stored order."""
         self._alone: Call | None = None
         self._last_alone: Call | None = None
         self._starting: deque[Join] = deque()
@@ -125,33 +125,36 @@ class Gate:
             self._look_up(timer)
 
     def close(self, error: Interrupt | None = None) -> None:
-        """Stop ordering. Calls that were kept waiting go on, or raise ``error``."""
+        """Stop ordering events. Blocked calls continue, or raise ``error`` if it is given."""
         self._is_closed = True
         if self.store is None:
             return
         if self._poll is not None:
             self._poll.cancel()
         ready, parked, self._ready, self._parked = self._ready, self._parked, {}, []
-        for one in ready.values():
-            if isinstance(one, Timer):
-                self._fire(one)
+        for pending in ready.values():
+            if isinstance(pending, Timer):
+                self._fire(pending)
             else:
-                one.error = error or one.error
-                one.deliver()
+                pending.error = error or pending.error
+                pending.deliver()
         for _, _, released in parked:
             if error is not None and not released.done():
                 released.set_exception(error)
-        for future in (*(one.released for one in parked), *self._starting):
+        for future in (*(blocked.released for blocked in parked), *self._starting):
             future.wake()
 
     @property
     def is_ordering(self) -> bool:
-        """Whether events pass the gate. Before it is opened and once the code is ending, they go round it."""
+        """Whether events go through the gate.
+
+        They bypass it before it opens and once the handler is ending.
+        """
         return not (self.store is None or self._is_closed or self.store.is_ending)
 
     @property
     def is_busy(self) -> bool:
-        """Whether it has or will soon have something to deliver, or a thread is on its way to a call."""
+        """Whether the gate has or will soon have an event to deliver, or a thread is about to make a call."""
         if not self.is_ordering:
             return False
         is_holding = self._is_scheduled or self._ready or self._parked or self._starting
@@ -166,34 +169,34 @@ class Gate:
 
     @property
     def has_branches(self) -> bool:
-        """Whether more than one line of code is behind the gate."""
+        """Whether the gate's code has concurrent branches."""
         return self._branches > 0
 
     def line(self, path: str) -> Line:
-        """The numbering of the calls, timers and tasks with a path."""
+        """Return the counters for the calls, timers and tasks of a branch path."""
         return self._lines.get(path) or self._lines.setdefault(path, Line(shortened(path)))
 
     def has_line(self, path: str) -> bool:
-        """Whether a branch with a path has begun."""
+        """Return whether a branch with this path has started."""
         return path in self._lines
 
     # Branches
 
     def add_branch(self, path: str, parent_path: str) -> None:
-        """A line of code has begun beside the others."""
+        """Register a branch that runs concurrently with the others."""
         self._branches += 1
         self._activity += 1
         if self.line(parent_path).repeats >= REPEATS_MAX:  # a ticker that starts a task for each tick
             self.line(path).repeats = self.line(path).readings = REPEATS_MAX
 
     def remove_branch(self, path: str, parent_path: str) -> None:
-        """It has ended."""
+        """Unregister a concurrent branch that has ended."""
         self._branches -= 1
         if path != parent_path and (self.line(path).repeats or self.line(path).readings):
             self.line(parent_path).repeats += 1
 
     async def take_turn(self) -> None:
-        """Return when the code is at rest, to one caller at a time. Threads start this way."""
+        """Wait until the code is quiescent, releasing one caller at a time. Threads start this way."""
         if self.is_ordering:
             self._starting.append(Join())
             self.wake()
@@ -202,7 +205,7 @@ class Gate:
     # Calls
 
     def enter(self, call: Call) -> None:
-        """A call is made."""
+        """Register a call that the code has just made."""
         ahead = self.order.ahead
         call.listed = self.order.listed.get(call.key)
         call.is_alone = call.listed is None and not (
@@ -218,15 +221,15 @@ class Gate:
                     self._expected.passed_anchors.add(line.anchor)
             line.restart(None if call.is_optional else call.key)
             self._looking.add(call)
-        elif self._is_catching_up:  # the code behind it may be on its way to a wait that ended earlier
+        elif self._is_catching_up:  # the code after it may reach a wait that ended earlier
             call.moment = FIRST
             self._looking.add(call)
 
     async def begin(self, call: Call, *, is_wait: bool) -> None:
-        """Return once a call may begin something new: after all events that earlier runs have seen.
+        """Wait until a call may start new work, which is after all events of earlier runs are delivered.
 
         Raises:
-            CancelledError: an earlier run has cancelled the call, and so has this one.
+            CancelledError: the call was cancelled in an earlier run, and is cancelled in this run too.
         """
         if not self.is_ordering:
             return
@@ -238,24 +241,27 @@ class Gate:
             try:
                 await parked.released
             except asyncio.CancelledError:
-                self._parked = [one for one in self._parked if one is not parked]
+                self._parked = [other for other in self._parked if other is not parked]
                 raise
         if not is_wait:
             self.stop_looking(call)
 
     def start_looking(self, call: Call) -> None:
-        """A wait is over, and its call reads the outcome."""
+        """Note that a wait has ended and its call is reading the outcome."""
         if self.is_ordering and not call.is_ready and self._calls.get(call.key) is call:
             self._looking.add(call)
 
     def stop_looking(self, call: Call) -> None:
-        """A call will take its time, so other events need not wait for it."""
+        """Note that a call will not end soon, so that other events need not wait for it."""
         self._looking.discard(call)
         if self._ready or self._parked or self.order.ahead:
             self.wake()
 
     async def deliver(self, call: Call) -> None:
-        """Return when it is the turn of a call that has ended. A cancellation meanwhile becomes its error."""
+        """Wait for a finished call's turn to be delivered.
+
+        A cancellation meanwhile becomes the call's error.
+        """
         self._looking.discard(call)
         if not self.is_ordering:
             return
@@ -263,7 +269,7 @@ class Gate:
             if self.moves == self._rested_at:
                 self._last_alone = call
                 return
-            self._alone = call  # callbacks of the handler are pending, and they come first in every run
+            self._alone = call  # the handler's pending callbacks must run first, in every run
         self._arrive(call)
         while not call.is_delivered and self.is_ordering:
             call.turn = Join()
@@ -276,7 +282,7 @@ class Gate:
                 self.wake()
 
     def leave(self, call: Call) -> None:
-        """A call returns to the code that made it."""
+        """Unregister a call that is returning to its caller."""
         self._calls.pop(call.key, None)
         self._ready.pop(call.key, None)
         self.stop_looking(call)
@@ -285,7 +291,7 @@ class Gate:
         return call.is_alone and call.activity == self._activity
 
     def _needs_listing(self, call: Call) -> bool:
-        """Whether a later run could not work out by itself when and how this call ends."""
+        """Return whether to store a call's end, because a re-run could not infer its time and outcome."""
         if not self._is_alone(call) or call.value is not None or call.is_cancel_requested:
             return True
         return call.is_wait and any(timer.due_at is not None for timer in self.timers.values())
@@ -293,7 +299,7 @@ class Gate:
     # Timers
 
     def add_timer(self, timer: Timer) -> bool:
-        """Take charge of a timer. False if its branch has ticked so often that it is left to the loop."""
+        """Take over a timer. Return False, leaving it to the event loop, if its branch has set too many."""
         line = self.line(timer.branch.path)
         if self._is_closed or (line.repeats if timer.kind == SLEEP else line.timeouts) >= REPEATS_MAX:
             return False
@@ -302,12 +308,12 @@ class Gate:
         return True
 
     def start_timer(self, timer: Timer) -> None:
-        """The event loop has the timer. An earlier run may have delivered it, or recorded its deadline."""
+        """Check whether an earlier run delivered a newly scheduled timer or recorded its deadline."""
         if self.store is not None:
             self._look_up(timer)
 
     def ring(self, timer: Timer) -> None:
-        """A timer is due."""
+        """Handle a timer that has become due."""
         if timer.is_ready or self.timers.get(timer.key) is not timer:
             return
         if not self.is_ordering:
@@ -329,9 +335,9 @@ class Gate:
             self.wake()
 
     def apply_deadlines(self) -> None:
-        """Apply the recorded deadlines of the timers whose tasks wait, as they did when those were stored.
+        """Activate the recorded deadlines of timers whose tasks are waiting, as they were when recorded.
 
-        A timeout whose block an earlier run has finished never gets here, and so does not fire late.
+        A timeout whose block finished in an earlier run is never activated, so it cannot fire late.
         """
         assert self.store is not None
         for timer in self._dormant[:]:
@@ -373,16 +379,16 @@ class Gate:
             self.fired.append(timer)
         timer.fire()
 
-    # Waiting for rest
+    # Waiting for quiescence
 
     def wake(self) -> None:
-        """Deliver the next event once the code is at rest."""
+        """Schedule delivery of the next event for when the code is quiescent."""
         if self.store is not None and not (self._is_scheduled or self._is_closed):
             self._is_scheduled, self._seen_moves = True, self.moves
             self.run.loop.call_soon(self._check, context=self._context)
 
     def _check(self) -> None:
-        """All earlier callbacks have run. If they have scheduled no further one, the code is at rest."""
+        """Deliver the next event if the code is quiescent: its earlier callbacks have scheduled no others."""
         self._is_scheduled = False
         if not self.is_ordering:
             self.close()
@@ -415,7 +421,7 @@ class Gate:
             self._poll.cancel()
         self._poll = self.run.loop.call_later(LOOK_S, self.wake, context=self._context)
 
-    # Choosing the next event. Each method returns whether it has done something.
+    # Choosing the next event. Each method returns whether it made progress.
 
     def _advance(self) -> bool:
         if self._starting:
@@ -430,7 +436,7 @@ class Gate:
         return self._follow_order() if self.order.ahead else self._extend_order()
 
     def _extend_order(self) -> bool:
-        """No stored event is left: deliver the earliest that is ready."""
+        """Deliver the earliest ready event, now that no stored event is left."""
         if self._dormant:
             self.apply_deadlines()
         earliest = self._earliest()
@@ -449,7 +455,7 @@ class Gate:
         """Deliver the next stored event."""
         ahead = self.order.ahead
         event = ahead[0]
-        # The call that a timeout cancels has to be made first.
+        # A timeout must not fire before the call that it cancelled has been made.
         cancelled = ahead[1] if len(ahead) > 1 and ahead[1].flags & Flag.INTERRUPTED else None
         if (timer := self._expected.timer_of(event, cancelled)) is not None:
             if timer.kind != SLEEP and cancelled is not None and cancelled.key not in self._calls:
@@ -468,7 +474,7 @@ class Gate:
         if call is None or (event.flags & Flag.CANCELLED and not is_cancelled):
             return self._pass_missing(event, call)
         if not call.is_ready:
-            if call.is_waiting and not event.flags & Flag.CANCELLED:  # its journal entry is not there
+            if call.is_waiting and not event.flags & Flag.CANCELLED:  # its journal entry is missing
                 self._skip()
                 return True
             return self._release(only=call, cancel=bool(event.flags & Flag.CANCELLED))
@@ -483,10 +489,10 @@ class Gate:
         return self._deliver(call)
 
     def _pass_missing(self, event: Event, call: Call | None) -> bool:
-        """The code is at rest, and has not made the next stored call, or has not cancelled it."""
+        """Handle quiescent code that has not made the next stored call, or has not cancelled it."""
         if not (self._ready or self._parked or call):
-            return False  # nothing is kept waiting
-        if any(one.listed is None for one in self._looking):
+            return False  # no call or timer is blocked
+        if any(other.listed is None for other in self._looking):
             return False
         earliest = self._earliest()
         is_on_the_way = event.flags & Flag.SEQUENTIAL and isinstance(earliest, Call)
@@ -502,17 +508,17 @@ class Gate:
         return not self._may_still_come(event) and self._give_up(event, call)
 
     def _give_up(self, event: Event, call: Call | None) -> bool:
-        """Pass over an event that will not come, or hold the execution back if the code is unchanged."""
+        """Skip a stored event that will not occur, or hold the execution back if the code is unchanged."""
         if not (event.flags & Flag.HINT or self._is_nested):
             if self._deliver_unlisted(self._earliest()):
                 return True
-            what = (
+            problem = (
                 "was cancelled before, and is not now"
                 if call
                 else "came next before, and is not asked for now"
             )
-            self._require_tolerance(event, f"{event.key!r} {what}")
-            # A deployment may have added calls before it. They get their chance first.
+            self._require_tolerance(event, f"{event.key!r} {problem}")
+            # A deployment may have added calls before the missing event, so let those start first.
             if self._release(unlisted_only=True):
                 return True
             if not (self._ready or self._parked or call):
@@ -541,8 +547,8 @@ class Gate:
         key = self.order.skip().key
         if (call := self._calls.get(key)) is not None:
             call.listed = None
-        if (one := self._ready.get(key)) is not None:
-            self._arrive(one)
+        if (pending := self._ready.get(key)) is not None:
+            self._arrive(pending)
 
     def _release(
         self,
@@ -552,62 +558,64 @@ class Gate:
         unlisted_only: bool = False,
         cancel: bool = False,
     ) -> bool:
-        """Let parked calls begin, or end them with ``CancelledError``."""
+        """Let parked calls start, or end them with ``CancelledError``."""
         parked, self._parked = self._parked, []
-        for one in parked:
-            call = one.call
+        for blocked in parked:
+            call = blocked.call
             if (
                 only not in (None, call)
-                or (waits_only and not one.is_wait)
+                or (waits_only and not blocked.is_wait)
                 or (unlisted_only and call.listed)
             ):
-                self._parked.append(one)
+                self._parked.append(blocked)
             elif cancel:
-                one.released.cancel()
+                blocked.released.cancel()
             else:
                 self._looking.add(call)
-                one.released.wake()
+                blocked.released.wake()
         return len(self._parked) < len(parked)
 
     # Delivering
 
-    def _arrive(self, one: Call | Timer) -> None:
-        one.is_ready = True
-        self._ready[one.key] = one
-        if one.key not in self.order.listed:
-            heapq.heappush(self._unlisted, (one.moment, next_tick(), one))
+    def _arrive(self, pending: Call | Timer) -> None:
+        pending.is_ready = True
+        self._ready[pending.key] = pending
+        if pending.key not in self.order.listed:
+            heapq.heappush(self._unlisted, (pending.moment, next_tick(), pending))
         self.wake()
 
     def _earliest(self) -> Call | Timer | None:
         while self._unlisted:
-            one = self._unlisted[0][2]
-            if self._ready.get(one.key) is one:
-                return one
+            pending = self._unlisted[0][2]
+            if self._ready.get(pending.key) is pending:
+                return pending
             heapq.heappop(self._unlisted)
         return None
 
-    def _deliver_unlisted(self, one: Call | Timer | None) -> bool:
-        if one is None:
+    def _deliver_unlisted(self, pending: Call | Timer | None) -> bool:
+        if pending is None:
             return False
         if (last := self._last_alone) is not None:
             flags = Flag.SEQUENTIAL | (Flag.OPTIONAL if last.is_optional else 0)
             self.order.add(Event(last.key, int(flags)))
-        if isinstance(one, Timer):
-            self.order.add(one.event())
-            return self._deliver(one)
-        if one.is_wait and one.branch.is_stopped:  # the signal of a branch that has lost is for the next wait
-            one.error = asyncio.CancelledError()
-        if one.is_cancelled and one.on_cancel is not None:
-            one.on_cancel()
-        self.order.add(one.event())
-        return self._deliver(one)
+        if isinstance(pending, Timer):
+            self.order.add(pending.event())
+            return self._deliver(pending)
+        if (
+            pending.is_wait and pending.branch.is_stopped
+        ):  # a losing branch leaves its signal to the next wait
+            pending.error = asyncio.CancelledError()
+        if pending.is_cancelled and pending.on_cancel is not None:
+            pending.on_cancel()
+        self.order.add(pending.event())
+        return self._deliver(pending)
 
-    def _deliver(self, one: Call | Timer) -> bool:
-        self._ready.pop(one.key, None)
+    def _deliver(self, pending: Call | Timer) -> bool:
+        self._ready.pop(pending.key, None)
         self._activity += 1
         self._last_alone = None
-        if isinstance(one, Timer):
-            self._fire(one)
+        if isinstance(pending, Timer):
+            self._fire(pending)
         else:
-            one.deliver()
+            pending.deliver()
         return True

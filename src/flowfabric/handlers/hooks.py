@@ -1,16 +1,16 @@
-"""All hooks into asyncio. They are installed while a worker runs, and change nothing outside handler code.
+"""The hooks into asyncio. They are installed while a worker runs, and affect only handler code.
 
-| hook | in handler code |
+| hook | effect in handler code |
 | --- | --- |
 | ``tasks`` | the task factory makes each new task a branch, with a hash that is the same in every run |
-| ``callbacks`` | ``loop.call_soon`` and its twin count callbacks, so a gate knows when its code is at rest |
-| ``timers`` | ``loop.call_at`` hands timers to the gate |
-| ``timeouts`` | ``Timeout.reschedule`` sets a timer for a deadline that has passed, too |
-| ``as_completed`` | it starts its coroutines in the given order, not in that of their addresses |
-| ``task groups`` | before Python 3.13, a failed ``TaskGroup`` takes its own cancellation back |
-| ``threads`` | ``loop.run_in_executor`` notes its threads, which outlive a cancellation |
+| ``callbacks`` | ``call_soon`` and ``call_soon_threadsafe`` count callbacks, to detect quiescent code |
+| ``timers`` | ``loop.call_at`` passes timers to the gate |
+| ``timeouts`` | ``Timeout.reschedule`` sets a timer even for a deadline in the past |
+| ``as_completed`` | coroutines start in argument order, not in the order of their addresses |
+| ``task groups`` | before Python 3.13, a failed ``TaskGroup`` undoes the cancellation of its parent task |
+| ``threads`` | ``loop.run_in_executor`` tracks its threads, which outlive a cancellation |
 
-``verify`` tries each of them on the running loop.
+``verify`` tests each hook on the running loop.
 """
 
 from __future__ import annotations
@@ -50,12 +50,12 @@ _lock: Final = threading.Lock()
 _installed: Final[dict[asyncio.AbstractEventLoop, LoopHooks]] = {}
 _users: Final[Counter[asyncio.AbstractEventLoop]] = Counter()
 _verified: Final[dict[type, tuple[str, ...]]] = {}
-_plain_reschedule: Final = asyncio.Timeout.reschedule
-_plain_on_task_done: Final = getattr(asyncio.TaskGroup, "_on_task_done", None)
+_original_reschedule: Final = asyncio.Timeout.reschedule
+_original_on_task_done: Final = getattr(asyncio.TaskGroup, "_on_task_done", None)
 
 
 def install(loop: asyncio.AbstractEventLoop) -> LoopHooks:
-    """Install the hooks for one more worker of an event loop."""
+    """Install the hooks for a worker on this event loop. Installations are reference-counted."""
     with _lock:
         if not _installed:
             asyncio.Timeout.reschedule = _reschedule  # type: ignore[method-assign]
@@ -69,26 +69,26 @@ def install(loop: asyncio.AbstractEventLoop) -> LoopHooks:
 
 
 def uninstall(loop: asyncio.AbstractEventLoop) -> None:
-    """Undo one ``install``. The last one leaves asyncio as it was."""
+    """Undo one ``install``. The last call restores asyncio's original behaviour."""
     with _lock:
         _users[loop] -= 1
         if not _users[loop]:
             del _users[loop]
             _installed.pop(loop).remove()
         if not _installed:
-            asyncio.Timeout.reschedule = _plain_reschedule  # type: ignore[method-assign]
+            asyncio.Timeout.reschedule = _original_reschedule  # type: ignore[method-assign]
             vars(asyncio.tasks).pop("set", None)
             if sys.version_info < (3, 13):
-                asyncio.TaskGroup._on_task_done = _plain_on_task_done  # type: ignore[method-assign,assignment]
+                asyncio.TaskGroup._on_task_done = _original_on_task_done  # type: ignore[method-assign,assignment]
 
 
 class LoopHooks:
-    """The hooks of one event loop. Methods are replaced on the instance, so its class stays as it is."""
+    """The hooks of one event loop. Methods are replaced on the instance, not on its class."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
         self._replaced: dict[str, tuple[Any, Any]] = {}
-        # Each of these loops implements one of the two methods by the other.
+        # asyncio implements call_later with call_at, and uvloop does the reverse.
         timers = "call_at" if isinstance(loop, asyncio.BaseEventLoop) else "call_later"
         self._replace("call_soon", _counting)
         self._replace("call_soon_threadsafe", partial(_counting_in_loop, loop))
@@ -97,19 +97,19 @@ class LoopHooks:
         self.keep_factory()
 
     def _replace(self, name: str, wrap: Callable[[Any], Any]) -> None:
-        with suppress(AttributeError, TypeError):  # ``verify`` reports it
+        with suppress(AttributeError, TypeError):  # ``verify`` reports the missing hook
             before, hook = vars(self._loop).get(name), wrap(getattr(self._loop, name))
             setattr(self._loop, name, hook)
             self._replaced[name] = before, hook
 
     def keep_factory(self) -> None:
-        """Put the task factory back on top if the program has set its own meanwhile."""
+        """Reinstall the task factory as a wrapper if the application has since set its own factory."""
         with suppress(NotImplementedError):
             if not isinstance(factory := self._loop.get_task_factory(), BranchTaskFactory):
                 self._loop.set_task_factory(BranchTaskFactory(factory))
 
     def remove(self) -> None:
-        """Take the hooks off. One that other code has wrapped meanwhile stays, and has no effect."""
+        """Remove the hooks. A hook that other code has since wrapped stays in place, without effect."""
         for name, (before, hook) in self._replaced.items():
             if vars(self._loop).get(name) is hook:
                 delattr(self._loop, name) if before is None else setattr(self._loop, name, before)
@@ -118,8 +118,8 @@ class LoopHooks:
                 self._loop.set_task_factory(factory.inner)
 
 
-def _gate_here() -> tuple[Branch, Gate] | None:
-    """The current branch and its gate, if this is the code of a running handler outside calls of ``task``."""
+def _current_gate() -> tuple[Branch, Gate] | None:
+    """Return the current branch and its gate, or None outside handler code or inside a call of ``task``."""
     branch = active_branch.get()
     if branch is None or branch.gate is None or branch.run.is_over or current_call.get() is not None:
         return None
@@ -130,7 +130,7 @@ def _gate_here() -> tuple[Branch, Gate] | None:
 
 
 class BranchTask(asyncio.Task[Any]):
-    """A task with the same position in a set in every run, as in those of ``wait`` and ``TaskGroup``."""
+    """A task with a stable hash, so that the sets in ``wait`` and ``TaskGroup`` have a stable order."""
 
     def __init__(self, coroutine: Any, **options: Any) -> None:
         self._hash: int = coroutine.task_hash
@@ -141,13 +141,13 @@ class BranchTask(asyncio.Task[Any]):
 
 
 def new_task(coroutine: Any, **options: Any) -> asyncio.Task[Any]:
-    """Make an asyncio task of the class that its coroutine needs."""
+    """Create a ``BranchTask`` if the coroutine has a stable hash, or else an ordinary asyncio task."""
     has_hash = getattr(coroutine, "task_hash", None) is not None
     return (BranchTask if has_hash else asyncio.Task)(coroutine, **options)
 
 
 class BranchTaskFactory:
-    """Makes asyncio tasks with the factory that was set before, and makes those of handlers branches."""
+    """A task factory that wraps the previous factory and turns a handler's tasks into branches."""
 
     def __init__(self, inner: Callable[..., Any] | None) -> None:
         self.inner = self._make = inner
@@ -155,7 +155,7 @@ class BranchTaskFactory:
             self._make = asyncio.create_eager_task_factory(new_task)
 
     def __call__(self, loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> Any:
-        """Make an asyncio task."""
+        """Create an asyncio task."""
         parent, token = active_branch.get(), None
         is_handlers = parent is not None and not parent.run.is_over and current_call.get() is None
         if parent is not None and is_handlers and not _is_branch(coroutine):
@@ -171,17 +171,17 @@ class BranchTaskFactory:
                 current_call.reset(token)
 
     def __getattr__(self, name: str) -> Any:
-        # Libraries look at a factory to see whether it is the one for eager tasks.
+        # Libraries inspect the factory to detect eager tasks.
         return getattr(self.inner, name)
 
 
 def _is_branch(coroutine: Any) -> bool:
-    """Whether it is a branch already, also below the wrapper of a factory between two of ours."""
+    """Return whether a coroutine is already a branch, even inside another task factory's wrapper."""
     return hasattr(coroutine, "task_hash")
 
 
 def _as_branch(parent: Branch, coroutine: Any, creator: FrameType | None) -> BranchCoroutine | None:
-    """Wrap the coroutine of a task that handler code creates; None if the engine starts it for itself."""
+    """Wrap the coroutine of a task that handler code creates. Return None for the engine's own tasks."""
     frame = getattr(coroutine, "cr_frame", None)
     module = "" if frame is None else _module_of(frame)
     is_wait_for = False
@@ -202,7 +202,8 @@ def _as_branch(parent: Branch, coroutine: Any, creator: FrameType | None) -> Bra
         is_in_order &= not is_ours or module == "flowfabric.task.task"
         if is_in_order and not is_ours:
             path = parent.path_below(function)
-    # Only Python 3.11 runs the awaitable of ``wait_for`` as a task. A call is made where it is written.
+    # Only Python 3.11 runs the awaitable of ``wait_for`` as a task, so that task gets no path of its own. Nor
+    # does a call of ``task``, which belongs to the branch that made it.
     elif not (is_wait_for or module.startswith("flowfabric.task.")):
         is_in_order |= parent.caller is not NOBODY and asyncio.current_task() is None  # in a callback
         if is_in_order:
@@ -218,7 +219,7 @@ def _is_created_by(framework: Framework, creator: FrameType | None) -> bool:
 
 
 def _label(function: str, module: str, own_package: str) -> str:
-    """The name of a branch. A library's private names change between releases, so its name is used."""
+    """Return a branch's name. Private library names change between releases, so the package replaces them."""
     package, *inner = module.split(".")
     if package in (own_package, "__main__", ""):
         return function if module else "task"
@@ -247,7 +248,7 @@ def _counting(call_soon: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _counting_in_loop(loop: asyncio.AbstractEventLoop, call_soon: Callable[..., Any]) -> Callable[..., Any]:
-    """The event loop uses ``call_soon_threadsafe`` itself, to close an abandoned async generator."""
+    """Count ``call_soon_threadsafe`` calls from the loop's thread, as for closing an async generator."""
     counting = _counting(call_soon)
 
     def in_loop(callback: Any, *args: Any, context: Context | None = None) -> Any:
@@ -265,10 +266,10 @@ def _gating(
     loop: asyncio.AbstractEventLoop, start: Callable[..., Any], *, is_absolute: bool
 ) -> Callable[..., Any]:
     def gating(when: float, callback: Any, *args: Any, context: Context | None = None) -> Any:
-        here = _gate_here()
-        if here is None or (context is not None and context.get(active_branch) is None):
+        current = _current_gate()
+        if current is None or (context is not None and context.get(active_branch) is None):
             return start(when, callback, *args, context=context)
-        branch, gate = here
+        branch, gate = current
         delay_s = when - loop.time() if is_absolute else when
         kind = _kind_of(callback, branch.run.package)
         owners = (getattr(callback, "__self__", None), *args[:1])
@@ -286,7 +287,10 @@ def _gating(
 
 
 def _kind_of(callback: Any, own_package: str) -> str:
-    """Timers are numbered by kind, so those of a library do not change the keys of the handler's own."""
+    """Return a timer's kind.
+
+    Each kind is numbered separately, so a library cannot shift the handler's keys.
+    """
     package = str(getattr(callback, "__module__", None) or "asyncio").partition(".")[0]
     if package in ("asyncio", "_asyncio", own_package, "__main__"):
         return SLEEP if getattr(callback, "__name__", "") == "_set_result_unless_cancelled" else TIMEOUT
@@ -294,7 +298,7 @@ def _kind_of(callback: Any, own_package: str) -> str:
 
 
 def _fire(loop: asyncio.AbstractEventLoop, kind: str, context: Context, callback: Any, *args: Any) -> None:
-    # AnyIO compares a scope's deadline with the clock, and a re-run does not wait for the deadline.
+    # AnyIO compares a scope's deadline with the clock, but a re-run fires the timer before the deadline.
     scope: Any = getattr(callback, "__self__", None)
     if kind == ANYIO and hasattr(scope, "_deadline"):
         scope._deadline = min(scope._deadline, loop.time())
@@ -305,22 +309,22 @@ def _fire(loop: asyncio.AbstractEventLoop, kind: str, context: Context, callback
 
 
 def _reschedule(self: Any, when: float | None) -> None:
-    _plain_reschedule(self, when)
-    here = None if when is None or isinstance(self._timeout_handler, Timer) else _gate_here()
-    if when is not None and here is not None:
+    _original_reschedule(self, when)
+    current = None if when is None or isinstance(self._timeout_handler, Timer) else _current_gate()
+    if when is not None and current is not None:
         self._timeout_handler.cancel()
-        self._timeout_handler = here[0].run.loop.call_at(when, self._on_timeout)
-        here[1].has_missed_timer |= not isinstance(self._timeout_handler, Timer)
+        self._timeout_handler = current[0].run.loop.call_at(when, self._on_timeout)
+        current[1].has_missed_timer |= not isinstance(self._timeout_handler, Timer)
 
 
 # as_completed
 
 
 def _set_in_order(*items: Any) -> Any:
-    """Stands for the builtin ``set`` in ``asyncio.tasks``."""
+    """Replace the built-in ``set`` in ``asyncio.tasks``, to keep the argument order in ``as_completed``."""
     if items and active_branch.get() is not None:
         caller = sys._getframe(1).f_code.co_qualname
-        if caller in ("as_completed", "_AsCompletedIterator.__init__") and _gate_here():
+        if caller in ("as_completed", "_AsCompletedIterator.__init__") and _current_gate():
             return dict.fromkeys(*items)
     return set(*items)
 
@@ -329,10 +333,10 @@ def _set_in_order(*items: Any) -> Any:
 
 
 def _on_task_done(self: Any, task: asyncio.Task[Any]) -> None:
-    """A group that fails in its exit leaves its task marked as cancelled, which breaks later timeouts."""
-    assert _plain_on_task_done is not None
+    """Uncancel the parent task of a group that fails while exiting, or later timeouts would misbehave."""
+    assert _original_on_task_done is not None
     was_requested = self._parent_cancel_requested
-    _plain_on_task_done(self, task)
+    _original_on_task_done(self, task)
     if self._exiting and self._parent_cancel_requested and not was_requested and active_branch.get():
         self._parent_task.uncancel()
 
@@ -371,7 +375,7 @@ def _noting_threads(run_in_executor: Callable[..., Any]) -> Callable[..., Any]:
 
 
 async def verify() -> tuple[str, ...]:
-    """The names of the installed hooks that do not work on this Python with this kind of event loop."""
+    """Return the names of the installed hooks that do not work with this Python and event loop."""
     kind = type(asyncio.get_running_loop())
     if kind not in _verified:
         checks = (
@@ -394,12 +398,12 @@ async def _passes(check: Callable[[Branch, Gate], Coroutine[Any, Any, bool]]) ->
         gate = run.root.gate = Gate(run, None)
         try:
             return await check(run.root, gate)
-        except Exception:  # noqa: BLE001 - whatever has changed in asyncio
+        except Exception:  # noqa: BLE001 - a change in asyncio may cause any error
             return False
 
 
 async def _has_tasks(root: Branch, gate: Gate) -> bool:
-    """A new task is a branch, and it can be seen what it waits for."""
+    """Check that a new task becomes a branch, and that the object it awaits can be detected."""
     event = asyncio.Event()
     waiting = asyncio.create_task(event.wait())
     joining = asyncio.create_task(asyncio.wait([waiting]))
@@ -411,12 +415,12 @@ async def _has_tasks(root: Branch, gate: Gate) -> bool:
 
 
 async def _has_callbacks(root: Branch, gate: Gate) -> bool:
-    """Futures and tasks schedule their callbacks through the hook."""
+    """Check that futures and tasks schedule their callbacks through the hook."""
     future = root.run.loop.create_future()
     future.add_done_callback(id)
     future.set_result(None)
     await asyncio.sleep(0)
-    return gate.moves == 2  # noqa: PLR2004 - one of each
+    return gate.moves == 2  # noqa: PLR2004 - one for the future, one for the task
 
 
 async def _has_timers(root: Branch, gate: Gate) -> bool:
@@ -433,14 +437,14 @@ async def _has_timers(root: Branch, gate: Gate) -> bool:
 
 
 async def _has_timeouts(root: Branch, gate: Gate) -> bool:
-    async with asyncio.timeout(-1):  # noqa: ASYNC100 - it is left before it can fire
+    async with asyncio.timeout(-1):  # noqa: ASYNC100 - the block ends before the timeout can fire
         return bool(gate.timers)
 
 
 async def _has_as_completed(root: Branch, gate: Gate) -> bool:
     numbers = range(16)
     coroutines = [asyncio.sleep(0, number) for number in numbers]
-    return [await one for one in asyncio.as_completed(coroutines)] == list(numbers)
+    return [await future for future in asyncio.as_completed(coroutines)] == list(numbers)
 
 
 async def _has_groups(root: Branch, gate: Gate) -> bool:

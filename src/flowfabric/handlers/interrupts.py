@@ -1,4 +1,4 @@
-"""How a handler leaves without an answer of its own. These pass through ``except Exception``."""
+"""Interrupts, which end a handler run without a result. ``except Exception`` does not catch them."""
 
 from __future__ import annotations
 
@@ -7,20 +7,20 @@ import threading
 
 
 class Interrupt(BaseException):
-    """The handler has stopped for now; its execution goes on later, elsewhere."""
+    """The base class of interrupts: this run stops, and the execution continues later on any worker."""
 
 
 class ExecutionSuspendedInterrupt(Interrupt):
-    """The execution waits for a signal, an operator or a time, and its lease is released."""
+    """The execution is waiting for a signal, an operator or a timer, and its lease was released."""
 
 
 class HeldBackInterrupt(Interrupt):
-    """This version of the code cannot go on with what is stored; another one may.
+    """This version of the code cannot continue with the stored state, but another version may.
 
-    Nothing has failed and no retry is used: the execution waits for other code.
+    This is not a failure and uses no retry. The execution waits for a worker with different code.
 
     Attributes:
-        reason: what does not fit, for people. It names no stored value: those may be secret.
+        reason: a human-readable description of the mismatch. It quotes no stored values, which may be secret.
     """
 
     def __init__(self, reason: str) -> None:
@@ -29,11 +29,11 @@ class HeldBackInterrupt(Interrupt):
 
 
 class LeaseLostInterrupt(Interrupt):
-    """The lease is gone: another worker may run this execution now. Nothing may be reported."""
+    """The lease is lost, so another worker may be running the execution. No outcome may be reported."""
 
 
 def freeze_thread() -> None:
-    """Stop a thread of an abandoned handler for good, unless that would keep the process from ending."""
+    """Block an abandoned handler's thread forever, unless that would prevent the process from exiting."""
     thread = threading.current_thread()
     is_joined_at_exit = thread in getattr(sys.modules.get("concurrent.futures.thread"), "_threads_queues", ())
     if thread.daemon and not is_joined_at_exit:

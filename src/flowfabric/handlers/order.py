@@ -1,4 +1,4 @@
-"""The delivery order of one handler run, or of one try of a step, and how it differs from the stored one."""
+"""The event order of one handler run or one try of a step, and its differences from the stored order."""
 
 from __future__ import annotations
 
@@ -11,15 +11,15 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Iterable
 
 Change = tuple[int, int, list[Event]]
-"""A position in the stored order, how many events to remove there, and the events to put in their place."""
+"""An edit of the stored order: a position, the number of events to remove, and the events to insert."""
 
 
 class Store(Protocol):
-    """The journal's interface to a gate."""
+    """The part of the journal that a gate uses."""
 
     @property
     def is_strict(self) -> bool:
-        """Whether the stored order was made by this very code and attempt, so that no call may be missing."""
+        """Whether this same code and attempt produced the stored order, so that no call may be missing."""
 
     @property
     def is_ending(self) -> bool:
@@ -30,21 +30,21 @@ class Store(Protocol):
         """The latest reading of the store's clock."""
 
     def deadline(self, key: str) -> int | None:
-        """The recorded deadline of a timer; None if it has none."""
+        """Return a timer's recorded deadline, or None if it has none."""
 
     def hold_back(self, reason: str) -> NoReturn:
-        """Give the execution back until a worker has other code."""
+        """Release the execution until a worker with different code claims it."""
 
 
 class Order:
-    """The events that this run has delivered, and those that earlier runs delivered after them.
+    """The events that this run has delivered, and the stored events that it has yet to deliver.
 
     Attributes:
-        delivered: the events of this run.
+        delivered: the events that this run has delivered.
         ahead: the stored events that this run has not reached.
-        listed: the same, by key.
-        optional: the keys of the stored events that a run need not have, reached or not.
-        saved: how many of the delivered events are stored.
+        listed: the events in ``ahead``, by key.
+        optional: the keys of all stored events that a re-run may omit.
+        saved: the number of delivered events that are stored.
     """
 
     def __init__(self, stored: Iterable[Event] = ()) -> None:
@@ -54,7 +54,7 @@ class Order:
         self.optional = {event.key for event in self.ahead if event.flags & Flag.OPTIONAL}
         self.saved = 0
         self._replaced: list[Event] = []
-        """The stored events between those and ``ahead``."""
+        """The stored events between the saved ones and ``ahead``, which the next change replaces."""
 
     @property
     def is_saved(self) -> bool:
@@ -66,7 +66,7 @@ class Order:
         self.delivered.append(event)
 
     def follow(self) -> None:
-        """Append the next stored event."""
+        """Move the next stored event to the delivered events."""
         was_saved = self.is_saved
         self.delivered.append(self.skip())
         if was_saved:
@@ -74,26 +74,31 @@ class Order:
             self._replaced.clear()
 
     def skip(self) -> Event:
-        """Remove the next stored event."""
+        """Remove and return the next stored event."""
         event = self.ahead.popleft()
         self.listed.pop(event.key, None)
         self._replaced.append(event)
         return event
 
     def take_change(self) -> Change:
-        """The change that brings the stored order up to date. The caller has to store it."""
+        """Return the change that brings the stored order up to date. The caller must store the change."""
         change = self.saved, len(self._replaced), self.delivered[self.saved :]
         self.saved, self._replaced = len(self.delivered), []
         return change
 
     def cut(self, position: int, retried: Collection[str]) -> Change | None:
-        """The change for the end of a failed attempt; None if the stored order needs none.
+        """Return the change to store at the end of a failed attempt, or None if none is needed.
 
         Args:
-            position: of the first failure that is retried. The stored events from there on become hints.
-            retried: the keys of the calls and timers that the next attempt begins again.
+            position: the position of the first failure to be retried. Stored events from there on become
+                hints.
+            retried: the keys of the calls and timers that the next attempt starts again.
         """
         position = min(position, self.saved)
         rest = [*self.delivered[position : self.saved], *self._replaced, *self.ahead]
-        hints = [Event(one.key, one.flags | Flag.HINT, one.value) for one in rest if one.key not in retried]
+        hints = [
+            Event(event.key, event.flags | Flag.HINT, event.value)
+            for event in rest
+            if event.key not in retried
+        ]
         return None if hints == rest else (position, len(rest), hints)

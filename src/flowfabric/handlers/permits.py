@@ -1,7 +1,7 @@
-"""Advancing a permit of an ``asyncio.Semaphore`` to a branch that only repeats recorded calls.
+"""Lending an extra ``asyncio.Semaphore`` permit to a branch that only repeats recorded calls.
 
-To repeat its order, a run needs as many permits at once as the first run had. If the semaphore belongs to the
-process, several such runs would each hold some permits and wait for the others'.
+To reproduce its event order, a re-run needs as many simultaneous permits as the first run had. With a
+process-wide semaphore, several re-runs could each hold some permits and deadlock waiting for the rest.
 """
 
 from __future__ import annotations
@@ -16,10 +16,10 @@ from flowfabric.handlers.awaits import awaited_lock, waiting_task
 
 
 def advance_permit(task: asyncio.Task[Any]) -> bool:
-    """Let a task that waits at a semaphore pass. The next release repays the permit.
+    """Let a task that is waiting for a semaphore proceed. The next release repays the permit.
 
     Returns:
-        False if the task waits for anything else.
+        False if the task is not waiting for a semaphore.
     """
     semaphore: Any = awaited_lock(task)
     waiter: Any = getattr(waiting_task(task), "_fut_waiter", None)
@@ -29,7 +29,7 @@ def advance_permit(task: asyncio.Task[Any]) -> bool:
 
     def repaid(debt: asyncio.Future[Any]) -> None:
         waiters.remove(debt)
-        for _ in range(semaphore._value):  # others have queued up behind the debt
+        for _ in range(semaphore._value):  # wake the waiters that queued up after the debt
             semaphore._wake_up_next()
 
     waiters.appendleft(debt := task.get_loop().create_future())

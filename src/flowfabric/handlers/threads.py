@@ -1,7 +1,7 @@
-"""Running plain functions beside the event loop.
+"""Running sync functions in threads.
 
-Each call has a thread of its own, which ends with it. A pool would let a handler that hangs take
-a thread from those that come after it, and would keep the process alive until it returns.
+Each call gets its own thread, which ends with the call. With a pool, a hanging handler would take a thread
+away from later handlers, and would keep the process alive until it returned.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 R = TypeVar("R")
 
-_Answer = tuple[Any, BaseException | None]
+_Outcome = tuple[Any, BaseException | None]
 
 _handler_thread: contextvars.ContextVar[HandlerThread | None] = contextvars.ContextVar(
     "flowfabric_thread", default=None
@@ -32,24 +32,25 @@ _handler_thread: contextvars.ContextVar[HandlerThread | None] = contextvars.Cont
 
 
 async def run_in_thread(function: Callable[..., R], *args: Any, name: str) -> R:
-    """Call a function in a new thread and wait for it. Cancelling leaves the thread behind.
+    """Call a function in a new thread and return its result. Cancellation leaves the thread running.
 
     Raises:
-        BaseException: whatever the function raises.
+        BaseException: any exception that the function raises.
     """
-    answered, _ = _start_thread(function, *args, name=name)
-    result: R = _result(await asyncio.shield(answered))
+    finished, _ = _start_thread(function, *args, name=name)
+    result: R = _result(await asyncio.shield(finished))
     return result
 
 
 async def run_branch_in_thread(function: Callable[[], Any], *, is_beside: bool = False) -> Any:
-    """Have a new thread make the calls of the current branch: a member of a group, or one try of a step.
+    """Run the current branch, which is a group member or a try of a step, in a new thread.
 
-    Cancelling leaves the thread behind. The handler stays for a member, which ends at its next call.
+    Cancellation leaves the thread running. The handler waits for a member's thread, which stops at its next
+    call of ``task``.
 
     Args:
-        function: what the thread calls.
-        is_beside: whether other threads pass the same gate. They start one at a time.
+        function: the function to call in the thread.
+        is_beside: whether other threads share the gate. Such threads start one at a time.
     """
     branch = current_branch()
     assert branch is not None
@@ -67,7 +68,7 @@ async def run_branch_in_thread(function: Callable[[], Any], *, is_beside: bool =
     def hand_back(_: object) -> None:
         branch.caller = caller
         run.threads.discard(branch)
-        if gate.threads.get(ident) is watch:  # a new thread may have its number by now
+        if gate.threads.get(ident) is watch:  # a new thread may have reused the id
             del gate.threads[ident]
         if is_beside:
             gate.remove_branch(branch.path, branch.path)
@@ -75,20 +76,20 @@ async def run_branch_in_thread(function: Callable[[], Any], *, is_beside: bool =
         ended.wake()
         gate.wake()
 
-    answered, ident = _start_thread(take_over, name=f"flowfabric-branch {branch.path}")
+    finished, ident = _start_thread(take_over, name=f"flowfabric-branch {branch.path}")
     watch = gate.threads[ident] = ThreadWatch(ident, reports_end=True)
-    answered.add_done_callback(hand_back)
+    finished.add_done_callback(hand_back)
     run.threads.add(branch)
     try:
         await ended
     finally:
         if not branch.is_member:
             run.threads.discard(branch)
-    return _result(answered.result())
+    return _result(finished.result())
 
 
 async def uninterrupted(coroutine: Coroutine[Any, Any, R]) -> R:
-    """Await a coroutine to its end, in a task of its own. A cancellation meanwhile has no effect on it."""
+    """Run a coroutine to completion in its own task, ignoring any cancellation of the caller."""
     return await _despite_cancellation(asyncio.ensure_future(coroutine))
 
 
@@ -102,13 +103,13 @@ async def _despite_cancellation(future: asyncio.Future[R]) -> R:
 
 
 class CallingThread:
-    """A thread of a plain handler while it waits for the event loop to carry out one of its calls.
+    """A sync handler's thread while it waits for the event loop to execute one of its calls.
 
-    The loop hands the functions of steps back to it, since their connections may belong to this thread.
+    The loop passes step functions back to this thread, since they may use connections that are bound to it.
 
     Args:
-        run: the run of the handler.
-        root: its branch, which stands in for that of a thread that the handler has started itself.
+        run: the handler run.
+        root: the run's root branch, used as the parent branch in a thread started by the handler itself.
     """
 
     def __init__(self, run: HandlerRun, root: Branch) -> None:
@@ -122,7 +123,7 @@ class CallingThread:
             self._branch = Branch(run, parent.path, None if parent.is_calling else NOBODY, parent)
 
     def call(self, make: Callable[[CallingThread], Awaitable[R]]) -> R:
-        """Have the event loop await something as a part of this thread's branch, and return its result."""
+        """Await ``make(self)`` in the event loop as part of this thread's branch, and return the result."""
         self._run.loop.call_soon_threadsafe(self._start, make)
         while not isinstance(item := self._inbox.get(), asyncio.Task):
             item()
@@ -130,7 +131,7 @@ class CallingThread:
         return result
 
     async def invoke(self, function: Callable[[], Any]) -> Any:
-        """Call a step's function in the thread. A thread cannot be cancelled, so this waits for its end."""
+        """Call a step's function in the thread and wait for it, since a thread cannot be cancelled."""
         branch = current_branch()
         assert branch is not None
         run, caller = self._run, branch.caller
@@ -143,13 +144,13 @@ class CallingThread:
                 active_branch.reset(tokens[0])
                 current_call.reset(tokens[1])
 
-        job, answered = _job(None, call)
+        job, finished = _job(None, call)
         branch.caller = self._ident
         run.waiting.subtract(self._ident)
         run.threads.add(branch)
         self._inbox.put(job)
         try:
-            return _result(await _despite_cancellation(answered))
+            return _result(await _despite_cancellation(finished))
         finally:
             branch.caller = caller
             run.waiting[self._ident] += 1
@@ -179,7 +180,7 @@ class CallingThread:
             )
             self._inbox.put(task)
             if not task.cancelled():
-                task.exception()  # the thread raises it
+                task.exception()  # marks it as retrieved; the thread raises it
 
         task: asyncio.Task[Any] = run.loop.create_task(BranchCoroutine(carry_out(), branch, is_beside=False))
         task.add_done_callback(hand_back)
@@ -189,9 +190,9 @@ class CallingThread:
 
 
 class HandlerThread:
-    """One thread for a plain handler and its plain providers, since a connection may belong to its thread.
+    """A thread shared by a sync handler and its sync providers, since connections may be bound to a thread.
 
-    Inside of its block it is taken instead of a new thread whenever it is free.
+    Inside the ``with`` block, this thread is used instead of a new thread whenever it is free.
     """
 
     def __init__(self, name: str) -> None:
@@ -214,12 +215,12 @@ class HandlerThread:
         self.is_closed = True
 
     async def run(self, function: Callable[[], Any]) -> Any:
-        """Open or close a provider. Behind a handler that was stopped and runs on, nobody waits for that."""
-        job, answered = _job(self._context, function)
+        """Open or close a provider in the thread, without waiting if a stopped handler still occupies it."""
+        job, finished = _job(self._context, function)
         self._jobs.put(job)
-        return None if self.is_busy else _result(await answered)
+        return None if self.is_busy else _result(await finished)
 
-    def start(self, function: Callable[..., Any], *args: Any) -> asyncio.Future[_Answer]:
+    def start(self, function: Callable[..., Any], *args: Any) -> asyncio.Future[_Outcome]:
         """Call a function in the caller's context, with the context variables that providers have set."""
 
         def call() -> Any:
@@ -232,57 +233,62 @@ class HandlerThread:
                 self.is_busy = False
 
         self.is_busy = True
-        job, answered = _job(contextvars.copy_context(), call)
+        job, finished = _job(contextvars.copy_context(), call)
         self._jobs.put(job)
-        return answered
+        return finished
 
     def _work(self) -> None:
         while job := self._jobs.get():
             job()
 
 
-def _start_thread(function: Callable[..., Any], *args: Any, name: str) -> tuple[asyncio.Future[_Answer], int]:
-    """Returns where the function's answer arrives, and the number of its thread."""
-    branch, own = current_branch(), _handler_thread.get()
-    if own is not None and not (own.is_busy or own.is_closed):
-        answered, thread = own.start(function, *args), own.thread
+def _start_thread(
+    function: Callable[..., Any], *args: Any, name: str
+) -> tuple[asyncio.Future[_Outcome], int]:
+    """Call a function in a thread, and return a future for the outcome and the thread's id."""
+    branch, shared = current_branch(), _handler_thread.get()
+    if shared is not None and not (shared.is_busy or shared.is_closed):
+        finished, thread = shared.start(function, *args), shared.thread
     else:
-        job, answered = _job(contextvars.copy_context(), function, *args)
+        job, finished = _job(contextvars.copy_context(), function, *args)
         thread = threading.Thread(target=job, name=name, daemon=True)
         thread.start()
     if branch is not None:
         ended = branch.run.add_thread()
-        answered.add_done_callback(lambda _: ended(), context=contextvars.Context())
+        finished.add_done_callback(lambda _: ended(), context=contextvars.Context())
     assert thread.ident is not None
-    return answered, thread.ident
+    return finished, thread.ident
 
 
 def _job(
     context: contextvars.Context | None, function: Callable[..., Any], *args: Any
-) -> tuple[Callable[[], None], asyncio.Future[_Answer]]:
-    """What a thread has to call, and where its answer arrives. Without a context it is the thread's own."""
+) -> tuple[Callable[[], None], asyncio.Future[_Outcome]]:
+    """Return a callable for a thread to run, and a future for its outcome.
+
+    If ``context`` is None, the function runs in the thread's own context.
+    """
     loop = asyncio.get_running_loop()
-    answered: asyncio.Future[_Answer] = loop.create_future()
+    finished: asyncio.Future[_Outcome] = loop.create_future()
 
     def run() -> None:
-        answer: _Answer
+        outcome: _Outcome
         try:
-            answer = function(*args) if context is None else context.run(function, *args), None
-        except BaseException as error:  # noqa: BLE001 - it is raised again where the caller waits
-            answer = None, error
+            outcome = function(*args) if context is None else context.run(function, *args), None
+        except BaseException as error:  # noqa: BLE001 - the waiting caller re-raises it
+            outcome = None, error
         if not loop.is_closed():
-            loop.call_soon_threadsafe(_answer, answered, answer)
+            loop.call_soon_threadsafe(_resolve, finished, outcome)
 
-    return run, answered
+    return run, finished
 
 
-def _result(answer: _Answer) -> Any:
-    value, error = answer
+def _result(outcome: _Outcome) -> Any:
+    value, error = outcome
     if error is not None:
         raise error
     return value
 
 
-def _answer(answered: asyncio.Future[_Answer], answer: _Answer) -> None:
-    if not answered.done():
-        answered.set_result(answer)
+def _resolve(finished: asyncio.Future[_Outcome], outcome: _Outcome) -> None:
+    if not finished.done():
+        finished.set_result(outcome)
