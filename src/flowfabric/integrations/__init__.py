@@ -1,1 +1,1 @@
-"""Integrations with other frameworks. Each module needs the extra of its name."""
+"""Integrations with other frameworks. Each module requires the package extra of the same name."""

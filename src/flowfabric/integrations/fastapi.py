@@ -1,6 +1,6 @@
 """FastAPI and Starlette: a lifespan, a dependency, an event stream and error responses.
 
-FastAPI itself is not imported, so plain Starlette apps can use them too.
+FastAPI itself is not imported, so this module also works in plain Starlette apps.
 """
 
 import logging
@@ -26,12 +26,12 @@ log = logging.getLogger("flowfabric")
 def lifespan(
     ff: FlowFabric, *, worker: bool = False, **worker_options: Any
 ) -> Callable[[object], AbstractAsyncContextManager[None]]:
-    """Start and stop ``ff`` with the web app: ``FastAPI(lifespan=lifespan(ff))``.
+    """Return a lifespan that starts and stops ``ff`` with the web app: ``FastAPI(lifespan=lifespan(ff))``.
 
     Args:
-        ff: the app whose store is opened.
-        worker: also run its handlers in the web process, and drain them at shutdown.
-        worker_options: see ``WorkerOptions``.
+        ff: the FlowFabric app to start.
+        worker: whether to also run a worker in the web process, which drains at shutdown.
+        worker_options: options for the worker; see ``WorkerOptions``.
     """
     if worker_options and not worker:
         raise TypeError(f"{', '.join(worker_options)} would configure a worker; add worker=True")
@@ -45,9 +45,9 @@ def lifespan(
 
 
 def find_run(ff: FlowFabric) -> Callable[[str], Awaitable[Run[Any]]]:
-    """A dependency that gives the run named by the parameter ``execution_id``, or answers 404.
+    """Return a dependency that looks up the run named by the ``execution_id`` parameter, or responds 404.
 
-    It finds every run of the namespace: checking that the user may see this one is up to the route.
+    The dependency finds any run in the namespace. The route must check that the user may see the run.
     """
 
     async def dependency(execution_id: str) -> Run[Any]:
@@ -62,9 +62,9 @@ def find_run(ff: FlowFabric) -> Callable[[str], Awaitable[Run[Any]]]:
 
 
 def event_stream(request: Request, run: Run[Any]) -> Response:
-    """The updates of a run as server-sent events, from the request's ``Last-Event-ID`` on.
+    """Stream a run's updates as server-sent events, resuming after the request's ``Last-Event-ID``.
 
-    A browser that reconnects after the run's end gets 204, which makes its ``EventSource`` stop.
+    A browser that reconnects after the run has ended gets 204, which stops its ``EventSource``.
     """
     cursor = request.headers.get("last-event-id") or None
     if cursor == END:
@@ -77,9 +77,9 @@ def event_stream(request: Request, run: Run[Any]) -> Response:
 
 
 async def error_response(request: Request, error: Exception) -> Response:
-    """An exception handler for ``FlowFabricError`` that answers with the server's statuses and JSON.
+    """Handle a ``FlowFabricError`` with the status code and JSON body that the FlowFabric server uses.
 
-    The details of a store fault go to the log, not to the client.
+    The details of a store failure are logged, not sent to the client.
     """
     if not isinstance(error, errors.FlowFabricError):
         raise error

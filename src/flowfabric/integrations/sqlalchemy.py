@@ -29,20 +29,20 @@ def within(ff: FlowFabric | sync.FlowFabric, session: Session | scoped_session[A
 
 
 def within(ff: FlowFabric | sync.FlowFabric, session: Any) -> Any:
-    """``ff.within`` for the current transaction of a session; await it for an ``AsyncSession``.
+    """Return ``ff.within`` for a session's current transaction. Await the result for an ``AsyncSession``.
 
-    A scoped session stands for that of the current scope.
-    The session is flushed first, so new rows have their ids and hold their locks before anything is
-    submitted. Do not keep the result beyond the transaction: its connection returns to the pool.
+    For a scoped session, the session of the current scope is used. The session is flushed first, so new
+    rows have their ids and hold their locks before anything is submitted. Do not use the result after the
+    transaction has ended, because its connection returns to the pool.
 
     Raises:
-        UnusableConnection: the session's driver cannot reach the store.
+        UnusableConnection: the session's driver cannot be used with the store.
     """
 
-    def join(blocking: Session) -> Any:
-        blocking.flush()
-        connection = blocking.connection()
-        if connection.dialect.driver == "asyncpg":  # its adapter sends BEGIN only with a statement
+    def join(sync_session: Session) -> Any:
+        sync_session.flush()
+        connection = sync_session.connection()
+        if connection.dialect.driver == "asyncpg":  # its adapter defers BEGIN until the first statement
             connection.exec_driver_sql("SELECT 1")
         driver_connection: Any = connection.connection.driver_connection
         return ff.within(driver_connection)

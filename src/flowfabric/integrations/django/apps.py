@@ -1,10 +1,10 @@
-"""The entry for ``INSTALLED_APPS``."""
+"""The Django app configuration, for ``INSTALLED_APPS``."""
 
 from django.apps import AppConfig
 
 
 class FlowFabricConfig(AppConfig):
-    """Brings the management command. There are no models and no migrations."""
+    """The app that provides the ``flowfabric_worker`` command. It has no models or migrations."""
 
     name = "flowfabric.integrations.django"
     label = "flowfabric"

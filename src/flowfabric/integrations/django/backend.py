@@ -1,6 +1,6 @@
-"""The backend of Django's Tasks framework. Each task is a handler named by its import path.
+"""A backend for Django's Tasks framework. Each task becomes a handler named by its import path.
 
-Workers run only tasks that their own code has declared: no name from the store is ever imported.
+Workers run only tasks that their own code has declared. A name read from the store is never imported.
 """
 
 from __future__ import annotations
@@ -52,28 +52,28 @@ class Options(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     retries: int | None = None
 
 
-class Call(TypedDict):
+class TaskArguments(TypedDict):
     """The input of a task's execution."""
 
     args: list[Any]
     kwargs: dict[str, Any]
 
 
-# Django makes a backend object for each thread. These are shared, so that a process opens a store once.
+# Django creates a backend object per thread. These globals are shared, so a process opens each store once.
 _apps: Final[dict[tuple[str, Options], FlowFabric]] = {}
 _started: Final[set[FlowFabric]] = set()
 _tasks: Final[dict[str, base.Task]] = {}
 _lock: Final = threading.RLock()
 
 _unjournalled: Final = engine_code()
-"""Django's tasks have no steps: a retry repeats all their calls, and a wait must not run them again."""
+"""Disables journalling. Django tasks have no steps: a retry repeats all calls, and a wait must not."""
 
 
 class FlowFabricBackend(BaseTaskBackend):
-    """Runs Django's tasks as executions; ``docs/integrations.md`` lists its ``OPTIONS``.
+    """A task backend that runs Django tasks as executions. ``docs/integrations.md`` lists its ``OPTIONS``.
 
     Attributes:
-        ff: the ``flowfabric.sync.FlowFabric`` that has the tasks as handlers.
+        ff: the ``flowfabric.sync.FlowFabric`` on which the tasks are registered as handlers.
     """
 
     supports_async_task = supports_defer = supports_get_result = supports_priority = True
@@ -92,7 +92,7 @@ class FlowFabricBackend(BaseTaskBackend):
         self.ff = _apps.setdefault((alias, options), app)
 
     def started(self) -> FlowFabric:
-        """The app with its store open. It is opened at the first use, and so after a web server's fork."""
+        """Return the app, opening its store on first use, which is after a web server has forked."""
         with _lock:
             if self.ff not in _started:
                 self.ff.start(scanners=False)
@@ -100,14 +100,14 @@ class FlowFabricBackend(BaseTaskBackend):
         return self.ff
 
     def stop(self) -> None:
-        """Undo ``started``. Web processes need not: what they have enqueued is committed already."""
+        """Close the store. This is optional in web processes, whose enqueued tasks are already committed."""
         with _lock:
             if self.ff in _started:
                 _started.remove(self.ff)
                 self.ff.stop()
 
     def validate_task(self, task: base.Task) -> None:
-        """Check a task and register its handler. Django calls this where the task is declared."""
+        """Validate a task and register its handler. Django calls this when the task is declared."""
         super().validate_task(task)
         with _lock:
             _tasks.setdefault(task.module_path, task)
@@ -116,7 +116,7 @@ class FlowFabricBackend(BaseTaskBackend):
                 self.ff.handler(name=task.module_path, lane=task.queue_name, retries=retries)(self._run)
 
     def enqueue(self, task: base.Task, args: Any, kwargs: dict[str, Any]) -> base.TaskResult:
-        """Submit a task. Inside ``transaction.atomic`` it is submitted only if that commits."""
+        """Submit a task. Inside ``transaction.atomic``, it is submitted only if the transaction commits."""
         self.validate_task(task)
         now = timezone.now()
         result = base.TaskResult(
@@ -133,7 +133,7 @@ class FlowFabricBackend(BaseTaskBackend):
             errors=[],
             worker_ids=[],
         )
-        call = Call(args=result.args, kwargs=result.kwargs)
+        call = TaskArguments(args=result.args, kwargs=result.kwargs)
         options = SubmitOptions(
             execution_id=result.id,
             lane=task.queue_name,
@@ -152,7 +152,10 @@ class FlowFabricBackend(BaseTaskBackend):
 
     @_unjournalled
     def get_result(self, result_id: str) -> base.TaskResult:
-        """Read a task's state, errors and return value, for as long as its execution is retained."""
+        """Return a task's state, errors and return value.
+
+        They are available while its execution is retained.
+        """
         ff = self.started()
         try:
             view = ff.run(result_id).view()
@@ -180,18 +183,20 @@ class FlowFabricBackend(BaseTaskBackend):
             started_at=_datetime(attempts[0].started_at if attempts else None),
             last_attempted_at=_datetime(attempts[-1].started_at if attempts else None),
             finished_at=_datetime(view.completed_at),
-            **decode_value(payload, JSON, Call),
+            **decode_value(payload, JSON, TaskArguments),
             backend=self.alias,
             errors=[
-                _error(one.failure_reason, one.failure_traceback) for one in attempts if one.failure_traceback
+                _error(attempt.failure_reason, attempt.failure_traceback)
+                for attempt in attempts
+                if attempt.failure_traceback
             ],
-            worker_ids=[one.worker_instance_id for one in attempts],
+            worker_ids=[attempt.worker_instance_id for attempt in attempts],
         )
         return _with_value(result, decoded_result(view, Any))
 
     @_unjournalled
-    def _run(self, task: SyncTask, call: Call) -> Any:
-        """The handler of every task. Database connections are treated as around a request."""
+    def _run(self, task: SyncTask, call: TaskArguments) -> Any:
+        """Run a Django task. Old database connections are closed before and after, as for a request."""
         result = self.get_result(task.execution_id)
         context = [base.TaskContext(task_result=result)] if result.task.takes_context else []
 
@@ -214,13 +219,10 @@ class FlowFabricBackend(BaseTaskBackend):
             close_old_connections()
 
 
-def _require_submittable(namespace: str, kind: str, call: Call, options: SubmitOptions) -> None:
-    """Refuse a task while its transaction can still roll back.
-
-    An error after the commit would also make Django drop the tasks that were enqueued after this one.
-    """
+def _require_submittable(namespace: str, kind: str, call: TaskArguments, options: SubmitOptions) -> None:
+    """Validate a submission while its transaction can still roll back."""
     require_options(options)
-    payload, encoding = encode_value(call, Call)
+    payload, encoding = encode_value(call, TaskArguments)
     check(
         CreateExecutionArgs(
             execution_id=options["execution_id"] or "",
@@ -236,16 +238,16 @@ def _require_submittable(namespace: str, kind: str, call: Call, options: SubmitO
 
 
 def _with_value(result: base.TaskResult, value: Any) -> base.TaskResult:
-    object.__setattr__(result, "_return_value", value)  # Django offers backends no other way
+    object.__setattr__(result, "_return_value", value)  # Django has no public way for a backend to set it
     return result
 
 
 def _error(reason: str, trace: str) -> base.TaskError:
-    """A reason starts with the exception's class, as the last line of a traceback does."""
+    """Build a ``TaskError`` from a failure reason, which starts with the exception's class name."""
     name = reason.split(maxsplit=1)[0].removesuffix(":")
     return base.TaskError(exception_class_path=name if "." in name else f"builtins.{name}", traceback=trace)
 
 
 def _datetime(instant_ms: int | None) -> datetime | None:
-    """With a zone or without, as ``USE_TZ`` says."""
+    """Convert milliseconds to a datetime, which is timezone-aware if ``USE_TZ`` is set."""
     return None if instant_ms is None else datetime.fromtimestamp(instant_ms / 1_000, timezone.now().tzinfo)

@@ -1,4 +1,4 @@
-"""Approvals of tool calls."""
+"""Asking people to approve an agent's tool calls."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from flowfabric.integrations.pydantic_ai.context import current_context
 from flowfabric.integrations.pydantic_ai.streaming import emit_text
 
 ITEM_CHARS: Final = 8
-"""A shortened list or object keeps one item for so many characters that a shortened text keeps."""
+"""When arguments are shortened, collections keep one item per this many characters that strings keep."""
 
 _ARGUMENTS: Final = uuid.UUID("5d0f6c1b-8f0b-4a55-9a7e-3c1f0e6b2d94")
 
 
 async def wait_for_approvals(requests: DeferredToolRequests) -> DeferredToolResults:
-    """Ask for the approval of all tool calls of a response at once, and wait for every decision."""
+    """Request approval for all tool calls of a response at once, and wait for every decision."""
     context, calls = current_context(), requests.approvals
 
     async def decide(call: ToolCallPart) -> bool | ToolDenied:
@@ -42,12 +42,12 @@ async def wait_for_approvals(requests: DeferredToolRequests) -> DeferredToolResu
 
 
 async def _question(tool: str, arguments: dict[str, Any]) -> str:
-    """The question about a call. Arguments that do not fit into it are emitted in full."""
+    """Return the approval question for a tool call. Arguments too long for it are emitted as frames."""
     whole = _json(arguments)
     if len(question := f"Call {tool} with {whole}?") <= TEXT_CHARS_MAX:
         return question
 
-    # A digest, so that calls which differ only in what is left out have different questions.
+    # The digest gives different questions to calls that differ only in the omitted part.
     digest, task = uuid.uuid5(_ARGUMENTS, whole).hex, current_context().task
     await task.step(f"{tool} arguments", emit_text, task, "tool_arguments", whole, digest)
     notice = (
@@ -61,7 +61,7 @@ async def _question(tool: str, arguments: dict[str, Any]) -> str:
 
 
 def _shortened(value: Any, limit: int) -> Any:
-    """Cut the long texts, lists and objects in a value, so that they hide none of the short ones.
+    """Truncate the long strings, lists and dicts in a value, so that the short ones stay visible.
 
     >>> _shortened({"body": "x" * 99, "to": ["ada", "bob", "eve"]}, 16)
     {'body': 'xxxxxxxxxxxxxxxx[83 more characters]', 'to': ['ada', 'bob', '[1 more items]']}

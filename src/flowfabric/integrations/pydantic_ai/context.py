@@ -1,14 +1,14 @@
-"""The handler that an agent runs in, and the branches in which the agent's calls are journalled.
+"""The handler context of a running agent, and the branches in which the agent's calls are journalled.
 
-An agent is handler code. Its asyncio tasks pass the gate like any others, but they change with the library's
-version, so they appear in no journal name:
+An agent is handler code, so its asyncio tasks pass the gate like any others. Those tasks change between
+versions of Pydantic AI, so they do not appear in journal names:
 
-- Model requests are in the branch that runs the agent.
-- A tool call is a branch, named after the tool and the call's position among that tool's in the response.
-- Store formats 1 and 2 have no such branches. In their executions tools run one at a time, as they did.
+- Model requests belong to the branch that runs the agent.
+- Each tool call is a branch, named after the tool and its index among the response's calls of that tool.
+- Store formats 1 and 2 have no such branches. In their executions, tools still run one at a time.
 """
 
-# ruff: noqa: SLF001 - the integration is a part of the engine
+# ruff: noqa: SLF001 - the integration uses the task's internals
 
 from __future__ import annotations
 
@@ -28,12 +28,12 @@ from flowfabric.task import Task
 
 @dataclass(frozen=True, kw_only=True)
 class AgentContext:
-    """The arguments of ``run_agent``. An agent that a tool delegates to inherits them.
+    """The arguments of ``run_agent``. An agent that is called from a tool inherits them.
 
     Attributes:
-        output_type: the one that this call gives the agent, if any.
-        tool_call: the ids of the agent run and of the tool call whose branch this code is in.
-        is_in_step: whether this code is in a step that the agent of ``run_agent`` has begun.
+        output_type: the ``output_type`` passed to ``run_agent``, if any.
+        tool_call: the agent run id and tool call id of the current tool call branch.
+        is_in_step: whether the current code runs in a step started by the agent of ``run_agent``.
     """
 
     task: Task
@@ -45,7 +45,7 @@ class AgentContext:
 
     @property
     def has_old_names(self) -> bool:
-        """Whether the execution began under store format 1 or 2."""
+        """Whether the execution started under store format 1 or 2."""
         return self.task._run.has_old_names
 
 
@@ -53,13 +53,16 @@ _context: Final[ContextVar[AgentContext | None]] = ContextVar("flowfabric_agent"
 
 
 def find_context() -> AgentContext | None:
-    """None outside ``run_agent``, and in the event loop of another thread, which cannot call the task."""
+    """Return the current context, or None outside ``run_agent``.
+
+    The result is also None in another thread's event loop, which cannot call the task.
+    """
     context, loop = _context.get(), running_loop()
     return context if context is not None and loop in (None, context.task._run.loop) else None
 
 
 def current_context() -> AgentContext:
-    """The context of code that only runs below ``run_agent``."""
+    """Return the current context. The caller must be running inside ``run_agent``."""
     context = _context.get()
     assert context is not None
     return context
@@ -67,27 +70,27 @@ def current_context() -> AgentContext:
 
 @contextmanager
 def using(context: AgentContext) -> Iterator[None]:
-    """Make a context the current one."""
+    """Make ``context`` the current agent context for the duration of the block."""
     token = _context.set(context)
     try:
         yield
     finally:
-        with suppress(ValueError):  # the garbage collector closes a coroutine in any context
+        with suppress(ValueError):  # the garbage collector may close a coroutine in another context
             _context.reset(token)
 
 
 def agent_branch(label: str = "") -> AbstractContextManager[None]:
-    """Let Pydantic AI's tasks share the current branch, or the next one with a label below it."""
+    """Run Pydantic AI's tasks in the current branch, or in a new child branch if ``label`` is given."""
     parent = current_context().task._journal.branch()
     return framework_branch(parent, parent.path_below(label) if label else parent.path, _is_agent_loop)
 
 
 @contextmanager
 def tool_call_branch(ctx: RunContext[Any] | None) -> Iterator[bool]:
-    """Enter the branch of the model's tool call that ``ctx`` is about. Yields whether there is a new one.
+    """Enter the branch of the tool call that ``ctx`` describes, and yield whether a new branch was entered.
 
-    Threads, as those of plain hooks, may change the order in which concurrent calls begin. They cannot change
-    the position in the recorded response.
+    The branch is named by the call's position in the recorded response. The order in which concurrent calls
+    start would not be stable, because threads, such as those of sync hooks, can change it.
     """
     context = current_context()
     position = None if ctx is None or context.has_old_names else _position_of_call(ctx)
@@ -103,10 +106,12 @@ def tool_call_branch(ctx: RunContext[Any] | None) -> Iterator[bool]:
 
 
 def _position_of_call(ctx: RunContext[Any]) -> str | None:
-    """Such as ``price/1`` for the second call of ``price``; None unless the model has made the call."""
+    """Return a name such as ``price/1`` for the second call of ``price``, or None if not a model's call."""
     if ctx.tool_call_id is None:
         return None
-    response = next((one for one in reversed(ctx.messages) if isinstance(one, ModelResponse)), None)
+    response = next(
+        (message for message in reversed(ctx.messages) if isinstance(message, ModelResponse)), None
+    )
     names: list[str] = []
     for call in response.tool_calls if response else ():
         if call.tool_call_id == ctx.tool_call_id:
@@ -116,6 +121,6 @@ def _position_of_call(ctx: RunContext[Any]) -> str | None:
 
 
 def _is_agent_loop(module: str) -> bool:
-    """Models are left out: the events that they wait at are set by I/O."""
+    """Return whether a module is part of the agent loop. Model modules are not: they wait for I/O."""
     is_library = module.partition(".")[0] in ("pydantic_ai", "pydantic_graph")
     return is_library and not module.startswith("pydantic_ai.models.")

@@ -1,6 +1,6 @@
-"""Running an agent in a handler, and the capability through which Pydantic AI reaches the journal."""
+"""Running an agent in a handler, and the capability that connects Pydantic AI to the journal."""
 
-# ruff: noqa: SLF001 - the integration is a part of the engine
+# ruff: noqa: SLF001 - the integration uses the task's internals
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ from flowfabric.task import SyncTask, Task
 T = TypeVar("T")
 
 _running_calls: Final[ContextVar[list[Join]]] = ContextVar("flowfabric_tool_calls")
-"""The tool calls of the current agent run that have begun and not ended."""
+"""The tool calls in progress in the current agent run."""
 
 
 async def run_agent(
@@ -59,21 +59,21 @@ async def run_agent(
     approval: Mapping[str, Any] | None = None,
     **options: Any,
 ) -> AgentRunResult[T]:
-    """Run an agent in a handler. When the handler runs again, finished calls come from its journal.
+    """Run an agent durably in a handler. In a re-run, finished calls are answered from the journal.
 
-    The tool calls of one response run concurrently. Each call of a tool that requires approval becomes an
-    approval named after the tool. A refusal goes back to the model.
+    The tool calls of one response run concurrently. Each call of a tool that requires approval waits for an
+    approval named after the tool. A refusal is returned to the model.
 
     Args:
-        task: the handler's; ``task.with_options(retries=3)`` retries each model request and tool call,
-            unless the error would only come again. A plain handler calls ``asyncio.run(run_agent(...))``.
-        agent: one with the capability ``FlowFabricDurability``.
+        task: the handler's task. ``task.with_options(retries=3)`` retries each model request and tool call,
+            unless the error is permanent. A sync handler calls ``asyncio.run(run_agent(...))``.
+        agent: an agent with the ``FlowFabricDurability`` capability.
         prompt: the user prompt.
-        reserve_tokens: reserve so many ``tokens`` of the execution's budgets and limits before each
-            model request, and settle with what the response has used. A request that broke off, or whose
-            response has no usage, counts as reserved.
-        approval: options of ``Task.wait_for_approval``, such as ``of`` and ``timeout``.
-        options: for ``Agent.run``.
+        reserve_tokens: how many ``tokens`` to reserve in the execution's budgets and limits before each model
+            request. The reservation is settled with the response's usage. It counts in full if the request is
+            interrupted or the response reports no usage.
+        approval: options for ``Task.wait_for_approval``, such as ``of`` and ``timeout``.
+        options: keyword arguments for ``Agent.run``.
 
     Raises:
         TypeError: the agent lacks the capability, or an async handler runs it in another event loop.
@@ -100,9 +100,9 @@ async def run_agent(
 
 
 class FlowFabricDurability(BaseDurabilityCapability[Any]):
-    """The capability that lets ``run_agent`` record an agent's calls. Elsewhere it changes nothing.
+    """The capability that lets ``run_agent`` record an agent's calls. It has no effect outside ``run_agent``.
 
-    Steps are named after the agent and its tools, so rename those as carefully as steps.
+    Steps are named after the agent and its tools, so renaming an agent or a tool renames steps.
     """
 
     engine_spec = DurabilityEngineSpec(
@@ -117,16 +117,16 @@ class FlowFabricDurability(BaseDurabilityCapability[Any]):
 
     @property
     def in_durable_context(self) -> bool:
-        """Whether this code runs below ``run_agent``."""
+        """Whether the current code runs inside ``run_agent``."""
         return find_context() is not None
 
     def get_durable_operation_backend(self) -> JournalCallableOperationBackend[None]:
-        """What Pydantic AI hands its calls to."""
+        """Return the backend that runs Pydantic AI's durable operations as steps."""
         config = RoleBasedOperationConfig(model=None, event=None, capability=None, tool=None)
         return StepBackend(agent_name=self.name, default_model_id=self.default_model_id, config=config)
 
     async def wrap_run(self, ctx: RunContext[Any], *, handler: WrapRunHandler) -> AgentRunResult[Any]:
-        """Prepare one agent run, which may be that of an agent that a tool delegates to."""
+        """Prepare an agent run, including the run of an agent that is called from a tool."""
         with ExitStack() as stack:
             if (context := find_context()) is not None:
                 _running_calls.set([])
@@ -143,15 +143,15 @@ class FlowFabricDurability(BaseDurabilityCapability[Any]):
             return await super().wrap_tool_execute(ctx, args=args, handler=handler, **call)
         with tool_call_branch(ctx) as is_concurrent:
             running = _running_calls.get() if is_concurrent else []
-            running.append(own := Join())
+            running.append(finished := Join())
             try:
                 try:
                     return await super().wrap_tool_execute(ctx, args=args, handler=handler, **call)
                 finally:
-                    running.remove(own)
-                    own.wake()
+                    running.remove(finished)
+                    finished.wake()
             except Exception:
-                # Pydantic AI would cancel them in the middle of their steps, and a retry would repeat those.
+                # Pydantic AI would cancel the other calls in mid-step, and a retry would repeat those steps.
                 with suppress(TimeoutError):
                     async with asyncio.timeout(GRACE_S if running else None):
                         while running:
@@ -166,7 +166,7 @@ class FlowFabricDurability(BaseDurabilityCapability[Any]):
         output: Any,
         handler: WrapOutputProcessHandler,
     ) -> Any:
-        """Run the output's function and validators as one step."""
+        """Run the output function and the output validators as one step."""
         process = partial(
             super().wrap_output_process, ctx, output_context=output_context, output=output, handler=handler
         )
@@ -175,7 +175,7 @@ class FlowFabricDurability(BaseDurabilityCapability[Any]):
         return await process_in_step(f"{self.name}__output", ctx, output_context, process)
 
     def get_wrapper_toolset(self, toolset: AbstractToolset[Any]) -> AbstractToolset[Any] | None:
-        """The toolset with its calls as steps."""
+        """Return a wrapper of the toolset that runs its calls as steps."""
         durable = super().get_wrapper_toolset(toolset)
         return _Connections(durable or toolset) if self.in_durable_context else durable
 
@@ -188,20 +188,20 @@ class FlowFabricDurability(BaseDurabilityCapability[Any]):
     async def durable_sleep(self, seconds: float) -> None:
         """Wait between two model requests, such as polls of a batch job, without holding a worker."""
         context = current_context()
-        if context.has_old_names:  # its journal has the requests, and no sleeps between them
+        if context.has_old_names:  # old journals have no sleeps between the requests
             await asyncio.sleep(seconds)
         else:
             await context.task.sleep(max(seconds, 0), f"{self.name}__sleep")
 
     def external_event_waiter(self) -> ExternalEventWaiter:
-        """What makes ``wait_for_external_event`` durable; see ``resolve_external_event``."""
+        """Return the waiter for ``wait_for_external_event``; see ``resolve_external_event``."""
         return SignalWaiter()
 
 
 class _Connections(WrapperToolset[Any]):
-    """The tasks that toolsets start for their connections, as to an MCP server, are no handler code.
+    """A wrapper that runs a toolset's connection tasks, such as an MCP client's, as engine code.
 
-    They are always at work, so they would keep a waiting handler on its worker.
+    These tasks are always busy. As handler code, they would keep a waiting handler on its worker.
     """
 
     async def __aenter__(self) -> Self:

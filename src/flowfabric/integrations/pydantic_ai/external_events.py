@@ -1,6 +1,6 @@
-"""Pydantic AI's waits for external events, as waits for signals at published waitpoints."""
+"""Pydantic AI's external events, implemented as signals to published waitpoints."""
 
-# ruff: noqa: SLF001 - the integration is a part of the engine
+# ruff: noqa: SLF001 - the integration uses the task's internals
 
 from __future__ import annotations
 
@@ -29,15 +29,15 @@ if TYPE_CHECKING:
     from flowfabric.task.signals import PublishedWaitpoint
 
 PREFIX: Final = "ff_"
-"""Logs mask tokens that begin like this."""
+"""The prefix of resume tokens. Tokens with this prefix are masked in logs."""
 RESOLVED: Final = "external_event"
 FAILED: Final = "external_event_failure"
-"""The source type of a signal whose payload is the reason why no answer comes."""
+"""The source type of a signal that fails the wait. The payload is the failure reason."""
 FOR_EVER: Final = timedelta(days=100 * 365)
 
 
 class _Token(msgspec.Struct, array_like=True):
-    """What a resume token encodes."""
+    """The contents of a resume token."""
 
     execution_id: str
     waitpoint_id: str
@@ -46,7 +46,7 @@ class _Token(msgspec.Struct, array_like=True):
 
 
 class SignalWaiter(ExternalEventWaiter):
-    """Publishes a waitpoint, hands its token out in a step, and waits for a signal with the wait's name."""
+    """A waiter that publishes a waitpoint, hands out its token in a step, and waits for the signal."""
 
     async def wait(
         self, name: str, *, ask: Callable[[str], Awaitable[JsonValue]], timeout: timedelta | None
@@ -74,7 +74,7 @@ class SignalWaiter(ExternalEventWaiter):
 
 
 async def _close(task: Task, waitpoint: PublishedWaitpoint) -> None:
-    """Close a waitpoint that is not needed: an execution may have only so many open ones."""
+    """Close an unused waitpoint, because an execution can have only a limited number open."""
     journal = task._journal
     place = journal.next_place(f"close {waitpoint.waitpoint_key}")
     async with journal.call(place):
@@ -84,22 +84,22 @@ async def _close(task: Task, waitpoint: PublishedWaitpoint) -> None:
 
 
 async def resolve_external_event(ff: FlowFabric, token: str, payload: object) -> None:
-    """End an agent's wait for an external event with an answer. It is on disk when this returns.
+    """Answer an agent's wait for an external event. The answer is stored by the time this returns.
 
     Args:
-        ff: an app on the execution's store, in any process.
-        token: the resume token that ``ask``, or a handler of ``HandleDeferredToolCalls``, was given.
-        payload: anything that Pydantic can write as JSON, such as ``DeferredToolResults``.
+        ff: an app that uses the execution's store, in any process.
+        token: the resume token that was passed to ``ask`` or to a ``HandleDeferredToolCalls`` handler.
+        payload: any value that Pydantic can serialise as JSON, such as ``DeferredToolResults``.
 
     Raises:
-        InvalidInput, InvalidToken: FlowFabric has not issued this token.
-        WaitpointClosed, ExecutionNotActive: the wait is over.
+        InvalidInput, InvalidToken: the token was not issued by FlowFabric.
+        WaitpointClosed, ExecutionNotActive: the wait has already ended.
     """
     await _deliver(ff, token, payload, RESOLVED)
 
 
 async def fail_external_event(ff: FlowFabric, token: str, reason: str) -> None:
-    """Have the wait raise ``ExternalEventError`` with a reason; see ``resolve_external_event``."""
+    """Make an agent's wait raise ``ExternalEventError`` with a reason; see ``resolve_external_event``."""
     await _deliver(ff, token, reason, FAILED)
 
 

@@ -1,7 +1,7 @@
-"""An agent's output as a step, so that its functions, validators and defaults take effect once.
+"""Processing an agent's output in a step, so that output functions, validators and defaults run once.
 
-Pydantic AI would process the recorded response again in every run of the handler. An output that would not
-come back from the journal unchanged, such as an open file, is still processed that way.
+Otherwise Pydantic AI would process the recorded response again in every re-run. That still happens for
+an output that does not survive a round trip through the journal, such as an open file.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ log = logging.getLogger("flowfabric.worker")
 
 
 def needs_step(ctx: RunContext[Any], output: OutputContext) -> bool:
-    """Whether the program's own code makes this output. Plain text is the same in every run."""
+    """Return whether application code produces the output. Plain text is the same in every run."""
     if ctx.partial_output or current_context().has_old_names:
         return False
     return bool(output.has_function or output.object_def or getattr(ctx.agent, "_output_validators", ()))
@@ -38,17 +38,17 @@ def needs_step(ctx: RunContext[Any], output: OutputContext) -> bool:
 async def process_in_step(
     name: str, ctx: RunContext[Any], output: OutputContext, process: Callable[[], Awaitable[Any]]
 ) -> Any:
-    """Return the recorded output, after processing it if there is none."""
+    """Return the recorded output, or process and record the output if there is no record yet."""
     returns = _recorded_type(ctx, output)
     processed: list[Any] = []
 
     async def step() -> Any:
-        """Return a list with the output, or an empty one if it cannot be recorded."""
+        """Return a list containing the output, or an empty list if the output cannot be recorded."""
         with marking_final_errors(), using(replace(current_context(), is_in_step=True)):
             try:
                 processed[:] = [await process()]
             except (ModelRetry, ToolRetryError, ValidationError) as error:
-                mark_final(error)  # it is the model that tries again
+                mark_final(error)  # the model retries, not the step
                 raise
         if _survives(name, processed, returns):
             return processed
@@ -62,18 +62,22 @@ async def process_in_step(
 
     step.__annotations__["return"] = returns
     with tool_call_branch(ctx):
-        known = await current_context().task.step(name, step) or processed
-        return known[0] if known else await process()
+        outputs = await current_context().task.step(name, step) or processed
+        return outputs[0] if outputs else await process()
 
 
 def _recorded_type(ctx: RunContext[Any], output: OutputContext) -> Any:
-    """A list of what the output may be; of plain data if that has no JSON form."""
+    """Return the step's result type: a list of the output type, or ``list[Any]`` if that has no JSON form."""
     kind: Any = output.output_type
     if output.has_function or kind is None:
         declared = list(_choices([current_context().output_type, getattr(ctx.agent, "output_type", None)]))
-        named = [one for one in declared if isroutine(one) and one.__name__ == output.function_name]
-        kinds = tuple(return_type(one) if isroutine(one) else one for one in named[:1] or declared)
-        kind = Union[kinds or Any]  # noqa: UP007 - of any number of types
+        named = [
+            choice for choice in declared if isroutine(choice) and choice.__name__ == output.function_name
+        ]
+        kinds = tuple(
+            return_type(choice) if isroutine(choice) else choice for choice in named[:1] or declared
+        )
+        kind = Union[kinds or Any]  # noqa: UP007 - the number of types varies
     try:
         require_result_type(returns := GenericAlias(list, kind), "the output")
     except Unencodable:
@@ -82,7 +86,7 @@ def _recorded_type(ctx: RunContext[Any], output: OutputContext) -> Any:
 
 
 def _choices(spec: Any) -> Iterator[Any]:
-    """The types and functions in an ``output_type``."""
+    """Yield the types and functions in an ``output_type``."""
     match spec:
         case ToolOutput(output=inner) | TextOutput(output_function=inner):
             yield from _choices(inner)

@@ -1,4 +1,4 @@
-"""An agent's model requests, tool calls and other operations as steps."""
+"""Running an agent's model requests, tool calls and other operations as steps."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ W = TypeVar("W")
 R = TypeVar("R")
 
 REJECTED: Final = frozenset(range(400, 500)) - {408, 409, 425, 429}
-"""The HTTP statuses that the same request gets again."""
+"""The HTTP statuses that a retry of the same request would get again."""
 
 _REFUSALS: Final = (
     ModelHTTPError,
@@ -51,16 +51,16 @@ _REFUSALS: Final = (
 
 
 class StepBackend(JournalCallableOperationBackend[None]):
-    """Runs each of Pydantic AI's durable operations as a step."""
+    """The backend that runs each of Pydantic AI's durable operations as a step."""
 
     def bind(self, operation: DurableOperation[P, W, R]) -> BoundDurableOperation[P, W, R]:
-        """Have an operation journalled in the branch of the tool call that it belongs to, if any."""
+        """Bind an operation so that it is journalled in the branch of its tool call, if it has one."""
         return _InToolCall(super().bind(operation))
 
     async def execute(
         self, *, operation_id: DurableOperationId, name: str, body: Callable[[], Awaitable[Any]], **_: object
     ) -> object:
-        """Return the recorded result of an operation, after running it if there is none."""
+        """Return an operation's recorded result, or run the operation and record its result."""
         context, has_run = current_context(), False
         is_paid = isinstance(operation_id, (ModelRequestId, ModelCompactMessagesId))
 
@@ -79,7 +79,9 @@ class StepBackend(JournalCallableOperationBackend[None]):
         try:
             return await context.task.step(name, step)
         finally:
-            record_durable_unit(executed=has_run)  # or the library's spans and metrics count replayed steps
+            record_durable_unit(
+                executed=has_run
+            )  # keeps recorded steps out of the library's spans and metrics
 
 
 @dataclass
@@ -97,7 +99,7 @@ class _InToolCall(Generic[P, W, R]):
 
 @contextmanager
 def marking_final_errors() -> Iterator[None]:
-    """Keep steps and executions from being retried for errors that would come again."""
+    """Mark permanent errors raised in the block, so that neither the step nor the execution is retried."""
     try:
         yield
     except Exception as error:
@@ -114,7 +116,7 @@ def _is_final(error: BaseException) -> bool:
 
 
 async def _request_within_budget(task: Task, tokens: int, request: Callable[[], Awaitable[Any]]) -> Any:
-    """Make a model request in a reservation. All of that counts unless the cost is known."""
+    """Make a model request under a reservation, which counts in full unless the actual cost is known."""
     async with task.reserve(tokens=tokens) as spent:
         spent.settle(tokens=tokens)
         try:
@@ -123,16 +125,16 @@ async def _request_within_budget(task: Task, tokens: int, request: Callable[[], 
             if _has_cost_nothing(error):
                 spent.settle(tokens=0)
             raise
-        response = result.get("response", result)  # bare, or with details
+        response = result.get("response", result)  # the result is a bare response or a wrapper with details
         used = response["usage"]["input_tokens"] + response["usage"]["output_tokens"]
-        # A job at the provider reports its usage with its last response.
+        # A background job at the provider reports its usage only in its last response.
         is_known = response["usage"]["output_tokens"] or response.get("state") == "suspended"
         spent.settle(tokens=used if is_known else max(used, tokens))
     return result
 
 
 def _has_cost_nothing(error: BaseException) -> bool:
-    """Whether a request was not sent, or the provider has refused it before it generated anything."""
+    """Return whether a request was never sent, or was refused before the provider generated any output."""
     if isinstance(error, FallbackExceptionGroup):
         return all(map(_has_cost_nothing, error.exceptions))
     if isinstance(error, ModelConnectionError):

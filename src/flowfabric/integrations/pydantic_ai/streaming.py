@@ -1,4 +1,4 @@
-"""A model's text as frames of the execution's stream."""
+"""Streaming a model's text as frames of the execution's stream."""
 
 from __future__ import annotations
 
@@ -14,14 +14,15 @@ from flowfabric.integrations.pydantic_ai.context import find_context
 from flowfabric.task import Task
 
 FRAME_CHARS_MAX: Final = FRAME_BYTES_MAX // 4
-"""A character has up to four bytes."""
+"""The maximum number of characters in a frame. A character takes up to four bytes in UTF-8."""
 
 
 async def emit_tokens(context: RunContext[Any], events: AsyncIterable[AgentStreamEvent]) -> None:
-    """An ``event_stream_handler`` that emits the model's text as frames of the type ``token``.
+    """Emit the model's text as ``token`` frames. Pass this function as the ``event_stream_handler``.
 
-    Each response is enclosed in two empty frames, ``answer_start`` and ``answer_end``; one that broke off
-    lacks the second. The frames of a model request and of its repetitions have one ``correlation_id``.
+    Each response is enclosed in two empty frames, ``answer_start`` and ``answer_end``. An interrupted
+    response
+    has no ``answer_end``. The frames of a model request and its retries share one ``correlation_id``.
     """
     agent = find_context()
     if agent is None:
@@ -43,6 +44,6 @@ async def emit_tokens(context: RunContext[Any], events: AsyncIterable[AgentStrea
 
 
 async def emit_text(task: Task, frame_type: str, text: str, correlation_id: str | None) -> None:
-    """Emit a text in as many frames as it needs."""
+    """Emit a text, split into as many frames as necessary."""
     for start in range(0, len(text), FRAME_CHARS_MAX):
         await task.emit(frame_type, text[start : start + FRAME_CHARS_MAX], correlation_id=correlation_id)

@@ -1,4 +1,4 @@
-"""``manage.py flowfabric_worker``."""
+"""The management command ``manage.py flowfabric_worker``."""
 
 from argparse import ArgumentParser
 from typing import Any
@@ -18,27 +18,29 @@ else:
 
 
 class Command(BaseCommand):
-    """A worker with Django set up."""
+    """A management command that runs a worker inside the Django project."""
 
     help = "Run the tasks of all installed apps until SIGTERM or SIGINT, then drain."
 
     def add_arguments(self, parser: ArgumentParser) -> None:
-        """Declare the options."""
-        parser.add_argument("--backend", default="default", help="an alias in TASKS (default)")
-        parser.add_argument("--queues", help="names separated by commas (all)")
-        parser.add_argument("--concurrency", type=int, default=16, help="tasks that run at once (16)")
+        """Add the command-line options."""
+        parser.add_argument("--backend", default="default", help="backend alias in TASKS (default: default)")
+        parser.add_argument("--queues", help="comma-separated queue names (default: all queues)")
+        parser.add_argument(
+            "--concurrency", type=int, default=16, help="maximum number of tasks to run at once (default: 16)"
+        )
         for flag, meaning in (
-            ("--lease-ttl", "how long a silent worker keeps its work"),
-            ("--drain-timeout", "time to finish when told to stop"),
+            ("--lease-ttl", "how long an unresponsive worker keeps its tasks"),
+            ("--drain-timeout", "how long running tasks may take to finish at shutdown"),
         ):
-            parser.add_argument(flag, type=parse_duration_ms, default="30s", help=f"{meaning} (30s)")
+            parser.add_argument(flag, type=parse_duration_ms, default="30s", help=f"{meaning} (default: 30s)")
 
     def handle(self, *_: str, **options: Any) -> None:
-        """Find the tasks and run a worker."""
+        """Discover the tasks of all installed apps and run a worker."""
         alias = options["backend"]
         backend = task_backends[alias] if alias in task_backends.settings else None
         if not isinstance(backend, FlowFabricBackend):
-            raise CommandError(f"TASKS[{alias!r}] is no FlowFabricBackend; name one with --backend.")
+            raise CommandError(f"TASKS[{alias!r}] is not a FlowFabricBackend; select one with --backend.")
         autodiscover_modules("tasks")
         handlers = backend.ff.handlers
         if not handlers:
