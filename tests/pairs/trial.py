@@ -12,7 +12,7 @@ from flowfabric.client.runs import ENDED
 from flowfabric.contracts.journal import RecordStepArgs
 from flowfabric.contracts.streams import AppendFrameArgs
 from flowfabric.core.registry import RULES
-from flowfabric.task.entries import FAILED, beside
+from flowfabric.task.entries import FAILED, companion_key
 from flowfabric.testing import Simulation, Stuck
 from flowfabric.testing.simulation.answers import open_waits
 from tests.pairs.handlers import BUDGET, GATE, deployment
@@ -205,7 +205,7 @@ class Trial:
         effect.is_cut_off = self._is_cutting_off
         self.ledger.effects.append(effect)
         self._unrecorded[execution_id, *place] = effect
-        self._unrecorded[execution_id, beside(place, FAILED, 0)[0]] = effect
+        self._unrecorded[execution_id, companion_key(place, FAILED, 0)[0]] = effect
 
     # What disturbances do with it
 

@@ -83,9 +83,9 @@ class World:
         trial, key = self._trial, self._task.step_key
         effect = Effect(trial.ledger.position(), name, key, self.execution, self.part, _steps(), **facts)
         if not self._worker.is_dead:  # a thread outlives a simulated crash, which no real one does
-            trial.add_effect(effect, self._task.execution_id, current_tries()[-1].place)
+            trial.add_effect(effect, self._task.execution_id, current_tries()[-1].journal_key)
         return effect.receipt
 
 
 def _steps():
-    return tuple(one.place[0].rpartition(" > ")[2] for one in current_tries())
+    return tuple(one.journal_key[0].rpartition(" > ")[2] for one in current_tries())

@@ -6,7 +6,7 @@ from flowfabric.contracts.conditions import Single
 from flowfabric.contracts.states import PublicState
 from flowfabric.contracts.suspensions import FreshWaitpoint
 from flowfabric.engine.ids import new_waitpoint_id
-from flowfabric.task import SyncTask, Task
+from flowfabric.task import Claimed, SyncTask, Task, TaskBase
 from tests.worker.stage import run_once, settled
 
 
@@ -61,3 +61,9 @@ async def test_an_attempt_that_no_signal_resumed_sees_none(ff, sim) -> None:
 
     handler = ff.handler(looking)
     assert await (await ff.submit(handler)).result() == 0
+
+
+def test_claimed_is_still_the_base_class_of_both_tasks():
+    assert Claimed is TaskBase
+    assert issubclass(Task, Claimed)
+    assert issubclass(SyncTask, Claimed)

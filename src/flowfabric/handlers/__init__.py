@@ -208,7 +208,7 @@ def require_handler(handler: Any) -> None:
     """Raise ``TypeError`` unless the argument is a handler or the name of a kind."""
     if not isinstance(handler, (Handler, str)):
         raise TypeError(
-            f"{handler!r} is not a handler: decorate the function with @ff.handler, or pass the name of a kind"
+            f"{handler!r} is not a handler: decorate the function with @ff.handler, or pass a kind name"
         )
 
 
@@ -248,7 +248,8 @@ def _is_task(function: Callable[..., Any], parameter: inspect.Parameter, *, is_a
     hint = _type_of(function, parameter.name, None) if is_positional else None
     if not (isinstance(hint, type) and issubclass(hint, TaskParameter)):
         return hint is None and parameter.name == "task"
-    if hint._is_async is not is_async:  # noqa: SLF001 - it is hidden from handlers, not from this module
+    # The attribute is private only to keep it out of the handler API.
+    if hint._is_async is not is_async:  # noqa: SLF001
         expected = "an async handler takes a Task" if is_async else "a sync handler takes a SyncTask"
         raise TypeError(f"{expected}, not a {hint.__name__}")
     return True

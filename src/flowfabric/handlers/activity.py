@@ -40,7 +40,7 @@ GRACE_S: Final = 30.0
 """How long a failed group's running steps, or a failed step's asyncio tasks, may take to finish."""
 STEPS_S: Final = 300.0
 """How long running steps may take to finish after their handler has failed."""
-LOOK_S: Final = 1.0
+POLL_S: Final = 1.0
 
 
 class WorkerSlot(Protocol):
@@ -68,7 +68,7 @@ class Participant(Protocol):
     is_member: bool
 
     @property
-    def is_frameworks(self) -> bool:
+    def is_framework_owned(self) -> bool:
         """Whether a framework started this branch for its own use."""
 
     @property
@@ -192,7 +192,7 @@ class HandlerRun:
 
         def ended() -> None:
             self.running_threads.discard(token)
-            with suppress(RuntimeError):  # the loop is closed
+            with suppress(RuntimeError):  # the event loop may already be closed
                 self.loop.call_soon_threadsafe(self._thread_ended, context=Context())
 
         return ended
@@ -270,10 +270,10 @@ class HandlerRun:
             self.changed = self.changed or asyncio.Event()
             self.changed.clear()
             with suppress(TimeoutError):
-                async with asyncio.timeout(LOOK_S):
+                async with asyncio.timeout(POLL_S):
                     await self.changed.wait()
 
-    # The slot
+    # Lending the worker slot
 
     async def lend_slot(self, caller: object) -> None:
         """Lend the slot while ``caller`` waits for another execution, which may need it."""
@@ -291,7 +291,7 @@ class HandlerRun:
             self.has_lent = True
         return self.has_lent
 
-    def lend_beside_background(self) -> None:
+    def lend_unless_steps_busy(self) -> None:
         """Lend the slot unless a step is busy.
 
         Busy code outside steps may itself be waiting for the executions that need the slot.
@@ -323,7 +323,8 @@ class HandlerRun:
     async def _lend_later(self) -> None:
         """Lend the slot as soon as the handler and its steps are idle."""
         await self.settle()
-        while self.awaiting_others and self.needs_slot():  # noqa: ASYNC110 - no event covers every case
+        # Polled, because no event signals every way to become idle.
+        while self.awaiting_others and self.needs_slot():  # noqa: ASYNC110
             await asyncio.sleep(LEND_S)
         if self.awaiting_others:
             self._slot.lend()
@@ -428,8 +429,8 @@ class HandlerRun:
     def _waits_for_framework(self, task: asyncio.Task[Any]) -> bool:
         if self.framework is None:
             return False
-        is_frameworks = task in self._branches and self._branches[task].is_frameworks
-        return waits_for_framework(task, self.framework, is_frameworks=is_frameworks)
+        is_framework_owned = task in self._branches and self._branches[task].is_framework_owned
+        return waits_for_framework(task, self.framework, is_framework_owned=is_framework_owned)
 
     def _is_busy(self, task: asyncio.Task[Any]) -> bool:
         """Return whether a task is busy.

@@ -77,7 +77,8 @@ def state_of(task: asyncio.Task[Any], is_own: Callable[[Any], bool], is_idle: Ca
     if any(module.startswith(("asyncio.", "anyio.")) and name in _JOINS for module, name in functions):
         return State.IDLE
     match functions:
-        case [*_, ("asyncio.tasks", "wait_for")]:  # on Python 3.11, another task runs the awaitable
+        # On Python 3.11, `wait_for` runs its awaitable in another task.
+        case [*_, ("asyncio.tasks", "wait_for")]:
             inner = frames[-1].f_locals.get("fut")
             if isinstance(inner, asyncio.Task) and not inner.done():
                 return state_of(inner, is_own, is_idle)
@@ -90,27 +91,27 @@ def state_of(task: asyncio.Task[Any], is_own: Callable[[Any], bool], is_idle: Ca
     return State.WORK
 
 
-def waits_for_framework(task: asyncio.Task[Any], framework: Framework, *, is_frameworks: bool) -> bool:
+def waits_for_framework(task: asyncio.Task[Any], framework: Framework, *, is_framework_owned: bool) -> bool:
     """Return whether framework code is waiting for another of its tasks, at a future, event, queue or stream.
 
     Args:
         task: the task to inspect.
         framework: a predicate for the framework's modules.
-        is_frameworks: whether the framework started the task, which may then contain only the wait.
+        is_framework_owned: whether the framework started the task, which may then contain only the wait.
     """
     awaited = getattr(task, "_fut_waiter", None)
     if type(awaited) is not asyncio.Future or any(
         getattr(callback, "__qualname__", "").startswith("_chain_future")
         for callback, _ in awaited._callbacks
     ):
-        return False  # a task, or the future of a thread
+        return False  # the task awaits another task or a thread's future
     for _, frame in reversed(list(_stack(task))):
         module = str(frame.f_globals.get("__name__"))
         if not (
             module.startswith(("asyncio.", "anyio.")) and frame.f_code.co_qualname.startswith(_HANDOVERS)
         ):
             return framework(module)
-    return is_frameworks
+    return is_framework_owned
 
 
 def waiting_task(task: asyncio.Task[Any]) -> asyncio.Task[Any]:
@@ -136,7 +137,8 @@ def held_locks(tasks: Iterable[asyncio.Task[Any]]) -> set[int]:
             for value, following in zip(values, [*values[1:], None], strict=True):
                 if getattr(type(value), "__name__", "") == "method" and value.__func__ is leave:
                     held.add(id(value.__self__))
-                elif value is leave and frame.f_code is not leave.__code__:  # unbound since Python 3.14
+                elif value is leave and frame.f_code is not leave.__code__:
+                    # Since Python 3.14, the stack holds the unbound method, followed by the lock.
                     held.add(id(following))
     return held
 
@@ -163,7 +165,7 @@ def _is_own_future(future: Any, is_own: Callable[[Any], bool]) -> bool:
             inner += [cells["inner"].cell_contents] if "inner" in cells else []
     pending = [
         child for child in inner if not child.done()
-    ]  # if none is pending, the future is about to resolve
+    ]  # a `gather` or `shield` without pending futures resolves in the next loop iteration
     return bool(pending) and all(_is_own_future(child, is_own) for child in pending)
 
 

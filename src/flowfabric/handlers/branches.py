@@ -36,7 +36,7 @@ T = TypeVar("T")
 
 active_branch: Final[ContextVar[Branch | None]] = ContextVar("flowfabric_branch", default=None)
 
-NOBODY: Final = object()
+UNORDERED: Final = object()
 """The ``caller`` of a branch whose calls have no known order."""
 FRAMEWORK: Final = object()
 """The ``caller`` of a framework's branch. Frameworks move contexts between tasks, so any task may call."""
@@ -90,14 +90,14 @@ class Try(CancelScope):
     """One invocation of a step's function.
 
     Attributes:
-        place: the step's journal key.
+        journal_key: the step's journal key.
         index: the number of the step's failed tries that were recorded before this try.
         names: the journal names that this try has used.
     """
 
-    def __init__(self, place: tuple[str, int], index: int) -> None:
+    def __init__(self, journal_key: tuple[str, int], index: int) -> None:
         super().__init__()
-        self.place = place
+        self.journal_key = journal_key
         self.index = index
         self.names: set[str] = set()
 
@@ -116,7 +116,7 @@ class Branch:
         scopes: the group members and step tries that enclose the branch, outermost first.
         framework: a predicate for the modules of the framework that the branch runs in, if any.
         begun_at: the tick at which the branch was started.
-        went_on_at: the latest tick at which the branch made a journalled call, or started a branch that has
+        continued_at: the latest tick at which the branch made a journalled call, or started a branch that has
             made one.
     """
 
@@ -125,6 +125,7 @@ class Branch:
         "begun_at",
         "begun_by",
         "caller",
+        "continued_at",
         "framework",
         "gate",
         "is_in_step",
@@ -132,7 +133,6 @@ class Branch:
         "path",
         "run",
         "scopes",
-        "went_on_at",
     )
 
     def __init__(self, run: HandlerRun, path: str, caller: object, begun_by: Branch | None = None) -> None:
@@ -146,21 +146,22 @@ class Branch:
         self.framework: Framework | None = None if begun_by is None else begun_by.framework
         self.scopes: tuple[CancelScope, ...] = () if begun_by is None else begun_by.scopes
         self.begun_at = next_tick()
-        self.went_on_at = 0
+        self.continued_at = 0
         self.begun: dict[str, int] = begun_by.begun if begun_by and begun_by.path == path else {}
         """The counters that number the child branches of this path, by label."""
 
     @property
     def is_calling(self) -> bool:
         """Whether the current task or thread owns the branch, so that its calls are ordered."""
-        if isinstance(self.caller, int):  # a sync handler's thread owns it, in any event loop
+        # A sync handler's thread owns the branch, whichever event loop it runs.
+        if isinstance(self.caller, int):
             return self.caller == threading.get_ident()
         if self.caller is FRAMEWORK:
             return isinstance(task := current_caller(), asyncio.Task) and task.get_loop() is self.run.loop
         return self.caller is current_caller()
 
     @property
-    def is_frameworks(self) -> bool:
+    def is_framework_owned(self) -> bool:
         """Whether a framework started this branch for its own use."""
         return self.caller is FRAMEWORK
 
@@ -181,11 +182,11 @@ class Branch:
             yield branch
             branch = branch.begun_by
 
-    def go_on(self) -> None:
-        """Note a journalled call in this branch, which shows that earlier failures were handled."""
-        self.went_on_at, branch = next_tick(), self
-        while (parent := branch.begun_by) is not None and parent.went_on_at < branch.begun_at:
-            parent.went_on_at, branch = branch.begun_at, parent
+    def note_progress(self) -> None:
+        """Note that the branch makes a journalled call, so its earlier failures count as handled."""
+        self.continued_at, branch = next_tick(), self
+        while (parent := branch.begun_by) is not None and parent.continued_at < branch.begun_at:
+            parent.continued_at, branch = branch.begun_at, parent
 
 
 class CoroutineWrapper(Coroutine[Any, Any, Any]):
@@ -228,20 +229,20 @@ class BranchCoroutine(CoroutineWrapper):
     Args:
         wrapped: the coroutine to run.
         branch: the coroutine's branch.
-        is_beside: whether the branch runs concurrently with its parent. Otherwise the parent only waits.
+        is_concurrent: whether the branch runs concurrently with its parent. Otherwise the parent only waits.
 
     Attributes:
         task_hash: a hash for the asyncio task that is the same in every run, or None if none is needed.
     """
 
-    def __init__(self, wrapped: Coroutine[Any, Any, Any], branch: Branch, *, is_beside: bool) -> None:
+    def __init__(self, wrapped: Coroutine[Any, Any, Any], branch: Branch, *, is_concurrent: bool) -> None:
         super().__init__(wrapped)
         self.task_hash: int | None = None
         self._branch = branch
         self._task: asyncio.Task[Any] | None = None
         self._gate = gate = branch.gate if current_call.get() is None else None
         self._parent_path = None
-        if gate is not None and is_beside:
+        if gate is not None and is_concurrent:
             assert branch.begun_by is not None
             self._parent_path, line = branch.begun_by.path, gate.line(branch.path)
             gate.add_branch(branch.path, self._parent_path)
@@ -266,7 +267,7 @@ class BranchCoroutine(CoroutineWrapper):
             active_branch.set(branch)
         try:
             return resume(*values)
-        except BaseException as error:  # includes StopIteration, when the coroutine returns
+        except BaseException as error:  # StopIteration here means that the coroutine has returned
             self._end()
             if isinstance(error, (SystemExit, KeyboardInterrupt)):
                 raise ExitInBranch(f"{type(error).__name__} in a branch of the handler") from error
@@ -314,13 +315,18 @@ def current_branch() -> Branch | None:
 
 
 def begin_member(
-    parent: Branch, member: Member, path: str, coroutine: Coroutine[Any, Any, None], *, is_beside: bool = True
+    parent: Branch,
+    member: Member,
+    path: str,
+    coroutine: Coroutine[Any, Any, None],
+    *,
+    is_concurrent: bool = True,
 ) -> asyncio.Task[None]:
     """Start a group member as a branch. It counts as busy at once, even before its task first runs."""
     branch = Branch(parent.run, path, None, parent)
     branch.is_member = True
     branch.scopes += (member,)
-    wrapped = BranchCoroutine(coroutine, branch, is_beside=is_beside)
+    wrapped = BranchCoroutine(coroutine, branch, is_concurrent=is_concurrent)
     task: asyncio.Task[None] = asyncio.create_task(wrapped, name=member.label)
     if not task.done():
         parent.run.add(task, branch)
@@ -395,7 +401,7 @@ def framework_branch(parent: Branch, path: str, framework: Framework) -> Iterato
     handler on its worker while they wait for each other.
     """
     is_in_order = parent.is_calling or parent.run.has_old_names
-    branch = Branch(parent.run, path, FRAMEWORK if is_in_order else NOBODY, parent)
+    branch = Branch(parent.run, path, FRAMEWORK if is_in_order else UNORDERED, parent)
     branch.framework = parent.run.framework = framework
     token = active_branch.set(branch)
     try:

@@ -188,18 +188,18 @@ class Timer:
         return round(min(max(self.delay_s, 0), 1e12) * 1_000)
 
     def cancel(self) -> None:
-        """See ``asyncio.TimerHandle``."""
+        """Cancel the timer."""
         self._is_cancelled = True
         self.handle.cancel()
         if self.forget is not None:
             self.forget(self)
 
     def cancelled(self) -> bool:
-        """See ``asyncio.TimerHandle``."""
+        """Return whether the timer was cancelled."""
         return self._is_cancelled
 
     def when(self) -> float:
-        """See ``asyncio.TimerHandle``."""
+        """Return the timer's deadline by the event loop's clock."""
         return self._when
 
 

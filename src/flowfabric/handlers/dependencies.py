@@ -13,7 +13,8 @@ from flowfabric.util.arguments import refusal
 Provider: TypeAlias = Callable[..., Any]
 
 
-def Depends(provider: Provider, *, scope: Literal["run", "worker"] = "run") -> Any:  # noqa: N802 - named like a type
+# Capitalised, because it is used like a class.
+def Depends(provider: Provider, *, scope: Literal["run", "worker"] = "run") -> Any:  # noqa: N802
     """Declare that a parameter of a handler or a provider is filled with the result of ``provider``.
 
     Use it as the parameter's default, or as ``Annotated[Pool, Depends(database)]``.
@@ -98,7 +99,7 @@ def written_function(function: Callable[..., Any]) -> Callable[..., Any]:
 def _parameters(function: Callable[..., Any]) -> Iterable[inspect.Parameter]:
     try:
         return signature_of(function).parameters.values()
-    except ValueError:  # a built-in without a signature, such as ``dict``
+    except ValueError:  # some built-ins, such as `dict`, have no signature
         return ()
 
 

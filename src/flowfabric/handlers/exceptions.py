@@ -12,7 +12,7 @@ _FINAL = "_flowfabric_final"
 class Fatal(Exception):
     """Raise this for a permanent failure, which is never retried, regardless of the retry policy."""
 
-    __module__ = "flowfabric"  # journals store this name, and every release can resolve it
+    __module__ = "flowfabric"  # journals store this module name, which every release can resolve
 
 
 def mark_final(error: BaseException) -> None:
@@ -40,7 +40,7 @@ class Retry(Exception):
         InvalidInput: ``after`` is not a number, a timedelta or a timezone-aware datetime.
     """
 
-    __module__ = "flowfabric"  # stored in journals, like that of `Fatal`
+    __module__ = "flowfabric"  # journals store this module name, as for `Fatal`
 
     after: datetime | timedelta | float | None = None
     # `after` as plain numbers, which survive a round trip through the journal unchanged.

@@ -79,7 +79,8 @@ class ExpectedEvents:
 
     def may_pass_key_on(self, timer: Timer, event: Event) -> bool:
         """Return whether a timer may still be cancelled, leaving the event's key to the next timer."""
-        if timer.is_ready and timer.kind not in OWN_KINDS:  # a rate limiter's task waits for this very timer
+        # A library's due timer is awaited by its own task, as in a rate limiter.
+        if timer.is_ready and timer.kind not in OWN_KINDS:
             return False
         is_outside = timer.task is not None and self._run.state_of(timer.task) is State.WORK
         return is_outside and not timer.has_duration_of(event)
@@ -89,8 +90,8 @@ class ExpectedEvents:
         ahead, parts = self._code.order.ahead, anchor_and_kind(event.key)
         if parts is None or (len(ahead) > 1 and ahead[1].flags & Flag.INTERRUPTED):
             return False
-        is_of_library = event.value is not None and parts[1] not in (*OWN_KINDS, *READINGS)
-        return is_of_library or parts[0] in self.passed_anchors
+        is_library_timer = event.value is not None and parts[1] not in (*OWN_KINDS, *READINGS)
+        return is_library_timer or parts[0] in self.passed_anchors
 
     def harmless_timer_among(self, ready: Iterable[Call | Timer]) -> Timer | None:
         """Return a due library timer that cancelled no call in earlier runs, such as a rate limiter's."""
@@ -143,7 +144,7 @@ class ExpectedEvents:
             self._missing = event, time.monotonic()
         waited_s = time.monotonic() - self._missing[1]
         in_calls = {call.task for call in self._calls.values()}
-        if run.caller is not run.task:  # this task only waits for the sync handler's thread
+        if run.caller is not run.task:  # the run's asyncio task only waits for the sync handler's thread
             in_calls.add(run.task)
         states: dict[object, State | None] = {
             task: run.state_of(task) for task in code.tasks - in_calls - self._not_awaited

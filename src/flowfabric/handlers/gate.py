@@ -45,7 +45,7 @@ TURNS_MAX: Final = 1_000
 """Code that keeps yielding to the event loop counts as quiescent after this many iterations."""
 SPINNING_TURNS_MAX: Final = 8
 """The lower limit that replaces ``TURNS_MAX`` once it was hit, until the code is really quiescent."""
-LOOK_S: Final = 0.005
+POLL_S: Final = 0.005
 
 _CANCELLED_TASK: Final = Flag.CANCELLED | Flag.INTERRUPTED
 
@@ -186,7 +186,8 @@ class Gate:
         """Register a branch that runs concurrently with the others."""
         self._branches += 1
         self._activity += 1
-        if self.line(parent_path).repeats >= REPEATS_MAX:  # a ticker that starts a task for each tick
+        # Apply the limit to a polling loop that starts a new task in each iteration too.
+        if self.line(parent_path).repeats >= REPEATS_MAX:
             self.line(path).repeats = self.line(path).readings = REPEATS_MAX
 
     def remove_branch(self, path: str, parent_path: str) -> None:
@@ -221,7 +222,8 @@ class Gate:
                     self._expected.passed_anchors.add(line.anchor)
             line.restart(None if call.is_optional else call.key)
             self._looking.add(call)
-        elif self._is_catching_up:  # the code after it may reach a wait that ended earlier
+        elif self._is_catching_up:
+            # Deliver this call first, since the code after it may reach a wait that ended earlier.
             call.moment = FIRST
             self._looking.add(call)
 
@@ -403,7 +405,7 @@ class Gate:
             self._turns_max = SPINNING_TURNS_MAX
         self._turns = 0
         if self.threads and None in thread_states(self.threads.values()):
-            self._look_again()
+            self._poll_again()
             return
         self._rested_at = self.moves
         try:
@@ -416,10 +418,10 @@ class Gate:
         else:
             self.run.notify()
 
-    def _look_again(self) -> None:
+    def _poll_again(self) -> None:
         if self._poll is not None:
             self._poll.cancel()
-        self._poll = self.run.loop.call_later(LOOK_S, self.wake, context=self._context)
+        self._poll = self.run.loop.call_later(POLL_S, self.wake, context=self._context)
 
     # Choosing the next event. Each method returns whether it made progress.
 
@@ -474,7 +476,8 @@ class Gate:
         if call is None or (event.flags & Flag.CANCELLED and not is_cancelled):
             return self._pass_missing(event, call)
         if not call.is_ready:
-            if call.is_waiting and not event.flags & Flag.CANCELLED:  # its journal entry is missing
+            # The call is in the stored order, but its journal entry is missing.
+            if call.is_waiting and not event.flags & Flag.CANCELLED:
                 self._skip()
                 return True
             return self._release(only=call, cancel=bool(event.flags & Flag.CANCELLED))
@@ -491,7 +494,7 @@ class Gate:
     def _pass_missing(self, event: Event, call: Call | None) -> bool:
         """Handle quiescent code that has not made the next stored call, or has not cancelled it."""
         if not (self._ready or self._parked or call):
-            return False  # no call or timer is blocked
+            return False  # no call or timer is blocked by the missing event
         if any(other.listed is None for other in self._looking):
             return False
         earliest = self._earliest()
@@ -524,7 +527,7 @@ class Gate:
             if not (self._ready or self._parked or call):
                 return False
             if self.run.steps_at_work(members=False):
-                self._look_again()
+                self._poll_again()
                 return False
         self._skip()
         return True
@@ -540,7 +543,7 @@ class Gate:
 
     def _may_still_come(self, event: Event) -> bool:
         if may_come := self._expected.may_still_come(event):
-            self._look_again()
+            self._poll_again()
         return may_come
 
     def _skip(self) -> None:
@@ -575,7 +578,7 @@ class Gate:
                 blocked.released.wake()
         return len(self._parked) < len(parked)
 
-    # Delivering
+    # Delivering events
 
     def _arrive(self, pending: Call | Timer) -> None:
         pending.is_ready = True

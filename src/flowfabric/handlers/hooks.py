@@ -29,7 +29,7 @@ from flowfabric.handlers.activity import NoSlot
 from flowfabric.handlers.awaits import Framework, State
 from flowfabric.handlers.branches import (
     FRAMEWORK,
-    NOBODY,
+    UNORDERED,
     Branch,
     BranchCoroutine,
     BranchingRun,
@@ -193,8 +193,8 @@ def _as_branch(parent: Branch, coroutine: Any, creator: FrameType | None) -> Bra
         return None
 
     if parent.framework is not None and _is_created_by(parent.framework, creator):
-        caller = NOBODY if parent.caller is NOBODY else FRAMEWORK
-        return BranchCoroutine(coroutine, Branch(parent.run, parent.path, caller, parent), is_beside=True)
+        caller = UNORDERED if parent.caller is UNORDERED else FRAMEWORK
+        return BranchCoroutine(coroutine, Branch(parent.run, parent.path, caller, parent), is_concurrent=True)
 
     path, is_in_order = parent.path, parent.is_calling
     function = str(getattr(coroutine, "__name__", type(coroutine).__name__))
@@ -205,11 +205,12 @@ def _as_branch(parent: Branch, coroutine: Any, creator: FrameType | None) -> Bra
     # Only Python 3.11 runs the awaitable of ``wait_for`` as a task, so that task gets no path of its own. Nor
     # does a call of ``task``, which belongs to the branch that made it.
     elif not (is_wait_for or module.startswith("flowfabric.task.")):
-        is_in_order |= parent.caller is not NOBODY and asyncio.current_task() is None  # in a callback
+        # A task created in an event loop callback is ordered too.
+        is_in_order |= parent.caller is not UNORDERED and asyncio.current_task() is None
         if is_in_order:
             path = parent.path_below(_label(function, module, parent.run.package))
-    branch = Branch(parent.run, path, None if is_in_order else NOBODY, parent)
-    return BranchCoroutine(coroutine, branch, is_beside=not is_wait_for)
+    branch = Branch(parent.run, path, None if is_in_order else UNORDERED, parent)
+    return BranchCoroutine(coroutine, branch, is_concurrent=not is_wait_for)
 
 
 def _is_created_by(framework: Framework, creator: FrameType | None) -> bool:
@@ -273,7 +274,8 @@ def _gating(
         delay_s = when - loop.time() if is_absolute else when
         kind = _kind_of(callback, branch.run.package)
         owners = (getattr(callback, "__self__", None), *args[:1])
-        if getattr(callback, "__qualname__", "").startswith("as_completed."):  # before Python 3.13
+        # Before Python 3.13, `as_completed` keeps its timeout state in a closure.
+        if getattr(callback, "__qualname__", "").startswith("as_completed."):
             owners += tuple(cell.cell_contents for cell in callback.__closure__)
         fire = partial(_fire, loop, kind, context or copy_context(), callback, *args)
         timer = Timer(kind, branch, delay_s, fire, owners)
@@ -304,7 +306,7 @@ def _fire(loop: asyncio.AbstractEventLoop, kind: str, context: Context, callback
         scope._deadline = min(scope._deadline, loop.time())
     try:
         context.run(callback, *args)
-    except Exception as error:  # noqa: BLE001 - as the event loop does with any callback
+    except Exception as error:  # noqa: BLE001 - report the error as the event loop does for any callback
         loop.call_exception_handler({"message": f"Exception in callback {callback!r}", "exception": error})
 
 
@@ -420,7 +422,7 @@ async def _has_callbacks(root: Branch, gate: Gate) -> bool:
     future.add_done_callback(id)
     future.set_result(None)
     await asyncio.sleep(0)
-    return gate.moves == 2  # noqa: PLR2004 - one for the future, one for the task
+    return gate.moves == 2  # noqa: PLR2004 - the future and the task each schedule one callback
 
 
 async def _has_timers(root: Branch, gate: Gate) -> bool:

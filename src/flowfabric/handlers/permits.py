@@ -29,7 +29,7 @@ def advance_permit(task: asyncio.Task[Any]) -> bool:
 
     def repaid(debt: asyncio.Future[Any]) -> None:
         waiters.remove(debt)
-        for _ in range(semaphore._value):  # wake the waiters that queued up after the debt
+        for _ in range(semaphore._value):  # wake the waiters that queued up while the permit was owed
             semaphore._wake_up_next()
 
     waiters.appendleft(debt := task.get_loop().create_future())

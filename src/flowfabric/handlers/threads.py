@@ -14,7 +14,7 @@ from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from flowfabric.handlers.awaits import Join, ThreadWatch
-from flowfabric.handlers.branches import NOBODY, Branch, BranchCoroutine, active_branch, current_branch
+from flowfabric.handlers.branches import UNORDERED, Branch, BranchCoroutine, active_branch, current_branch
 from flowfabric.handlers.calls import current_call
 
 if TYPE_CHECKING:
@@ -42,7 +42,7 @@ async def run_in_thread(function: Callable[..., R], *args: Any, name: str) -> R:
     return result
 
 
-async def run_branch_in_thread(function: Callable[[], Any], *, is_beside: bool = False) -> Any:
+async def run_branch_in_thread(function: Callable[[], Any], *, is_concurrent: bool = False) -> Any:
     """Run the current branch, which is a group member or a try of a step, in a new thread.
 
     Cancellation leaves the thread running. The handler waits for a member's thread, which stops at its next
@@ -50,13 +50,13 @@ async def run_branch_in_thread(function: Callable[[], Any], *, is_beside: bool =
 
     Args:
         function: the function to call in the thread.
-        is_beside: whether other threads share the gate. Such threads start one at a time.
+        is_concurrent: whether other threads share the gate. Such threads start one at a time.
     """
     branch = current_branch()
     assert branch is not None
     gate = branch.gate
     assert gate is not None
-    if is_beside:
+    if is_concurrent:
         await gate.take_turn()
         gate.add_branch(branch.path, branch.path)
     run, caller, ended = branch.run, branch.caller, Join()
@@ -70,7 +70,7 @@ async def run_branch_in_thread(function: Callable[[], Any], *, is_beside: bool =
         run.threads.discard(branch)
         if gate.threads.get(ident) is watch:  # a new thread may have reused the id
             del gate.threads[ident]
-        if is_beside:
+        if is_concurrent:
             gate.remove_branch(branch.path, branch.path)
         run.notify()
         ended.wake()
@@ -118,12 +118,12 @@ class CallingThread:
         self._inbox: SimpleQueue[Callable[[], None] | asyncio.Task[Any]] = SimpleQueue()
         parent = current_branch()
         if parent is None or parent.run is not run:
-            self._branch = Branch(run, "", NOBODY, root)
+            self._branch = Branch(run, "", UNORDERED, root)
         else:
-            self._branch = Branch(run, parent.path, None if parent.is_calling else NOBODY, parent)
+            self._branch = Branch(run, parent.path, None if parent.is_calling else UNORDERED, parent)
 
     def call(self, make: Callable[[CallingThread], Awaitable[R]]) -> R:
-        """Await ``make(self)`` in the event loop as part of this thread's branch, and return the result."""
+        """Run an async call in the event loop as part of this thread's branch, and return its result."""
         self._run.loop.call_soon_threadsafe(self._start, make)
         while not isinstance(item := self._inbox.get(), asyncio.Task):
             item()
@@ -163,7 +163,7 @@ class CallingThread:
         current_call.set(None)
         watch = gate.threads.pop(self._ident, None)
         run.waiting[self._ident] += 1
-        if branch.caller is NOBODY and not branch.is_in_step:
+        if branch.caller is UNORDERED and not branch.is_in_step:
             run.has_pool_threads = True
             if isinstance(run.caller, int) and not run.waiting[run.caller]:
                 gate.threads.setdefault(run.caller, ThreadWatch(run.caller, reports_end=False))
@@ -180,9 +180,11 @@ class CallingThread:
             )
             self._inbox.put(task)
             if not task.cancelled():
-                task.exception()  # marks it as retrieved; the thread raises it
+                task.exception()  # mark the exception as retrieved, since the thread re-raises it
 
-        task: asyncio.Task[Any] = run.loop.create_task(BranchCoroutine(carry_out(), branch, is_beside=False))
+        task: asyncio.Task[Any] = run.loop.create_task(
+            BranchCoroutine(carry_out(), branch, is_concurrent=False)
+        )
         task.add_done_callback(hand_back)
         for scope in branch.scopes:
             scope.tasks[task] = None
@@ -274,7 +276,7 @@ def _job(
         outcome: _Outcome
         try:
             outcome = function(*args) if context is None else context.run(function, *args), None
-        except BaseException as error:  # noqa: BLE001 - the waiting caller re-raises it
+        except BaseException as error:  # noqa: BLE001 - the waiting caller re-raises the error
             outcome = None, error
         if not loop.is_closed():
             loop.call_soon_threadsafe(_resolve, finished, outcome)

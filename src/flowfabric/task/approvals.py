@@ -30,13 +30,13 @@ from flowfabric.contracts.questions import ApprovalRequested, ApprovalTerms, Req
 from flowfabric.contracts.suspensions import FreshWaitpoint, Prompt, SuspensionReasonCode
 from flowfabric.handlers.branches import Branch, active_branch, step_path
 from flowfabric.settings import variable
-from flowfabric.task.entries import BEGUN_ANEW, CLOSED, WAITS_AGAIN, beside
+from flowfabric.task.entries import CLOSED, RETRIED, WAITS_AGAIN, companion_key
 from flowfabric.task.questions import Question, current_round
 from flowfabric.task.signal_waits import note_end, waitpoint_id
 from flowfabric.task.signals import (
-    PLACES_OF_ONE_WAIT,
+    WAIT_ORDINAL_STRIDE,
     SignalTimeout,
-    is_of_another_release,
+    has_type_changed,
     unreadable_signal,
 )
 from flowfabric.task.steps import Invoke, run_step
@@ -48,7 +48,7 @@ if TYPE_CHECKING:
     from datetime import timedelta
 
     from flowfabric.contracts.journal import JournalEntry
-    from flowfabric.task.base import Claimed
+    from flowfabric.task.base import TaskBase
     from flowfabric.task.journal import JournalCall
 
 log = logging.getLogger("flowfabric.worker")
@@ -62,7 +62,7 @@ class ApprovalWait:
 
     def __init__(
         self,
-        task: Claimed,
+        task: TaskBase,
         name: str,
         *,
         question: str = "",
@@ -89,20 +89,20 @@ class ApprovalWait:
         self._payload_type = payload_type
         self._notify = notify
         self._remind_every_ms = milliseconds(remind_every, "remind_every", may_be_zero=False)
-        self._first = task._journal.next_place(name)
+        self._first = task._journal.next_key(name)
         self._name, self._terms, self._schema = name, terms, schema
         self._question = Question(task, self._first, Prompt(signal_name=name, question=question))
         self._notified: set[tuple[str, int, int]] = set()
-        self._put_aside: Counter[str] = Counter()
+        self._set_aside: Counter[str] = Counter()
         """The number of each person's answers that were set aside. The person is asked again each time."""
         self._prepare_request()
 
     def _prepare_request(self) -> None:
         """Set the journal key, the waitpoint and the request for the current question."""
         task, name = self._task, self._name
-        self._place, _ = current_round(task._journal, self._question.place)
+        self._journal_key, _ = current_round(task._journal, self._question.journal_key)
         self._waitpoint = FreshWaitpoint(
-            waitpoint_id=waitpoint_id(task, self._place, name), waitpoint_key=name
+            waitpoint_id=waitpoint_id(task, self._journal_key, name), waitpoint_key=name
         )
         self._request = RequestApprovalArgs(
             **task._journal.work,
@@ -111,8 +111,8 @@ class ApprovalWait:
             question=self._question.prompt.question,
             terms=self._terms,
             payload_schema=self._schema,
-            journal_name=self._place[0],
-            journal_ordinal=self._place[1],
+            journal_name=self._journal_key[0],
+            journal_ordinal=self._journal_key[1],
             groups=(self._waitpoint.waitpoint_id, *enclosing_groups()),
         )
 
@@ -130,31 +130,31 @@ class ApprovalWait:
             # A failure of ``notify`` fails the whole wait. A rollback raises an earlier attempt's failure
             # again, unless a later attempt has received the decision.
             call.on_handled = self._withdraw
-            is_outdated = journal.repeats_failures and self._place in journal.recorded
+            is_outdated = journal.repeats_failures and self._journal_key in journal.recorded
             await call.raise_stored_failure(None if is_outdated else self._notify)
-            if self._place not in journal.recorded:
+            if self._journal_key not in journal.recorded:
                 check(self._request)
             await self._question.record(call, lambda _: self._waitpoint.waitpoint_id)
             self._prepare_request()
             while not isinstance(due := await self._advance(call), Decision):
                 for request in due:
                     with self._notifying():
-                        place = journal.next_place(self._step_name(request))
-                        await run_step(self._task, place, partial(notify, request), invoke=invoke)
+                        journal_key = journal.next_key(self._step_name(request))
+                        await run_step(self._task, journal_key, partial(notify, request), invoke=invoke)
             return due
 
     def _step_name(self, request: ApprovalRequest) -> str:
         """Return a notification's step name. A fork has its own links, so it notifies people again."""
         verb = f"reminder {request.reminder} to" if request.reminder else "ask"
         fork = f" about {self._task.execution_id}" if FORKED_FROM_TAG in self._task.tags else ""
-        again = f" after answer {count}" if (count := self._put_aside[request.person]) else ""
+        again = f" after answer {count}" if (count := self._set_aside[request.person]) else ""
         return f"{verb} {request.person}{again}{fork}"
 
     @contextmanager
     def _notifying(self) -> Iterator[None]:
         """Enter a branch in which notifications are journalled as steps inside the approval."""
         journal = self._task._journal
-        branch = Branch(journal.run, step_path(*self._place), asyncio.current_task(), journal.branch())
+        branch = Branch(journal.run, step_path(*self._journal_key), asyncio.current_task(), journal.branch())
         branch.is_in_step = True
         token = active_branch.set(branch)
         try:
@@ -169,15 +169,15 @@ class ApprovalWait:
     async def _withdraw(self) -> None:
         """Withdraw the question after the handler has caught a failure of ``notify``."""
         journal = self._task._journal
-        note = beside(self._first, CLOSED, journal.count(self._first, BEGUN_ANEW))
+        note = companion_key(self._first, CLOSED, journal.count(self._first, RETRIED))
         await journal.record_note(note, given_up=(self._request.waitpoint_id,))
 
     async def _advance(self, call: JournalCall) -> Decision | list[ApprovalRequest]:
         """Wait until the approval is decided or notifications are due, and return whichever applies."""
         task = self._task
         while True:
-            place = self._request.journal_name, self._request.journal_ordinal
-            entry = self._question.find(place)
+            journal_key = self._request.journal_name, self._request.journal_ordinal
+            entry = self._question.find(journal_key)
             if entry is None:
                 await task._begin(is_wait=True)
                 requested = await task._leased.execute(self._request)
@@ -190,13 +190,13 @@ class ApprovalWait:
             if entry.timed_out or not entry.signals:
                 error = SignalTimeout(f"the approval {self._request.name!r} was not decided in time")
                 call.on_handled = None
-                call.fails_again(error, beside(place, WAITS_AGAIN, 0), entry.recorded_at)
+                call.fails_again(error, companion_key(journal_key, WAITS_AGAIN, 0), entry.recorded_at)
                 raise error
             if (decision := self._read(call, entry)) is not None:
                 return decision
 
     def _due_requests(self, requested: ApprovalRequested) -> list[ApprovalRequest]:
-        """Return the latest due notification for each person who has not answered.
+        """Return the latest due notification for each person that has not answered.
 
         Reminders that were missed during an outage are skipped.
         """
@@ -208,7 +208,7 @@ class ApprovalWait:
             reminder = self._reminders(requested.now_ms - requested.asked_at) - self._reminders(
                 joined_after_ms
             )
-            if (notification := (person, reminder, self._put_aside[person])) not in self._notified:
+            if (notification := (person, reminder, self._set_aside[person])) not in self._notified:
                 self._notified.add(notification)
                 due.append(
                     ApprovalRequest(person, requested.question, self._link(requested, person), reminder)
@@ -249,7 +249,7 @@ class ApprovalWait:
     def _read(self, call: JournalCall, entry: JournalEntry) -> Decision | None:
         """Return the decision, or None if answers that passed the schema fail the type's validation."""
         request = self._request
-        ordinal = request.journal_ordinal + PLACES_OF_ONE_WAIT
+        ordinal = request.journal_ordinal + WAIT_ORDINAL_STRIDE
         # Earlier releases set refusals aside too, and the handler may have acted on the next decision.
         is_last_round = (request.journal_name, ordinal) not in self._task._journal.recorded
         answers, unreadable = [], []
@@ -264,7 +264,7 @@ class ApprovalWait:
                         answers.append(Answer(signal.source_identity, payload))
                         continue
                 alone = replace(entry, signals=(signal,))
-                if is_of_another_release(alone, request.payload_schema):
+                if has_type_changed(alone, request.payload_schema):
                     self._task._leased.hold_back(
                         f"an answer to {request.name!r} no longer fits its type: {error}"
                     )
@@ -278,7 +278,7 @@ class ApprovalWait:
                     "an invalid answer to %r is set aside, and the wait continues: %s", request.name, error
                 )
                 unreadable.append(unreadable_signal(alone, error))
-                self._put_aside[signal.source_identity] += 1
+                self._set_aside[signal.source_identity] += 1
         if unreadable:
             self._request = replace(request, journal_ordinal=ordinal, unreadable=tuple(unreadable))
             return None

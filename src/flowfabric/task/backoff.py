@@ -42,7 +42,8 @@ def _retry_after_ms(text: str, now: int) -> int | None:
     try:
         seconds = float(text)
     except ValueError:
-        from email.utils import parsedate_to_datetime  # noqa: PLC0415 - slow to load, rarely needed
+        # This module is slow to import and rarely needed.
+        from email.utils import parsedate_to_datetime  # noqa: PLC0415
 
         moment = parsedate_to_datetime(text)
         return _bounded(moment.replace(tzinfo=moment.tzinfo or UTC).timestamp() * 1_000 - now)

@@ -23,7 +23,7 @@ from flowfabric.handlers.branches import BranchingRun, Try, current_tries, is_in
 from flowfabric.task.budgets import Spending
 from flowfabric.task.child_groups import Children
 from flowfabric.task.deployment import Deployment
-from flowfabric.task.entries import Place, label_of
+from flowfabric.task.entries import JournalKey, label_of
 from flowfabric.task.journal import Journal
 from flowfabric.task.lease import LeasedEngine, Window
 from flowfabric.task.processes import ProcessPool
@@ -57,14 +57,14 @@ class TaskNotes:
 def lazy(factory: Callable[[Any], T]) -> T:
     """Return a property that is computed on first use and shared by all threads and copies of a task."""
 
-    def get(task: Claimed) -> Any:
+    def get(task: TaskBase) -> Any:
         parts = task._parts
         return parts[factory] if factory in parts else parts.setdefault(factory, factory(task))
 
     return cast("T", property(get))
 
 
-class Claimed(TaskParameter):
+class TaskBase(TaskParameter):
     """The attributes that ``Task`` and ``SyncTask`` share, which describe the running execution.
 
     Attributes:
@@ -146,7 +146,7 @@ class Claimed(TaskParameter):
                 "or use asyncio.to_thread.",
                 field="step_key",
             )
-        return str(uuid.uuid5(_STEP_KEYS, f"{self.idempotency_key}/{label_of(tries[-1].place)!a}"))
+        return str(uuid.uuid5(_STEP_KEYS, f"{self.idempotency_key}/{label_of(tries[-1].journal_key)!a}"))
 
     @property
     def scheduled_at(self) -> datetime | None:
@@ -176,10 +176,10 @@ class Claimed(TaskParameter):
         task._options = options
         return task
 
-    def _usage_key(self, place: Place, run: int | None = None) -> str:
+    def _usage_key(self, journal_key: JournalKey, run: int | None = None) -> str:
         """Return a usage report's deduplication key: for all runs, or for one try if ``run`` is given."""
         tries = (enclosing.index for enclosing in current_tries())
-        key = "/".join(map(str, place if run is None else (*place, run, *tries)))
+        key = "/".join(map(str, journal_key if run is None else (*journal_key, run, *tries)))
         room = NAME_CHARS_MAX - len(self.idempotency_key) - 1
         if len(key) > room:
             key = hashlib.sha256(key.encode()).hexdigest()

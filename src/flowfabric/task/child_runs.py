@@ -15,7 +15,7 @@ from flowfabric.contracts.children import CancelChildrenArgs
 from flowfabric.handlers.branches import current_branch
 from flowfabric.task.children import Group
 from flowfabric.task.deadlines import Deadline
-from flowfabric.task.entries import BEGUN_ANEW, FAILED, beside
+from flowfabric.task.entries import FAILED, RETRIED, companion_key
 from flowfabric.task.run_calls import JournalledCalls
 from flowfabric.task.step_options import NO_OPTIONS
 from flowfabric.task.steps import run_step
@@ -28,16 +28,16 @@ if TYPE_CHECKING:
     from flowfabric.client.submissions import SubmitOptions
     from flowfabric.contracts.runs import RunView
     from flowfabric.handlers import Handler
-    from flowfabric.task.base import Claimed
-    from flowfabric.task.entries import Place
+    from flowfabric.task.base import TaskBase
+    from flowfabric.task.entries import JournalKey
 
 T = TypeVar("T")
 
 
 def submit_child(
-    task: Claimed, handler: Handler[..., Any] | str, value: Any, options: SubmitOptions, *, detach: bool
+    task: TaskBase, handler: Handler[..., Any] | str, value: Any, options: SubmitOptions, *, detach: bool
 ) -> Coroutine[Any, Any, Run[Any]]:
-    """See ``Task.submit``."""
+    """Implement ``Task.submit``."""
     group = Group(task, handler, [value], options, is_single=True, is_detached=detach)
 
     async def start() -> Run[Any]:
@@ -50,7 +50,7 @@ def submit_child(
 class ChildRun(Run[T]):
     """A parent's handle on its child. Waiting for the child releases the worker and survives crashes."""
 
-    def __init__(self, task: Claimed, group: Group) -> None:
+    def __init__(self, task: TaskBase, group: Group) -> None:
         leased = task._leased
         super().__init__(
             lambda: leased._engine,
@@ -66,14 +66,14 @@ class ChildRun(Run[T]):
             return await super().result(timeout)
         journal, group, timeout_ms = self._task._journal, self._group, milliseconds(timeout, "timeout")
         alike = str(None if timeout_ms is None else timeout_ms / 1_000)
-        place = journal.next_place(f"result of child {group.entry.group}", alike=alike)
+        journal_key = journal.next_key(f"result of child {group.entry.group}", alike=alike)
         result: T
-        if group.is_detached and (place in journal.recorded or not group.has_recorded_result):
-            result = group.result_of(await self._recorded_end(place, timeout_ms, must_succeed=True))
+        if group.is_detached and (journal_key in journal.recorded or not group.has_recorded_result):
+            result = group.result_of(await self._recorded_end(journal_key, timeout_ms, must_succeed=True))
             return result
-        async with journal.call(place, is_optional=group.is_detached) as call:
+        async with journal.call(journal_key, is_optional=group.is_detached) as call:
             await call.raise_stored_failure()
-            deadline = Deadline(self._task, call, place, timeout_ms, f"the child {self.execution_id}")
+            deadline = Deadline(self._task, call, journal_key, timeout_ms, f"the child {self.execution_id}")
             result = await group.only_result(call, deadline)
             return result
 
@@ -82,13 +82,15 @@ class ChildRun(Run[T]):
         if not self._is_in_parent:
             return await super().wait()
         journal, group = self._task._journal, self._group
-        place = journal.next_place(f"end of child {group.entry.group}", alike="awaited")
+        journal_key = journal.next_key(f"end of child {group.entry.group}", alike="awaited")
         # Earlier releases stored an unsuccessful child's end as a failure.
-        has_stored_failure = beside(place, FAILED, journal.count(place, BEGUN_ANEW)) in journal.recorded
+        has_stored_failure = (
+            companion_key(journal_key, FAILED, journal.count(journal_key, RETRIED)) in journal.recorded
+        )
         if group.is_detached and not has_stored_failure:
-            return await self._recorded_end(place, None, must_succeed=False)
-        async with journal.call(place, is_optional=group.is_detached) as call:
-            return (await group.ends(call, await group.handed_before(call)))[0]
+            return await self._recorded_end(journal_key, None, must_succeed=False)
+        async with journal.call(journal_key, is_optional=group.is_detached) as call:
+            return (await group.ends(call, await group.stored_failures(call)))[0]
 
     async def cancel(self, reason: str = "cancelled by its parent", *, rollback: bool = True) -> None:
         """Cancel the child, unless it has already ended."""
@@ -109,8 +111,8 @@ class ChildRun(Run[T]):
                     )
                 )
 
-        place = task._journal.next_place(f"cancel child {entry.group}")
-        await run_step(task._with(NO_OPTIONS), place, partial(send))
+        journal_key = task._journal.next_key(f"cancel child {entry.group}")
+        await run_step(task._with(NO_OPTIONS), journal_key, partial(send))
 
     @property
     def _is_in_parent(self) -> bool:
@@ -118,7 +120,11 @@ class ChildRun(Run[T]):
         branch, run = current_branch(), self._task._run
         return not run.is_over and (branch is None or branch.run is run)
 
-    async def _recorded_end(self, place: Place, timeout_ms: int | None, *, must_succeed: bool) -> RunView:
+    async def _recorded_end(
+        self, journal_key: JournalKey, timeout_ms: int | None, *, must_succeed: bool
+    ) -> RunView:
         awaited = self._awaited(self.execution_id, must_succeed=must_succeed)
-        view: RunView = await JournalledCalls(self._task).wait_at(place, self._sender, awaited, timeout_ms)
+        view: RunView = await JournalledCalls(self._task).wait_at(
+            journal_key, self._sender, awaited, timeout_ms
+        )
         return view

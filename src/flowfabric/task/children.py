@@ -28,7 +28,7 @@ from flowfabric.contracts.journal import JournalKind
 from flowfabric.contracts.limits import CHILDREN_MAX, CHILDREN_PER_COMMIT, NAME_CHARS_MAX, PAYLOAD_BYTES_MAX
 from flowfabric.contracts.states import PublicState
 from flowfabric.handlers.branches import current_lineage, is_inside_step
-from flowfabric.task.entries import beside
+from flowfabric.task.entries import companion_key
 from flowfabric.task.fingerprints import fingerprint_of_inputs, is_reordered
 from flowfabric.task.waits import Wait
 from flowfabric.util.arguments import refusal
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from flowfabric.contracts.journal import JournalEntry
     from flowfabric.contracts.runs import RunView
     from flowfabric.handlers import Handler
-    from flowfabric.task.base import Claimed
+    from flowfabric.task.base import TaskBase
     from flowfabric.task.deadlines import Deadline
     from flowfabric.task.journal import JournalCall
 
@@ -57,21 +57,21 @@ FORK_POLL_MS: Final = 60_000
 
 
 def call_child(
-    task: Claimed, handler: Handler[..., Any] | str, value: Any, options: SubmitOptions
+    task: TaskBase, handler: Handler[..., Any] | str, value: Any, options: SubmitOptions
 ) -> Coroutine[Any, Any, Any]:
-    """See ``Task.call``."""
+    """Implement ``Task.call``."""
     return Group(task, handler, [value], options, is_single=True).call()
 
 
 def map_children(
-    task: Claimed,
+    task: TaskBase,
     handler: Handler[..., Any] | str,
     items: Iterable[Any],
     *,
     concurrency: int | None,
     return_exceptions: bool,
 ) -> Coroutine[Any, Any, list[Any]]:
-    """See ``Task.map``."""
+    """Implement ``Task.map``."""
     inputs = list(itertools.islice(items, CHILDREN_MAX + 1))
     if len(inputs) > CHILDREN_MAX:
         raise refusal("items", len(inputs), f"at most {CHILDREN_MAX}; map over batches of them")
@@ -82,7 +82,7 @@ def map_children(
     )
 
 
-async def cancel_children_of(task: Claimed, lost: Collection[str]) -> bool:
+async def cancel_children_of(task: TaskBase, lost: Collection[str]) -> bool:
     """Cancel the children that these branches submitted in any run, and return whether there were any."""
     children = task._children
     if children.sending:
@@ -93,7 +93,7 @@ async def cancel_children_of(task: Claimed, lost: Collection[str]) -> bool:
     return bool(entries)
 
 
-async def _cancel_group(task: Claimed, entry: ChildGroupEntry) -> None:
+async def _cancel_group(task: TaskBase, entry: ChildGroupEntry) -> None:
     if entry.parent_id == task.execution_id:  # a fork must not cancel its original's children
         reason = "the branch of its parent that waited for it was cancelled"
         await task._leased.execute(CancelChildrenArgs(**task._journal.work, group=entry.group, reason=reason))
@@ -153,7 +153,7 @@ class Group:
 
     def __init__(
         self,
-        task: Claimed,
+        task: TaskBase,
         handler: Handler[..., Any] | str,
         inputs: Sequence[Any],
         options: SubmitOptions,
@@ -167,11 +167,11 @@ class Group:
         self._task, self._submissions = task, submissions
         self._handler, self._inputs, self._options = handler, inputs, options
         self._kind = handler if isinstance(handler, str) else handler.kind
-        self._place = task._journal.next_place(
+        self._journal_key = task._journal.next_key(
             f"{'child' if is_single else 'children'} {self._kind}"[:NAME_CHARS_MAX]
         )
-        self._result_place = beside(self._place, RESULT, 0) if is_single else None
-        self._entry_place = self._place
+        self._result_key = companion_key(self._journal_key, RESULT, 0) if is_single else None
+        self._entry_key = self._journal_key
         self._resumes = is_inside_step()
         """Whether to resume children that this attempt cancelled. Each try of a step needs them again."""
         self._fingerprint = 0
@@ -180,7 +180,7 @@ class Group:
 
     async def call(self) -> Any:
         """Submit the single child and return its result."""
-        async with self._task._journal.call(self._place) as call:
+        async with self._task._journal.call(self._journal_key) as call:
             call.on_cancel = functools.partial(self._give_up, call)
             self._look_up()
             await call.raise_stored_failure()
@@ -190,7 +190,7 @@ class Group:
     async def start(self) -> None:
         """Submit the single child without waiting for it."""
         self._resumes = False
-        async with self._task._journal.call(self._place) as call:
+        async with self._task._journal.call(self._journal_key) as call:
             if (entry := self._look_up()) is not None:
                 call.ended_at(entry.recorded_at, is_wait=False)
             await call.raise_stored_failure()
@@ -198,7 +198,7 @@ class Group:
 
     async def map(self, concurrency: int | None, *, return_exceptions: bool) -> list[Any]:
         """Submit all children and return their results."""
-        async with self._task._journal.call(self._place) as call:
+        async with self._task._journal.call(self._journal_key) as call:
             call.on_cancel = functools.partial(self._give_up, call)
             recorded = self._look_up()
             failures = await self.stored_failures(call)
@@ -225,12 +225,12 @@ class Group:
     @property
     def has_recorded_result(self) -> bool:
         """Whether the engine has copied the single child's result into the journal."""
-        return self._result_place in self._task._journal.recorded
+        return self._result_key in self._task._journal.recorded
 
     async def only_result(self, call: JournalCall, deadline: Deadline | None) -> Any:
         """Wait for the single child and return its result."""
         journal = self._task._journal
-        recorded = None if self._result_place is None else journal.recorded.get(self._result_place)
+        recorded = None if self._result_key is None else journal.recorded.get(self._result_key)
         if recorded is not None:
             await self._end_wait(call, deadline, recorded.recorded_at)
             return None if recorded.value == _NO_RESULT else journal.value_of(recorded, self.result_type)
@@ -273,7 +273,8 @@ class Group:
             return failures.restore(views)
         views = await self._until_decided(call, None)
         if any(view.cancellation_reason for view in views) and task._journal.compensations.replaying():
-            await task._begin()  # they were cancelled with their parent, which got no further
+            # The children were cancelled with their parent, so the rollback's re-run stops here.
+            await task._begin()
         if any(view.public_state is not PublicState.COMPLETED for view in views):
             call.fails_with(FailedChildren.among(views))
         return views
@@ -296,8 +297,8 @@ class Group:
 
     def _look_up(self) -> JournalEntry | None:
         """Return the group's journal entry. Hold the parent back if the inputs were reordered."""
-        journal, name = self._task._journal, self._place[0]
-        entry = journal.find(self._place, JournalKind.STEP)
+        journal, name = self._task._journal, self._journal_key[0]
+        entry = journal.find(self._journal_key, JournalKind.STEP)
         recorded = 0 if entry is None else entry.fingerprint
         self._fingerprint = fingerprint_of_inputs(name, self._inputs)
         if is_reordered(recorded, self._fingerprint):
@@ -305,7 +306,7 @@ class Group:
                 f"{name!r} has the items that it was recorded with, in another order. Sort them, or take "
                 "them from the input or from a step"
             )
-        journal.guard.compare(self._place, recorded, self._fingerprint)
+        journal.guard.compare(self._journal_key, recorded, self._fingerprint)
         return entry
 
     async def _submit(self, *, concurrency: int | None = None, waits_for_all: bool = False) -> None:
@@ -322,8 +323,8 @@ class Group:
             sizes = itertools.accumulate(len(creation.input_payload) for creation in piece)
             command = SubmitChildrenArgs(
                 **task._journal.work,
-                name=self._entry_place[0],
-                ordinal=self._entry_place[1],
+                name=self._entry_key[0],
+                ordinal=self._entry_key[1],
                 resumes=self._resumes,
                 size=size,
                 offset=offset,
@@ -331,7 +332,7 @@ class Group:
                 concurrency=concurrency,
                 waits_for_all=waits_for_all,
                 detach=self.is_detached,
-                result_name=None if self._result_place is None else self._result_place[0],
+                result_name=None if self._result_key is None else self._result_key[0],
                 lineage=() if self.is_detached else current_lineage(),
                 fingerprint=self._fingerprint,
             )
@@ -351,9 +352,9 @@ class Group:
     def _find_entry(self) -> ChildGroupEntry | None:
         """Return the group's latest journal entry, or None if it has not been submitted."""
         task = self._task
-        while beside(self._entry_place, RESUBMITTED, 0) in task._journal.recorded:
-            self._entry_place = beside(self._entry_place, RESUBMITTED, 0)
-        recorded = task._journal.recorded.get(self._entry_place)
+        while companion_key(self._entry_key, RESUBMITTED, 0) in task._journal.recorded:
+            self._entry_key = companion_key(self._entry_key, RESUBMITTED, 0)
+        recorded = task._journal.recorded.get(self._entry_key)
         if recorded is None:
             return None
         self.entry = entry = task._journal.value_of(recorded, ChildGroupEntry)
@@ -385,7 +386,7 @@ class Group:
             return group.submit_from
         if not group.is_lost or task._journal.compensations.replaying():
             return None
-        self._entry_place = beside(self._entry_place, RESUBMITTED, 0)
+        self._entry_key = companion_key(self._entry_key, RESUBMITTED, 0)
         return 0
 
     async def _stop_if_cancelled(self, ended: RunView) -> None:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from flowfabric.contracts.journal import CompensationState
 from flowfabric.handlers.awaits import Join
 from flowfabric.handlers.branches import CancelScope, Member, current_scopes
-from flowfabric.task.entries import Place
+from flowfabric.task.entries import JournalKey
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -31,19 +31,19 @@ class Compensations:
     """The compensations known to one handler run.
 
     Attributes:
-        on_record: the journal keys of the compensations that any run has registered.
+        registered: the journal keys of the compensations that any run has registered.
         found: the compensations that this run has reached.
         replay: the scope in which a rollback re-runs the handler. None outside a rollback.
         undoing: the scope in which a rollback runs the compensations. None outside a rollback.
     """
 
     def __init__(self, journal: Iterable[JournalEntry], *, is_rollback: bool) -> None:
-        self.on_record = {
+        self.registered = {
             (entry.name, entry.ordinal)
             for entry in journal
             if entry.compensation is CompensationState.REGISTERED
         }
-        self.found: dict[Place, Compensation] = {}
+        self.found: dict[JournalKey, Compensation] = {}
         self.replay = Member("rollback", 0) if is_rollback else None
         self.undoing = CancelScope() if is_rollback else None
 

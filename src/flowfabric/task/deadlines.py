@@ -8,12 +8,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NoReturn
 
-from flowfabric.task.entries import BEGUN_ANEW, FAILED, Place, beside
+from flowfabric.task.entries import FAILED, RETRIED, JournalKey, companion_key
 from flowfabric.task.exceptions import StepFailure, failure_of
 from flowfabric.task.signal_waits import TIMEOUT
 
 if TYPE_CHECKING:
-    from flowfabric.task.base import Claimed
+    from flowfabric.task.base import TaskBase
     from flowfabric.task.journal import JournalCall
 
 
@@ -23,22 +23,25 @@ class Deadline:
     Args:
         task: the task that owns the journal.
         call: the waiting call.
-        place: the call's journal key.
+        journal_key: the call's journal key.
         timeout_ms: the timeout, or None for no deadline.
         subject: a description of the awaited run, for the error message.
     """
 
     def __init__(
-        self, task: Claimed, call: JournalCall, place: Place, timeout_ms: int | None, subject: str
+        self, task: TaskBase, call: JournalCall, journal_key: JournalKey, timeout_ms: int | None, subject: str
     ) -> None:
         self._task, self._journal, self._call = task, task._journal, call
         self._timeout_ms, self._subject = timeout_ms, subject
-        retries = self._journal.count(place, BEGUN_ANEW)
-        self._place, self._failure_place = beside(place, TIMEOUT, retries), beside(place, FAILED, retries)
+        retries = self._journal.count(journal_key, RETRIED)
+        self._journal_key, self._failure_key = (
+            companion_key(journal_key, TIMEOUT, retries),
+            companion_key(journal_key, FAILED, retries),
+        )
 
     @property
     def _at(self) -> int | None:
-        entry = None if self._timeout_ms is None else self._journal.recorded.get(self._place)
+        entry = None if self._timeout_ms is None else self._journal.recorded.get(self._journal_key)
         return None if entry is None else entry.wake_at or 0
 
     async def start(self) -> int | None:
@@ -51,7 +54,7 @@ class Deadline:
             return None
         now = await self._journal.now()
         if self._at is None:
-            await self._journal.record_sleep(self._place, now + self._timeout_ms)
+            await self._journal.record_sleep(self._journal_key, now + self._timeout_ms)
         if (self._at or 0) <= now:
             await self.expire()
         return self._at
@@ -66,7 +69,7 @@ class Deadline:
         """Store and raise ``TimeoutError``. A retry restarts the timeout only if the failure is stored."""
         journal, error = self._journal, TimeoutError(f"{self._subject} has not ended in time")
         await self._task._begin(is_wait=True)
-        journal.keep(await journal.record_value(self._failure_place, failure_of(error), StepFailure))
+        journal.keep(await journal.record_value(self._failure_key, failure_of(error), StepFailure))
         try:
             await self._call.raise_stored_failure()
         finally:

@@ -20,12 +20,12 @@ if TYPE_CHECKING:
 
     from flowfabric.task.lease import LeasedEngine
 
-Place = tuple[str, int]
+JournalKey = tuple[str, int]
 """The key of a journal entry: its name and its ordinal among the uses of that name."""
 
 FAILED: Final = " failed"
 """The suffix of the entry that stores a call's failure."""
-BEGUN_ANEW: Final = " begun anew"
+RETRIED: Final = " begun anew"
 """The suffix of the marker that a call's failure, stored under the same ordinal, is retried."""
 WAITS_AGAIN: Final = " waits again"
 """The suffix of the marker that a wait's outcome is discarded, so that the wait starts again."""
@@ -55,17 +55,17 @@ class Entries:
         self.now_ms = claim.lease_expires_at - claim.lease_ttl_ms
         self.repeats_failures = False
 
-    def get(self, place: Place, kind: JournalKind) -> JournalEntry | None:
+    def get(self, journal_key: JournalKey, kind: JournalKind) -> JournalEntry | None:
         """Return the entry with a key, if any. An entry of the wrong kind holds the execution back."""
-        entry = self.recorded.get(place)
+        entry = self.recorded.get(journal_key)
         if entry is not None and entry.kind is not kind:
-            self.leased.hold_back(f"{place[0]!r} is a {kind}, and the journal has a {entry.kind} there")
+            self.leased.hold_back(f"{journal_key[0]!r} is a {kind}, and the journal has a {entry.kind} there")
         return entry
 
-    def count(self, place: Place, suffix: str) -> int:
+    def count(self, journal_key: JournalKey, suffix: str) -> int:
         """Return the number of a key's companion entries that have this suffix."""
         count = 0
-        while beside(place, suffix, count) in self.recorded:
+        while companion_key(journal_key, suffix, count) in self.recorded:
             count += 1
         return count
 
@@ -93,35 +93,41 @@ class Entries:
         for entry in (await self.leased.execute(read)).entries:
             self.keep(entry)
 
-    async def record_value(self, place: Place, value: Any, returns: Any, **fields: Any) -> JournalEntry:
+    async def record_value(
+        self, journal_key: JournalKey, value: Any, returns: Any, **fields: Any
+    ) -> JournalEntry:
         """Encode and record a value. ``fields`` are extra fields of ``RecordStepArgs``."""
-        return await self.record_bytes(place, step_bytes(place[0], value, returns), **fields)
+        return await self.record_bytes(journal_key, step_bytes(journal_key[0], value, returns), **fields)
 
-    async def record_bytes(self, place: Place, value: bytes, **fields: Any) -> JournalEntry:
+    async def record_bytes(self, journal_key: JournalKey, value: bytes, **fields: Any) -> JournalEntry:
         """Record a value that is already encoded."""
-        command = RecordStepArgs(**self.work, name=place[0], ordinal=place[1], value=value, **fields)
+        command = RecordStepArgs(
+            **self.work, name=journal_key[0], ordinal=journal_key[1], value=value, **fields
+        )
         with recording():
             recorded = await self.leased.execute(command)
         self.leased.lease.must_stop |= recorded.must_stop
         self.now_ms = max(self.now_ms, recorded.entry.recorded_at)
         return recorded.entry
 
-    async def record_note(self, place: Place, value: Any = None, **fields: Any) -> None:
+    async def record_note(self, journal_key: JournalKey, value: Any = None, **fields: Any) -> None:
         """Record a marker entry about another call, unless the marker already exists."""
-        if place not in self.recorded:
-            self.keep(await self.record_value(place, value, Any, **fields))
+        if journal_key not in self.recorded:
+            self.keep(await self.record_value(journal_key, value, Any, **fields))
 
-    async def record_sleep(self, place: Place, wake_at: int, **fields: Any) -> JournalEntry:
+    async def record_sleep(self, journal_key: JournalKey, wake_at: int, **fields: Any) -> JournalEntry:
         """Record a sleep's wake-up time. If the sleep is already recorded, its first time is kept."""
-        command = RecordSleepArgs(**self.work, name=place[0], ordinal=place[1], wake_at=wake_at, **fields)
+        command = RecordSleepArgs(
+            **self.work, name=journal_key[0], ordinal=journal_key[1], wake_at=wake_at, **fields
+        )
         return self.keep((await self.leased.execute(command)).entry)
 
 
-def label_of(place: Place) -> str:
+def label_of(journal_key: JournalKey) -> str:
     """Format a journal key as a string, for use in the event order and in companion entries' names."""
-    return f"{place[0]}[{place[1]}]"
+    return f"{journal_key[0]}[{journal_key[1]}]"
 
 
-def beside(place: Place, suffix: str, ordinal: int) -> Place:
+def companion_key(journal_key: JournalKey, suffix: str, ordinal: int) -> JournalKey:
     """Return the key of a companion entry, which holds extra data about a call, such as its failure."""
-    return journal_name(label_of(place), suffix), ordinal
+    return journal_name(label_of(journal_key), suffix), ordinal

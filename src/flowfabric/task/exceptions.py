@@ -50,7 +50,7 @@ def summary(error: BaseException) -> str:
     """Return an exception's class name and message, for display."""
     try:
         message = printable(str(error))[:TEXT_CHARS_MAX]
-    except Exception:  # noqa: BLE001 - fall back to the class name
+    except Exception:  # noqa: BLE001 - if `str` fails, fall back to the class name
         message = type(error).__name__
     text = f"{type(error).__name__}: {message}".removesuffix(": ")
     return text.replace("\0", "")[:SUMMARY_CHARS_MAX]
@@ -67,7 +67,7 @@ def failure_of(error: BaseException) -> StepFailure:
     with inspecting(), suppress(Exception):
         redactor = Redactor()
         writer = Writer(error, redactor)
-        if redactor.seen:  # a credential may appear in a text written before it was recognised
+        if redactor.seen:  # write again: a credential may appear in a text written before it was recognised
             writer = Writer(error, redactor)
         first = writer.objects[0]
         failure = StepFailure(
@@ -111,7 +111,8 @@ def error_of(failure: StepFailure, function: Any, hold_back: HoldBack) -> BaseEx
             )
     except NotStored as problem:
         reason = str(problem)
-    except Exception:  # noqa: BLE001 - its message may quote stored values, which a reason must not
+    except Exception:  # noqa: BLE001
+        # This error's message may quote stored values, so it is left out of the reason.
         name = ".".join(failure.classes[0]) if failure.classes else "of a step"
         reason = f"the caught exception {name} cannot be rebuilt from what was stored"
     hold_back(reason)
@@ -134,7 +135,7 @@ def _error_of_old_format(failure: StepFailure, function: Any, hold_back: HoldBac
     error: BaseException
     try:
         error = kind(*failure.args)
-    except Exception:  # noqa: BLE001 - its constructor does not accept its own `args`
+    except Exception:  # noqa: BLE001 - the exception's constructor does not accept its own `args`
         error = allocate(kind, *failure.args)
     error.args = failure.args
     vars(error).update(failure.attributes)

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
     from flowfabric.handlers.branches import Branch
     from flowfabric.handlers.calls import Timer
-    from flowfabric.task.entries import Place
+    from flowfabric.task.entries import JournalKey
     from flowfabric.task.exceptions import StepFailure
 
 Cleanup = Callable[[], Awaitable[None]]
@@ -31,7 +31,7 @@ class Failure:
     """An exception raised by a call of ``task``.
 
     Attributes:
-        place: the call's journal key.
+        journal_key: the call's journal key.
         note: the journal key of the marker that records a retry of the call.
         stored: the exception's stored form, or None if re-runs reproduce the exception without it.
         stored_at: the journal key for the stored form.
@@ -42,14 +42,14 @@ class Failure:
         position: the call's position in the event order, or the position it would have if it were listed.
     """
 
-    place: Place
+    journal_key: JournalKey
     error: BaseException
     branch: Branch
-    note: Place
+    note: JournalKey
     stored: StepFailure | None = None
-    stored_at: Place | None = None
+    stored_at: JournalKey | None = None
     recorded_at: int | None = None
-    inner_notes: Sequence[Place] = ()
+    inner_notes: Sequence[JournalKey] = ()
     on_handled: Cleanup | None = None
     key: str = ""
     position: int = 0
@@ -58,9 +58,9 @@ class Failure:
     @property
     def is_handled(self) -> bool:
         """Whether code has continued past the failure: in its branch, an ancestor or a newer branch."""
-        return any(branch.went_on_at > self.tick for branch in self.branch.lineage())
+        return any(branch.continued_at > self.tick for branch in self.branch.lineage())
 
-    def is_handled_beside(self, fatal: Failure) -> bool:
+    def is_handled_despite(self, fatal: Failure) -> bool:
         """Return whether code has continued past this failure, given that ``fatal`` ended the attempt.
 
         A common ancestor that continues is only cleaning up after ``fatal``, and may never see this failure.
@@ -69,7 +69,7 @@ class Failure:
         for branch in self.branch.lineage():
             if branch in shared and branch is not self.branch and below.begun_at < fatal.tick < self.tick:
                 return False
-            if branch.went_on_at > self.tick:
+            if branch.continued_at > self.tick:
                 return True
             below = branch
         return False
@@ -83,7 +83,7 @@ def retried_failures(failures: Sequence[Failure], reasons: Iterable[BaseExceptio
         failure
         for failure in failures
         if id(failure.error) in ids
-        or not (failure.is_handled if fatal is None else failure.is_handled_beside(fatal))
+        or not (failure.is_handled if fatal is None else failure.is_handled_despite(fatal))
     ]
 
 

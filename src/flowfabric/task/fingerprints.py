@@ -40,7 +40,7 @@ def fingerprint_of(name: str, function: functools.partial[Any]) -> tuple[int, bo
     if not arguments and isinstance(inner := function.func, FunctionType):
         values = list(inner.__defaults__ or ())
         for cell in inner.__closure__ or ():
-            with suppress(ValueError):  # not assigned yet
+            with suppress(ValueError):  # a closure variable may not be assigned yet
                 values.append(cell.cell_contents)
         closed_over = [value for value in values if type(value) in _SCALARS]
         return digest_of(name, closed_over), bool(closed_over)
@@ -71,11 +71,11 @@ def is_reordered(recorded: int, current: int) -> bool:
 
 
 def digest_of(name: str, arguments: Any) -> int:
-    """Hash a journal name, without its path, and some values. Return 0 if none are given or encodable."""
+    """Hash a call's name and arguments. Return 0 if there are no arguments or they cannot be encoded."""
     if not arguments:
         return 0
     try:
         data = _encode((name.rpartition(" > ")[2], arguments))
-    except Exception:  # noqa: BLE001 - cycles, huge integers, keys that cannot be sorted
+    except Exception:  # noqa: BLE001 - encoding fails for cycles, huge integers and unsortable keys
         return 0
     return int.from_bytes(hashlib.blake2b(data, digest_size=6).digest())

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final, NoReturn
 
 from flowfabric.core.order import ORDER, Event, Splice, decode_splice, encode_splice
 from flowfabric.handlers.order import Change, Order
-from flowfabric.task.entries import BEGUN_ANEW, Entries, Place, beside
+from flowfabric.task.entries import RETRIED, Entries, JournalKey, companion_key
 from flowfabric.task.exceptions import StepFailure
 from flowfabric.task.failures import Cleanup, Failure, retried_failures, retried_timers
 
@@ -86,12 +86,12 @@ class GateLog:
 
     @property
     def is_strict(self) -> bool:
-        """See ``Store``."""
+        """Whether this same code and attempt produced the stored order, so that no call may be missing."""
         return self._is_same_code and not self._may_diverge()
 
     @property
     def is_ending(self) -> bool:
-        """See ``Store``."""
+        """Whether the handler is being stopped."""
         leased = self._entries.leased
         lease = leased.lease
         return (
@@ -100,19 +100,19 @@ class GateLog:
 
     @property
     def now_ms(self) -> int:
-        """See ``Store``."""
+        """The latest reading of the store's clock."""
         return self._entries.now_ms
 
     def deadline(self, key: str) -> int | None:
-        """See ``Store``."""
-        entry = self._entries.recorded.get(self._timer_place(key)) if self._entries.recorded else None
+        """Return a timer's recorded deadline, or None if it has none."""
+        entry = self._entries.recorded.get(self._timer_key(key)) if self._entries.recorded else None
         return None if entry is None else entry.wake_at
 
     def hold_back(self, reason: str) -> NoReturn:
-        """See ``Store``."""
+        """Release the execution until a worker with different code claims it."""
         self._entries.leased.hold_back(reason)
 
-    # Storing
+    # Writing to the journal
 
     def add_failure(self, failure: Failure) -> None:
         """Register a failure that was delivered to the gate's code."""
@@ -192,7 +192,7 @@ class GateLog:
             log.warning(
                 "the %s of step %r is stored without %s; a later run that uses any of this is held back",
                 type(failure.error).__qualname__,
-                failure.place[0],
+                failure.journal_key[0],
                 ", ".join(failure.stored.lost),
             )
         entry = await self._entries.record_value(failure.stored_at, failure.stored, StepFailure)
@@ -206,17 +206,17 @@ class GateLog:
             count = len(events[part])
             replaced = removed if offset + EVENTS_PER_ENTRY >= len(events) else min(removed, count)
             value = encode_splice(Splice(writer, start, replaced, events[part]))
-            place, self._count = (self._name, self._count), self._count + 1
-            await self._entries.record_bytes(place, value, given_up=tuple(given_up[part]))
+            journal_key, self._count = (self._name, self._count), self._count + 1
+            await self._entries.record_bytes(journal_key, value, given_up=tuple(given_up[part]))
             start, removed = start + count, removed - replaced
 
     async def record_deadline(self, timer: Timer, now_ms: int) -> None:
         """Record a timer's deadline, so that it fires even if the handler leaves its worker."""
         left_ms = round((timer.when() - self.gate.run.loop.time()) * 1_000)
         due_at = max(now_ms + left_ms, timer.not_before)
-        timer.due_at = (await self._entries.record_sleep(self._timer_place(timer.key), due_at)).wake_at
+        timer.due_at = (await self._entries.record_sleep(self._timer_key(timer.key), due_at)).wake_at
 
-    def _timer_place(self, key: str) -> Place:
+    def _timer_key(self, key: str) -> JournalKey:
         return f"{ORDER}timer {_digest(f'{self._series}/{key}')}", 0
 
     async def end_attempt(self, reasons: Sequence[BaseException]) -> None:
@@ -235,7 +235,8 @@ class GateLog:
             and self._entries.leased.lease.has_compensations
             and not (was_frozen or self._order.is_saved)
         ):
-            await self._store_change(self._order.take_change(), self._writer)  # a rollback must see them fire
+            # A rollback must see these timers fire.
+            await self._store_change(self._order.take_change(), self._writer)
         positions = [*(failure.position for failure in failures), *(timer.fired_at[1] for timer in timers)]
         keys = {failure.key for failure in failures} | {timer.key for timer in timers}
         stored_timers = [timer for timer in timers if timer.fired_at[1] < self._order.saved]
@@ -243,7 +244,7 @@ class GateLog:
         if change is not None and not was_frozen:
             await self._store_change(change, "")
         # A marker's value is the time from which the handler reacted to the failure; see ``versions``.
-        notes = [(beside((timer.key, 0), BEGUN_ANEW, self._count), 0) for timer in stored_timers]
+        notes = [(companion_key((timer.key, 0), RETRIED, self._count), 0) for timer in stored_timers]
         for failure in failures:
             if failure.recorded_at is not None:
                 notes += [(note, failure.recorded_at) for note in (*failure.inner_notes, failure.note)]

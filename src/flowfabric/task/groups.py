@@ -27,35 +27,35 @@ from flowfabric.handlers.branches import Member, begin_member, journal_name
 from flowfabric.handlers.calls import LAST
 from flowfabric.handlers.interrupts import Interrupt
 from flowfabric.task.children import cancel_children_of, map_children
-from flowfabric.task.entries import BEGUN_ANEW, CLOSED, FAILED, Place, beside, label_of
+from flowfabric.task.entries import CLOSED, FAILED, RETRIED, JournalKey, companion_key, label_of
 from flowfabric.task.exceptions import StepFailure
 from flowfabric.task.failures import Failure
 from flowfabric.task.steps import Invoke, run_step
 from flowfabric.util import arguments
 
 if TYPE_CHECKING:
-    from flowfabric.task.base import Claimed
+    from flowfabric.task.base import TaskBase
     from flowfabric.task.journal import JournalCall
 
 Start = Callable[[], Awaitable[Any]]
 """A function that starts the work of a group member."""
 
-LOOK_S: Final = 0.002
+POLL_S: Final = 0.002
 
 CHILDREN_CANCELLED: Final = " children cancelled"
 """The suffix of the marker that the children of a group's losers have been cancelled."""
 
 
-async def gather(task: Claimed, branches: Sequence[Awaitable[Any]], *, return_exceptions: bool) -> list[Any]:
-    """See ``Task.gather``."""
+async def gather(task: TaskBase, branches: Sequence[Awaitable[Any]], *, return_exceptions: bool) -> list[Any]:
+    """Implement ``Task.gather``."""
     try:
         return await Group(task, "gather", _starts(branches)).all(return_exceptions=return_exceptions)
     finally:
         _discard(branches)
 
 
-async def quorum(task: Claimed, name: str, k: int, branches: Sequence[Awaitable[Any]]) -> list[Any]:
-    """See ``Task.quorum``. A race is a quorum of one."""
+async def quorum(task: TaskBase, name: str, k: int, branches: Sequence[Awaitable[Any]]) -> list[Any]:
+    """Implement ``Task.quorum``. A race is a quorum of one."""
     try:
         if not branches:
             raise arguments.refusal("branches", branches, "at least one branch")
@@ -69,7 +69,7 @@ async def quorum(task: Claimed, name: str, k: int, branches: Sequence[Awaitable[
 
 
 async def map_items(
-    task: Claimed,
+    task: TaskBase,
     function: Any,
     items: Iterable[Any],
     *,
@@ -77,7 +77,7 @@ async def map_items(
     return_exceptions: bool,
     invoke: Invoke | None = None,
 ) -> list[Any]:
-    """See ``Task.map``. Its steps pass the gate as one call, since no handler code runs between them."""
+    """Implement ``Task.map``. Its steps pass the gate as one call: no handler code runs between them."""
     if concurrency is not None and (type(concurrency) is not int or concurrency < 1):
         raise arguments.refusal("concurrency", concurrency, "a whole number, 1 or more")
     if is_handler(function):
@@ -95,20 +95,23 @@ async def map_items(
     journal = task._journal
 
     async def step(item: Any) -> Any:
-        place = journal.next_place(name)
-        call = journal.call(place)
+        journal_key = journal.next_key(name)
+        call = journal.call(journal_key)
         try:
-            return await run_step(task, place, functools.partial(function, item), invoke=invoke, call=call)
+            return await run_step(
+                task, journal_key, functools.partial(function, item), invoke=invoke, call=call
+            )
         except Exception:
             if return_exceptions and call.failure is not None and call.log is not None:
                 call.log.add_failure(call.failure)
-                await journal.save(call.log)  # the other items may take a long time
+                # Store the failure now, since the other items may take a long time.
+                await journal.save(call.log)
             raise
 
     group = Group(
         task, "map", [functools.partial(step, item) for item in in_order(items, "items")], concurrency
     )
-    async with journal.call(group.place) as map_call:
+    async with journal.call(group.journal_key) as map_call:
         map_call.on_handled, map_call.on_cancel = group.close, functools.partial(group.give_up, map_call)
         await map_call.raise_stored_failure()
         return await group.outcomes(return_exceptions=return_exceptions)
@@ -133,18 +136,18 @@ class Group:
     """One call of ``gather``, ``race``, ``quorum`` or ``map``.
 
     Attributes:
-        place: the group's journal key.
+        journal_key: the group's journal key.
     """
 
     def __init__(
-        self, task: Claimed, name: str, starts: Sequence[Start], concurrency: int | None = None
+        self, task: TaskBase, name: str, starts: Sequence[Start], concurrency: int | None = None
     ) -> None:
         self._task, self._journal = task, task._journal
-        self.place: Place = self._journal.next_place(name)
+        self.journal_key: JournalKey = self._journal.next_key(name)
         self._branch = self._journal.branch()
-        self._path = label_of(self.place)
+        self._path = label_of(self.journal_key)
         self._label = journal_name(self._path, "")
-        self._round = self._journal.count(self.place, BEGUN_ANEW)
+        self._round = self._journal.count(self.journal_key, RETRIED)
         self._starts = starts
         self._members = [Member(self._label, index) for index in range(len(starts))]
         self._concurrency = concurrency or len(starts)
@@ -176,7 +179,7 @@ class Group:
     async def first(self, k: int) -> list[Any]:
         """Return the results of the first ``k`` members that succeed, in member order."""
         journal, count = self._journal, len(self._starts)
-        entry = journal.get(self.place, JournalKind.STEP)
+        entry = journal.get(self.journal_key, JournalKind.STEP)
         if entry is None:
             await self._raise_stored_failure()
             with self._closed_on_failure():
@@ -190,13 +193,13 @@ class Group:
             await self._repeat(journal.value_of(entry, list[int]))
         winners = sorted(self._results)
         with self._closed_on_failure():
-            async with journal.call(self.place) as call:
+            async with journal.call(self.journal_key) as call:
                 if entry is None:
                     await self._task._begin()
-                    await journal.record_value(self.place, winners, list[int], ends_group=self._label)
+                    await journal.record_value(self.journal_key, winners, list[int], ends_group=self._label)
                 else:
                     call.ended_at(entry.recorded_at, is_wait=False)
-                await self._cancel_children(beside(self.place, CHILDREN_CANCELLED, 0))
+                await self._cancel_children(companion_key(self.journal_key, CHILDREN_CANCELLED, 0))
         return [self._results[index] for index in winners]
 
     async def _repeat(self, winners: list[int]) -> None:
@@ -216,7 +219,7 @@ class Group:
 
         The members run only to repeat their recorded calls.
         """
-        entry = self._journal.recorded.get(beside(self.place, FAILED, self._round))
+        entry = self._journal.recorded.get(companion_key(self.journal_key, FAILED, self._round))
         if entry is None:
             return
         if self._journal.value_of(entry, StepFailure).cancelled_after_ms is None:
@@ -224,7 +227,7 @@ class Group:
                 member.has_lost = True
                 self._start(index)
         try:
-            async with self._journal.call(self.place) as call:
+            async with self._journal.call(self.journal_key) as call:
                 call.on_handled = self.close
                 await call.raise_stored_failure()
         finally:
@@ -236,9 +239,13 @@ class Group:
         try:
             yield
         except (Exception, asyncio.CancelledError) as error:
-            note = beside(self.place, BEGUN_ANEW, self._round)
+            note = companion_key(self.journal_key, RETRIED, self._round)
             failure = Failure(
-                place=self.place, error=error, branch=self._branch, note=note, on_handled=self.close
+                journal_key=self.journal_key,
+                error=error,
+                branch=self._branch,
+                note=note,
+                on_handled=self.close,
             )
             self._journal.log_of(self._branch).add_failure(failure)
             raise
@@ -263,7 +270,7 @@ class Group:
     def _start(self, index: int) -> None:
         member, path = self._members[index], f"{self._path}/{index} > "
         running = begin_member(self._branch, member, path, self._run_member(index))
-        if not running.done():  # an eager task factory may already have finished it
+        if not running.done():  # an eager task factory may already have run the member to its end
             self._running[index] = running
             member.is_stopped = self._is_decided
 
@@ -281,7 +288,7 @@ class Group:
                     self._results[index] = result
         except GeneratorExit:
             raise
-        except BaseException as error:  # noqa: BLE001 - re-raised where the group is awaited
+        except BaseException as error:  # noqa: BLE001 - the error is re-raised where the group is awaited
             if isinstance(error, Interrupt) or not self._is_decided:
                 self._interrupt = self._interrupt or error
         self._running.pop(index, None)
@@ -315,8 +322,9 @@ class Group:
                 call.log.gate.stop_looking(call)
             if call.listed is None or call.listed.flags & Flag.HINT:
                 for member in [self._members[index] for index in self._running]:
-                    while is_at_work(member):  # noqa: ASYNC110 - threads must be polled too
-                        await asyncio.sleep(LOOK_S)
+                    # Polled, because steps may also run in threads.
+                    while is_at_work(member):  # noqa: ASYNC110
+                        await asyncio.sleep(POLL_S)
 
     async def _stop_the_rest(self) -> None:
         """Cancel the members that are still running, and wait until they have ended."""
@@ -334,9 +342,9 @@ class Group:
 
     async def close(self) -> None:
         """Cancel the children of a group whose failure the handler has caught."""
-        await self._cancel_children(beside(self.place, CLOSED, self._round))
+        await self._cancel_children(companion_key(self.journal_key, CLOSED, self._round))
 
-    async def _cancel_children(self, note: Place) -> None:
+    async def _cancel_children(self, note: JournalKey) -> None:
         """Cancel the children of members without a result, unless an earlier run has already done so."""
         lost = [member.label for index, member in enumerate(self._members) if index not in self._results]
         if note not in self._journal.recorded and await cancel_children_of(self._task, lost):

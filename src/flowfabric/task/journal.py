@@ -2,7 +2,7 @@
 
 Every call of ``task`` has the same life cycle, which ``steps.py`` shows in full:
 
-1. ``next_place`` allocates the call's journal key.
+1. ``next_key`` allocates the call's journal key.
 2. Inside ``async with journal.call(key)``, ``find`` looks up the call's entry.
 3. For a new call, ``begin`` waits until this run has caught up with earlier runs, and stores its events.
 4. The call's outcome is recorded.
@@ -21,17 +21,17 @@ from flowfabric import errors
 from flowfabric.contracts.journal import JournalKind
 from flowfabric.core.order import Flag
 from flowfabric.handlers.awaits import Join
-from flowfabric.handlers.branches import NOBODY, Branch, Member, Try, active_branch, journal_name
+from flowfabric.handlers.branches import UNORDERED, Branch, Member, Try, active_branch, journal_name
 from flowfabric.handlers.calls import Call, current_call, engine_code, next_tick, shortened
 from flowfabric.handlers.gate import Gate
 from flowfabric.handlers.interrupts import Interrupt, LeaseLostInterrupt
 from flowfabric.task.compensations import Compensations, park
-from flowfabric.task.entries import BEGUN_ANEW, FAILED, Entries, Place, beside, label_of
+from flowfabric.task.entries import FAILED, RETRIED, Entries, JournalKey, companion_key, label_of
 from flowfabric.task.exceptions import StepFailure, error_of, failure_of
 from flowfabric.task.failures import Cleanup, Failure, leaves, reasons_of
 from flowfabric.task.gate_log import GateLog
 from flowfabric.task.reserved_blocks import reservations_around
-from flowfabric.task.signals import PLACES_OF_ONE_WAIT
+from flowfabric.task.signals import WAIT_ORDINAL_STRIDE
 from flowfabric.task.step_values import step_value
 from flowfabric.task.versions import JournalGuard
 
@@ -93,7 +93,7 @@ class Journal(Entries):
         branch = active_branch.get()
         if branch is not None and branch.run is self.run:
             return branch
-        return Branch(self.run, "", NOBODY, self.root)
+        return Branch(self.run, "", UNORDERED, self.root)
 
     def log_of(self, branch: Branch) -> GateLog:
         """Return the log of a branch's gate. A step's log is created by the first call inside the step."""
@@ -105,7 +105,7 @@ class Journal(Entries):
         self.logs[gate] = GateLog(
             self,
             gate,
-            path=label_of(tries[-1].place) if tries else "",
+            path=label_of(tries[-1].journal_key) if tries else "",
             writer=self._writer,
             series="/".join([self._series, *(str(enclosing.index) for enclosing in tries)]),
             may_diverge=self.guard.may_diverge,
@@ -114,7 +114,7 @@ class Journal(Entries):
 
     # Journal keys
 
-    def next_place(self, name: str, *, alike: str = "") -> Place:
+    def next_key(self, name: str, *, alike: str = "") -> JournalKey:
         """Allocate the journal key for the next use of a name in the calling branch.
 
         Args:
@@ -153,15 +153,15 @@ class Journal(Entries):
             self.ordinals.pop(name, None)
             self._used_once.discard(name)
 
-    def find(self, place: Place, kind: JournalKind) -> JournalEntry | None:
+    def find(self, journal_key: JournalKey, kind: JournalKind) -> JournalEntry | None:
         """Look up the current call's entry.
 
         If there is none, ``begin`` will have the guard check the call.
         """
-        entry = self.get(place, kind)
+        entry = self.get(journal_key, kind)
         if isinstance(call := current_call.get(), JournalCall):
             if entry is None:
-                call.new_place = place
+                call.new_key = journal_key
             elif kind is JournalKind.STEP and not call.is_optional:
                 for reservation in reservations_around():
                     reservation._note_result()
@@ -169,9 +169,9 @@ class Journal(Entries):
 
     # Calls
 
-    def call(self, place: Place, *, is_optional: bool = False) -> JournalCall:
+    def call(self, journal_key: JournalKey, *, is_optional: bool = False) -> JournalCall:
         """Return the context manager for a journalled call. A deployment may remove an optional call."""
-        return JournalCall(self, place, label_of(place), is_optional=is_optional)
+        return JournalCall(self, journal_key, label_of(journal_key), is_optional=is_optional)
 
     def unjournalled(self, kind: str) -> JournalCall:
         """Return the context manager for a call without a journal key, such as ``emit``.
@@ -202,7 +202,8 @@ class Journal(Entries):
         ):
             if log is not None:
                 log.gate.stop_looking(call.gated)
-            await (park(replay) if replay else Join())  # until the rollback or the group cancels it
+            # Block until the rollback or the group cancels this branch.
+            await (park(replay) if replay else Join())
         if log is not None:
             await self._require_fit(call, log.gate)
         await self.save(log)
@@ -233,12 +234,12 @@ class Journal(Entries):
 
     async def _require_fit(self, call: JournalCall, gate: Gate) -> None:
         """Hold the execution back if the code does not match the journal or needs a broken asyncio hook."""
-        place, call.new_place = call.new_place, None
+        journal_key, call.new_key = call.new_key, None
         # Only the stored order distinguishes steps in the handler's own threads from steps in its branches.
         is_checked = call.branch.is_calling and not call.branch.is_in_step
         is_checked = is_checked and (not self._used_once or bool(gate.order.optional))
-        if place is not None and self.guard.has_records and is_checked and not gate.has_history_ready:
-            await self.guard.verify(place, call.branch)
+        if journal_key is not None and self.guard.has_records and is_checked and not gate.has_history_ready:
+            await self.guard.verify(journal_key, call.branch)
         if not self._broken_hooks:
             return
         is_concurrent = gate.has_branches or gate.has_missed_timer or gate.order.delivered or gate.order.ahead
@@ -276,7 +277,7 @@ class Journal(Entries):
     async def end_run(self) -> None:
         """Close the waits and children of failed calls, which count as handled once the handler returns."""
         if self.root_log.has_cleanups:
-            self.root.went_on_at = next_tick()
+            self.root.continued_at = next_tick()
             with engine_code():
                 await self.root_log.save()
 
@@ -289,22 +290,26 @@ class JournalCall(Call):
     Attributes:
         log: the log of the call's gate, or None for an unjournalled call that bypasses the gate.
         gated: the call that passes the gate: this call, or the outer call that it is part of.
-        new_place: the call's journal key if it has no entry yet, until the guard has checked it.
+        new_key: the call's journal key if it has no entry yet, until the guard has checked it.
         failure: the call's failure, if a retry would execute the call again.
     """
 
     branch: Branch
     log: GateLog | None = None
-    new_place: Place | None = None
+    new_key: JournalKey | None = None
     failure: Failure | None = None
     on_handled: Cleanup | None = None
-    _stored_at: Place | None = None
-    _is_beside = False
+    _stored_at: JournalKey | None = None
+    _is_concurrent = False
 
-    def __init__(self, journal: Journal, place: Place | None, key: str, *, is_optional: bool) -> None:
-        super().__init__(key, journal.branch(), is_journalled=place is not None, is_optional=is_optional)
+    def __init__(
+        self, journal: Journal, journal_key: JournalKey | None, key: str, *, is_optional: bool
+    ) -> None:
+        super().__init__(
+            key, journal.branch(), is_journalled=journal_key is not None, is_optional=is_optional
+        )
         self._journal = journal
-        self._place = place
+        self._journal_key = journal_key
 
     @property
     def gated(self) -> JournalCall:
@@ -324,14 +329,14 @@ class JournalCall(Call):
             return self
         is_ordered = branch.is_calling
         if self.is_journalled:
-            branch.go_on()
+            branch.note_progress()
         elif gate.store is None or not is_ordered or not gate.line(branch.path).count_call(self.key):
             return self
         else:
             self.key = gate.line(branch.path).next_key(self.key)
         self.log = journal.log_of(branch)
         if not is_ordered:  # other code may run concurrently, and a re-run may omit this call
-            self.is_optional = self._is_beside = True
+            self.is_optional = self._is_concurrent = True
             gate.add_branch(branch.path, branch.path)
         gate.enter(self)
         return self
@@ -355,11 +360,11 @@ class JournalCall(Call):
                 journal.run.leave_step(self.task)
             if log is not None and is_gated:
                 log.gate.leave(self)
-                if self._is_beside:
+                if self._is_concurrent:
                     log.gate.remove_branch(self.branch.path, self.branch.path)
         raised, self.error = self.error, None
-        if raised is not None and self._place is not None:
-            journal.note_origin(raised, self._place[0])
+        if raised is not None and self._journal_key is not None:
+            journal.note_origin(raised, self._journal_key[0])
         if raised is not error:
             assert raised is not None
             raise raised
@@ -381,11 +386,11 @@ class JournalCall(Call):
     def was_acted_on(self, entry: JournalEntry) -> bool:
         """Return whether an earlier run continued with the answer in a wait's entry, and so accepted it."""
         journal = self._journal
-        if (entry.name, entry.ordinal + PLACES_OF_ONE_WAIT) in journal.recorded:
+        if (entry.name, entry.ordinal + WAIT_ORDINAL_STRIDE) in journal.recorded:
             return False
         if self.listed is not None:
             return not self.listed.flags & Flag.CANCELLED
-        return self.is_alone and journal.guard.has_unasked_since(entry.recorded_at)
+        return self.is_alone and journal.guard.has_unreached_since(entry.recorded_at)
 
     def remembered(self, value: Any) -> Any:
         """Return the value that this unjournalled call had in an earlier run, or else keep ``value``."""
@@ -400,13 +405,13 @@ class JournalCall(Call):
         Args:
             function: the step's function, whose variables and imports are searched for the exception's class.
         """
-        journal, place = self._journal, self._place
-        assert place is not None
-        count = journal.count(place, BEGUN_ANEW) if journal.recorded else 0
-        self._stored_at = beside(place, FAILED, count)
+        journal, journal_key = self._journal, self._journal_key
+        assert journal_key is not None
+        count = journal.count(journal_key, RETRIED) if journal.recorded else 0
+        self._stored_at = companion_key(journal_key, FAILED, count)
         entry = journal.recorded.get(self._stored_at)
         if entry is None and journal.repeats_failures and function is not None:
-            entry = journal.recorded.get(beside(place, FAILED, count - 1))
+            entry = journal.recorded.get(companion_key(journal_key, FAILED, count - 1))
         if entry is None:
             return
         stored: StepFailure = step_value(entry, StepFailure)
@@ -415,7 +420,7 @@ class JournalCall(Call):
             return
         error = error_of(stored, function, journal.leased.hold_back)
         self.ended_at(entry.recorded_at, math.inf, is_wait=False)
-        self.fails_again(error, beside(place, BEGUN_ANEW, count), entry.recorded_at, stored.inner)
+        self.fails_again(error, companion_key(journal_key, RETRIED, count), entry.recorded_at, stored.inner)
         raise error
 
     async def expect_cancellation(self, after_ms: int) -> None:
@@ -426,26 +431,26 @@ class JournalCall(Call):
 
     def fails_with(self, error: BaseException) -> None:
         """Mark an exception to be stored for re-runs. Call this after ``raise_stored_failure``."""
-        assert self._place is not None
+        assert self._journal_key is not None
         assert self._stored_at is not None
         self.failure = Failure(
-            place=self._place,
+            journal_key=self._journal_key,
             error=error,
             branch=self.branch,
-            note=beside(self._place, BEGUN_ANEW, self._stored_at[1]),
+            note=companion_key(self._journal_key, RETRIED, self._stored_at[1]),
             stored=failure_of(error),
             stored_at=self._stored_at,
             on_handled=self.on_handled,
         )
 
     def fails_again(
-        self, error: BaseException, note: Place, recorded_at: int, inner_notes: Sequence[Place] = ()
+        self, error: BaseException, note: JournalKey, recorded_at: int, inner_notes: Sequence[JournalKey] = ()
     ) -> None:
         """Fail the call with an exception that re-runs also get, until a retry records ``note``."""
-        assert self._place is not None
+        assert self._journal_key is not None
         self._stored_at = None
         self.failure = Failure(
-            place=self._place,
+            journal_key=self._journal_key,
             error=error,
             branch=self.branch,
             note=note,
@@ -455,6 +460,6 @@ class JournalCall(Call):
         )
 
 
-def waits_label(place: Place) -> str:
+def waits_label(journal_key: JournalKey) -> str:
     """Return the label that groups the waits inside a step, so that they are closed when the step ends."""
-    return shortened(label_of(place))
+    return shortened(label_of(journal_key))

@@ -73,14 +73,14 @@ class Lease:
     def keep(self, asked_at: float) -> None:
         """Restart the lease's time from the moment at which a renewal was sent."""
         self.asked_at = asked_at
-        self._asked_at_by_the_wall = time.time() - (time.monotonic() - asked_at)
+        self._asked_at_wall = time.time() - (time.monotonic() - asked_at)
 
     def has_run_out(self) -> bool:
         """Return whether the lease may have expired, so that another worker may own the execution."""
         return (
             self.is_abandoned
             or time.monotonic() - self.asked_at >= self._ttl_s
-            or time.time() - self._asked_at_by_the_wall >= self._ttl_s
+            or time.time() - self._asked_at_wall >= self._ttl_s
         )
 
     def fails_alone(self, error: Exception, since: float) -> bool:
@@ -164,11 +164,11 @@ class LeasedEngine:
         return await self._outage.outlast(self._sender_of(command), should_repeat)
 
     def covers(self, engine: object) -> bool:
-        """See ``OutageGuard``."""
+        """Return whether this handler retries calls to ``engine`` in an outage; see ``OutageGuard``."""
         return engine is self._engine and (not self.gone or self._was_stopped())
 
     def repeat(self, send: Callable[[str], Awaitable[R]]) -> Awaitable[R]:
-        """See ``OutageGuard``. An outage error reaches only an asyncio task that outlived its handler.
+        """Retry a call during an outage. Only a task that outlived its handler gets the error.
 
         Raises:
             LeaseLostInterrupt: the handler was stopped during an outage.

@@ -12,24 +12,26 @@ from flowfabric.core.merge_patch import patch_document
 from flowfabric.handlers.branches import is_inside_step
 
 if TYPE_CHECKING:
-    from flowfabric.task.base import Claimed
+    from flowfabric.task.base import TaskBase
 
 
-async def write_notes(task: Claimed, notes: dict[str, Any]) -> None:
+async def write_notes(task: TaskBase, notes: dict[str, Any]) -> None:
     """Update the notes: only in the first run if outside steps, and every time if inside a step."""
     patch, _ = encode_value(notes)
-    journal, place = task._journal, None
+    journal, journal_key = task._journal, None
     if not is_inside_step():
         keys = ", ".join(map(repr, sorted(notes)))[: NAME_CHARS_MAX // 2]
-        place = journal.next_place(f"note {keys}", alike="from threads")
+        journal_key = journal.next_key(f"note {keys}", alike="from threads")
     async with (
-        journal.unjournalled("note") if place is None else journal.call(place, is_optional=True) as call
+        journal.unjournalled("note")
+        if journal_key is None
+        else journal.call(journal_key, is_optional=True) as call
     ):
-        if place is not None and (entry := journal.find(place, JournalKind.STEP)) is not None:
+        if journal_key is not None and (entry := journal.find(journal_key, JournalKind.STEP)) is not None:
             call.ended_at(entry.recorded_at, is_wait=False)
             return
         await task._begin()
-        name, ordinal = place or (None, 0)
+        name, ordinal = journal_key or (None, 0)
         async with task._notes.writing:
             await task._leased.execute(
                 WriteNotesArgs(**journal.work, notes=patch, journal_name=name, journal_ordinal=ordinal)

@@ -36,7 +36,7 @@ from flowfabric.task.exceptions import StepFailure, error_of, failure_of, summar
 if TYPE_CHECKING:
     from multiprocessing.connection import Connection
 
-LOOK_S: Final = 0.2
+POLL_S: Final = 0.2
 """How often to check that a silent process is alive. A process that it forked may keep the pipe open."""
 
 _Outcome: TypeAlias = "tuple[ProcessUsage, Any, _SentError | Exception | None]"
@@ -141,21 +141,24 @@ class _Process:
         timeout_s = math.inf if timeout_ms is None else timeout_ms / 1_000
         try:
             if self._is_killed:
-                raise EOFError  # noqa: TRY301 - handled like any other killed process
+                # A process killed during start-up is handled like any other killed process.
+                raise EOFError  # noqa: TRY301
             self._pipe.send_bytes(request)
             self._pipe.send_bytes(call_context)
-            self._receive(math.inf)  # signals that the function is imported and starting
+            self._receive(math.inf)  # the first message means that the function is imported and starting
             deadline = time.monotonic() + timeout_s
             while isinstance(message := self._receive(deadline), SentRecord):
                 message.write()
                 if time.monotonic() >= deadline:
-                    raise TimeoutError  # noqa: TRY301 - `_receive` never times out if it keeps logging
+                    # A process that keeps logging never times out in `_receive`.
+                    raise TimeoutError  # noqa: TRY301
             outcome: _Outcome = message
             return outcome
         except TimeoutError:
             error = TimeoutError(f"the step took longer than its timeout of {timeout_s:g} s")
         except (EOFError, OSError):
-            self._process.join(0 if self._is_killed else 1)  # to get its real exit code
+            # Wait briefly, to get the process's own exit code.
+            self._process.join(0 if self._is_killed else 1)
         self.close()
         pid, code = self._process.pid or 0, self._process.exitcode or 0
         how = f"signal {-code} ({signal.strsignal(-code)})" if code < 0 else f"exit code {code}"
@@ -163,7 +166,7 @@ class _Process:
         return ProcessUsage(pid=pid), None, error or died
 
     def _receive(self, deadline: float) -> Any:
-        while not self._pipe.poll(max(0, min(LOOK_S, deadline - time.monotonic()))):
+        while not self._pipe.poll(max(0, min(POLL_S, deadline - time.monotonic()))):
             if not self.is_alive:
                 raise EOFError
             if time.monotonic() >= deadline:
@@ -185,7 +188,8 @@ class _Process:
 
 def _kill_group(pid: int) -> None:
     if hasattr(os, "killpg"):
-        with suppress(ProcessLookupError, PermissionError):  # the group does not exist yet, or any more
+        # The process group may not exist yet, or may be gone.
+        with suppress(ProcessLookupError, PermissionError):
             os.killpg(pid, signal.SIGKILL)
 
 
@@ -238,7 +242,7 @@ def _answer(pipe: Connection) -> None:
                     value = asyncio.run(value)
             rule = "the result of a process must be picklable"
             outcome = _dumps((_usage(began_s), value, None), rule)
-        except BaseException as error:  # noqa: BLE001 - the worker re-raises it
+        except BaseException as error:  # noqa: BLE001 - the worker re-raises the error
             outcome = bytes(ForkingPickler.dumps((_usage(began_s), None, _SentError.of(error))))
         with suppress(OSError, ValueError, AttributeError):  # stdout may be closed or missing
             sys.stdout.flush()

@@ -24,14 +24,14 @@ from flowfabric.contracts.journal import JournalKind
 from flowfabric.contracts.suspensions import Choice, Prompt
 from flowfabric.core.order import is_order_entry
 from flowfabric.handlers.branches import current_tries
-from flowfabric.task.entries import WAITS_AGAIN, Place, beside
-from flowfabric.task.signals import PLACES_OF_ONE_WAIT
+from flowfabric.task.entries import WAITS_AGAIN, JournalKey, companion_key
+from flowfabric.task.signals import WAIT_ORDINAL_STRIDE
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from flowfabric.contracts.journal import JournalEntry
-    from flowfabric.task.base import Claimed
+    from flowfabric.task.base import TaskBase
     from flowfabric.task.journal import Journal, JournalCall
 
 log = logging.getLogger("flowfabric.worker")
@@ -87,12 +87,12 @@ class Question:
         published_id: the id of the published waitpoint that receives the answer, if any.
     """
 
-    def __init__(self, task: Claimed, first: Place, prompt: Prompt, published_id: str = "") -> None:
+    def __init__(self, task: TaskBase, first: JournalKey, prompt: Prompt, published_id: str = "") -> None:
         self._task, self._journal, self._first = task, task._journal, first
         self._name = prompt.signal_name
         journal, claim = self._journal, task._claim
         entries = [
-            journal.recorded[beside(first, QUESTION, n)] for n in range(journal.count(first, QUESTION))
+            journal.recorded[companion_key(first, QUESTION, n)] for n in range(journal.count(first, QUESTION))
         ]
         self._history: list[Asked] = [journal.value_of(entry, Asked) for entry in entries]
         series = (claim.execution_id, claim.replay_count, claim.retry_count)
@@ -107,7 +107,7 @@ class Question:
         )
         self._current = self._history[-1] if self._history else self._own
         compensations = journal.compensations
-        if compensations.replaying() and compensations.on_record - compensations.found.keys():
+        if compensations.replaying() and compensations.registered - compensations.found.keys():
             # If the new question is unanswered, a rollback needs the earlier answer to reach compensations.
             answered = [
                 question for question in self._history if (first[0], question.ordinal) in journal.recorded
@@ -115,7 +115,7 @@ class Question:
             self._current = answered[-1] if answered else self._current
 
     @property
-    def place(self) -> Place:
+    def journal_key(self) -> JournalKey:
         """The journal key at which the wait for the current question starts."""
         return self._first[0], self._current.ordinal
 
@@ -131,7 +131,7 @@ class Question:
         earlier = (question for question in self._history if question.ordinal < self._current.ordinal)
         return any(question.published_id == self._own.published_id for question in earlier)
 
-    async def record(self, call: JournalCall, waitpoint_at: Callable[[Place], str]) -> None:
+    async def record(self, call: JournalCall, waitpoint_at: Callable[[JournalKey], str]) -> None:
         """Record a new question, or decide whether a changed question is asked again.
 
         Args:
@@ -141,10 +141,10 @@ class Question:
         journal, last, proposed = self._journal, self._current, self._own
         if journal.compensations.replaying():
             return
-        begun = unused = current_round(journal, self.place)[0]
+        begun = unused = current_round(journal, self.journal_key)[0]
         outcome = None
         while unused in journal.recorded:
-            outcome, unused = journal.recorded[unused], (unused[0], unused[1] + PLACES_OF_ONE_WAIT)
+            outcome, unused = journal.recorded[unused], (unused[0], unused[1] + WAIT_ORDINAL_STRIDE)
         if not self._history:  # an outcome without a question comes from an earlier release
             if journal.find(begun, JournalKind.WAIT) is None:
                 await self._task._begin(is_wait=True)
@@ -156,17 +156,18 @@ class Question:
             await self._task._begin(is_wait=True)
             changed = replace(
                 proposed,
-                ordinal=unused[1] + PLACES_OF_ONE_WAIT,  # an answer may be about to arrive at the unused key
+                # Skip the first unused ordinal, where an answer may be about to arrive.
+                ordinal=unused[1] + WAIT_ORDINAL_STRIDE,
                 changes=last.changes + 1 if proposed.attempt == last.attempt else 0,
                 is_volatile=last.is_volatile,
             )
             await self._append(changed, withdrawn_question=waitpoint_at(begun))
             log.info("the question %r has changed, and is asked again", self._name)
 
-    def find(self, place: Place) -> JournalEntry | None:
+    def find(self, journal_key: JournalKey) -> JournalEntry | None:
         """Look up the wait's outcome. A repeated question skips the guard, since steps may follow it."""
-        look_up = self._journal.find if self.place == self._first else self._journal.get
-        return look_up(place, JournalKind.WAIT)
+        look_up = self._journal.find if self.journal_key == self._first else self._journal.get
+        return look_up(journal_key, JournalKind.WAIT)
 
     async def _is_changed(self, call: JournalCall, answer: JournalEntry | None) -> bool:
         """Return whether this run's different text counts as a new question; see the module docstring."""
@@ -175,12 +176,12 @@ class Question:
             proposed.attempt == last.attempt,
             proposed.releases[0] in last.releases,
         )
-        has_gone_on = answer is not None and call.was_acted_on(answer)
+        has_continued = answer is not None and call.was_acted_on(answer)
         if is_same_attempt and is_same_code:
             other = _digest((proposed.text, proposed.choices))
             if last.is_volatile:
                 return False
-            if has_gone_on or last.changes or last.other not in ("", other):
+            if has_continued or last.changes or last.other not in ("", other):
                 log.warning(
                     "the question %r differs from run to run, so it stays as it was first asked. "
                     "Make it from the input and from the results of steps",
@@ -193,11 +194,11 @@ class Question:
                 await self._append(replace(last, other=other))
                 await self._task._give_back()
             return True
-        if answer is not None and has_gone_on and proposed.input == last.input:
+        if answer is not None and has_continued and proposed.input == last.input:
             # If this same code produced the stored order, the call cannot be dropped from it.
             is_bound = call.listed is not None and call.log is not None and call.log.is_strict
             # A retry may repeat a failed step under this approval, unless the loop has moved on since.
-            next_round = beside((self._first[0], self._first[1] + 1), QUESTION, 0)
+            next_round = companion_key((self._first[0], self._first[1] + 1), QUESTION, 0)
             is_reworded = not is_same_code and (is_same_attempt or next_round in self._journal.recorded)
             if is_bound or ((last.is_volatile or is_reworded) and self._has_steps_since(call, answer)):
                 await self._note(replace(proposed, ordinal=last.ordinal, is_volatile=last.is_volatile))
@@ -233,27 +234,27 @@ class Question:
             await self._append(question)
 
     async def _append(self, question: Asked, *, withdrawn_question: str | None = None) -> None:
-        place = beside(self._first, QUESTION, len(self._history))
+        journal_key = companion_key(self._first, QUESTION, len(self._history))
         entry = await self._journal.record_value(
-            place, question, Asked, withdrawn_question=withdrawn_question
+            journal_key, question, Asked, withdrawn_question=withdrawn_question
         )
         self._current = self._journal.value_of(self._journal.keep(entry), Asked)
         self._history.append(self._current)
 
 
-def current_round(journal: Journal, first: Place) -> tuple[Place, int]:
+def current_round(journal: Journal, first: JournalKey) -> tuple[JournalKey, int]:
     """Return the journal key of a wait's current round, and the number of discarded earlier rounds."""
     name, ordinal = first
     starts = [ordinal]
     while (name, ordinal) in journal.recorded:
-        if beside((name, ordinal), WAITS_AGAIN, 0) in journal.recorded:
-            starts.append(ordinal + PLACES_OF_ONE_WAIT)
-        ordinal += PLACES_OF_ONE_WAIT
+        if companion_key((name, ordinal), WAITS_AGAIN, 0) in journal.recorded:
+            starts.append(ordinal + WAIT_ORDINAL_STRIDE)
+        ordinal += WAIT_ORDINAL_STRIDE
     is_not_over = len(starts) > 1 and starts[-1] == ordinal
     if (
         journal.repeats_failures
         and is_not_over
-        and journal.recorded[name, ordinal - PLACES_OF_ONE_WAIT].timed_out
+        and journal.recorded[name, ordinal - WAIT_ORDINAL_STRIDE].timed_out
     ):
         starts.pop()  # a rollback must see the timeout that ended the attempt
     return (name, starts[-1]), len(starts) - 1

@@ -27,14 +27,14 @@ from flowfabric.contracts.limits import NAME_CHARS_MAX
 from flowfabric.contracts.spending import OverLimit, ReserveUsageArgs, SettleUsageArgs
 from flowfabric.engine.ids import new_uuid4
 from flowfabric.handlers.branches import current_branch, current_caller, current_tries, is_inside_step
-from flowfabric.task.entries import beside, label_of
+from flowfabric.task.entries import companion_key, label_of
 from flowfabric.task.reserved_blocks import enclosing_reservations
 from flowfabric.task.step_values import step_bytes
 from flowfabric.util.arguments import amounts as checked_amounts
 from flowfabric.util.arguments import refusal, require
 
 if TYPE_CHECKING:
-    from flowfabric.task.base import Claimed
+    from flowfabric.task.base import TaskBase
 
 Amounts = dict[str, int]
 
@@ -70,7 +70,7 @@ class BlockState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 class Reservation:
     """Budget amounts that are held while a paid call runs; see ``Task.reserve``."""
 
-    def __init__(self, task: Claimed, budget: str | None, amounts: Amounts) -> None:
+    def __init__(self, task: TaskBase, budget: str | None, amounts: Amounts) -> None:
         if not checked_amounts(amounts, "amounts"):
             raise refusal("amounts", amounts, "at least one, as in reserve(tokens=4_000)")
         if budget is not None:
@@ -112,7 +112,7 @@ class Reservation:
         with self._at_work:
             await self._leave(has_raised=raised is not None)
 
-    # Entering
+    # Entering the block
 
     async def _enter(self) -> None:
         """Reserve the amounts, unless an earlier run has reserved them for this block's steps."""
@@ -125,7 +125,8 @@ class Reservation:
             else:
                 await self._enter_outside_steps()
             if not self._has_steps:
-                await self._task._leased.confirm()  # as before a step, since the block may be the paid call
+                # Confirm the lease as before a step, since the block may be the paid call.
+                await self._task._leased.confirm()
         except BaseException:
             if self._id != self._inherited_id:  # the block failed or was cancelled after reserving
                 with suppress(errors.FlowFabricError):
@@ -135,14 +136,21 @@ class Reservation:
     def _load(self) -> None:
         """Allocate the block's journal key, and load the states that earlier runs recorded for it."""
         journal = self._journal
-        self._place = journal.next_place(NAME, alike=str(sorted(self._amounts.items())))
-        places = [
-            self._place,
-            *(beside(self._place, STATE, n) for n in range(journal.count(self._place, STATE))),
+        self._journal_key = journal.next_key(NAME, alike=str(sorted(self._amounts.items())))
+        journal_keys = [
+            self._journal_key,
+            *(
+                companion_key(self._journal_key, STATE, n)
+                for n in range(journal.count(self._journal_key, STATE))
+            ),
         ]
-        entries = [entry for place in places if (entry := journal.get(place, JournalKind.STEP)) is not None]
+        entries = [
+            entry
+            for journal_key in journal_keys
+            if (entry := journal.get(journal_key, JournalKind.STEP)) is not None
+        ]
         self._states: list[BlockState] = [journal.value_of(entry, BlockState) for entry in entries]
-        self._changes = len(places) - 1
+        self._changes = len(journal_keys) - 1
         self._level = _step_level()
         self._spent = {}
         self._lock = asyncio.Lock()
@@ -168,18 +176,18 @@ class Reservation:
 
     async def _enter_outside_steps(self) -> None:
         task, journal, claim = self._task, self._journal, self._task._claim
-        async with journal.call(self._place, is_optional=True) as call:
+        async with journal.call(self._journal_key, is_optional=True) as call:
             await call.raise_stored_failure()
-            entry = journal.find(self._place, JournalKind.STEP)
+            entry = journal.find(self._journal_key, JournalKind.STEP)
             if entry is None:
                 # Earlier releases did not record blocks, but did charge those before a recorded step.
                 if not (self._has_steps or (journal.run.has_old_names and journal.guard.unreached_steps())):
                     await task._begin()
                     await task._spending.until_open()
-                    key = f"{task.idempotency_key}/{label_of(self._place)!a}"
+                    key = f"{task.idempotency_key}/{label_of(self._journal_key)!a}"
                     await self._reserve(str(uuid.uuid5(_RESERVATION_IDS, key)))
                     self._states.append(self._state(reservation_id=self._id))
-                    await journal.record_value(self._place, self._states[-1], BlockState)
+                    await journal.record_value(self._journal_key, self._states[-1], BlockState)
                 return
             call.ended_at(entry.recorded_at, is_wait=False)
             is_same_attempt = self._states[-1].attempt_index == claim.attempt_index
@@ -239,7 +247,7 @@ class Reservation:
         await self._record(reservation_id=self._id, step=step, counted=self._counted)
         self._begun[step] = self._task._claim.attempt_index
 
-    # Leaving
+    # Leaving the block
 
     async def _leave(self, *, has_raised: bool) -> None:
         """Settle the reservation, unless the handler is suspending and a re-run will re-enter the block."""
@@ -248,7 +256,7 @@ class Reservation:
         is_cut_off = has_raised and (leased.is_ending() or bool(self._journal.compensations.replaying()))
         comes_back = leased.lease.is_given_up or leased.held_back is not None
         async with self._journal.unjournalled("settle"):
-            if is_cut_off and comes_back and self._is_on_record:
+            if is_cut_off and comes_back and self._is_stored:
                 return
             if is_cut_off and leased.is_ending() and self._has_steps:
                 leaving = self._stop()
@@ -270,12 +278,12 @@ class Reservation:
     async def _count(self, cost: Amounts, *, has_raised: bool, is_cut_off: bool) -> None:
         """Charge the part of the block's cost that no earlier run has charged."""
         may_reserve = not (is_cut_off or self._task._leased.is_ending())
-        is_on_record, has_raised_before = self._is_on_record, self._states and self._states[-1].has_raised
+        is_stored, has_raised_before = self._is_stored, self._states and self._states[-1].has_raised
         if self._has_steps:
             more = self._uncounted(cost)
             if not self._id and has_raised_before and any(more.values()) and may_reserve:
                 await self._try_to_reserve(new_uuid4(), more, is_forced=True)
-                is_on_record = True
+                is_stored = True
             has_run_steps = any(state.step for state in self._states)
             await self._settle(self._id, more if has_run_steps else {})
         else:
@@ -287,12 +295,12 @@ class Reservation:
             await self._settle(self._id, cost)
             if any(cost.values()):
                 self._task._spending.note_payment()
-        if is_on_record and self._task._claim.rollback is None:
+        if is_stored and self._task._claim.rollback is None:
             with suppress(errors.FlowFabricError):  # a re-run settles again, which is idempotent
                 await self._record(counted=_largest(self._counted, cost), has_raised=has_raised)
 
     @property
-    def _is_on_record(self) -> bool:
+    def _is_stored(self) -> bool:
         """Whether the current reservation is in the journal, so that a re-run would inherit it."""
         return bool(self._id and self._states and self._states[-1].reservation_id == self._id)
 
@@ -302,7 +310,7 @@ class Reservation:
     def _worst_case(self) -> Amounts:
         return self._uncounted(_largest(self._amounts, self._spent))
 
-    # Commands
+    # Commands to the engine
 
     async def _reserve(self, reservation_id: str, *, is_forced: bool = False) -> None:
         """Reserve all amounts, waiting for headroom in budgets that pause."""
@@ -383,7 +391,10 @@ class Reservation:
     async def _record(self, **fields: Any) -> None:
         """Append a state to the journal. The write is attempted even while the handler is stopping."""
         leased, state = self._task._leased, self._state(**fields)
-        (name, ordinal), self._changes = beside(self._place, STATE, self._changes), self._changes + 1
+        (name, ordinal), self._changes = (
+            companion_key(self._journal_key, STATE, self._changes),
+            self._changes + 1,
+        )
         self._states.append(state)
         value = step_bytes(name, state, BlockState)
         command = RecordStepArgs(**self._journal.work, name=name, ordinal=ordinal, value=value)

@@ -21,7 +21,7 @@ from flowfabric.handlers.branches import begin_member, is_inside_step, recording
 from flowfabric.handlers.calls import engine_code
 from flowfabric.handlers.threads import run_branch_in_thread, uninterrupted
 from flowfabric.task.compensations import Compensation
-from flowfabric.task.entries import Place, beside
+from flowfabric.task.entries import JournalKey, companion_key
 from flowfabric.task.exceptions import summary
 from flowfabric.task.steps import require_recordable, run_step
 from flowfabric.util import arguments
@@ -29,7 +29,7 @@ from flowfabric.util import arguments
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from flowfabric.task.base import Claimed
+    from flowfabric.task.base import TaskBase
     from flowfabric.task.gate_log import GateLog
 
 
@@ -41,33 +41,35 @@ REPLAY_S: Final = 300.0
 """How long code outside steps may take to reach all registered compensations in a rollback."""
 GRACE_S: Final = 1.0
 """The extra time after all compensations are found. The code may be stuck where it was cancelled."""
-LOOK_S: Final = 0.005
+POLL_S: Final = 0.005
 
 
-async def on_rollback(task: Claimed, name: str, call: functools.partial[Any]) -> None:
-    """See ``Task.on_rollback``. A branch that is being stopped may still register a compensation."""
+async def on_rollback(task: TaskBase, name: str, call: functools.partial[Any]) -> None:
+    """Implement ``Task.on_rollback``. A branch that is being stopped may still register a compensation."""
     if is_inside_step():
         raise arguments.refusal(
             "name", name, "on_rollback outside of steps: a recorded step does not run again"
         )
     journal = task._journal
-    compensations, place = journal.compensations, journal.next_place(f"on_rollback {name}")
+    compensations, journal_key = journal.compensations, journal.next_key(f"on_rollback {name}")
 
     async def register(log: GateLog | None) -> None:
         await journal.save(log)
-        compensations.on_record.add(place)
-        number = len(compensations.on_record)
-        await journal.record_value(place, number, int, compensation=CompensationState.REGISTERED)
-        compensations.found[place] = Compensation(name, number, task._options, call)
+        compensations.registered.add(journal_key)
+        number = len(compensations.registered)
+        await journal.record_value(journal_key, number, int, compensation=CompensationState.REGISTERED)
+        compensations.found[journal_key] = Compensation(name, number, task._options, call)
 
-    async with journal.call(place, is_optional=True) as journal_call:
-        if (entry := journal.get(place, JournalKind.STEP)) is not None:
-            compensations.found[place] = Compensation(name, journal.value_of(entry, int), task._options, call)
+    async with journal.call(journal_key, is_optional=True) as journal_call:
+        if (entry := journal.get(journal_key, JournalKind.STEP)) is not None:
+            compensations.found[journal_key] = Compensation(
+                name, journal.value_of(entry, int), task._options, call
+            )
             journal_call.ended_at(entry.recorded_at, is_wait=False)
             return
         if compensations.replay is not None and compensations.replay.is_stopped:
             raise asyncio.CancelledError
-        require_recordable(task, place, int)
+        require_recordable(task, journal_key, int)
         task._leased.lease.has_compensations = True
         with recording():
             await uninterrupted(register(journal_call.log))
@@ -75,7 +77,7 @@ async def on_rollback(task: Claimed, name: str, call: functools.partial[Any]) ->
             raise asyncio.CancelledError
 
 
-async def roll_back(task: Claimed, handler: Callable[[], Any], *, is_async: bool) -> None:
+async def roll_back(task: TaskBase, handler: Callable[[], Any], *, is_async: bool) -> None:
     """Re-run a handler to collect its compensations, and execute those that have not run yet.
 
     Raises:
@@ -86,43 +88,45 @@ async def roll_back(task: Claimed, handler: Callable[[], Any], *, is_async: bool
     assert compensations.undoing is not None
     ending = await _replay(task, functools.partial(_call, handler, in_thread=not is_async))
     task._leased.require()
-    missing: list[Place] = [
-        place
-        for place in sorted(compensations.on_record - compensations.found.keys())
-        if beside(place, DONE, 0) not in journal.recorded
+    missing: list[JournalKey] = [
+        journal_key
+        for journal_key in sorted(compensations.registered - compensations.found.keys())
+        if companion_key(journal_key, DONE, 0) not in journal.recorded
     ]
     journal.guard.require_compensations(missing)
     journal.root.scopes += (compensations.undoing,)
     failed: list[tuple[str, Exception]] = []
-    for place, (name, _, options, call) in sorted(
+    for journal_key, (name, _, options, call) in sorted(
         compensations.found.items(), key=lambda item: -item[1].number
     ):
-        if await _is_left_to_others(task, place):
+        if await _is_left_to_others(task, journal_key):
             continue
         undoer = task._with(dataclasses.replace(options, retries=options.retries or RETRIES))
         invoke = None if is_async else run_branch_in_thread
         try:
-            await run_step(undoer, beside(place, DONE, 0), call, invoke=invoke, is_compensation=True)
+            await run_step(
+                undoer, companion_key(journal_key, DONE, 0), call, invoke=invoke, is_compensation=True
+            )
         except Exception as error:  # noqa: BLE001 - the other compensations must still run
             failed.append((name, error))
     failed += [
-        (place[0], LookupError(f"the handler did not register it again; it ended with {ending}"))
-        for place in missing
+        (journal_key[0], LookupError(f"the handler did not register it again; it ended with {ending}"))
+        for journal_key in missing
     ]
     if failed:
         names = ", ".join(repr(name) for name, _ in failed)
         raise ExceptionGroup(f"the rollback could not run {names}", [error for _, error in failed])
 
 
-async def _is_left_to_others(task: Claimed, place: Place) -> bool:
+async def _is_left_to_others(task: TaskBase, journal_key: JournalKey) -> bool:
     """Return whether a compensation is shared with a fork or its original, and is theirs to run."""
     if task._claim.rollback is None or not task._claim.rollback.is_shared:
         return False
-    claiming = ClaimCompensationArgs(**task._journal.work, name=place[0], ordinal=place[1])
+    claiming = ClaimCompensationArgs(**task._journal.work, name=journal_key[0], ordinal=journal_key[1])
     return isinstance(await task._leased.execute(claiming), CompensationLeft)
 
 
-async def _replay(task: Claimed, handler: Callable[[], Any]) -> str:
+async def _replay(task: TaskBase, handler: Callable[[], Any]) -> str:
     """Re-run the handler to the end of its journal, cancel it, and return a description of its end."""
     journal, gate = task._journal, task._journal.root_log.gate
     compensations = journal.compensations
@@ -139,12 +143,12 @@ async def _replay(task: Claimed, handler: Callable[[], Any]) -> str:
             ending = summary(error)
 
     journal.repeats_failures, gate.fires_timeouts = True, False
-    _ = begin_member(journal.root, replay, "", run_handler(), is_beside=False)
+    _ = begin_member(journal.root, replay, "", run_handler(), is_concurrent=False)
     with engine_code():
         try:
             until = time.monotonic() + REPLAY_S
             while time.monotonic() < until:
-                has_all = compensations.on_record <= compensations.found.keys()
+                has_all = compensations.registered <= compensations.found.keys()
                 if not await _is_at_work(task, at_locks=not has_all):
                     break
                 if has_all and not gate.is_busy:
@@ -159,11 +163,11 @@ async def _replay(task: Claimed, handler: Callable[[], Any]) -> str:
     return ending
 
 
-async def _is_at_work(task: Claimed, *, at_locks: bool) -> bool:
+async def _is_at_work(task: TaskBase, *, at_locks: bool) -> bool:
     """Return whether any part of the re-run handler is still busy, after a short pause if it is."""
     await task._run.settle()
     if at_work := task._journal.root_log.gate.is_busy or task._run.branches_at_work(at_locks=at_locks):
-        await asyncio.sleep(LOOK_S)
+        await asyncio.sleep(POLL_S)
     return at_work
 
 

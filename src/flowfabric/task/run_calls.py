@@ -27,12 +27,12 @@ from flowfabric.contracts.words import unknown_words_kept
 from flowfabric.engine.event_loop import running_loop
 from flowfabric.engine.outages import may_pass
 from flowfabric.handlers.awaits import has_other_work
-from flowfabric.handlers.branches import NOBODY, Branch, BranchCoroutine
+from flowfabric.handlers.branches import UNORDERED, Branch, BranchCoroutine
 from flowfabric.handlers.calls import current_call, engine_code
 from flowfabric.handlers.interrupts import LeaseLostInterrupt, freeze_thread
 from flowfabric.handlers.threads import CallingThread
 from flowfabric.task.deadlines import Deadline
-from flowfabric.task.entries import Place, beside
+from flowfabric.task.entries import JournalKey, companion_key
 from flowfabric.task.fingerprints import digest_of
 from flowfabric.task.waits import Wait
 
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 
     from flowfabric.contracts.base import Command
     from flowfabric.contracts.journal import JournalEntry
-    from flowfabric.task.base import Claimed
+    from flowfabric.task.base import TaskBase
     from flowfabric.task.journal import JournalCall
 
 T = TypeVar("T")
@@ -78,7 +78,7 @@ class Recorded(msgspec.Struct, frozen=True, omit_defaults=True):
 class JournalledCalls:
     """The implementation of ``RunCalls`` for one handler run."""
 
-    def __init__(self, task: Claimed) -> None:
+    def __init__(self, task: TaskBase) -> None:
         self._task, self._journal = task, task._journal
         self.loop = task._run.loop
 
@@ -96,36 +96,39 @@ class JournalledCalls:
             return await self._from_other_loop(lambda: self.call(sender, name, perform, returns, arguments))
         own_name = _name_of(name)
         fingerprint = digest_of(own_name, arguments)
-        place = journal.next_place(own_name, alike=f"{fingerprint:x}")
-        if self._is_left_behind():  # the derived ids keep a re-run from repeating the effect
-            return await perform(RepeatableSender(task, place, sender))
-        async with journal.call(place, is_optional=True) as call:
-            entry = journal.get(place, JournalKind.STEP)
-            journal.guard.compare(place, 0 if entry is None else entry.fingerprint, fingerprint)
+        journal_key = journal.next_key(own_name, alike=f"{fingerprint:x}")
+        if self._is_left_behind():  # ids derived from the journal key keep a re-run from repeating the effect
+            return await perform(RepeatableSender(task, journal_key, sender))
+        async with journal.call(journal_key, is_optional=True) as call:
+            entry = journal.get(journal_key, JournalKind.STEP)
+            journal.guard.compare(journal_key, 0 if entry is None else entry.fingerprint, fingerprint)
             if entry is not None:
                 call.ended_at(entry.recorded_at, is_wait=False)
                 value: T = self._read(entry, returns)[0]
                 return value
             await call.raise_stored_failure(perform)
             if self._blocks_old_rollback():
-                return await perform(RepeatableSender(task, place, sender))
+                return await perform(RepeatableSender(task, journal_key, sender))
             while True:
                 await task._begin()
                 await journal.leased.confirm()
                 began = self.loop.time()
                 try:
-                    value = await perform(RepeatableSender(task, place, sender))
+                    value = await perform(RepeatableSender(task, journal_key, sender))
                     break
                 except errors.LaneClosed:
                     await task._begin(is_wait=True)
-                await task._waits.until_over(Wait(wake_at=await self._next_poll(place, LANE_POLL_MS_MIN)))
+                await task._waits.until_over(
+                    Wait(wake_at=await self._next_poll(journal_key, LANE_POLL_MS_MIN))
+                )
             took_ms = round((self.loop.time() - began) * 1_000)
-            await self._record(place, value, took_ms=took_ms, fingerprint=fingerprint)
+            await self._record(journal_key, value, took_ms=took_ms, fingerprint=fingerprint)
             return value
 
     async def send(self, sender: Sender, name: CallName, command: Command[T]) -> T:
         """Journal a call that consists of a single command; see ``call``."""
-        from flowfabric.core.registry import result_type_of  # noqa: PLC0415 - it loads all records
+        # The registry imports all record modules.
+        from flowfabric.core.registry import result_type_of  # noqa: PLC0415
 
         returns = result_type_of(type(command))
         return await self.call(
@@ -133,11 +136,11 @@ class JournalledCalls:
         )
 
     async def wait(self, sender: Sender, name: CallName, awaited: Awaited, timeout_ms: int | None) -> Any:
-        """See ``RunCalls``."""
+        """Wait for another run or a flow to end, and journal the outcome."""
 
         def wait(*, may_leave: bool) -> Awaitable[Any]:
-            place = self._journal.next_place(_name_of(name), alike=f"{timeout_ms} ms")
-            return self.wait_at(place, sender, awaited, timeout_ms, may_leave=may_leave)
+            journal_key = self._journal.next_key(_name_of(name), alike=f"{timeout_ms} ms")
+            return self.wait_at(journal_key, sender, awaited, timeout_ms, may_leave=may_leave)
 
         if self._is_left_behind():
             with engine_code():
@@ -160,7 +163,7 @@ class JournalledCalls:
 
     async def wait_at(
         self,
-        place: Place,
+        journal_key: JournalKey,
         sender: Sender,
         awaited: Awaited,
         timeout_ms: int | None,
@@ -169,13 +172,13 @@ class JournalledCalls:
     ) -> Any:
         """Return the recorded outcome of a wait for another run, or wait for the outcome and record it."""
         task, journal = self._task, self._journal
-        async with journal.call(place, is_optional=True) as call:
-            if (entry := journal.get(place, JournalKind.STEP)) is not None:
+        async with journal.call(journal_key, is_optional=True) as call:
+            if (entry := journal.get(journal_key, JournalKind.STEP)) is not None:
                 value, ended_at = self._read(entry, awaited.returns)
                 call.ended_at(ended_at or entry.recorded_at)
                 return value
             await call.raise_stored_failure(awaited.look)
-            sender = RepeatableSender(task, place, sender)
+            sender = RepeatableSender(task, journal_key, sender)
             if self._blocks_old_rollback():
                 if isinstance(status := await awaited.look(sender), Ended):
                     return status.unwrap()
@@ -183,28 +186,30 @@ class JournalledCalls:
                     raise TimeoutError(f"{awaited.what} has not ended in time")
             await task._begin(is_wait=True)
             await journal.leased.confirm()
-            deadline = Deadline(task, call, place, timeout_ms, awaited.what)
+            deadline = Deadline(task, call, journal_key, timeout_ms, awaited.what)
             if may_leave:
-                ended = await self._until_ended(place, sender, awaited, deadline)
+                ended = await self._until_ended(journal_key, sender, awaited, deadline)
             else:
                 ended = await self._until_ended_here(call, sender, awaited, deadline)
             await deadline.require_met(ended.at)
             ended_at = ended.at or journal.now_ms
             call.ended_at(ended_at)
-            await self._record(place, ended.unwrap(), ended_at)
+            await self._record(journal_key, ended.unwrap(), ended_at)
             return ended.value
 
     def block(self, make: Callable[[], Awaitable[T]]) -> T:
-        """See ``RunCalls``."""
+        """Await ``make()`` in the worker's event loop, blocking the calling thread until it returns."""
         try:
             return CallingThread(self._task._run, self._journal.root).call(lambda _: make())
         finally:
             if self._task._leased.lease.is_abandoned:
                 freeze_thread()
 
-    # Waiting
+    # Waiting for other runs
 
-    async def _until_ended(self, place: Place, sender: Sender, awaited: Awaited, deadline: Deadline) -> Ended:
+    async def _until_ended(
+        self, journal_key: JournalKey, sender: Sender, awaited: Awaited, deadline: Deadline
+    ) -> Ended:
         """Wait without a worker. A run that cannot wake the handler, as in another store, is polled."""
         task, journal = self._task, self._journal
         silent = {None, task.execution_id}
@@ -214,19 +219,19 @@ class JournalledCalls:
             instants = [await deadline.start()]
             waker = None if status.execution_id in silent else status.execution_id
             if waker is None:
-                instants.append(await self._next_poll(place, POLL_MS_MIN))
+                instants.append(await self._next_poll(journal_key, POLL_MS_MIN))
             elif status.may_end_earlier:
                 instants.append(await journal.now() + POLL_MS_MAX)
             wake_at = min(filter(None, instants), default=None)
             await task._waits.until_over(Wait(execution_id=waker, wake_at=wake_at))
             if wake_at is None or journal.now_ms < wake_at:
-                silent.add(waker)  # it has ended, or is not in this store
+                silent.add(waker)  # the awaited execution has ended, or is not in this store
         return status
 
-    async def _next_poll(self, place: Place, least_ms: int) -> int:
+    async def _next_poll(self, journal_key: JournalKey, least_ms: int) -> int:
         """Return the time of a call's next poll, for a condition that cannot wake the handler."""
         journal = self._journal
-        now, since = await journal.now(), beside(place, POLLED_SINCE, 0)
+        now, since = await journal.now(), companion_key(journal_key, POLLED_SINCE, 0)
         began_at = (journal.recorded.get(since) or await journal.record_sleep(since, 0)).recorded_at
         return now + min(max((now - began_at) // POLL_SHARE, least_ms), POLL_MS_MAX)
 
@@ -249,47 +254,51 @@ class JournalledCalls:
         """Return whether a rollback must get past a call that an earlier release made without an entry."""
         compensations = self._journal.compensations
         is_old_replay = self._task._run.has_old_names and compensations.replaying() is not None
-        return is_old_replay and not compensations.on_record <= compensations.found.keys()
+        return is_old_replay and not compensations.registered <= compensations.found.keys()
 
     async def _from_other_loop(self, make: Callable[[], Awaitable[T]]) -> T:
         """Make a call on behalf of another event loop, such as ``asyncio.run`` in a sync handler."""
         if not has_other_work(asyncio.get_running_loop()):
             return self.block(make)
         run, parent = self._task._run, self._journal.branch()
-        branch = Branch(run, parent.path, None if parent.is_calling else NOBODY, parent)
+        branch = Branch(run, parent.path, None if parent.is_calling else UNORDERED, parent)
 
         async def carry_out() -> T:
             return await make()
 
         async def as_branch() -> T:
             current_call.set(None)
-            result: T = await asyncio.create_task(BranchCoroutine(carry_out(), branch, is_beside=True))
+            result: T = await asyncio.create_task(BranchCoroutine(carry_out(), branch, is_concurrent=True))
             return result
 
         with engine_code():
             answer = asyncio.run_coroutine_threadsafe(as_branch(), run.loop)
         return await asyncio.wrap_future(answer)
 
-    # The journal
+    # Recording and reading results
 
-    async def _record(self, place: Place, value: Any, ended_at: int | None = None, **fields: Any) -> None:
+    async def _record(
+        self, journal_key: JournalKey, value: Any, ended_at: int | None = None, **fields: Any
+    ) -> None:
         """Record a value of any size. Parts that were orphaned by a crash are skipped."""
         journal, data = self._journal, msgspec.msgpack.encode(value)
         recorded = Recorded(data, ended_at)
         if len(data) > PART_BYTES:
-            parts = dict(enumerate(range(0, len(data), PART_BYTES), journal.count(place, PART)))
+            parts = dict(enumerate(range(0, len(data), PART_BYTES), journal.count(journal_key, PART)))
             for ordinal, offset in parts.items():
                 piece = _packed(data[offset : offset + PART_BYTES])
-                await journal.record_bytes(beside(place, PART, ordinal), piece)
+                await journal.record_bytes(companion_key(journal_key, PART, ordinal), piece)
             recorded = Recorded(ended_at=ended_at, parts=tuple(parts))
-        await journal.record_bytes(place, _packed(msgspec.msgpack.encode(recorded)), **fields)
+        await journal.record_bytes(journal_key, _packed(msgspec.msgpack.encode(recorded)), **fields)
 
     def _read(self, entry: JournalEntry, returns: Any) -> tuple[Any, int | None]:
         """Return a recorded value, and the time at which the awaited run ended."""
-        journal, place = self._journal, (entry.name, entry.ordinal)
+        journal, journal_key = self._journal, (entry.name, entry.ordinal)
         try:
             recorded = msgspec.msgpack.decode(journal.value_of(entry, bytes), type=Recorded)
-            parts = [journal.recorded[beside(place, PART, ordinal)] for ordinal in recorded.parts]
+            parts = [
+                journal.recorded[companion_key(journal_key, PART, ordinal)] for ordinal in recorded.parts
+            ]
             data = recorded.value or b"".join(journal.value_of(part, bytes) for part in parts)
             with unknown_words_kept():
                 return msgspec.msgpack.decode(data, type=returns), recorded.ended_at
@@ -302,11 +311,13 @@ class RepeatableSender(Sender):
 
     __slots__ = ("_base", "_count", "_leased")
 
-    def __init__(self, task: Claimed, place: Place, sender: Sender) -> None:
+    def __init__(self, task: TaskBase, journal_key: JournalKey, sender: Sender) -> None:
         super().__init__(sender.engine, sender.namespace)
         self._leased = task._leased
         # Ids sort by ordinal and index, which orders the submissions of one millisecond in every queue.
-        self._base = uuid.uuid5(_IDS, f"{task.idempotency_key}/{place[0]!a}").int + (place[1] << 32)
+        self._base = uuid.uuid5(_IDS, f"{task.idempotency_key}/{journal_key[0]!a}").int + (
+            journal_key[1] << 32
+        )
         self._count = 0
 
     def execute(self, command: Command[T], *, namespace: str | None = None) -> Awaitable[T]:
@@ -321,7 +332,7 @@ class RepeatableSender(Sender):
                 lambda same_id: engine.execute(command, request_id=same_id, namespace=namespace), request_id
             )
         except Exception as error:
-            if may_pass(error) and not was_ending:  # the handler was stopped while it waited
+            if may_pass(error) and not was_ending:  # the handler was stopped while it waited for the store
                 raise LeaseLostInterrupt("the lease was given up or lost during this call") from error
             raise
 
@@ -342,11 +353,11 @@ class RepeatableSender(Sender):
         return outcomes
 
     async def now(self) -> int:
-        """See ``Sender``."""
+        """Return the store's time in milliseconds."""
         return (await self.execute(ServerTimeArgs())).now_ms
 
     def uuid(self, index: int = 0) -> str:
-        """See ``Sender``. The UUID has version 4, since version 5 marks flows with an idempotency key."""
+        """Return a deterministic UUID. It has version 4, since 5 marks flows with an idempotency key."""
         return str(uuid.UUID(int=(self._base + index) % 2**128, version=4))
 
 

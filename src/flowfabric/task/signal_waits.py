@@ -36,14 +36,14 @@ from flowfabric.core.journal_pointer import first_wait_id, journal_pointer
 from flowfabric.engine.ids import new_suspension_id
 from flowfabric.handlers.branches import current_members
 from flowfabric.handlers.calls import AFTER_SIGNALS
-from flowfabric.task.entries import WAITS_AGAIN, Place, beside
+from flowfabric.task.entries import WAITS_AGAIN, JournalKey, companion_key
 from flowfabric.task.questions import Question, current_round
 from flowfabric.task.signals import (
-    PLACES_OF_ONE_WAIT,
+    WAIT_ORDINAL_STRIDE,
     SignalTimeout,
     answer_schema,
     binding_for,
-    is_of_another_release,
+    has_type_changed,
     received,
     unreadable_signal,
 )
@@ -55,7 +55,7 @@ if TYPE_CHECKING:
     from flowfabric.contracts.journal import JournalEntry
     from flowfabric.contracts.signals import ResumeSignal
     from flowfabric.contracts.suspensions import Prompt, SuspensionReasonCode, UnreadableSignal
-    from flowfabric.task.base import Claimed
+    from flowfabric.task.base import TaskBase
     from flowfabric.task.journal import JournalCall
     from flowfabric.task.signals import PublishedWaitpoint, ReceivedSignal
 
@@ -72,7 +72,7 @@ _WAITPOINT_IDS: Final = uuid.UUID("6b5f6f6d-5a0e-4f0e-9a53-0a35c4c3a7c5")
 
 
 async def wait_for_signal(
-    task: Claimed,
+    task: TaskBase,
     name: str,
     *,
     timeout_ms: int | None,
@@ -82,51 +82,51 @@ async def wait_for_signal(
     stated_schema: Mapping[str, Any] | None,
     prompt: Prompt | None,
 ) -> ReceivedSignal:
-    """See ``Task.wait_for_signal``."""
+    """Implement ``Task.wait_for_signal``."""
     journal = task._journal
-    first = journal.next_place(name)
+    first = journal.next_key(name)
     published_id = "" if waitpoint is None else waitpoint.waitpoint_id
     question = None if prompt is None else Question(task, first, prompt, published_id)
 
-    def binding_at(place: Place, schema: str = "") -> tuple[Binding, str]:
+    def binding_at(journal_key: JournalKey, schema: str = "") -> tuple[Binding, str]:
         key = f"{name}:{first[1]}"
-        is_first = place == (name, 0) and not (task._claim.generation or task._run.has_old_names)
-        own_id = first_wait_id(task.execution_id, name) if is_first else waitpoint_id(task, place, key)
+        is_first = journal_key == (name, 0) and not (task._claim.generation or task._run.has_old_names)
+        own_id = first_wait_id(task.execution_id, name) if is_first else waitpoint_id(task, journal_key, key)
         published = None if question and question.is_waitpoint_withdrawn else waitpoint
         return binding_for(published, own_id, key, schema, question.prompt if question else None)
 
     async with journal.call(first) as call:
         wait = SignalWait(task, call, first, question)
         if question is not None:
-            wait.waitpoints = (binding_at(wait.place)[0],)
+            wait.waitpoints = (binding_at(wait.journal_key)[0],)
             await question.record(call, lambda begun: binding_at(begun)[0].waitpoint_id)
             wait = SignalWait(task, call, first, question)
         schema = answer_schema(payload_type, question.prompt if question else None, stated_schema)
         unreadable: UnreadableSignal | None = None
         # The waitpoint is kept when an answer is set aside, so that its link accepts a corrected answer.
-        binding, key = binding_at(wait.place, schema)
+        binding, key = binding_at(wait.journal_key, schema)
         condition = Single(waitpoint_key=key, matcher=ByName(name=name))
-        while wait.place[1] < U32_MAX:
+        while wait.journal_key[1] < U32_MAX:
             entry = await wait.outcome(condition, (binding,), timeout_ms, reason, instead_of=unreadable)
             try:
                 return received(entry, name, payload_type)
             except SignalTimeout as error:
-                call.fails_again(error, beside(wait.place, WAITS_AGAIN, 0), entry.recorded_at)
+                call.fails_again(error, companion_key(wait.journal_key, WAITS_AGAIN, 0), entry.recorded_at)
                 raise
             except Undecodable as error:
                 if call.was_acted_on(entry):
                     with suppress(Undecodable):
                         return received(entry, name, payload_type, was_accepted=True)
-                if is_of_another_release(entry, schema):
+                if has_type_changed(entry, schema):
                     task._leased.hold_back(f"the answer to {name!r} does not fit its type any more: {error}")
                 log.warning("the invalid answer to %r is set aside, and the wait continues: %s", name, error)
                 unreadable = unreadable_signal(entry, error)
-            wait.place = first[0], wait.place[1] + PLACES_OF_ONE_WAIT
-        raise errors.LimitExceeded(signal=name, answers_of_another_type=U32_MAX // PLACES_OF_ONE_WAIT)
+            wait.journal_key = first[0], wait.journal_key[1] + WAIT_ORDINAL_STRIDE
+        raise errors.LimitExceeded(signal=name, answers_of_another_type=U32_MAX // WAIT_ORDINAL_STRIDE)
 
 
 async def suspend(
-    task: Claimed,
+    task: TaskBase,
     name: str,
     condition: ResumeCondition,
     waitpoints: tuple[Binding, ...],
@@ -136,12 +136,12 @@ async def suspend(
     resume_policy: ResumePolicy | None,
     reason: SuspensionReasonCode,
 ) -> tuple[ResumeSignal, ...]:
-    """See ``Task.suspend``."""
+    """Implement ``Task.suspend``."""
     journal = task._journal
-    first = journal.next_place(name)
+    first = journal.next_key(name)
     async with journal.call(first) as call:
         wait = SignalWait(task, call, first)
-        if journal.find(wait.place, JournalKind.WAIT) is None:
+        if journal.find(wait.journal_key, JournalKind.WAIT) is None:
             command = SuspendExecutionArgs(
                 **journal.work,
                 suspension_id=new_suspension_id(),
@@ -151,7 +151,9 @@ async def suspend(
                 reason_code=reason,
                 timeout_at=None if timeout_ms is None else await journal.now() + timeout_ms,
                 timeout_behavior=timeout_behavior,
-                continuation_metadata_pointer=journal_pointer(JournalKind.WAIT, wait.place[1], first[0]),
+                continuation_metadata_pointer=journal_pointer(
+                    JournalKind.WAIT, wait.journal_key[1], first[0]
+                ),
             )
             validate_suspend(command)
             if resume_policy is None and timeout_behavior is TimeoutBehavior.AUTO_RESUME_WITH_TIMEOUT_SIGNAL:
@@ -163,20 +165,20 @@ async def suspend(
         return (await wait.outcome(condition, waitpoints, timeout_ms, reason)).signals
 
 
-async def _lasting(task: Claimed, wait: SignalWait, waitpoints: tuple[Binding, ...]) -> tuple[Binding, ...]:
+async def _lasting(task: TaskBase, wait: SignalWait, waitpoints: tuple[Binding, ...]) -> tuple[Binding, ...]:
     """Return the waitpoints with their ids from the first run, since each run may generate new ids."""
-    journal, place = task._journal, beside(wait.place, WAITPOINTS, 0)
+    journal, journal_key = task._journal, companion_key(wait.journal_key, WAITPOINTS, 0)
     ids = [waitpoint.waitpoint_id for waitpoint in waitpoints]
     if task._run.has_old_names:
         ids = [
-            waitpoint_id(task, wait.place, getattr(waitpoint, "waitpoint_key", ""))
+            waitpoint_id(task, wait.journal_key, getattr(waitpoint, "waitpoint_key", ""))
             for waitpoint in waitpoints
         ]
     elif any(isinstance(waitpoint, FreshWaitpoint) for waitpoint in waitpoints):
-        if place not in journal.recorded:
+        if journal_key not in journal.recorded:
             await task._begin(is_wait=True)
-            await journal.record_note(place, ids)
-        recorded: list[str] = journal.value_of(journal.recorded[place], list[str])
+            await journal.record_note(journal_key, ids)
+        recorded: list[str] = journal.value_of(journal.recorded[journal_key], list[str])
         ids[: len(recorded)] = recorded
     return tuple(
         replace(waitpoint, waitpoint_id=own_id) if isinstance(waitpoint, FreshWaitpoint) else waitpoint
@@ -184,9 +186,9 @@ async def _lasting(task: Claimed, wait: SignalWait, waitpoints: tuple[Binding, .
     )
 
 
-def waitpoint_id(task: Claimed, place: Place, key: str) -> str:
+def waitpoint_id(task: TaskBase, journal_key: JournalKey, key: str) -> str:
     """Return the id of a wait's waitpoint, which is the same in every run."""
-    return str(uuid.uuid5(_WAITPOINT_IDS, f"{task.idempotency_key}/{place}/{key}"))
+    return str(uuid.uuid5(_WAITPOINT_IDS, f"{task.idempotency_key}/{journal_key}/{key}"))
 
 
 def note_end(call: JournalCall, entry: JournalEntry) -> None:
@@ -199,17 +201,17 @@ class SignalWait:
     """One call that waits for signals.
 
     Attributes:
-        place: the journal key at which the outcome is recorded.
+        journal_key: the journal key at which the outcome is recorded.
         waitpoints: the waitpoints that receive the signals.
     """
 
     def __init__(
-        self, task: Claimed, call: JournalCall, first: Place, question: Question | None = None
+        self, task: TaskBase, call: JournalCall, first: JournalKey, question: Question | None = None
     ) -> None:
         self._task, self._journal, self._call, self._question = task, task._journal, call, question
-        first = first if question is None else question.place
-        self.place, rounds = current_round(self._journal, first)
-        self._deadline_place = beside(first, TIMEOUT, rounds)
+        first = first if question is None else question.journal_key
+        self.journal_key, rounds = current_round(self._journal, first)
+        self._deadline_key = companion_key(first, TIMEOUT, rounds)
         self._is_repeated = rounds > 0
         self.waitpoints: tuple[Binding, ...] = ()
         self._has_lost = any(member.has_lost for member in current_members())
@@ -232,26 +234,28 @@ class SignalWait:
         if self._is_repeated:
             self._task._reopened.update(published)
         entry = (
-            self._question.find(self.place) if self._question else journal.find(self.place, JournalKind.WAIT)
+            self._question.find(self.journal_key)
+            if self._question
+            else journal.find(self.journal_key, JournalKind.WAIT)
         )
         if entry is None:
             await self._task._begin(is_wait=True)
-            deadline = journal.recorded.get(self._deadline_place)
+            deadline = journal.recorded.get(self._deadline_key)
             timeout_at = None
             if timeout_ms is not None:
                 timeout_at = await journal.now() + timeout_ms if deadline is None else deadline.wake_at
             signals = BranchWait(
-                name=self.place[0],
-                ordinal=self.place[1],
+                name=self.journal_key[0],
+                ordinal=self.journal_key[1],
                 waitpoints=waitpoints,
                 resume_condition=condition,
                 timeout_at=timeout_at,
                 instead_of=instead_of,
                 reopens=not published.isdisjoint(self._task._reopened),
             )
-            unrecorded = self._deadline_place if deadline is None else None
+            unrecorded = self._deadline_key if deadline is None else None
             entry = await self._task._waits.until_over(
-                Wait(signals=signals, deadline_place=unrecorded, reason=reason)
+                Wait(signals=signals, deadline_key=unrecorded, reason=reason)
             )
             assert entry is not None
         note_end(self._call, entry)
@@ -265,13 +269,15 @@ class SignalWait:
             waitpoint.waitpoint_id for waitpoint in self.waitpoints if isinstance(waitpoint, FreshWaitpoint)
         ]
         # If the group is recorded as ended, that record has already returned the signal.
-        if not self._has_lost and (waits.asking.locked() or self.place in self._journal.recorded):
+        if not self._has_lost and (waits.asking.locked() or self.journal_key in self._journal.recorded):
             gate_log.cleanups.append(self._return_signals)
 
     async def _return_signals(self) -> None:
         async with self._task._waits.asking:
-            entry = self._journal.recorded.get(self.place)
+            entry = self._journal.recorded.get(self.journal_key)
         if entry is not None and entry.signals and not entry.timed_out:
             unused = tuple(signal.sequence for signal in entry.signals)
-            await self._journal.record_note(beside(self.place, WAITS_AGAIN, 0), unused_signals=unused)
+            await self._journal.record_note(
+                companion_key(self.journal_key, WAITS_AGAIN, 0), unused_signals=unused
+            )
             self._task._reopened.update(waitpoint.waitpoint_id for waitpoint in self.waitpoints)

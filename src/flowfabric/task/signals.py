@@ -24,7 +24,7 @@ from flowfabric.util.arguments import names
 if TYPE_CHECKING:
     from flowfabric.contracts.journal import JournalEntry
 
-PLACES_OF_ONE_WAIT: Final = 1 << 18
+WAIT_ORDINAL_STRIDE: Final = 1 << 18
 """The distance between the ordinals of two rounds of one wait.
 
 Entries are immutable, so a wait whose answer cannot be decoded continues at a higher ordinal. The distance
@@ -86,7 +86,7 @@ def answer_schema(payload_type: Any, prompt: Prompt | None, schema: Mapping[str,
     return payload_schema(payload_type) if schema is None else stated_schema(schema)
 
 
-def is_of_another_release(entry: JournalEntry, schema: str) -> bool:
+def has_type_changed(entry: JournalEntry, schema: str) -> bool:
     """Return whether an answer was valid when it arrived, but the code now requires a different type."""
     signal = entry.signals[-1]
     return entry.is_checked and (

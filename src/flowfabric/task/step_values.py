@@ -111,7 +111,8 @@ def _wrapped(function: Any) -> Any:
         return None
     if isinstance(function, Handler):
         return function.function
-    if type(function).__name__ == "AsyncToSync":  # unlike asgiref's SyncToAsync, it has no `__wrapped__`
+    # Asgiref's AsyncToSync has no `__wrapped__`, unlike SyncToAsync.
+    if type(function).__name__ == "AsyncToSync":
         return function.awaitable
     if "__wrapped__" in getattr(function, "__dict__", ()):
         return function.__wrapped__

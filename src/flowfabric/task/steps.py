@@ -34,7 +34,7 @@ from flowfabric.handlers.exceptions import Fatal, is_marked_final
 from flowfabric.handlers.gate import Gate
 from flowfabric.handlers.threads import run_branch_in_thread
 from flowfabric.task.backoff import hint_ms
-from flowfabric.task.entries import Place, beside
+from flowfabric.task.entries import JournalKey, companion_key
 from flowfabric.task.exceptions import summary
 from flowfabric.task.failures import is_out_of_budget, leaves
 from flowfabric.task.fingerprints import fingerprint_of
@@ -42,7 +42,7 @@ from flowfabric.task.journal import JournalCall, waits_label
 from flowfabric.task.step_values import return_type
 
 if TYPE_CHECKING:
-    from flowfabric.task.base import Claimed
+    from flowfabric.task.base import TaskBase
 
 Invoke = Callable[[Callable[[], Any]], Awaitable[Any]]
 """A function that calls a step's function in a thread other than the event loop's."""
@@ -54,8 +54,8 @@ NEVER_RETRIED: Final = (Fatal, errors.BudgetExceeded, errors.JournalMismatch, Un
 
 
 async def run_step(
-    task: Claimed,
-    place: Place,
+    task: TaskBase,
+    journal_key: JournalKey,
     function: functools.partial[Any],
     *,
     invoke: Invoke | None = None,
@@ -66,7 +66,7 @@ async def run_step(
 
     Args:
         task: the task that provides the journal and the step options.
-        place: the step's journal key.
+        journal_key: the step's journal key.
         function: the step's function with its arguments.
         invoke: how to call the function in a sync handler's thread.
         is_compensation: whether the step is a compensation, whose result is discarded.
@@ -74,55 +74,56 @@ async def run_step(
     """
     journal = task._journal
     returns = Any if is_compensation else return_type(function)
-    fingerprint, is_mutable = fingerprint_of(place[0], function)
+    fingerprint, is_mutable = fingerprint_of(journal_key[0], function)
 
     # Leaving this block delivers the result or exception to the handler, when the gate allows.
-    async with call or journal.call(place) as call:  # noqa: PLR1704 - the same object
+    # `call` is rebound to the same object.
+    async with call or journal.call(journal_key) as call:  # noqa: PLR1704
         # Look up
-        entry = journal.find(place, JournalKind.STEP)
-        journal.guard.compare(place, 0 if entry is None else entry.fingerprint, fingerprint)
+        entry = journal.find(journal_key, JournalKind.STEP)
+        journal.guard.compare(journal_key, 0 if entry is None else entry.fingerprint, fingerprint)
         if entry is not None:
             call.ended_at(entry.recorded_at, is_wait=False)
             return journal.value_of(entry, returns)
-        require_recordable(task, place, returns)
-        call.on_cancel = functools.partial(_close_inner_waits, call, place)
+        require_recordable(task, journal_key, returns)
+        call.on_cancel = functools.partial(_close_inner_waits, call, journal_key)
         await call.raise_stored_failure(function.func)
 
         # Run
         await task._begin()
         await journal.leased.confirm()
-        tries = Tries(task, call, place, invoke)
+        tries = Tries(task, call, journal_key, invoke)
         value = await tries.until_success(function)
 
         # Record
-        if is_mutable and fingerprint_of(place[0], function)[0] != fingerprint:
+        if is_mutable and fingerprint_of(journal_key[0], function)[0] != fingerprint:
             fingerprint = 0  # the function mutated its arguments, which a re-run will not do
         entry = await journal.record_value(
-            place,
+            journal_key,
             None if is_compensation else value,
             returns,
             took_ms=tries.took_ms,
             compensation=CompensationState.DONE if is_compensation else None,
             fingerprint=fingerprint,
-            given_up=(waits_label(place),) if tries.has_made_calls else (),
+            given_up=(waits_label(journal_key),) if tries.has_made_calls else (),
         )
         return journal.value_of(entry, returns)
 
 
-def require_recordable(task: Claimed, place: Place, returns: Any) -> None:
+def require_recordable(task: TaskBase, journal_key: JournalKey, returns: Any) -> None:
     """Raise before a step has any effect if the journal could not record it.
 
     Raises:
         Unencodable: no result of this type can be decoded.
         InvalidInput: the step's name is invalid.
     """
-    require_result_type(returns, f"the result of step {place[0]!r}")
-    check(RecordStepArgs(**task._journal.work, name=place[0], ordinal=place[1], value=b""))
+    require_result_type(returns, f"the result of step {journal_key[0]!r}")
+    check(RecordStepArgs(**task._journal.work, name=journal_key[0], ordinal=journal_key[1], value=b""))
 
 
-def _close_inner_waits(call: JournalCall, place: Place) -> None:
+def _close_inner_waits(call: JournalCall, journal_key: JournalKey) -> None:
     assert call.log is not None
-    call.log.given_up.append(waits_label(place))
+    call.log.given_up.append(waits_label(journal_key))
 
 
 class Tries:
@@ -132,10 +133,12 @@ class Tries:
         has_made_calls: whether the step's function has made journalled calls of its own.
     """
 
-    def __init__(self, task: Claimed, call: JournalCall, place: Place, invoke: Invoke | None) -> None:
+    def __init__(
+        self, task: TaskBase, call: JournalCall, journal_key: JournalKey, invoke: Invoke | None
+    ) -> None:
         self.has_made_calls = False
         self._task, self._journal, self._options = task, task._journal, task._options
-        self._call, self._place, self._invoke = call, place, invoke
+        self._call, self._journal_key, self._invoke = call, journal_key, invoke
         self._next_at: int | None = None
         claim = self._journal.claim
         self._series = (
@@ -146,11 +149,13 @@ class Tries:
         self._failed = 0
         """The number of failed tries since the step's tries were last reset."""
         index = 0
-        while (entry := self._journal.recorded.get(beside(place, TRY, index))) and entry.failed_try:
+        while (
+            entry := self._journal.recorded.get(companion_key(journal_key, TRY, index))
+        ) and entry.failed_try:
             index += 1
             self._next_at = entry.wake_at
             self._failed += entry.failed_try.series == self._series
-        self._try = Try(place, index)
+        self._try = Try(journal_key, index)
         self._began = 0.0
 
     @property
@@ -182,7 +187,7 @@ class Tries:
                 ):  # defer the cleanups: a retry of the attempt needs its waits and children
                     inner.is_frozen = True
                     outer.cleanups += inner.take_cleanups()
-                    _close_inner_waits(self._call, self._place)
+                    _close_inner_waits(self._call, self._journal_key)
                 raise
             if (inner := journal.logs.pop(gate, None)) is not None:
                 self.has_made_calls = inner.is_frozen = True
@@ -191,7 +196,7 @@ class Tries:
             return value
 
     async def _try_in_span(self, function: functools.partial[Any], gate: Gate) -> Any:
-        journal, (name, ordinal) = self._journal, self._place
+        journal, (name, ordinal) = self._journal, self._journal_key
         assert journal.tracing is not None
         attributes: dict[str, str | int] = {
             "execution_id": journal.claim.execution_id,
@@ -207,7 +212,7 @@ class Tries:
         timeout_ms = self._options.timeout_ms
         self._began = time.monotonic()
         if self._options.process:
-            return await call_in_process(self._task, self._place, function)
+            return await call_in_process(self._task, self._journal_key, function)
         if timeout_ms is None:
             return await self._call_function(function, gate, self._invoke)
         # A sync function runs in a thread, or else the timeout could not interrupt the wait for it.
@@ -225,7 +230,7 @@ class Tries:
 
     async def _call_function(self, function: Callable[[], Any], gate: Gate, invoke: Invoke | None) -> Any:
         """Call the function as handler code with its own gate, and with the step's path as its prefix."""
-        branch = Branch(self._journal.run, step_path(*self._place), self._call.task, self._call.branch)
+        branch = Branch(self._journal.run, step_path(*self._journal_key), self._call.task, self._call.branch)
         branch.gate, branch.is_in_step = gate, True
         branch.scopes += (self._try,)
         in_branch, in_call = active_branch.set(branch), current_call.set(None)
@@ -257,10 +262,11 @@ class Tries:
         requested_ms = None if is_last else hint_ms(error, now)
         wait_ms = requested_ms or 0
         if requested_ms is None and not is_last:
-            wait_ms = retry_delay_ms(options.backoff, self._failed, random.random())  # noqa: S311 - jitter
+            # The random number is only used for jitter.
+            wait_ms = retry_delay_ms(options.backoff, self._failed, random.random())  # noqa: S311
         self._failed += 1
         failed_try = FailedTry(
-            step=self._place[0],
+            step=self._journal_key[0],
             number=self._failed,
             series=self._series,
             error=summary(error),
@@ -268,21 +274,23 @@ class Tries:
             is_hinted=requested_ms is not None,
         )
         self._next_at = min(now + wait_ms, SAFE_INTEGER_MAX)
-        place = beside(self._place, TRY, self._try.index)
-        await journal.record_sleep(place, self._next_at, took_ms=self.took_ms, failed_try=failed_try)
+        journal_key = companion_key(self._journal_key, TRY, self._try.index)
+        await journal.record_sleep(journal_key, self._next_at, took_ms=self.took_ms, failed_try=failed_try)
         if self._try.names and not is_last:
             await journal.read_again()
             journal.rewind(self._try.names)
-        self._try = Try(self._place, self._try.index + 1)
+        self._try = Try(self._journal_key, self._try.index + 1)
         return not is_last
 
 
-async def call_in_process(task: Claimed, place: Place, function: functools.partial[Any]) -> Any:
+async def call_in_process(task: TaskBase, journal_key: JournalKey, function: functools.partial[Any]) -> Any:
     """Run one try in the worker's process pool, and record its resource usage."""
     journal = task._journal
     in_trace = nullcontext if journal.tracing is None else journal.tracing.for_process()
     answer = await task._processes.call(function, task._options.timeout_ms, in_trace)
-    await journal.record_sleep(beside(place, PROCESS, journal.count(place, PROCESS)), 0, process=answer.usage)
+    await journal.record_sleep(
+        companion_key(journal_key, PROCESS, journal.count(journal_key, PROCESS)), 0, process=answer.usage
+    )
     if answer.error is not None:
         raise answer.error
     return answer.value

@@ -16,7 +16,7 @@ from flowfabric.engine.event_loop import running_loop
 from flowfabric.handlers.interrupts import freeze_thread
 from flowfabric.handlers.threads import CallingThread, run_branch_in_thread
 from flowfabric.task.approvals import ApprovalWait
-from flowfabric.task.base import Claimed
+from flowfabric.task.base import TaskBase
 from flowfabric.task.groups import in_order, is_handler, map_items
 from flowfabric.task.reservations import Reservation
 from flowfabric.task.signals import PublishedWaitpoint, ReceivedSignal
@@ -47,7 +47,7 @@ T = TypeVar("T")
 MAP_THREADS: Final = 64
 
 
-class SyncTask(Claimed):
+class SyncTask(TaskBase):
     """The first argument of a sync handler. It has the same methods as ``Task``, without ``await``.
 
     The handler runs in its own thread, and each call blocks until the worker's event loop has executed it.
@@ -69,32 +69,44 @@ class SyncTask(Claimed):
     def step(self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
 
     def step(self, name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        """See ``Task.step``. A sync function runs in the handler's thread."""
+        """Run a function once and record its result; see ``Task.step``.
+
+        A sync function runs in the handler's thread.
+        """
         task, call = self._task, functools.partial(function, *args, **kwargs)
         return self._call(
-            lambda thread: run_step(task, task._journal.next_place(name), call, invoke=thread.invoke)
+            lambda thread: run_step(task, task._journal.next_key(name), call, invoke=thread.invoke)
         )
 
     def with_options(self, **options: Unpack[StepKwargs]) -> SyncTask:
-        """See ``Task.with_options``."""
+        """Return a copy of this task with other step options; see ``Task.with_options``."""
         return SyncTask(self._task.with_options(**options))
 
     def on_rollback(
         self, name: str, function: Callable[P, Any], /, *args: P.args, **kwargs: P.kwargs
     ) -> None:
-        """See ``Task.on_rollback``. A sync function will run in a thread."""
+        """Register a compensation; see ``Task.on_rollback``.
+
+        A sync function will run in a thread.
+        """
         self._wait(self._task.on_rollback(name, function, *args, **kwargs))
 
     def gather(self, *branches: Callable[[], Any], return_exceptions: bool = False) -> list[Any]:
-        """See ``Task.gather``. Each branch is a function without arguments, and runs in its own thread."""
+        """Run functions concurrently and return all results; see ``Task.gather``.
+
+        Each branch is a function without arguments, and runs in its own thread.
+        """
         return self._wait(self._task.gather(*_in_threads(branches), return_exceptions=return_exceptions))
 
     def race(self, *branches: Callable[[], T]) -> T:
-        """See ``Task.race``. Threads cannot be cancelled, so a loser stops at its next step or wait."""
+        """Run functions concurrently and return the first successful result; see ``Task.race``.
+
+        Threads cannot be cancelled, so a loser stops at its next step or wait.
+        """
         return self._wait(self._task.race(*_in_threads(branches)))
 
     def quorum(self, k: int, branches: Iterable[Callable[[], T]]) -> list[T]:
-        """See ``Task.quorum``."""
+        """Run functions concurrently and return ``k`` successful results; see ``Task.quorum``."""
         return self._wait(self._task.quorum(k, _in_threads(branches)))
 
     def map(
@@ -105,8 +117,11 @@ class SyncTask(Claimed):
         concurrency: int | None = None,
         return_exceptions: bool = False,
     ) -> list[Any]:
-        """See ``Task.map``. A function runs in up to 64 threads, unless ``concurrency`` is given."""
-        items = in_order(items, "items")  # a database cursor may be bound to this thread
+        """Call a function or a handler for each item; see ``Task.map``.
+
+        A function runs in up to 64 threads, unless ``concurrency`` is given.
+        """
+        items = in_order(items, "items")  # iterate here, since a database cursor may be bound to this thread
         if concurrency is None and not is_handler(function_or_handler):
             concurrency = MAP_THREADS
         return self._wait(
@@ -121,15 +136,15 @@ class SyncTask(Claimed):
         )
 
     def wait_for_signal(self, name: str, **options: Unpack[SignalKwargs]) -> ReceivedSignal:
-        """See ``Task.wait_for_signal``."""
+        """Wait for a signal with the given name; see ``Task.wait_for_signal``."""
         return self._wait(self._task.wait_for_signal(name, **options))
 
     def wait_for_approval(self, name: str = "approval", **options: Unpack[ApprovalKwargs]) -> Decision:
-        """See ``Task.wait_for_approval``."""
+        """Wait until enough people have approved or one has refused; see ``Task.wait_for_approval``."""
         return self._call(lambda thread: ApprovalWait(self._task, name, **options).decision(thread.invoke))
 
     def sleep(self, duration: timedelta | float, name: str = "sleep") -> None:
-        """See ``Task.sleep``."""
+        """Sleep without occupying a worker; see ``Task.sleep``."""
         self._wait(self._task.sleep(duration, name))
 
     def suspend(
@@ -138,15 +153,15 @@ class SyncTask(Claimed):
         waitpoints: tuple[FreshWaitpoint | UsePendingWaitpoint, ...],
         **options: Unpack[SuspendKwargs],
     ) -> tuple[ResumeSignal, ...]:
-        """See ``Task.suspend``."""
+        """Suspend the execution until a condition is met; see ``Task.suspend``."""
         return self._wait(self._task.suspend(condition, waitpoints, **options))
 
     def create_waitpoint(self, key: str, **options: Unpack[WaitpointKwargs]) -> PublishedWaitpoint:
-        """See ``Task.create_waitpoint``."""
+        """Publish a waitpoint before waiting on it; see ``Task.create_waitpoint``."""
         return self._wait(self._task.create_waitpoint(key, **options))
 
     def waitpoint_link(self, waitpoint: PublishedWaitpoint, name: str, **options: Unpack[LinkKwargs]) -> str:
-        """See ``Task.waitpoint_link``."""
+        """Return a link for answering a waitpoint in a browser; see ``Task.waitpoint_link``."""
         return self._task.waitpoint_link(waitpoint, name, **options)
 
     def emit(
@@ -157,25 +172,25 @@ class SyncTask(Claimed):
         correlation_id: str | None = None,
         mode: StreamMode | None = None,
     ) -> None:
-        """See ``Task.emit``."""
+        """Append a frame to this attempt's stream; see ``Task.emit``."""
         self._wait(self._task.emit(frame_type, payload, correlation_id=correlation_id, mode=mode))
 
     def note(self, /, **notes: Any) -> None:
-        """See ``Task.note``."""
+        """Update the execution's notes; see ``Task.note``."""
         self._wait(self._task.note(**notes))
 
     def progress(self, percent: int | None = None, message: str | None = None) -> None:
-        """See ``Task.progress``."""
+        """Report the execution's progress; see ``Task.progress``."""
         self._wait(self._task.progress(percent, message))
 
     def reserve(self, budget: str | None = None, /, **amounts: int) -> SyncReservation:
-        """See ``Task.reserve``."""
+        """Reserve budget for a paid call; see ``Task.reserve``."""
         return SyncReservation(self, self._task.reserve(budget, **amounts))
 
     def report_usage(
         self, budget: str | None = None, /, *others: str, **amounts: int
     ) -> UsageApplied | UsageSoftBreach | UsageAlreadyApplied:
-        """See ``Task.report_usage``."""
+        """Charge usage to a budget after it was spent; see ``Task.report_usage``."""
         return self._wait(self._task.report_usage(budget, *others, **amounts))
 
     @overload
@@ -187,10 +202,10 @@ class SyncTask(Claimed):
     def call(
         self,
         handler: Handler[..., Any] | str,
-        input: Any = None,  # noqa: A002 - the public parameter name
+        input: Any = None,  # noqa: A002 - `input` is the public parameter name
         **options: Unpack[SubmitOptions],
     ) -> Any:
-        """See ``Task.call``."""
+        """Run a handler as a child execution and return its result; see ``Task.call``."""
         return self._call(lambda _: self._task.call(handler, input, **options))
 
     @overload
@@ -211,25 +226,25 @@ class SyncTask(Claimed):
     def submit(
         self,
         handler: Handler[..., Any] | str,
-        input: Any = None,  # noqa: A002 - the public parameter name
+        input: Any = None,  # noqa: A002 - `input` is the public parameter name
         *,
         detach: bool = False,
         **options: Unpack[SubmitOptions],
     ) -> Run[Any]:
-        """See ``Task.submit``."""
+        """Submit a child execution without waiting for it; see ``Task.submit``."""
         submit = functools.partial(self._task.submit, handler, input, detach=detach, **options)
         return self._call(lambda _: blocking_run(submit(), self._wait))
 
     def resume_signals(self) -> tuple[ResumeSignal, ...]:
-        """See ``Task.resume_signals``."""
+        """Return the signals that resumed this attempt; see ``Task.resume_signals``."""
         return self._wait(self._task.resume_signals())
 
     def inputs(self, expected: Any = Any) -> dict[str, Any]:
-        """See ``Task.inputs``."""
+        """Return the results of the upstream flow members; see ``Task.inputs``."""
         return self._wait(self._task.inputs(expected))
 
     def now(self) -> int:
-        """See ``Task.now``."""
+        """Return the store's time in milliseconds; see ``Task.now``."""
         return self._wait(self._task.now())
 
     def _wait(self, coroutine: Coroutine[Any, Any, T]) -> T:
@@ -241,7 +256,7 @@ class SyncTask(Claimed):
 
     def _call(self, make: Callable[[CallingThread], Awaitable[T]]) -> T:
         """Execute a call of the async task in the event loop, and block until it returns."""
-        if running_loop() is self._run.loop:  # an async step function of a sync handler is calling
+        if running_loop() is self._run.loop:  # the caller is an async step function of a sync handler
             raise RuntimeError(
                 "a SyncTask call from async code would block the worker's event loop; "
                 "make this function sync, or the handler async"
@@ -261,7 +276,7 @@ class SyncReservation:
         self._reservation = reservation
 
     def settle(self, **amounts: int) -> None:
-        """See ``Reservation.settle``."""
+        """Set the block's actual cost; see ``Reservation.settle``."""
         self._reservation.settle(**amounts)
 
     def __enter__(self) -> Self:
@@ -282,4 +297,4 @@ def _in_threads(branches: Iterable[Callable[[], T]]) -> list[Coroutine[Any, Any,
                 "in a sync handler, a branch must be a sync function without arguments, such as "
                 f"lambda: task.step(...), not {type(function).__name__}"
             )
-    return [run_branch_in_thread(function, is_beside=True) for function in functions]
+    return [run_branch_in_thread(function, is_concurrent=True) for function in functions]

@@ -39,8 +39,8 @@ from flowfabric.contracts.suspensions import (
 from flowfabric.engine.ids import new_waitpoint_id
 from flowfabric.task import child_runs, children, groups, rollback, signal_waits, usage
 from flowfabric.task.approvals import ApprovalWait
-from flowfabric.task.base import Claimed
-from flowfabric.task.entries import Place
+from flowfabric.task.base import TaskBase
+from flowfabric.task.entries import JournalKey
 from flowfabric.task.notes import write_notes
 from flowfabric.task.reservations import Reservation
 from flowfabric.task.signals import PublishedWaitpoint, ReceivedSignal, prompt_for
@@ -58,7 +58,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
-class Task(Claimed):
+class Task(TaskBase):
     """The first argument of an async handler: its API for steps, waits, children and budgets.
 
     Each run of the handler gets a new ``Task``. ``TaskBase`` has the attributes that describe the execution.
@@ -101,11 +101,11 @@ class Task(Claimed):
             Exception: any exception that the function raises. If the handler catches it and continues,
                 re-runs raise it again without calling the function.
         """
-        return self._step(self._journal.next_place(name), functools.partial(function, *args, **kwargs))
+        return self._step(self._journal.next_key(name), functools.partial(function, *args, **kwargs))
 
-    async def _step(self, place: Place, call: functools.partial[Any]) -> Any:
+    async def _step(self, journal_key: JournalKey, call: functools.partial[Any]) -> Any:
         """Run a step. The task factory recognises a step's asyncio task by this coroutine's module."""
-        return await run_step(self, place, call)
+        return await run_step(self, journal_key, call)
 
     def with_options(
         self,
@@ -316,14 +316,14 @@ class Task(Claimed):
             name: the name of this sleep in the journal.
         """
         journal, duration_ms = self._journal, _milliseconds(duration)
-        place = journal.next_place(name, alike=f"{duration_ms} ms")
-        async with journal.call(place) as call:
-            entry = journal.find(place, JournalKind.SLEEP)
+        journal_key = journal.next_key(name, alike=f"{duration_ms} ms")
+        async with journal.call(journal_key) as call:
+            entry = journal.find(journal_key, JournalKind.SLEEP)
             if entry is None:
                 await self._begin(is_wait=True)
-                entry = await journal.record_sleep(place, await journal.now() + duration_ms)
+                entry = await journal.record_sleep(journal_key, await journal.now() + duration_ms)
             else:
-                call.new_place = place  # no later step of this branch can be stored while the sleep lasts
+                call.new_key = journal_key  # no later step of this branch can be stored while the sleep lasts
             await self._sleep_until(entry.wake_at or 0)
             call.ended_at(entry.wake_at or 0)
 
@@ -379,9 +379,9 @@ class Task(Claimed):
                 too.
         """
         journal = self._journal
-        place = journal.next_place(f"waitpoint {key}")
-        async with journal.call(place) as call:
-            if (entry := journal.find(place, JournalKind.STEP)) is not None:
+        journal_key = journal.next_key(f"waitpoint {key}")
+        async with journal.call(journal_key) as call:
+            if (entry := journal.find(journal_key, JournalKind.STEP)) is not None:
                 call.ended_at(entry.recorded_at, is_wait=False)
                 published: PublishedWaitpoint = journal.value_of(entry, PublishedWaitpoint)
                 return published
@@ -397,8 +397,8 @@ class Task(Claimed):
                     waitpoint_key=key,
                     expires_in_ms=_milliseconds(expires_in),
                     payload_schema=payload_schema(payload_type),
-                    journal_name=place[0],
-                    journal_ordinal=place[1],
+                    journal_name=journal_key[0],
+                    journal_ordinal=journal_key[1],
                 )
             )
         return PublishedWaitpoint(
@@ -562,7 +562,7 @@ class Task(Claimed):
     def call(
         self,
         handler: Handler[..., Any] | str,
-        input: Any = None,  # noqa: A002 - the public parameter name
+        input: Any = None,  # noqa: A002 - `input` is the public parameter name
         **options: Unpack[SubmitOptions],
     ) -> Coroutine[Any, Any, Any]:
         """Run a handler as a child execution and return its result, without occupying a worker meanwhile.
@@ -600,7 +600,7 @@ class Task(Claimed):
     def submit(
         self,
         handler: Handler[..., Any] | str,
-        input: Any = None,  # noqa: A002 - the public parameter name
+        input: Any = None,  # noqa: A002 - `input` is the public parameter name
         *,
         detach: bool = False,
         **options: Unpack[SubmitOptions],

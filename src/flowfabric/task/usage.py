@@ -18,8 +18,8 @@ from flowfabric.contracts.budgets import (
 from flowfabric.contracts.ids import budget_id_of
 from flowfabric.contracts.spending import OverLimit, RecordCostArgs
 from flowfabric.handlers.branches import is_inside_step
-from flowfabric.task.base import Claimed
-from flowfabric.task.entries import beside
+from flowfabric.task.base import TaskBase
+from flowfabric.task.entries import companion_key
 from flowfabric.task.reservations import current_step, exceeded
 from flowfabric.task.reserved_blocks import reservations_around
 from flowfabric.task.step_options import NO_OPTIONS
@@ -30,22 +30,22 @@ COUNTED: Final = " counted"
 
 
 async def report_usage(
-    task: Claimed, budgets: tuple[str, ...], amounts: dict[str, int]
+    task: TaskBase, budgets: tuple[str, ...], amounts: dict[str, int]
 ) -> UsageApplied | UsageSoftBreach | UsageAlreadyApplied:
-    """See ``Task.report_usage``."""
+    """Implement ``Task.report_usage``."""
     journal = task._journal
-    place = journal.next_place(f"usage {' '.join(budgets)}", alike=str(sorted(amounts.items())))
+    journal_key = journal.next_key(f"usage {' '.join(budgets)}", alike=str(sorted(amounts.items())))
     if is_inside_step():
         async with journal.unjournalled("usage"):
             await task._begin()
             task._spending.note_payment()
-            return await _report_spent(task, budgets, amounts, place, is_again=True)
-    is_new = place not in journal.recorded
+            return await _report_spent(task, budgets, amounts, journal_key, is_again=True)
+    is_new = journal_key not in journal.recorded
     counted: UsageApplied | UsageSoftBreach | UsageAlreadyApplied = await run_step(
         task._with(NO_OPTIONS),
-        place,
-        functools.partial(_report_once, task, budgets, amounts, place),
-        call=journal.call(place, is_optional=True),
+        journal_key,
+        functools.partial(_report_once, task, budgets, amounts, journal_key),
+        call=journal.call(journal_key, is_optional=True),
     )
     if is_new and task._spending.is_paused and not reservations_around():
         async with journal.unjournalled("pause"):
@@ -55,31 +55,31 @@ async def report_usage(
 
 
 async def _report_once(
-    task: Claimed, budgets: tuple[str, ...], amounts: dict[str, int], place: tuple[str, int]
+    task: TaskBase, budgets: tuple[str, ...], amounts: dict[str, int], journal_key: tuple[str, int]
 ) -> UsageApplied | UsageSoftBreach | UsageAlreadyApplied:
     """Report usage outside steps. If the report has raised, a retry or fork only rechecks the limits."""
-    journal, note = task._journal, beside(place, COUNTED, 0)
+    journal, note = task._journal, companion_key(journal_key, COUNTED, 0)
     if note in journal.recorded:
-        return await _report_spent(task, budgets, dict.fromkeys(amounts, 0), place, is_again=False)
+        return await _report_spent(task, budgets, dict.fromkeys(amounts, 0), journal_key, is_again=False)
     try:
-        return await _report_spent(task, budgets, amounts, place, is_again=False)
+        return await _report_spent(task, budgets, amounts, journal_key, is_again=False)
     except errors.BudgetExceeded:
         await journal.record_note(note)
         raise
 
 
 async def _report_spent(
-    task: Claimed,
+    task: TaskBase,
     budgets: tuple[str, ...],
     amounts: dict[str, int],
-    place: tuple[str, int],
+    journal_key: tuple[str, int],
     *,
     is_again: bool,
 ) -> UsageApplied | UsageSoftBreach | UsageAlreadyApplied:
     """Charge all budgets, then enforce their limits. With ``is_again``, every run is charged."""
     is_named, budgets = bool(budgets), budgets or task._budget_ids
     results = [
-        await _count_spent(task, budget, amounts, place, is_again=is_again, is_named=is_named)
+        await _count_spent(task, budget, amounts, journal_key, is_again=is_again, is_named=is_named)
         for budget in budgets
     ]
     own_cost = await task._leased.execute(
@@ -87,7 +87,7 @@ async def _report_spent(
             execution_id=task.execution_id,
             fence=task._fence,
             amounts=amounts,
-            dedup_key=task._usage_key(place, task._fence.lease_epoch if is_again else None),
+            dedup_key=task._usage_key(journal_key, task._fence.lease_epoch if is_again else None),
             step=current_step(),
         )
     )
@@ -123,10 +123,10 @@ async def _report_spent(
 
 
 async def _count_spent(
-    task: Claimed,
+    task: TaskBase,
     budget: str,
     amounts: dict[str, int],
-    place: tuple[str, int],
+    journal_key: tuple[str, int],
     *,
     is_again: bool,
     is_named: bool,
@@ -137,7 +137,7 @@ async def _count_spent(
         fence=task._fence,
         dimensions=tuple(amounts),
         deltas=tuple(amounts.values()),
-        dedup_key=task._usage_key(place, task._fence.lease_epoch if is_again else None),
+        dedup_key=task._usage_key(journal_key, task._fence.lease_epoch if is_again else None),
         already_spent=True,
         known_dimensions_only=not is_named,
     )
@@ -147,4 +147,4 @@ async def _count_spent(
         if is_again:
             raise
         # An earlier run reported a different amount here, so this is a separate expense.
-        return await _count_spent(task, budget, amounts, place, is_again=True, is_named=is_named)
+        return await _count_spent(task, budget, amounts, journal_key, is_again=True, is_named=is_named)

@@ -1,4 +1,6 @@
-"""Detecting handler code that does not match its journal. There are two symptoms:
+"""Detecting handler code that does not match its journal.
+
+There are two symptoms:
 
 - A new call would start before a recorded step is reached. This suggests a renamed, removed or moved step,
   and continuing could repeat its effect. Each branch is checked separately. Code inside a step is not
@@ -23,8 +25,8 @@ from flowfabric.contracts.journal import JournalKind
 from flowfabric.core.order import is_order_entry
 from flowfabric.handlers.awaits import State
 from flowfabric.handlers.branches import Member
-from flowfabric.task.entries import BEGUN_ANEW, FAILED, WAITS_AGAIN, label_of
-from flowfabric.task.signals import PLACES_OF_ONE_WAIT
+from flowfabric.task.entries import FAILED, RETRIED, WAITS_AGAIN, label_of
+from flowfabric.task.signals import WAIT_ORDINAL_STRIDE
 from flowfabric.task.step_values import step_value
 
 if TYPE_CHECKING:
@@ -33,13 +35,13 @@ if TYPE_CHECKING:
     from flowfabric.contracts.journal import JournalEntry
     from flowfabric.handlers.branches import Branch
     from flowfabric.handlers.gate import Gate
-    from flowfabric.task.entries import Entries, Place
+    from flowfabric.task.entries import Entries, JournalKey
 
 log = logging.getLogger("flowfabric.worker")
 
 CATCH_UP_S: Final = 30.0
 """How long a step in its own asyncio task waits for the code that started it to reach its own steps."""
-LOOK_S: Final = 0.01
+POLL_S: Final = 0.01
 UNREACHED_SHOWN: Final = 10
 
 NOT_REMEMBERED: Final = " not remembered"
@@ -49,7 +51,7 @@ _NAME: Final = re.compile(r"(?P<path>(?:.*(?:\[\d+\]|/\d+) > )?)(?P<own>.*)")
 _MEMBER_PATH: Final = re.compile(r"(.*)\[(\d+)\]/\d+ > ")
 _TASK_PATH: Final = re.compile(r"(?:.* > )?[^ \]]+/\d+ > ")
 """Matches the path of an asyncio task, which is named after its function."""
-_PLACE_END: Final = re.compile(r"\[(\d+)\](?: |/\d+ > )")
+_KEY_END: Final = re.compile(r"\[(\d+)\](?: |/\d+ > )")
 """Matches the end of a journal key in the name of a companion entry or a nested entry."""
 _NO_STEP: Final = re.compile(r"note '.*|ff\.(?!submit).*|[0-9a-f]{64}|.*\[\d+\] [a-z ]+")
 """Matches names that are not checked as steps: notes, calls to runs, digests and companion entries.
@@ -57,7 +59,7 @@ _NO_STEP: Final = re.compile(r"note '.*|ff\.(?!submit).*|[0-9a-f]{64}|.*\[\d+\] 
 Submissions are checked. Digests are not, because they do not reveal their branch.
 """
 _INSIDE_A_CALL: Final = re.compile(r"\[\d+\] > |(?:^| > )map\[\d+\]/")
-_ABOUT_A_PLACE: Final = re.compile(r"\[\d+\] |^[0-9a-f]{64}$")
+_COMPANION_NAME: Final = re.compile(r"\[\d+\] |^[0-9a-f]{64}$")
 _MAY_BE_ADDED: Final = ("note '", "usage ", "on_rollback ")
 
 
@@ -90,14 +92,14 @@ class JournalGuard:
         self._entries = entries
         self._ordinals = ordinals
         self._version = version
-        self._misdelivered: dict[int, Place] = {}
+        self._misdelivered: dict[int, JournalKey] = {}
         """The keys of entries that were returned to calls with other arguments, by recorded fingerprint."""
 
     def may_diverge(self) -> bool:
         """Return whether unchanged code may take a different path than in earlier runs."""
         return self.has_read_run_state and (self._version or 1) == self._leased.lease.claim.version
 
-    def compare(self, place: Place, recorded: int, current: int) -> None:
+    def compare(self, journal_key: JournalKey, recorded: int, current: int) -> None:
         """Compare a call's fingerprint with the recorded fingerprint, which is 0 if there is no entry.
 
         Different arguments alone prove nothing, since they may be timestamps, ids or a new prompt.
@@ -107,28 +109,30 @@ class JournalGuard:
         """
         if recorded == current:
             return
-        if (other := self._misdelivered.get(current, place)) != place:
+        if (other := self._misdelivered.get(current, journal_key)) != journal_key:
             self._leased.hold_back(
-                f"{_shown(place)} has the arguments that {_shown(other)} was recorded with, and that one "
-                "has other arguments now. Make the calls in the same order in every run: sort a set, and "
+                f"{_shown(journal_key)} has the arguments that {_shown(other)} was recorded with, and that "
+                "one has other arguments now. Make the calls in the same order in every run: sort a set, and "
                 "take the items from the input or from a step"
             )
         if recorded:
-            self._misdelivered[recorded] = place
+            self._misdelivered[recorded] = journal_key
 
-    async def verify(self, place: Place, branch: Branch) -> None:
+    async def verify(self, journal_key: JournalKey, branch: Branch) -> None:
         """Check that no recorded step was skipped before a new call starts.
 
         Raises:
             HeldBackInterrupt: a recorded step was skipped, and the handler has a version.
         """
-        if _split(place[0])[1].startswith(_MAY_BE_ADDED) or self.may_diverge():
+        if _split(journal_key[0])[1].startswith(_MAY_BE_ADDED) or self.may_diverge():
             return
         if self._version and any(isinstance(scope, Member) and scope.has_won for scope in branch.scopes):
-            self._leased.hold_back(f"{_shown(place)} would begin in a branch that has already won its race")
+            self._leased.hold_back(
+                f"{_shown(journal_key)} would begin in a branch that has already won its race"
+            )
         gate = branch.gate
         assert gate is not None
-        if self._passed_over(place, gate) is None:
+        if self._skipped_step(journal_key, gate) is None:
             return
         # Without a stored order, calls that run as asyncio tasks may allocate their keys slightly later.
         run, starter, until = branch.run, branch.begun_by, time.monotonic() + CATCH_UP_S
@@ -138,62 +142,66 @@ class JournalGuard:
         while isinstance(caller, asyncio.Task) and run.state_of(caller) is not State.IDLE:
             if not self._version:
                 return
-            if self._passed_over(place, gate) is None or time.monotonic() > until:
+            if self._skipped_step(journal_key, gate) is None or time.monotonic() > until:
                 break
-            await asyncio.sleep(LOOK_S)
-        if (passed := self._passed_over(place, gate)) is None:
+            await asyncio.sleep(POLL_S)
+        if (passed := self._skipped_step(journal_key, gate)) is None:
             return
-        reason = f"{_shown(place)} would run, but {_shown(passed)} was recorded and was not asked for"
+        reason = f"{_shown(journal_key)} would run, but {_shown(passed)} was recorded and was not asked for"
         if self._version:
             self._leased.hold_back(reason)
         self.has_records = False
         execution_id = self._leased.lease.claim.execution_id
         log.warning("%s: %s. It runs; a handler with version= would be held back", execution_id, reason)
 
-    def require_compensations(self, missing: Sequence[Place]) -> None:
+    def require_compensations(self, missing: Sequence[JournalKey]) -> None:
         """Hold a rollback back if a versioned handler has not reached all stored compensations."""
         if self._version and missing and not self.may_diverge():
             detours = _detours(self._entries)
             for entry in self._entries:
-                place = entry.name, entry.ordinal
-                if place in missing and not any(start <= entry.recorded_at <= end for start, end in detours):
+                journal_key = entry.name, entry.ordinal
+                if journal_key in missing and not any(
+                    start <= entry.recorded_at <= end for start, end in detours
+                ):
                     self._leased.hold_back(
-                        f"the rollback needs {_shown(place)}, which this code does not reach"
+                        f"the rollback needs {_shown(journal_key)}, which this code does not reach"
                     )
 
-    def has_unasked_since(self, instant: int) -> bool:
+    def has_unreached_since(self, instant: int) -> bool:
         """Return whether a call that this run has yet to make was recorded at or after ``instant``."""
         return any(
             entry.recorded_at >= instant
-            and entry.ordinal % PLACES_OF_ONE_WAIT >= self._ordinals.get(entry.name, 0)
+            and entry.ordinal % WAIT_ORDINAL_STRIDE >= self._ordinals.get(entry.name, 0)
             for entry in self._entries
-            if not (is_order_entry(entry.name) or _ABOUT_A_PLACE.search(entry.name))
+            if not (is_order_entry(entry.name) or _COMPANION_NAME.search(entry.name))
         )
 
     def unreached_steps(self) -> str:
         """Describe the recorded steps that this run has not reached, or return an empty string."""
-        if not self.has_records:  # there are none, or a warning has already named them
+        if not self.has_records:  # there are no recorded steps, or a warning has already named them
             return ""
-        places = [
+        journal_keys = [
             (entry.name, entry.ordinal)
             for entry in self._entries
             if entry.ordinal >= self._ordinals.get(entry.name, 0) and _is_step(entry)
             if not (_INSIDE_A_CALL.search(entry.name) or _split(entry.name)[1].startswith(_MAY_BE_ADDED))
         ]
-        more = f" and {len(places) - UNREACHED_SHOWN} more" if len(places) > UNREACHED_SHOWN else ""
-        return ", ".join(map(_shown, places[:UNREACHED_SHOWN])) + more
+        more = (
+            f" and {len(journal_keys) - UNREACHED_SHOWN} more" if len(journal_keys) > UNREACHED_SHOWN else ""
+        )
+        return ", ".join(map(_shown, journal_keys[:UNREACHED_SHOWN])) + more
 
-    def _passed_over(self, new: Place, gate: Gate) -> Place | None:
+    def _skipped_step(self, new: JournalKey, gate: Gate) -> JournalKey | None:
         """Return the first recorded step that a new call or its new group would skip in its branch."""
         path = ""
-        for path, place in _with_groups(new):
-            if place in self._begun:
+        for path, journal_key in _with_groups(new):
+            if journal_key in self._begun:
                 return None
-            if (passed := self._first_unasked(path, gate)) is not None:
+            if (passed := self._first_unreached(path, gate)) is not None:
                 return passed
         return self._renamed_from(path, gate)
 
-    def _renamed_from(self, path: str, gate: Gate) -> Place | None:
+    def _renamed_from(self, path: str, gate: Gate) -> JournalKey | None:
         """Detect a renamed task function, and return a step that was recorded under its old name.
 
         Tasks are named after their functions. After a rename, the task at ``path`` has no entries, while a
@@ -203,29 +211,29 @@ class JournalGuard:
             return None
         self._unbegun = [other for other in self._unbegun if not gate.has_line(other)]
         other = next((other for other in self._unbegun if _parent_of(other) == _parent_of(path)), None)
-        return None if other is None else self._first_unasked(other, gate)
+        return None if other is None else self._first_unreached(other, gate)
 
-    def _first_unasked(self, path: str, gate: Gate) -> Place | None:
+    def _first_unreached(self, path: str, gate: Gate) -> JournalKey | None:
         """Return the first recorded step of a branch that this run has not reached.
 
         Steps in threads that the handler started itself are ignored, since they may run at any time.
         """
         recorded = self._recorded.get(path)
         while recorded:
-            name, ordinal = place = recorded[0]
-            is_unasked = ordinal >= self._ordinals.get(name, 0)
-            if is_unasked and (label_of(place) not in gate.order.optional or _is_submission(name)):
-                return place
+            name, ordinal = journal_key = recorded[0]
+            is_unreached = ordinal >= self._ordinals.get(name, 0)
+            if is_unreached and (label_of(journal_key) not in gate.order.optional or _is_submission(name)):
+                return journal_key
             recorded.popleft()
         return None
 
     @cached_property
-    def _begun(self) -> set[Place]:
+    def _begun(self) -> set[JournalKey]:
         """The keys of the calls that earlier runs started, as shown by their companion or nested entries."""
         return {
             (entry.name[: end.start()], int(end[1]))
             for entry in self._entries
-            for end in _PLACE_END.finditer(entry.name)
+            for end in _KEY_END.finditer(entry.name)
         }
 
     @cached_property
@@ -239,14 +247,14 @@ class JournalGuard:
         return [path for path in self._recorded if _TASK_PATH.fullmatch(path)]
 
     @cached_property
-    def _recorded(self) -> dict[str, deque[Place]]:
-        """The recorded steps by branch path, starting at the first that this run may not have reached."""
-        recorded: dict[str, deque[Place]] = defaultdict(deque)
+    def _recorded(self) -> dict[str, deque[JournalKey]]:
+        """A queue of recorded steps for each branch path. Steps that this run has reached are dropped."""
+        recorded: dict[str, deque[JournalKey]] = defaultdict(deque)
         detours = _detours(self._entries)
         for entry in self._entries:
             if _is_step(entry) and not any(start <= entry.recorded_at <= end for start, end in detours):
-                for path, place in _with_groups((entry.name, entry.ordinal)):
-                    recorded[path].append(place)
+                for path, journal_key in _with_groups((entry.name, entry.ordinal)):
+                    recorded[path].append(journal_key)
         return recorded
 
 
@@ -264,23 +272,23 @@ def _detours(entries: Sequence[JournalEntry]) -> list[tuple[int, float]]:
     at = {(entry.name, entry.ordinal): entry.recorded_at for entry in entries}
     spans: list[tuple[int, float]] = []
     for entry in entries:
-        if entry.name.endswith((BEGUN_ANEW, WAITS_AGAIN)):
+        if entry.name.endswith((RETRIED, WAITS_AGAIN)):
             since = None
             with suppress(Undecodable):
                 since = step_value(entry, int | None)
             if since is None:
-                since = at.get((entry.name.removesuffix(BEGUN_ANEW) + FAILED, entry.ordinal), 0)
+                since = at.get((entry.name.removesuffix(RETRIED) + FAILED, entry.ordinal), 0)
             spans.append((since, entry.recorded_at))
         elif entry.name.endswith(NOT_REMEMBERED):
             spans.append((entry.recorded_at, float("inf")))
     return spans
 
 
-def _with_groups(place: Place) -> list[tuple[str, Place]]:
+def _with_groups(journal_key: JournalKey) -> list[tuple[str, JournalKey]]:
     """Return a journal key and the keys of its enclosing groups, each with its branch path."""
-    path = _split(place[0])[0]
+    path = _split(journal_key[0])[0]
     group = _MEMBER_PATH.fullmatch(path)
-    return [(path, place), *(_with_groups((group[1], int(group[2]))) if group else ())]
+    return [(path, journal_key), *(_with_groups((group[1], int(group[2]))) if group else ())]
 
 
 def _parent_of(path: str) -> str:
@@ -292,6 +300,6 @@ def _split(name: str) -> tuple[str, str]:
     return ("", name) if parts is None else (parts["path"], parts["own"])
 
 
-def _shown(place: Place) -> str:
-    name, ordinal = place
+def _shown(journal_key: JournalKey) -> str:
+    name, ordinal = journal_key
     return f"{name!r} (use {ordinal + 1})" if ordinal else repr(name)

@@ -43,15 +43,15 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
     from flowfabric.contracts.journal import JournalEntry
-    from flowfabric.task.entries import Place
+    from flowfabric.task.entries import JournalKey
     from flowfabric.task.gate_log import GateLog
     from flowfabric.task.journal import Journal
 
 log = logging.getLogger("flowfabric.worker")
 
-LOOK_S: Final = 1.0
+POLL_S: Final = 1.0
 """How often to poll the store while a branch is busy, unless a commit notification arrives first."""
-LOOK_S_MIN: Final = 0.02
+POLL_S_MIN: Final = 0.02
 """The minimum polling interval, for when commits arrive constantly, as from a branch emitting frames."""
 
 PATIENCE_S: Final = 300.0
@@ -68,7 +68,7 @@ class Wait:
     Args:
         wake_at: the time to wait until.
         signals: the signals to wait for, with their waitpoints.
-        deadline_place: the journal key under which to record the signals' ``timeout_at``, if a re-run may
+        deadline_key: the journal key under which to record the signals' ``timeout_at``, if a re-run may
             return to this wait.
         group: the child group to wait for.
         headroom: the budget headroom to wait for.
@@ -83,7 +83,7 @@ class Wait:
         *,
         wake_at: int | None = None,
         signals: BranchWait | None = None,
-        deadline_place: Place | None = None,
+        deadline_key: JournalKey | None = None,
         group: int | None = None,
         headroom: HeadroomWait | None = None,
         must_stay: Callable[[], bool] | None = None,
@@ -93,7 +93,7 @@ class Wait:
     ) -> None:
         self.wake_at = wake_at
         self.signals = signals and replace(signals, groups=(*signals.groups, *enclosing_groups()))
-        self.deadline_place = deadline_place
+        self.deadline_key = deadline_key
         self.group = group
         self.headroom = headroom
         self.must_stay = must_stay
@@ -130,7 +130,7 @@ class Wait:
 def enclosing_groups() -> tuple[str, ...]:
     """Return the labels of the enclosing groups and steps. A waitpoint closes when any of them ends."""
     return tuple(
-        scope.group if isinstance(scope, Member) else waits_label(scope.place)
+        scope.group if isinstance(scope, Member) else waits_label(scope.journal_key)
         for scope in current_scopes()
         if isinstance(scope, (Member, Try))
     )[-BRANCH_WAITS_MAX + 1 :]
@@ -187,7 +187,7 @@ class Waits:
                 except Interrupt:
                     self._leave()
                     return
-                except Exception as error:  # noqa: BLE001 - re-raised in the waiting calls
+                except Exception as error:  # noqa: BLE001 - the error is re-raised in the waiting calls
                     pause_s = self._refuse(error)
                 await (subscription.wait(pause_s * 1_000) if pause_s else asyncio.sleep(0))
 
@@ -218,13 +218,13 @@ class Waits:
             await gate_log.save()
         instants += await self._record_timers()
         if self._stayed_at > -math.inf and instants and min(instants) <= await self._journal.now():
-            return await self._stay(waits, LOOK_S_MIN)
+            return await self._stay(waits, POLL_S_MIN)
         async with self._journal.leaving:
             is_saved = all(gate_log.is_saved for gate_log in self._journal.logs.values())
             if waits != self._pending() or not is_saved or self._patience_s() > 0:
                 return 0.0
-            if left_at_work := self._run.others_at_work():
-                instants.append(await self._come_back(left_at_work, await self._journal.now()))
+            if interrupted := self._run.others_at_work():
+                instants.append(await self._come_back(interrupted, await self._journal.now()))
             alone = next((wait for wait in waits if wait.command is not None), None)
             if alone is not None and alone.command is not None:
                 outcome: Any = await self._leased.execute(alone.command)
@@ -243,7 +243,7 @@ class Waits:
 
     async def _stay(self, waits: list[Wait], patience_s: float) -> float:
         """Resolve finished waits and due timers while keeping the lease, and return the next pause."""
-        too_early_s = self._stayed_at + LOOK_S_MIN - self._run.loop.time()
+        too_early_s = self._stayed_at + POLL_S_MIN - self._run.loop.time()
         if too_early_s > 0 and not any(wait.is_new for wait in waits):
             await asyncio.sleep(too_early_s)
             return 0.0
@@ -256,7 +256,7 @@ class Waits:
         if is_idle and self._run.lend_at_locks():
             await self._record_timers()
         elif is_idle and any(wait.execution_id or wait.group is not None for wait in waits):
-            self._run.lend_beside_background()
+            self._run.lend_unless_steps_busy()
         timers = [(timer_log, timer) for timer_log, timer in self._timers() if timer.due_at is not None]
         instants = [timer.due_at for _, timer in timers]
         instants += [wait.wake_at for wait in waits]
@@ -270,7 +270,7 @@ class Waits:
             if timer.due_at is not None and timer.due_at <= now:
                 gate_log.gate.ring(timer)
         pauses_s = [max((instant - now) / 1_000, 0.001) for instant in instants if instant is not None]
-        return 0.0 if ended else min([LOOK_S, patience_s, *pauses_s])
+        return 0.0 if ended else min([POLL_S, patience_s, *pauses_s])
 
     async def _ask(
         self, waits: list[Wait], *, wake_at: int | None = None, keep_lease: bool = False
@@ -294,15 +294,15 @@ class Waits:
             keep_lease=keep_lease,
         )
         async with self.asking:
-            # A single wait's deadline is kept by its suspension until the wait is over.
+            # A single wait needs no journal entry for its deadline, which is stored in the suspension.
             if not command.is_single_wait:
                 await self._record_deadlines([*waits, *queued])
             outcome = await self._leased.execute(command)
             if not isinstance(outcome, BranchesAnswered):
                 return []
-            by_place = {(wait.signals.name, wait.signals.ordinal): wait for wait in waits if wait.signals}
+            by_key = {(wait.signals.name, wait.signals.ordinal): wait for wait in waits if wait.signals}
             ended: list[tuple[Wait, JournalEntry | None]] = [
-                (by_place[entry.name, entry.ordinal], self._journal.keep(entry)) for entry in outcome.entries
+                (by_key[entry.name, entry.ordinal], self._journal.keep(entry)) for entry in outcome.entries
             ]
         over = {*outcome.child_groups, *outcome.headroom, *outcome.executions}
         ended += [(wait, None) for wait in waits if over & {wait.group, wait.headroom, wait.execution_id}]
@@ -312,7 +312,8 @@ class Waits:
         if ended or not due:
             return ended
         for wait in due:
-            wait.queued = None  # only once, so that the recursion ends even if the signal is of no use
+            # Promote a queued wait only once, so that the recursion ends even if its signal is of no use.
+            wait.queued = None
         return await self._ask(due, keep_lease=True) or await self._ask(
             waits, wake_at=wake_at, keep_lease=keep_lease
         )
@@ -320,9 +321,9 @@ class Waits:
     async def _record_deadlines(self, waits: list[Wait]) -> None:
         writes = []
         for wait in waits:
-            if wait.deadline_place and wait.signals and wait.signals.timeout_at is not None:
-                writes.append(self._journal.record_sleep(wait.deadline_place, wait.signals.timeout_at))
-                wait.deadline_place = None
+            if wait.deadline_key and wait.signals and wait.signals.timeout_at is not None:
+                writes.append(self._journal.record_sleep(wait.deadline_key, wait.signals.timeout_at))
+                wait.deadline_key = None
         if writes:
             await asyncio.gather(*writes)
 
@@ -371,24 +372,24 @@ class Waits:
             return 0.0
         if self._patient_since is None:
             self._patient_since = now
-        patience_s: float = PATIENCE_S * 2 ** self._times_left()
+        patience_s: float = PATIENCE_S * 2 ** self._interruption_count()
         return self._patient_since + patience_s - now
 
-    def _times_left(self) -> int:
+    def _interruption_count(self) -> int:
         """Return how often the handler has been suspended while branches were busy."""
         count = 0
         while (LEFT_AT_WORK, count) in self._journal.recorded:
             count += 1
         return count
 
-    async def _come_back(self, left_at_work: Iterable[str], now: int) -> int:
+    async def _come_back(self, interrupted: Iterable[str], now: int) -> int:
         """Record and return the time at which the handler restarts the busy branches that it interrupts."""
-        count = self._times_left()
+        count = self._interruption_count()
         log.warning(
             "the handler of %s is suspended while %s is still running outside a step; "
             "that code will start again, so put it in a step",
             self._journal.claim.execution_id,
-            ", ".join(left_at_work),
+            ", ".join(interrupted),
         )
         wake_at = now + int(SLEEP_FACTOR * PATIENCE_S * 2**count * 1_000)
         return (await self._journal.record_sleep((LEFT_AT_WORK, count), wake_at)).wake_at or wake_at

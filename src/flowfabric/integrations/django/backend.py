@@ -238,7 +238,8 @@ def _require_submittable(namespace: str, kind: str, call: TaskArguments, options
 
 
 def _with_value(result: base.TaskResult, value: Any) -> base.TaskResult:
-    object.__setattr__(result, "_return_value", value)  # Django has no public way for a backend to set it
+    # Django has no public way for a backend to set the return value.
+    object.__setattr__(result, "_return_value", value)
     return result
 
 

@@ -76,11 +76,11 @@ class SignalWaiter(ExternalEventWaiter):
 async def _close(task: Task, waitpoint: PublishedWaitpoint) -> None:
     """Close an unused waitpoint, because an execution can have only a limited number open."""
     journal = task._journal
-    place = journal.next_place(f"close {waitpoint.waitpoint_key}")
-    async with journal.call(place):
-        if journal.find(place, JournalKind.STEP) is None:
+    journal_key = journal.next_key(f"close {waitpoint.waitpoint_key}")
+    async with journal.call(journal_key):
+        if journal.find(journal_key, JournalKind.STEP) is None:
             await task._begin()
-            await journal.record_note(place, given_up=(waitpoint.waitpoint_id,))
+            await journal.record_note(journal_key, given_up=(waitpoint.waitpoint_id,))
 
 
 async def resolve_external_event(ff: FlowFabric, token: str, payload: object) -> None:

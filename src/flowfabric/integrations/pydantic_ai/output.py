@@ -48,7 +48,7 @@ async def process_in_step(
             try:
                 processed[:] = [await process()]
             except (ModelRetry, ToolRetryError, ValidationError) as error:
-                mark_final(error)  # the model retries, not the step
+                mark_final(error)  # the model is asked to retry, so the step must not be retried
                 raise
         if _survives(name, processed, returns):
             return processed
@@ -77,7 +77,7 @@ def _recorded_type(ctx: RunContext[Any], output: OutputContext) -> Any:
         kinds = tuple(
             return_type(choice) if isroutine(choice) else choice for choice in named[:1] or declared
         )
-        kind = Union[kinds or Any]  # noqa: UP007 - the number of types varies
+        kind = Union[kinds or Any]  # noqa: UP007 - `|` cannot join a variable number of types
     try:
         require_result_type(returns := GenericAlias(list, kind), "the output")
     except Unencodable:

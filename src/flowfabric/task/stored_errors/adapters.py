@@ -50,7 +50,7 @@ def simplified(value: Any) -> Any:
     if is_lazy(value):
         return evaluated(value)
     names = {(package_of(str(base.__module__)), base.__name__) for base in type(value).__mro__}
-    if ("django", "Promise") in names:  # another library's lazy text
+    if ("django", "Promise") in names:  # a lazy string from another library, based on Django's `Promise`
         return str(value)
     if not names.isdisjoint(
         {("psycopg", "PGresult"), ("psycopg_binary", "PGresult"), ("psycopg_c", "PGresult")}
@@ -62,7 +62,8 @@ def simplified(value: Any) -> Any:
 def without_request_data(fields: Fields, redactor: Redactor) -> Fields:
     """Return the fields of any library's HTTP request, with its headers and body withheld."""
     with suppress(Exception):  # the headers may already be a placeholder
-        _masked(fields["headers"].items(), redactor)  # a response may repeat their credentials
+        # Remember the request's credentials, since the response may repeat them.
+        _masked(fields["headers"].items(), redactor)
     private = ("headers", "unredirected_hdrs", "body", "data", "content", "json", "files", "extensions")
     return {
         name: Withheld(value) if name.lstrip("_") in private and value is not None else value
@@ -168,7 +169,7 @@ def _peek_body(error: Any) -> Any:
             part = stream.read1(BODY_BYTES_MAX)
             body, is_whole = body + part, not part
     for name in [name for name, value in vars(error).items() if callable(value)]:
-        del vars(error)[name]  # the wrapper caches methods of the old stream
+        del vars(error)[name]  # urllib's wrapper caches methods of the old stream
     error.fp = error.file = io.BytesIO(body) if is_whole else io.BufferedReader(_Prefixed(body, stream))
     return body if is_whole else error.fp
 
@@ -232,7 +233,7 @@ def _build_validation_error(kind: Any, fields: Fields) -> Any:
     return error
 
 
-# Others
+# Other libraries
 
 
 def _statement_error(error: Any, _: Redactor) -> Fields:

@@ -162,7 +162,8 @@ def _name_of(kind: type) -> ClassName:
         return module, qualname, "name"
     if _defines(module, qualname):
         return module, qualname, "local"
-    if issubclass(kind, BaseException):  # `Declined = make_error("Declined")` has the factory's module
+    # A class from a factory, as in `Declined = make_error("Declined")`, has the factory's module.
+    if issubclass(kind, BaseException):
         for home, loaded in list(sys.modules.items()):
             if type(loaded) is ModuleType and vars(loaded).get(kind.__name__) is kind:
                 return home, kind.__name__, "name"

@@ -55,7 +55,7 @@ def import_for(module: str, function: Any) -> None:
     for name in (*libraries, *step_imports):
         if module in sys.modules:
             return
-        with suppress(Exception):  # an optional import, or a name that is not a submodule
+        with suppress(Exception):  # the import may be optional, or the name may not be a submodule
             importlib.import_module(name)
 
 
@@ -107,7 +107,7 @@ def code_within(code: CodeType) -> Iterator[CodeType]:
 def variables_of(function: FunctionType) -> Iterator[Any]:
     """Yield the values of the closure variables and globals that a function refers to."""
     for cell in function.__closure__ or ():
-        with suppress(ValueError):  # not assigned yet
+        with suppress(ValueError):  # a closure variable may not be assigned yet
             yield cell.cell_contents
     for code in code_within(function.__code__):
         yield from (function.__globals__[name] for name in code.co_names if name in function.__globals__)

@@ -63,7 +63,7 @@ def attributes_of(value: Any) -> dict[str, Any]:
     """Return an object's slots, native fields and ``__dict__``, without evaluating properties."""
     attributes = {}
     for name, descriptor in _descriptors(type(value)).items():
-        with suppress(Exception):  # not set
+        with suppress(Exception):  # a slot may not be set
             item = descriptor.__get__(value)
             # An unset field of a built-in exception reads as None, but setting it to None changes `str`.
             if item is not None or descriptor.__objclass__.__module__ != "builtins":

@@ -107,7 +107,7 @@ class Reader:
         else:
             try:
                 error = instances.allocate(kind)
-            except TypeError:  # an extension class that takes its state as arguments
+            except TypeError:  # an extension class may require its state as arguments
                 error = instances.allocate(kind, *self._value(stored.content, path))
         self._built[index] = error
         arguments = self._value(stored.content, _at(path, "args"))
@@ -118,10 +118,11 @@ class Reader:
         if stored.cause is not None:
             links["__cause__"] = self.exception(stored.cause, _at(path, "__cause__"))
         if stored.context is not None:
-            with suppress(NotStored):  # the context is only informative, so losing it is harmless
+            with suppress(NotStored):  # `__context__` is only informative, so losing it is harmless
                 links["__context__"] = self.exception(stored.context, _at(path, "__context__"))
         for name, value in (*links.items(), ("__suppress_context__", stored.suppress_context)):
-            vars(BaseException)[name].__set__(error, value)  # works even for a frozen dataclass
+            # Setting through the descriptor works even for a frozen dataclass.
+            vars(BaseException)[name].__set__(error, value)
         return error
 
     def _value(self, form: Any, path: str) -> Any:
@@ -136,7 +137,8 @@ class Reader:
             return self._object(data, path)
         if tag == "lost":
             return Placeholder(self._snapshot(self._classes[data], path))
-        with suppress(Exception):  # a placeholder as a key, a missing class, an unknown time zone or tag
+        # Decoding fails for a placeholder as a key, a missing class, or an unknown time zone or tag.
+        with suppress(Exception):
             if tag == "class":
                 kind = self._finder.find(self._classes[data])
                 if kind is not None and (issubclass(kind, BaseException) or instances.is_data_class(kind)):
@@ -155,7 +157,8 @@ class Reader:
             return self._built[index]
         stored = self._objects[index]
         described = self._classes[stored.cls]
-        with suppress(Exception):  # its class is gone, has changed, or may not be instantiated
+        # Use a placeholder if the class is gone, has changed or may not be instantiated.
+        with suppress(Exception):
             if described.mro[-1][:2] == ("builtins", "BaseException") or stored.form == "exception":
                 return self.exception(index, path)
             if stored.form == "instance" and (kind := self._finder.find(described)) is not None:
@@ -181,7 +184,7 @@ class Reader:
             return adapter.build(kind, self._fields(stored, path))
         if not adapter and not instances.may_be_instantiated(kind, self._own_package):
             raise NotStored(kind.__name__)
-        if issubclass(kind, msgspec.Struct):  # it cannot be allocated without its fields
+        if issubclass(kind, msgspec.Struct):  # a Struct cannot be allocated without its fields
             fields = self._fields(stored, path)
             return kind(**{name: fields[name] for name in kind.__struct_fields__ if name in fields})
         base = instances.builtin_base(kind)
@@ -214,14 +217,15 @@ def _shows_as(error: BaseException, text: str | None) -> bool:
     """Return whether ``str(error)`` gives the stored text, and ``str`` and ``repr`` use no placeholder."""
     if isinstance(error, (UnicodeDecodeError, UnicodeEncodeError, UnicodeTranslateError)):
         object_type = bytes if isinstance(error, UnicodeDecodeError) else str
-        if type(error.object) is not object_type or error.start < 0:  # their `__str__` does not check this
+        # `__str__` of the Unicode errors does not validate these fields.
+        if type(error.object) is not object_type or error.start < 0:
             return False
     try:
         repr(error)
         actual = printable(str(error)[:TEXT_CHARS_MAX])[:TEXT_CHARS_MAX]
     except NotStored:
         return False
-    except Exception:  # noqa: BLE001 - it may have failed in the first run, too
+    except Exception:  # noqa: BLE001 - `str` may have failed in the first run too
         return text is None
     return text is None or MASK in text or _ADDRESS.sub("", actual) == _ADDRESS.sub("", text)
 

@@ -94,12 +94,13 @@ def adopt_future_classes(substitute: type, base: type) -> None:
             (previous.__get__(None, cls) if previous else parent.__init_subclass__)(**options)
             for candidate in list(waiting):
                 if candidate.__name__ == cls.__name__:
-                    with suppress(TypeError):  # an unrelated class with another layout
+                    # An unrelated class of the same name may have an incompatible layout.
+                    with suppress(TypeError):
                         candidate.__bases__ = (_Unregistered, cls, *candidate.__bases__[1:])
 
         try:
             setattr(base, _ADOPTING, waiting)
-        except TypeError:  # a built-in class
+        except TypeError:  # a built-in class cannot be modified
             return
         base.__init_subclass__ = classmethod(adopt)  # type: ignore[assignment]
     vars(base)[_ADOPTING].add(substitute)

@@ -88,7 +88,8 @@ class Writer:
         self._indexes: dict[int, int] = {}
         self._class_indexes: dict[int, tuple[int, object]] = {}
         self._reference(error, _Position(""))
-        for stored, (value, position) in zip(self.objects, self._sources, strict=False):  # both lists grow
+        # Both lists grow during the loop, as new objects are referenced.
+        for stored, (value, position) in zip(self.objects, self._sources, strict=False):
             try:
                 self._write_object(stored, value, position)
             except Exception:  # noqa: BLE001 - the object's own code failed, or it is too large
