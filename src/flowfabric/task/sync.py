@@ -258,8 +258,7 @@ class SyncTask(TaskBase):
         """Execute a call of the async task in the event loop, and block until it returns."""
         if running_loop() is self._run.loop:  # the caller is an async step function of a sync handler
             raise RuntimeError(
-                "a SyncTask call from async code would block the worker's event loop; "
-                "make this function sync, or the handler async"
+                "a blocking call would stop the worker here; make this function sync, or the handler async"
             )
         try:
             return CallingThread(self._run, self._journal.root).call(make)

@@ -387,7 +387,7 @@ class Waits:
         count = self._interruption_count()
         log.warning(
             "the handler of %s is suspended while %s is still running outside a step; "
-            "that code will start again, so put it in a step",
+            "that code will start again, so put it into a step",
             self._journal.claim.execution_id,
             ", ".join(interrupted),
         )
