@@ -1,7 +1,7 @@
-"""The children of a handler: submitting them once, waiting for them without a worker, reading their results.
+"""Child executions: submitting them once, waiting without a worker, and reading their results.
 
-The journal has one entry for all children of one call. Their results stay with them, and each run of the
-handler reads them again; only a small result of an only child is copied into the journal.
+The journal has one entry for all children of a call. The results stay with the children, and each re-run
+reads them again. Only the small result of a single child is copied into the journal.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from flowfabric.contracts.journal import JournalKind
 from flowfabric.contracts.limits import CHILDREN_MAX, CHILDREN_PER_COMMIT, NAME_CHARS_MAX, PAYLOAD_BYTES_MAX
 from flowfabric.contracts.states import PublicState
 from flowfabric.handlers.branches import current_lineage, is_inside_step
-from flowfabric.task.entries import beside
+from flowfabric.task.entries import companion_key
 from flowfabric.task.fingerprints import fingerprint_of_inputs, is_reordered
 from flowfabric.task.waits import Wait
 from flowfabric.util.arguments import refusal
@@ -40,38 +40,38 @@ if TYPE_CHECKING:
     from flowfabric.contracts.journal import JournalEntry
     from flowfabric.contracts.runs import RunView
     from flowfabric.handlers import Handler
-    from flowfabric.task.base import Claimed
+    from flowfabric.task.base import TaskBase
     from flowfabric.task.deadlines import Deadline
     from flowfabric.task.journal import JournalCall
 
 RESULT: Final = " result"
-"""What follows the place of a child in the name of the entry that has its result."""
+"""The suffix of the journal entry that holds a single child's result."""
 _NO_RESULT: Final = msgspec.msgpack.encode((b"null", "json"))
 
-ANEW: Final = " anew"
-"""The same, for the group that a fork submits because that of its original has not succeeded."""
+RESUBMITTED: Final = " anew"
+"""The suffix of the entry for a group that a fork resubmits, because its original's did not succeed."""
 FAILURE_CHARS_MAX: Final = 80_000
 
 FORK_POLL_MS: Final = 60_000
-"""How often a fork looks at open children of its original, which wake nobody but their parent."""
+"""How often a fork polls its original's unfinished children, which wake only their own parent."""
 
 
 def call_child(
-    task: Claimed, handler: Handler[..., Any] | str, value: Any, options: SubmitOptions
+    task: TaskBase, handler: Handler[..., Any] | str, value: Any, options: SubmitOptions
 ) -> Coroutine[Any, Any, Any]:
-    """See ``Task.call``."""
+    """Implement ``Task.call``."""
     return Group(task, handler, [value], options, is_single=True).call()
 
 
 def map_children(
-    task: Claimed,
+    task: TaskBase,
     handler: Handler[..., Any] | str,
     items: Iterable[Any],
     *,
     concurrency: int | None,
     return_exceptions: bool,
 ) -> Coroutine[Any, Any, list[Any]]:
-    """See ``Task.map``."""
+    """Implement ``Task.map``."""
     inputs = list(itertools.islice(items, CHILDREN_MAX + 1))
     if len(inputs) > CHILDREN_MAX:
         raise refusal("items", len(inputs), f"at most {CHILDREN_MAX}; map over batches of them")
@@ -82,8 +82,8 @@ def map_children(
     )
 
 
-async def cancel_children_of(task: Claimed, lost: Collection[str]) -> bool:
-    """Cancel the children that these branches have submitted in any run. Returns whether there were any."""
+async def cancel_children_of(task: TaskBase, lost: Collection[str]) -> bool:
+    """Cancel the children that these branches submitted in any run, and return whether there were any."""
     children = task._children
     if children.sending:
         await asyncio.wait(children.sending)
@@ -93,27 +93,27 @@ async def cancel_children_of(task: Claimed, lost: Collection[str]) -> bool:
     return bool(entries)
 
 
-async def _cancel_group(task: Claimed, entry: ChildGroupEntry) -> None:
-    if entry.parent_id == task.execution_id:  # not a child that a fork has taken over from its original
+async def _cancel_group(task: TaskBase, entry: ChildGroupEntry) -> None:
+    if entry.parent_id == task.execution_id:  # a fork must not cancel its original's children
         reason = "the branch of its parent that waited for it was cancelled"
         await task._leased.execute(CancelChildrenArgs(**task._journal.work, group=entry.group, reason=reason))
 
 
 class FailedChildren(Exception):
-    """The failures that a handler got as values, in the form in which the journal keeps caught failures.
+    """The child failures that a handler received as values, in the journal's format for caught failures.
 
-    Its arguments are the different texts, and a row for each child that refers to them.
+    The exception's arguments are the distinct texts, and one row per failed child that refers to them.
     """
 
     @classmethod
     def among(cls, views: Sequence[RunView]) -> FailedChildren:
-        """Those of these children. Texts are cut if there are too many different ones for the journal."""
+        """Collect the failures of these children. Texts are truncated if they do not fit the journal."""
         texts: dict[str, int] = {}
         rows = []
         for position, view in enumerate(views):
             if view.public_state is not PublicState.COMPLETED:
-                own = (view.failure_category, view.failure_reason, view.cancellation_reason)
-                numbers = [texts.setdefault(text, len(texts)) for text in own]
+                reasons = (view.failure_category, view.failure_reason, view.cancellation_reason)
+                numbers = [texts.setdefault(text, len(texts)) for text in reasons]
                 rows.append(
                     [position, str(view.public_state), view.total_attempt_count, view.completed_at, *numbers]
                 )
@@ -121,7 +121,7 @@ class FailedChildren(Exception):
         return cls([text[:room] for text in texts], rows)
 
     def restore(self, views: Sequence[RunView]) -> list[RunView]:
-        """The children with the failures that they had then, also if they were replayed since."""
+        """Return the views with the stored failures applied, even if the children were replayed since."""
         (texts, rows), restored = self.args, list(views)
         for position, state, attempts, completed_at, category, reason, cancellation in rows:
             restored[position] = replace(
@@ -141,19 +141,19 @@ class FailedChildren(Exception):
 
 
 class Group:
-    """The children of one ``call``, ``submit`` or ``map``. Making it takes its place in the journal.
+    """The children of one ``call``, ``submit`` or ``map``. Constructing it allocates a journal key.
 
     Attributes:
-        entry: what the journal has about it; known once it is submitted.
-        result_type: that of the children's handler.
-        is_detached: whether its only child is nobody's.
+        entry: the group's journal entry, available once the group is submitted.
+        result_type: the result type of the children's handler.
+        is_detached: whether the group's single child is independent of its parent.
     """
 
     entry: ChildGroupEntry
 
     def __init__(
         self,
-        task: Claimed,
+        task: TaskBase,
         handler: Handler[..., Any] | str,
         inputs: Sequence[Any],
         options: SubmitOptions,
@@ -167,20 +167,20 @@ class Group:
         self._task, self._submissions = task, submissions
         self._handler, self._inputs, self._options = handler, inputs, options
         self._kind = handler if isinstance(handler, str) else handler.kind
-        self._place = task._journal.next_place(
+        self._journal_key = task._journal.next_key(
             f"{'child' if is_single else 'children'} {self._kind}"[:NAME_CHARS_MAX]
         )
-        self._result_place = beside(self._place, RESULT, 0) if is_single else None
-        self._entry_place = self._place
+        self._result_key = companion_key(self._journal_key, RESULT, 0) if is_single else None
+        self._entry_key = self._journal_key
         self._resumes = is_inside_step()
-        """Whether children go on that this attempt has cancelled: each try of a step asks for them again."""
+        """Whether to resume children that this attempt cancelled. Each try of a step needs them again."""
         self._fingerprint = 0
         self._is_new = False
-        """Whether it was submitted just now, so that there is nothing to read yet."""
+        """Whether the group was just submitted, so that there are no results to read yet."""
 
     async def call(self) -> Any:
-        """Submit the only child and return its result."""
-        async with self._task._journal.call(self._place) as call:
+        """Submit the single child and return its result."""
+        async with self._task._journal.call(self._journal_key) as call:
             call.on_cancel = functools.partial(self._give_up, call)
             self._look_up()
             await call.raise_stored_failure()
@@ -188,9 +188,9 @@ class Group:
             return await self.only_result(call, None)
 
     async def start(self) -> None:
-        """Submit the only child."""
+        """Submit the single child without waiting for it."""
         self._resumes = False
-        async with self._task._journal.call(self._place) as call:
+        async with self._task._journal.call(self._journal_key) as call:
             if (entry := self._look_up()) is not None:
                 call.ended_at(entry.recorded_at, is_wait=False)
             await call.raise_stored_failure()
@@ -198,17 +198,19 @@ class Group:
 
     async def map(self, concurrency: int | None, *, return_exceptions: bool) -> list[Any]:
         """Submit all children and return their results."""
-        async with self._task._journal.call(self._place) as call:
+        async with self._task._journal.call(self._journal_key) as call:
             call.on_cancel = functools.partial(self._give_up, call)
             recorded = self._look_up()
-            handed = await self.handed_before(call)
+            failures = await self.stored_failures(call)
             if not self._inputs and recorded is None:
                 return []
-            if handed is None:
+            if failures is None:
                 await self._submit(concurrency=concurrency, waits_for_all=return_exceptions)
             else:
                 self._find_entry()
-            views = await (self.ends(call, handed) if return_exceptions else self._until_decided(call, None))
+            views = await (
+                self.ends(call, failures) if return_exceptions else self._until_decided(call, None)
+            )
             results = []
             for view in views:
                 try:
@@ -222,13 +224,13 @@ class Group:
 
     @property
     def has_recorded_result(self) -> bool:
-        """Whether the engine has copied the result of the only child into the journal."""
-        return self._result_place in self._task._journal.recorded
+        """Whether the engine has copied the single child's result into the journal."""
+        return self._result_key in self._task._journal.recorded
 
     async def only_result(self, call: JournalCall, deadline: Deadline | None) -> Any:
-        """Wait for the only child, and return its result."""
+        """Wait for the single child and return its result."""
         journal = self._task._journal
-        recorded = None if self._result_place is None else journal.recorded.get(self._result_place)
+        recorded = None if self._result_key is None else journal.recorded.get(self._result_key)
         if recorded is not None:
             await self._end_wait(call, deadline, recorded.recorded_at)
             return None if recorded.value == _NO_RESULT else journal.value_of(recorded, self.result_type)
@@ -240,7 +242,7 @@ class Group:
             raise
 
     def result_of(self, view: RunView) -> Any:
-        """The result of a child that has ended. One of another type holds the parent back."""
+        """Return a finished child's result. A result of the wrong type holds the parent back."""
         try:
             return result_of(view, self.result_type)
         except Undecodable as error:
@@ -248,33 +250,40 @@ class Group:
                 f"the result of the child {self._kind!r} does not fit its type: {error}"
             )
 
-    async def handed_before(self, call: JournalCall) -> FailedChildren | None:
-        """The failures that an earlier run has got as values here. What it has caught is raised again."""
+    async def stored_failures(self, call: JournalCall) -> FailedChildren | None:
+        """Return the failures that an earlier run received as values, and re-raise any that it caught."""
         try:
             await call.raise_stored_failure()
-        except FailedChildren as handed:
-            return handed
+        except FailedChildren as failures:
+            return failures
         return None
 
-    async def ends(self, call: JournalCall, handed: FailedChildren | None) -> list[RunView]:
-        """How all children have ended. Failures stay once the handler has gone on, like caught ones."""
+    async def ends(self, call: JournalCall, failures: FailedChildren | None) -> list[RunView]:
+        """Return the final views of all children.
+
+        Once the handler has continued past a failure, re-runs see the same failure, as with a caught error.
+        """
         task = self._task
         views: list[RunView] = []
-        if handed is not None:
+        if failures is not None:
             while len(views) < self.entry.size:
                 views += (await self._read(len(views), with_open=True)).ended
-            if any(view.completed_at is None for view in handed.restore(views)):
+            if any(view.completed_at is None for view in failures.restore(views)):
                 views = await self._until_decided(call, None)
-            return handed.restore(views)
+            return failures.restore(views)
         views = await self._until_decided(call, None)
         if any(view.cancellation_reason for view in views) and task._journal.compensations.replaying():
-            await task._begin()  # they were cancelled with their parent, which had got no further
+            # The children were cancelled with their parent, so the rollback's re-run stops here.
+            await task._begin()
         if any(view.public_state is not PublicState.COMPLETED for view in views):
             call.fails_with(FailedChildren.among(views))
         return views
 
     def _give_up(self, call: JournalCall) -> None:
-        """Have the children cancelled once the handler goes on. A group does that for its own members."""
+        """Schedule the children's cancellation for when the handler continues.
+
+        In a member of a race or another group, that group cancels them instead.
+        """
 
         async def cancel() -> None:
             if self._task._children.sending:
@@ -287,9 +296,9 @@ class Group:
             call.log.cleanups.append(cancel)
 
     def _look_up(self) -> JournalEntry | None:
-        """The entry at the group's place. Results that would reach other inputs hold the parent back."""
-        journal, name = self._task._journal, self._place[0]
-        entry = journal.find(self._place, JournalKind.STEP)
+        """Return the group's journal entry. Hold the parent back if the inputs were reordered."""
+        journal, name = self._task._journal, self._journal_key[0]
+        entry = journal.find(self._journal_key, JournalKind.STEP)
         recorded = 0 if entry is None else entry.fingerprint
         self._fingerprint = fingerprint_of_inputs(name, self._inputs)
         if is_reordered(recorded, self._fingerprint):
@@ -297,11 +306,11 @@ class Group:
                 f"{name!r} has the items that it was recorded with, in another order. Sort them, or take "
                 "them from the input or from a step"
             )
-        journal.guard.compare(self._place, recorded, self._fingerprint)
+        journal.guard.compare(self._journal_key, recorded, self._fingerprint)
         return entry
 
     async def _submit(self, *, concurrency: int | None = None, waits_for_all: bool = False) -> None:
-        """Send the children that the engine does not have, or has to run again."""
+        """Submit the children that the engine does not have yet or must run again."""
         task, size = self._task, len(self._inputs)
         offset = await self._submit_from()
         if offset is None:
@@ -314,8 +323,8 @@ class Group:
             sizes = itertools.accumulate(len(creation.input_payload) for creation in piece)
             command = SubmitChildrenArgs(
                 **task._journal.work,
-                name=self._entry_place[0],
-                ordinal=self._entry_place[1],
+                name=self._entry_key[0],
+                ordinal=self._entry_key[1],
                 resumes=self._resumes,
                 size=size,
                 offset=offset,
@@ -323,7 +332,7 @@ class Group:
                 concurrency=concurrency,
                 waits_for_all=waits_for_all,
                 detach=self.is_detached,
-                result_name=None if self._result_place is None else self._result_place[0],
+                result_name=None if self._result_key is None else self._result_key[0],
                 lineage=() if self.is_detached else current_lineage(),
                 fingerprint=self._fingerprint,
             )
@@ -341,11 +350,11 @@ class Group:
         return submitted.submit_from
 
     def _find_entry(self) -> ChildGroupEntry | None:
-        """What the journal has about this group."""
+        """Return the group's latest journal entry, or None if it has not been submitted."""
         task = self._task
-        while beside(self._entry_place, ANEW, 0) in task._journal.recorded:
-            self._entry_place = beside(self._entry_place, ANEW, 0)
-        recorded = task._journal.recorded.get(self._entry_place)
+        while companion_key(self._entry_key, RESUBMITTED, 0) in task._journal.recorded:
+            self._entry_key = companion_key(self._entry_key, RESUBMITTED, 0)
+        recorded = task._journal.recorded.get(self._entry_key)
         if recorded is None:
             return None
         self.entry = entry = task._journal.value_of(recorded, ChildGroupEntry)
@@ -358,7 +367,7 @@ class Group:
         return self.entry
 
     async def _submit_from(self) -> int | None:
-        """The position of the first child that has to be sent; None if earlier runs have done it all."""
+        """Return the index of the first child to submit, or None if earlier runs submitted all of them."""
         task, entry = self._task, self._find_entry()
         if entry is None:
             return 0
@@ -377,19 +386,19 @@ class Group:
             return group.submit_from
         if not group.is_lost or task._journal.compensations.replaying():
             return None
-        self._entry_place = beside(self._entry_place, ANEW, 0)
+        self._entry_key = companion_key(self._entry_key, RESUBMITTED, 0)
         return 0
 
     async def _stop_if_cancelled(self, ended: RunView) -> None:
-        """A parent that is cancelled stops here. A rollback meets a child's own failure again, as it was."""
+        """Stop here if the parent is cancelled. In a rollback, a child's own failure is raised as before."""
         if ended.cancellation_reason or not self._task._journal.compensations.replaying():
             await self._task._begin(is_wait=True)
 
     async def _until_decided(self, call: JournalCall, deadline: Deadline | None) -> list[RunView]:
-        """All children once they have ended, or only the one whose failure has decided the group.
+        """Wait and return all finished children, or only the child whose failure decided the group.
 
         Raises:
-            TimeoutError: the time was over first.
+            TimeoutError: the deadline passed first.
         """
         task, entry = self._task, self.entry
         views: list[RunView] = []
@@ -413,7 +422,7 @@ class Group:
         return views
 
     async def _end_wait(self, call: JournalCall, deadline: Deadline | None, ended_at: int) -> None:
-        # An earlier release may have gone on with a result that came after the deadline.
+        # An earlier release may have continued with a result that arrived after the deadline.
         if deadline is not None and not self._task._run.has_old_names:
             await deadline.require_met(ended_at)
         call.ended_at(ended_at)

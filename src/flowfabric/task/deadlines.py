@@ -1,19 +1,19 @@
-"""The ``timeout`` of a wait for a child, another run or a flow.
+"""The timeout of a wait for a child, another run or a flow.
 
-It counts from the first time that the handler had to wait there. A retry that its ``TimeoutError`` has caused
-counts it again.
+The timeout counts from the first time that the handler had to wait at the call. It starts again in a retry
+that its ``TimeoutError`` caused.
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, NoReturn
 
-from flowfabric.task.entries import BEGUN_ANEW, FAILED, Place, beside
+from flowfabric.task.entries import FAILED, RETRIED, JournalKey, companion_key
 from flowfabric.task.exceptions import StepFailure, failure_of
 from flowfabric.task.signal_waits import TIMEOUT
 
 if TYPE_CHECKING:
-    from flowfabric.task.base import Claimed
+    from flowfabric.task.base import TaskBase
     from flowfabric.task.journal import JournalCall
 
 
@@ -21,52 +21,55 @@ class Deadline:
     """The deadline of one wait.
 
     Args:
-        task: has the journal.
-        call: the wait.
-        place: its place.
-        timeout_ms: None if it has no deadline.
-        what: what it waits for, for the error.
+        task: the task that owns the journal.
+        call: the waiting call.
+        journal_key: the call's journal key.
+        timeout_ms: the timeout, or None for no deadline.
+        subject: a description of the awaited run, for the error message.
     """
 
     def __init__(
-        self, task: Claimed, call: JournalCall, place: Place, timeout_ms: int | None, what: str
+        self, task: TaskBase, call: JournalCall, journal_key: JournalKey, timeout_ms: int | None, subject: str
     ) -> None:
         self._task, self._journal, self._call = task, task._journal, call
-        self._timeout_ms, self._what = timeout_ms, what
-        retries = self._journal.count(place, BEGUN_ANEW)
-        self._place, self._failure_place = beside(place, TIMEOUT, retries), beside(place, FAILED, retries)
+        self._timeout_ms, self._subject = timeout_ms, subject
+        retries = self._journal.count(journal_key, RETRIED)
+        self._journal_key, self._failure_key = (
+            companion_key(journal_key, TIMEOUT, retries),
+            companion_key(journal_key, FAILED, retries),
+        )
 
     @property
     def _at(self) -> int | None:
-        entry = None if self._timeout_ms is None else self._journal.recorded.get(self._place)
+        entry = None if self._timeout_ms is None else self._journal.recorded.get(self._journal_key)
         return None if entry is None else entry.wake_at or 0
 
     async def start(self) -> int | None:
-        """The wait begins or goes on. Returns the instant of the deadline.
+        """Start or continue the wait, and return the deadline.
 
         Raises:
-            TimeoutError: it has passed.
+            TimeoutError: the deadline has passed.
         """
         if self._timeout_ms is None:
             return None
         now = await self._journal.now()
         if self._at is None:
-            await self._journal.record_sleep(self._place, now + self._timeout_ms)
+            await self._journal.record_sleep(self._journal_key, now + self._timeout_ms)
         if (self._at or 0) <= now:
             await self.expire()
         return self._at
 
     async def require_met(self, ended_at: int | None) -> None:
-        """Raise ``TimeoutError`` for an end after the deadline, however late the handler learns of both."""
+        """Raise ``TimeoutError`` if the run ended after the deadline, however late the handler resumes."""
         at = self._at
         if at is not None and ended_at is not None and at < ended_at and at <= await self._journal.now():
             await self.expire()
 
     async def expire(self) -> NoReturn:
-        """Raise ``TimeoutError``. It is stored first, since a retry begins only a stored failure anew."""
-        journal, error = self._journal, TimeoutError(f"{self._what} has not ended in time")
+        """Store and raise ``TimeoutError``. A retry restarts the timeout only if the failure is stored."""
+        journal, error = self._journal, TimeoutError(f"{self._subject} has not ended in time")
         await self._task._begin(is_wait=True)
-        journal.keep(await journal.record_value(self._failure_place, failure_of(error), StepFailure))
+        journal.keep(await journal.record_value(self._failure_key, failure_of(error), StepFailure))
         try:
             await self._call.raise_stored_failure()
         finally:
