@@ -64,6 +64,6 @@ async def test_an_attempt_that_no_signal_resumed_sees_none(ff, sim) -> None:
 
 
 def test_claimed_is_still_the_base_class_of_both_tasks():
-    assert Claimed is TaskBase
+    assert issubclass(Claimed, TaskBase)
     assert issubclass(Task, Claimed)
     assert issubclass(SyncTask, Claimed)

@@ -1,11 +1,8 @@
 """The API that a running handler uses: ``Task``, ``SyncTask`` and the types that they return."""
 
-from flowfabric.task.base import TaskBase
+from flowfabric.task.base import Claimed, TaskBase
 from flowfabric.task.signals import PublishedWaitpoint, ReceivedSignal, SignalTimeout
 from flowfabric.task.sync import SyncTask
 from flowfabric.task.task import Task
 
 __all__ = ["Claimed", "PublishedWaitpoint", "ReceivedSignal", "SignalTimeout", "SyncTask", "Task", "TaskBase"]
-
-Claimed = TaskBase
-"""The former name of ``TaskBase``, kept for backward compatibility."""

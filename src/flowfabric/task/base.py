@@ -202,3 +202,7 @@ class TaskBase(TaskParameter):
         """Release the lease and leave the handler. The same attempt resumes as soon as possible."""
         delay = DelayExecutionArgs(**self._journal.work, delay_until=0, source="lease_holder")
         await self._waits.until_over(Wait(command=delay))
+
+
+class Claimed(TaskBase):
+    """The former name of ``TaskBase``. It stays a base class of both tasks, for existing programs."""

@@ -16,7 +16,7 @@ from flowfabric.engine.event_loop import running_loop
 from flowfabric.handlers.interrupts import freeze_thread
 from flowfabric.handlers.threads import CallingThread, run_branch_in_thread
 from flowfabric.task.approvals import ApprovalWait
-from flowfabric.task.base import TaskBase
+from flowfabric.task.base import Claimed
 from flowfabric.task.groups import in_order, is_handler, map_items
 from flowfabric.task.reservations import Reservation
 from flowfabric.task.signals import PublishedWaitpoint, ReceivedSignal
@@ -47,7 +47,7 @@ T = TypeVar("T")
 MAP_THREADS: Final = 64
 
 
-class SyncTask(TaskBase):
+class SyncTask(Claimed):
     """The first argument of a sync handler. It has the same methods as ``Task``, without ``await``.
 
     The handler runs in its own thread, and each call blocks until the worker's event loop has executed it.

@@ -39,7 +39,7 @@ from flowfabric.contracts.suspensions import (
 from flowfabric.engine.ids import new_waitpoint_id
 from flowfabric.task import child_runs, children, groups, rollback, signal_waits, usage
 from flowfabric.task.approvals import ApprovalWait
-from flowfabric.task.base import TaskBase
+from flowfabric.task.base import Claimed
 from flowfabric.task.entries import JournalKey
 from flowfabric.task.notes import write_notes
 from flowfabric.task.reservations import Reservation
@@ -58,7 +58,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
-class Task(TaskBase):
+class Task(Claimed):
     """The first argument of an async handler: its API for steps, waits, children and budgets.
 
     Each run of the handler gets a new ``Task``. ``TaskBase`` has the attributes that describe the execution.
