@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import contextvars
 import threading
 import time
 from contextlib import suppress
@@ -11,6 +12,7 @@ import pytest
 
 from flowfabric import Fatal, FlowFabric, RunCancelled, RunExpired, RunFailed, SyncTask, Task, errors
 from flowfabric.contracts.explaining import ExplainExecutionArgs
+from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing import crash_at_each_step, simulate
 from tests.simulations import everywhere, on
 
@@ -162,6 +164,40 @@ async def test_a_rollback_waits_for_the_step_that_runs_and_undoes_it_too(simulat
         await settled
         assert await run.state() == "cancelled"
     assert str(agency) == "+b -b -a"
+
+
+@pytest.mark.realtime
+@pytest.mark.parametrize("grace_s", [1.0, 0.01], ids=["within the grace", "past the grace"])
+async def test_a_rollback_waits_for_a_slow_store_to_register_the_last_compensations(
+    ff, agency, monkeypatch, grace_s
+):
+    commit, runs = MemoryStore.commit, []
+
+    async def slow_commit(store, changes):
+        await asyncio.sleep(0.03)
+        return await commit(store, changes)
+
+    @ff.handler
+    async def handler(task: Task):
+        runs.append(task)
+        await agency.book(task, "a")
+        await task.step("book", agency.log.append, "+bc")
+        if len(runs) == 1:
+            try:
+                await outside(ff.run(task.execution_id).cancel)
+            finally:
+                monkeypatch.setattr(MemoryStore, "commit", slow_commit)
+                await sim.crash()
+        await task.on_rollback("give b back", agency.give_back, "b")
+        await task.on_rollback("give c back", agency.give_back, "c")
+
+    def outside(call):
+        return asyncio.create_task(call(), context=contextvars.Context())
+
+    monkeypatch.setattr("flowfabric.task.rollback.GRACE_S", grace_s)
+    async with simulate(ff) as sim:
+        assert await (await started(ff, sim, handler)).state() == "cancelled"
+    assert str(agency) == "+a +bc -c -b -a"
 
 
 async def test_a_rollback_begins_although_the_worker_dies_before_it_has_stopped(ff, agency):

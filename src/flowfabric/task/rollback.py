@@ -151,7 +151,11 @@ async def _replay(task: TaskBase, handler: Callable[[], Any]) -> str:
                 has_all = compensations.registered <= compensations.found.keys()
                 if not await _is_at_work(task, at_locks=not has_all):
                     break
-                if has_all and not gate.is_busy:
+                if replay.recording:  # the time limits are for the handler's code, not for the store
+                    while replay.recording:  # noqa: ASYNC110 - a counter has no event to wait for
+                        await asyncio.sleep(POLL_S)
+                    until = time.monotonic() + REPLAY_S
+                elif has_all and not gate.is_busy:
                     until = min(until, time.monotonic() + GRACE_S)
         finally:
             gate.close()
@@ -164,11 +168,21 @@ async def _replay(task: TaskBase, handler: Callable[[], Any]) -> str:
 
 
 async def _is_at_work(task: TaskBase, *, at_locks: bool) -> bool:
-    """Return whether any part of the re-run handler is still busy, after a short pause if it is."""
+    """Return whether any part of the re-run handler is still busy, after a short pause if it is.
+
+    A branch that is storing a compensation looks idle, but counts as busy. This happens if the previous run
+    stopped between a step and its ``on_rollback``.
+    """
     await task._run.settle()
-    if at_work := task._journal.root_log.gate.is_busy or task._run.branches_at_work(at_locks=at_locks):
+    journal = task._journal
+    replay = journal.compensations.replay
+    assert replay is not None
+    is_busy = (
+        replay.recording > 0 or journal.root_log.gate.is_busy or task._run.branches_at_work(at_locks=at_locks)
+    )
+    if is_busy:
         await asyncio.sleep(POLL_S)
-    return at_work
+    return is_busy
 
 
 async def _call(function: Callable[[], Any], *, in_thread: bool) -> None:
