@@ -98,7 +98,7 @@ async def test_a_payload_is_one_array_of_bytes(client: httpx.AsyncClient, member
     assert stored.json().get("input_payload") == ("aGk=" if status == 201 else None)
 
 
-BODIES = [route for route in ROUTES if route.body_bytes_max and not route.operations]
+BODIES = [route for route in ROUTES if route.body_bytes_max and not route.path_operations]
 
 
 @pytest.mark.parametrize("route", BODIES, ids=lambda route: f"{route.method} {route.path}")

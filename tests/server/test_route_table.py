@@ -1,6 +1,7 @@
 """Walks every route of the API and of the page, so that one that is added later gets each check too."""
 
 import asyncio
+import itertools
 import json
 import re
 from contextlib import asynccontextmanager
@@ -14,8 +15,9 @@ from flowfabric.contracts.packed import JSON, pack
 from flowfabric.contracts.schema import Form
 from flowfabric.engine.engine import Engine
 from flowfabric.server import Role, ServerOptions, Service, auth, entry_for, make_app, routes
+from flowfabric.server.permissions import roles_for
 from flowfabric.server.routes.commands import operations
-from flowfabric.server.routing import EventText
+from flowfabric.server.routing import EventText, route_roles
 from flowfabric.server.ui import routing as pages
 from flowfabric.stores.memory import MemoryStore
 from tests.contracts.samples import UUID, struct
@@ -45,7 +47,7 @@ class Walk:
     async def send(self, route, query="", body=None, headers=None):
         """Send a request that is valid as far as the table says, with these changes."""
         path = path_of(route).replace("{unknown:path}", "nothing").replace(UUID, OTHERS)
-        if route.operations:
+        if route.path_operations:
             path = route.path.replace("{operation}", "server_time")
         if body is None and route.method != "GET":
             body = "reason=why" if "reason" in route.fields else valid_body(route)
@@ -95,7 +97,7 @@ def is_struct(kind):
 
 
 def valid_body(route):
-    if route.operations:
+    if route.path_operations:
         return "{}"
     if route.form is Form.PLAIN and is_struct(route.body):
         return json.dumps(least_document(route.body)).replace(UUID, OTHERS)
@@ -127,6 +129,40 @@ def test_the_exceptions_are_few() -> None:
         "/w/question",
         "/v1/approvals/{execution_id}/{name}",  # its other members are the answer
     }
+
+
+def test_a_route_has_the_roles_of_its_operation() -> None:
+    named = [route for route in ROUTES if route.operation]
+    assert {route.operation for route in named} <= operations().keys()
+    for route in named:
+        if route.body in operations().values():
+            assert route.body is operations()[route.operation], name_of(route)
+    assert {name_of(route): route.roles for route in named if route.roles != roles_for(route.operation)} == {
+        "POST /v1/budgets": {Role.OPERATOR},
+        "POST /v1/quotas": {Role.OPERATOR},
+        "POST /v1/schedules": {Role.OPERATOR, Role.WORKER},
+    }
+    assert {name_of(route): route.roles for route in ROUTES if route.roles and not route.operation} == {
+        "GET /v1/server": set(Role),
+        "GET /v1/changes": set(Role),
+        "POST /v1/commands": set(Role),
+        "POST /v1/commands/{operation}": set(Role),
+        "POST /v1/admin/audit": {Role.ADMIN},
+    }
+
+
+@pytest.mark.parametrize("roles", [[], [Role.READ], [Role.OPERATOR, Role.SIGNAL]])
+def test_a_route_cannot_allow_more_than_its_operation(roles) -> None:
+    with pytest.raises(ValueError, match="create_budget may only allow some of: operator, submit, worker"):
+        route_roles("create_budget", roles)
+
+
+def test_the_order_of_route_modules_decides_no_request() -> None:
+    for table in (routes.ROUTES, [route for route in pages.ROUTES if ":path}" not in route.path]):
+        for first, second in itertools.combinations(table, 2):
+            segments = itertools.zip_longest(first.path.split("/"), second.path.split("/"))
+            overlap = all(a == b or (a and b and "{" in a + b) for a, b in segments)
+            assert not (overlap and first.method == second.method), (name_of(first), name_of(second))
 
 
 # Host and origin
@@ -195,7 +231,7 @@ async def test_no_form_ignores_a_field_or_misreads_a_choice(walk) -> None:
 
 
 async def test_no_route_takes_a_json_member_twice(walk) -> None:
-    readers = [route for route in routes.ROUTES if route.body or route.operations]
+    readers = [route for route in routes.ROUTES if route.body or route.path_operations]
     assert await walk.unrefused(readers, 400, "twice", body='{"a": {"b": 1, "b": 2}}') == []
 
 
@@ -206,7 +242,7 @@ async def test_no_plain_route_ignores_a_json_member(walk) -> None:
         if is_struct(route.body):
             body = json.dumps({**json.loads(valid_body(route)), "colour": "red"})
             assert await walk.unrefused([route], 400, "colour", body=body) == []
-        elif route.body is None and not route.operations:
+        elif route.body is None and not route.path_operations:
             assert await walk.unrefused([route], 400, "takes no body", body='{"colour": "red"}') == []
 
 

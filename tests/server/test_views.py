@@ -40,7 +40,7 @@ def test_every_row_is_in_the_document_once_under_a_name_of_its_own() -> None:
     names = [one["operationId"] for path in document["paths"].values() for one in path.values()]
     assert len(names) == len(set(names))
     for row in ROUTES:
-        if row.operations is None:
+        if row.path_operations is None:
             assert row.method.lower() in document["paths"][row.path]
 
 

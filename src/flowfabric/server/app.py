@@ -99,7 +99,7 @@ class ApiRoute(Route):
             if row.roles:
                 principal.require(row.roles)
             call.check_head()
-            if row.form is Form.PLAIN and row.body is None and row.operations is None:
+            if row.form is Form.PLAIN and row.body is None and row.path_operations is None:
                 await call.require_no_body()
             return await row.answer(call)
         except Exception as error:  # noqa: BLE001 - it is logged, and answered

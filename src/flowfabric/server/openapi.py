@@ -66,10 +66,10 @@ def openapi_document() -> dict[str, Any]:
 
 def _rows_of(route: Route) -> Iterator[tuple[Route, str]]:
     """The route with its name; or, where its path names an operation, one row for each."""
-    if route.operations is None:
+    if route.path_operations is None:
         yield route, route.answer.__name__
         return
-    for name, kind in route.operations().items():
+    for name, kind in route.path_operations().items():
         row = replace(
             route,
             path=route.path.replace("{operation}", name),

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
@@ -12,6 +12,7 @@ import msgspec
 from flowfabric.contracts.schema import Form
 from flowfabric.core.registry import result_type_of
 from flowfabric.server.auth import Role
+from flowfabric.server.permissions import roles_for
 
 if TYPE_CHECKING:
     from starlette.responses import Response
@@ -57,6 +58,8 @@ class Route(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     path: str
     roles: frozenset[Role]
     answer: Answer
+    operation: str | None = None
+    """The main operation that the route executes, from which ``roles`` is derived."""
     summary: str = ""
     body: Any = None
     """The type that the body describes; the fields that are in the path need not be in the body."""
@@ -65,7 +68,7 @@ class Route(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     query: dict[str, Parameter] = {}
     form: Form = Form.PUBLIC
     """How body and answer are written."""
-    operations: Callable[[], dict[str, Any]] | None = None
+    path_operations: Callable[[], dict[str, Any]] | None = None
     """The commands of a route that names an operation in its path."""
     body_bytes_max: int = 0
     fields: dict[str, tuple[str, ...]] = {}
@@ -111,17 +114,26 @@ CURSOR: Final = text("the next_cursor of the page before")
 def route(
     method: str,
     path: str,
-    *roles: Role,
+    operation: str | None,
+    *,
+    roles: Iterable[Role] | None = None,
     body_bytes_max: int | None = None,
     creates: bool = False,
     **fields: Any,
 ) -> Callable[[Answer], Answer]:
-    """Register the decorated coroutine function as the answer of a route.
+    """Register the decorated coroutine function as a route. Its docstring's first line is the summary.
 
-    One of the roles is needed; without any the route is open to everybody. The first line of the
-    function's docstring is the route's summary. Without ``statuses`` it answers with the outcome of
-    the command in its body: with 200, or 201 if it ``creates`` something.
+    Args:
+        method: the HTTP method.
+        path: the path, with path parameters in braces.
+        operation: the main operation that the route executes. The permissions table gives its roles.
+            With None and no ``roles``, the route needs no token.
+        roles: a subset of the operation's roles, or the roles of a route that has no operation.
+        body_bytes_max: the size limit of the body. Defaults to ``BODY_BYTES`` for POST, PUT and PATCH.
+        creates: whether the route may respond with 201 as well as 200. Ignored if ``statuses`` is given.
+        fields: other fields of ``Route``. ``statuses`` defaults to the result type of the ``body`` command.
     """
+    allowed = route_roles(operation, roles)
 
     def register(answer: Answer) -> Answer:
         default = BODY_BYTES if method in ("POST", "PUT", "PATCH") else 0
@@ -133,7 +145,8 @@ def route(
             Route(
                 method=method,
                 path=path,
-                roles=frozenset(roles),
+                roles=allowed,
+                operation=operation,
                 answer=answer,
                 summary=(answer.__doc__ or "").strip().partition("\n")[0],
                 body_bytes_max=default if body_bytes_max is None else body_bytes_max,
@@ -145,8 +158,20 @@ def route(
     return register
 
 
+def route_roles(operation: str | None, roles: Iterable[Role] | None = None) -> frozenset[Role]:
+    """Return the roles that may use a route: its operation's roles, unless ``roles`` narrows them."""
+    if operation is None:
+        return frozenset(roles or ())
+    permitted = roles_for(operation)
+    allowed = permitted if roles is None else frozenset(roles)
+    # An empty set would open the route to requests without a token.
+    if not allowed or not allowed <= permitted:
+        raise ValueError(f"A route for {operation} may only allow some of: {', '.join(sorted(permitted))}.")
+    return allowed
+
+
 def plain_route(
-    method: str, path: str, *roles: Role, answers: Any = None, **fields: Any
+    method: str, path: str, operation: str | None, *, answers: Any = None, **fields: Any
 ) -> Callable[[Answer], Answer]:
     """Register a route that speaks plain JSON, with bytes in base64. It ``answers`` a type with 200."""
-    return route(method, path, *roles, **{"form": Form.PLAIN, "statuses": {200: answers}, **fields})
+    return route(method, path, operation, **{"form": Form.PLAIN, "statuses": {200: answers}, **fields})

@@ -1,21 +1,8 @@
-"""Every route of the server. Importing the modules registers their rows."""
+"""The routes of the HTTP API. Every module in this package is imported, which registers its routes."""
 
-from flowfabric.server.routes import (  # noqa: F401
-    admin,
-    approvals,
-    budgets,
-    bulk,
-    commands,
-    declarations,
-    executions,
-    flows,
-    links,
-    live,
-    runs,
-    schedules,
-    streams,
-    views,
-)
 from flowfabric.server.routing import ROUTES, Route
+from flowfabric.util.discovery import import_submodules
+
+import_submodules(__name__)
 
 __all__ = ["ROUTES", "Route"]

@@ -26,14 +26,14 @@ if TYPE_CHECKING:
 ROTATION_S: Final = 120
 
 
-@route("GET", "/healthz", is_probe=True, ignores_query=True, statuses={200: dict[str, str]})
+@route("GET", "/healthz", None, is_probe=True, ignores_query=True, statuses={200: dict[str, str]})
 async def read_health(call: Call) -> Response:
     """Say whether the server reaches its store."""
     await call.engine.execute(ServerTimeArgs())
     return call.answer({"status": "ok"})
 
 
-@route("GET", "/readyz", is_probe=True, ignores_query=True, statuses={200: dict[str, str]})
+@route("GET", "/readyz", None, is_probe=True, ignores_query=True, statuses={200: dict[str, str]})
 async def read_readiness(call: Call) -> Response:
     """Say whether requests should come here: not while it ends, or while it cannot do all it should."""
     call.service.require_open()
@@ -49,7 +49,7 @@ async def read_readiness(call: Call) -> Response:
     return call.answer({"status": "ready"})
 
 
-@route("GET", "/openapi.json", ignores_query=True, statuses={200: dict[str, object]})
+@route("GET", "/openapi.json", None, ignores_query=True, statuses={200: dict[str, object]})
 async def read_openapi(call: Call) -> Response:
     """Describe every route."""
     return Response(_document(), media_type=JSON)
@@ -63,7 +63,7 @@ def _document() -> bytes:
     return msgspec.json.encode(openapi_document())
 
 
-@route("GET", "/v1/server", *Role, statuses={200: dict[str, object]})
+@route("GET", "/v1/server", None, roles=Role, statuses={200: dict[str, object]})
 async def read_server(call: Call) -> Response:
     """Say what this server is, what its store keeps, and who is asking."""
     durability = call.engine.durability
@@ -80,7 +80,7 @@ async def read_server(call: Call) -> Response:
     )
 
 
-@plain_route("POST", "/v1/admin/audit", Role.ADMIN, answers=AuditReport)
+@plain_route("POST", "/v1/admin/audit", None, roles=[Role.ADMIN], answers=AuditReport)
 async def audit_store(call: Call) -> Response:
     """Check the invariants of everything that is stored in the caller's namespace, or in all."""
     with call.service.exclusive("audit", kind="resource_exhausted"):
@@ -91,7 +91,7 @@ async def audit_store(call: Call) -> Response:
 @route(
     "POST",
     "/v1/admin/rotate-waitpoint-secret",
-    Role.ADMIN,
+    "rotate_waitpoint_hmac_secret_all",
     body=RotateWaitpointHmacSecretAllArgs,
     statuses={200: dict[str, object]},
 )
@@ -114,7 +114,7 @@ async def rotate_waitpoint_secret(call: Call) -> Response:
     return call.answer({"rotated": done, "failed": failed, "new_kid": command.new_kid})
 
 
-@route("GET", "/metrics", ignores_query=True, statuses={200: PlainText})
+@route("GET", "/metrics", None, ignores_query=True, statuses={200: PlainText})
 async def read_metrics(call: Call) -> Response:
     """Tell what this process has counted, and what its store holds, if the server has metrics on."""
     watched = call.service.watched

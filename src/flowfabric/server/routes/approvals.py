@@ -14,7 +14,6 @@ from flowfabric.contracts.questions import AnswerQuestionArgs, ListQuestionsArgs
 from flowfabric.contracts.runs import FindRunArgs
 from flowfabric.contracts.signals import SendSignalArgs
 from flowfabric.engine.ids import new_signal_id
-from flowfabric.server.auth import Role
 from flowfabric.server.permissions import as_principal
 from flowfabric.server.problems import refused
 from flowfabric.server.request import read_as
@@ -50,8 +49,7 @@ class Revocation(msgspec.Struct, forbid_unknown_fields=True):
 @plain_route(
     "GET",
     "/v1/approvals",
-    Role.READ,
-    Role.SIGNAL,
+    "list_questions",
     answers=ApprovalsPage,
     query={
         "of": text("only what waits for this person"),
@@ -73,7 +71,7 @@ async def list_approvals(call: Call) -> Response:
 @plain_route(
     "POST",
     "/v1/approvals/{execution_id}/{name}",
-    Role.SIGNAL,
+    "answer_question",
     body=AnswerDocument,
     answers=Received,
     ignores_members=True,
@@ -91,7 +89,11 @@ async def answer_approval(call: Call) -> Response:
 
 
 @plain_route(
-    "POST", "/v1/approvals/{execution_id}/{name}/revoke", Role.OPERATOR, body=Revocation, statuses={204: None}
+    "POST",
+    "/v1/approvals/{execution_id}/{name}/revoke",
+    "revoke_answer",
+    body=Revocation,
+    statuses={204: None},
 )
 async def revoke_approver(call: Call) -> Response:
     """Take a person out of an open approval, with their answer and their link."""
@@ -107,7 +109,7 @@ async def revoke_approver(call: Call) -> Response:
 @plain_route(
     "POST",
     "/v1/runs/by-key/{key}/signals/{name}",
-    Role.SIGNAL,
+    "send_signal",
     body=Any,
     answers=Received,
     body_bytes_max=SIGNAL_BODY_BYTES,

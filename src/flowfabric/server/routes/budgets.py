@@ -68,19 +68,21 @@ class OverrideRemoval(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
     reason: Text = ""
 
 
-@route("POST", "/v1/budgets", Role.OPERATOR, body=CreateBudgetArgs, creates=True)
+@route("POST", "/v1/budgets", "create_budget", roles=[Role.OPERATOR], body=CreateBudgetArgs, creates=True)
 async def create_budget(call: Call) -> Response:
     """Create a budget; repeating it answers AlreadySatisfied."""
     return await call.relay(created=BudgetCreated)
 
 
-@route("GET", BUDGET, Role.READ, statuses={200: BudgetStatus})
+@route("GET", BUDGET, "get_budget_status", statuses={200: BudgetStatus})
 async def read_budget(call: Call) -> Response:
     """Read a budget: its limits, and what has been spent."""
     return call.answer(await call.execute(GetBudgetStatusArgs(budget_id=call.path_id("budget_id"))))
 
 
-@route("POST", f"{BUDGET}/usage", Role.OPERATOR, body=dict[str, Any], statuses={200: ReportUsageResult})
+@route(
+    "POST", f"{BUDGET}/usage", "report_usage_admin", body=dict[str, Any], statuses={200: ReportUsageResult}
+)
 async def report_usage(call: Call) -> Response:
     """Report usage in some dimensions; beyond a hard limit nothing of it counts."""
     body = await call.json()
@@ -92,13 +94,15 @@ async def report_usage(call: Call) -> Response:
     return call.answer(await call.execute(command))
 
 
-@route("POST", f"{BUDGET}/reset", Role.OPERATOR, statuses={200: BudgetReset})
+@route("POST", f"{BUDGET}/reset", "reset_budget", statuses={200: BudgetReset})
 async def reset_budget(call: Call) -> Response:
     """Begin a new period: what was spent no longer counts."""
     return call.answer(await call.execute(ResetBudgetArgs(budget_id=call.path_id("budget_id"))))
 
 
-@plain_route("POST", f"{BUDGET}/limits", Role.OPERATOR, body=BudgetLimits, answers=BudgetLimitsChanged)
+@plain_route(
+    "POST", f"{BUDGET}/limits", "change_budget_limits", body=BudgetLimits, answers=BudgetLimitsChanged
+)
 async def change_budget_limits(call: Call) -> Response:
     """Override limits of a budget; those that are not named stay."""
     budget_id, asked = call.path_id("budget_id"), await call.document(BudgetLimits)
@@ -107,7 +111,11 @@ async def change_budget_limits(call: Call) -> Response:
 
 
 @plain_route(
-    "POST", f"{BUDGET}/remove-overrides", Role.OPERATOR, body=OverrideRemoval, answers=OverridesRemoved
+    "POST",
+    f"{BUDGET}/remove-overrides",
+    "remove_budget_overrides",
+    body=OverrideRemoval,
+    answers=OverridesRemoved,
 )
 async def remove_budget_overrides(call: Call) -> Response:
     """Return to the declared limits of a budget."""
@@ -115,13 +123,20 @@ async def remove_budget_overrides(call: Call) -> Response:
     return call.answer(await call.execute(RemoveBudgetOverridesArgs(budget_id=budget_id, **asdict(asked))))
 
 
-@route("POST", "/v1/quotas", Role.OPERATOR, body=CreateQuotaPolicyArgs, creates=True)
+@route(
+    "POST",
+    "/v1/quotas",
+    "create_quota_policy",
+    roles=[Role.OPERATOR],
+    body=CreateQuotaPolicyArgs,
+    creates=True,
+)
 async def create_quota_policy(call: Call) -> Response:
     """Create a quota policy; repeating it answers AlreadySatisfied."""
     return await call.relay(created=QuotaPolicyCreated)
 
 
-@plain_route("POST", f"{QUOTA}/limits", Role.OPERATOR, body=QuotaLimits, answers=QuotaLimitsChanged)
+@plain_route("POST", f"{QUOTA}/limits", "change_quota_limits", body=QuotaLimits, answers=QuotaLimitsChanged)
 async def change_quota_limits(call: Call) -> Response:
     """Override limits of a quota policy; those that are not named stay."""
     policy_id, asked = call.path_id("quota_policy_id"), await call.document(QuotaLimits)
@@ -129,7 +144,11 @@ async def change_quota_limits(call: Call) -> Response:
 
 
 @plain_route(
-    "POST", f"{QUOTA}/remove-overrides", Role.OPERATOR, body=OverrideRemoval, answers=OverridesRemoved
+    "POST",
+    f"{QUOTA}/remove-overrides",
+    "remove_quota_overrides",
+    body=OverrideRemoval,
+    answers=OverridesRemoved,
 )
 async def remove_quota_overrides(call: Call) -> Response:
     """Return to the declared limits of a quota policy."""

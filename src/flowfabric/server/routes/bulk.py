@@ -21,7 +21,6 @@ from flowfabric.contracts.check import check
 from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.ids import Text, TimestampMs
 from flowfabric.engine.ids import new_uuid4
-from flowfabric.server.auth import Role
 from flowfabric.server.routes.views import answered, made, view
 from flowfabric.server.routing import plain_route, text
 
@@ -44,7 +43,7 @@ class BulkDocument(msgspec.Struct, forbid_unknown_fields=True):
     """Only count, and show three examples."""
 
 
-@plain_route("POST", "/v1/bulk", Role.OPERATOR, body=BulkDocument, statuses={200: BulkPreview, 202: BulkView})
+@plain_route("POST", "/v1/bulk", "start_bulk", body=BulkDocument, statuses={200: BulkPreview, 202: BulkView})
 async def start_bulk(call: Call) -> Response:
     """Replay, cancel, pause or unpause all executions that fit a filter, or count them."""
     fields = msgspec.structs.asdict(made(BulkDocument, await call.json()))
@@ -64,7 +63,7 @@ async def start_bulk(call: Call) -> Response:
 @plain_route(
     "POST",
     "/v1/bulk/{bulk_id}/stop",
-    Role.OPERATOR,
+    "stop_bulk",
     answers=BulkView,
     query={"reason": text("why, for the operator log")},
 )

@@ -88,9 +88,10 @@ def operations() -> dict[str, type[Command[Any]]]:
 @plain_route(
     "POST",
     "/v1/commands/{operation}",
-    *Role,
+    None,
+    roles=Role,
     answers=Any,
-    operations=operations,
+    path_operations=operations,
     body_bytes_max=DATA_BODY_BYTES,
 )
 async def execute_command(call: Call) -> Response:
@@ -101,7 +102,9 @@ async def execute_command(call: Call) -> Response:
     return Response(pack(outcome, form), media_type=form)
 
 
-@plain_route("POST", "/v1/commands", *Role, body=ManyAsked, answers=ManyTold, body_bytes_max=DATA_BODY_BYTES)
+@plain_route(
+    "POST", "/v1/commands", None, roles=Role, body=ManyAsked, answers=ManyTold, body_bytes_max=DATA_BODY_BYTES
+)
 async def execute_commands(call: Call) -> Response:
     """Carry out many operations; each has its own outcome or problem, in the same order."""
     form = _form_of(call)
@@ -143,7 +146,7 @@ async def execute_commands(call: Call) -> Response:
 @plain_route(
     "POST",
     "/v1/claims",
-    Role.WORKER,
+    "claim_batch",
     body=ClaimBatchArgs,
     answers=ClaimBatchResult,
     query={"wait_ms": whole_number("how long to wait for work", 0, WAIT_MS_MAX)},
@@ -160,7 +163,8 @@ async def claim_work(call: Call) -> Response:
 @route(
     "GET",
     "/v1/changes",
-    *Role,
+    None,
+    roles=Role,
     statuses={200: dict[str, str]},
     query={
         "after": text("the mark of the answer before"),

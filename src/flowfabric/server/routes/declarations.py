@@ -10,7 +10,6 @@ from starlette.responses import Response
 from flowfabric.client.declarations import Declaration, declaration_view
 from flowfabric.contracts.declarations import ListDeclarationsArgs
 from flowfabric.contracts.limits import PAGE_ROWS_MAX
-from flowfabric.server.auth import Role
 from flowfabric.server.routing import CURSOR, plain_route, text, whole_number
 
 if TYPE_CHECKING:
@@ -27,7 +26,7 @@ class DeclarationList(msgspec.Struct):
 @plain_route(
     "GET",
     "/v1/declarations",
-    Role.READ,
+    "list_declarations",
     answers=DeclarationList,
     query={
         "kind": text("only the declarations of this kind"),

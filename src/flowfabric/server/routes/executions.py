@@ -42,7 +42,6 @@ from flowfabric.contracts.suspensions import (
     ReadWaitpointTokenArgs,
 )
 from flowfabric.contracts.wire import reclaim_grant_to_wire
-from flowfabric.server.auth import Role
 from flowfabric.server.problems import refused
 from flowfabric.server.request import NO_STORE
 from flowfabric.server.routing import EXECUTION_BODY_BYTES, SIGNAL_BODY_BYTES, route, text, whole_number
@@ -56,7 +55,7 @@ EXECUTION = "/v1/executions/{execution_id}"
 @route(
     "GET",
     "/v1/executions",
-    Role.READ,
+    "list_executions",
     statuses={200: ListExecutionsPage},
     query={
         "partition": whole_number("which partition to list", 0, U16_MAX, required=True),
@@ -81,7 +80,7 @@ async def list_executions(call: Call) -> Response:
 @route(
     "POST",
     "/v1/executions",
-    Role.SUBMIT,
+    "create_execution",
     body=CreateExecutionArgs,
     creates=True,
     body_bytes_max=EXECUTION_BODY_BYTES,
@@ -91,26 +90,36 @@ async def create_execution(call: Call) -> Response:
     return await call.relay(created=ExecutionCreated)
 
 
-@route("GET", EXECUTION, Role.READ, statuses={200: ExecutionInfo})
+@route("GET", EXECUTION, "read_execution_info", statuses={200: ExecutionInfo})
 async def read_execution(call: Call) -> Response:
     """Read one execution."""
     return call.answer(await _read(call, ReadExecutionInfoArgs, "execution"))
 
 
-@route("GET", f"{EXECUTION}/state", Role.READ, statuses={200: PublicState})
+@route("GET", f"{EXECUTION}/state", "read_execution_state", statuses={200: PublicState})
 async def read_state(call: Call) -> Response:
     """Read the one word that says how an execution stands."""
     return call.answer(await _read(call, ReadExecutionStateArgs, "execution"))
 
 
-@route("GET", f"{EXECUTION}/pending-waitpoints", Role.READ, statuses={200: list[PendingWaitpointInfo]})
+@route(
+    "GET",
+    f"{EXECUTION}/pending-waitpoints",
+    "list_pending_waitpoints",
+    statuses={200: list[PendingWaitpointInfo]},
+)
 async def list_pending_waitpoints(call: Call) -> Response:
     """List what an execution waits for; the tokens themselves are not shown."""
     page = await call.execute(ListPendingWaitpointsArgs(execution_id=call.path_id("execution_id")))
     return call.answer(page.entries)
 
 
-@route("GET", f"{EXECUTION}/waitpoints/{{waitpoint_id}}/token", Role.OPERATOR, statuses={200: dict[str, str]})
+@route(
+    "GET",
+    f"{EXECUTION}/waitpoints/{{waitpoint_id}}/token",
+    "read_waitpoint_token",
+    statuses={200: dict[str, str]},
+)
 async def read_waitpoint_token(call: Call) -> Response:
     """Fetch the token that answers a waitpoint."""
     waitpoint_id = call.path_id("waitpoint_id")
@@ -123,38 +132,40 @@ async def read_waitpoint_token(call: Call) -> Response:
     )
 
 
-@route("GET", f"{EXECUTION}/result", Role.READ, statuses={200: bytes})
+@route("GET", f"{EXECUTION}/result", "get_execution_result", statuses={200: bytes})
 async def read_result(call: Call) -> Response:
     """Read the bytes with which an execution completed."""
     result = await _read(call, GetExecutionResultArgs, "execution result")
     return Response(result, media_type="application/octet-stream")
 
 
-@route("POST", f"{EXECUTION}/cancel", Role.SUBMIT, body=CancelExecutionArgs)
+@route("POST", f"{EXECUTION}/cancel", "cancel_execution", body=CancelExecutionArgs)
 async def cancel_execution(call: Call) -> Response:
     """Cancel an execution; a lease holder sends its fence along."""
     return await call.relay()
 
 
-@route("POST", f"{EXECUTION}/signal", Role.SIGNAL, body=DeliverSignalArgs, body_bytes_max=SIGNAL_BODY_BYTES)
+@route(
+    "POST", f"{EXECUTION}/signal", "deliver_signal", body=DeliverSignalArgs, body_bytes_max=SIGNAL_BODY_BYTES
+)
 async def deliver_signal(call: Call) -> Response:
     """Answer a waitpoint with its token."""
     return await call.relay()
 
 
-@route("PUT", f"{EXECUTION}/priority", Role.OPERATOR, body=ChangePriorityArgs)
+@route("PUT", f"{EXECUTION}/priority", "change_priority", body=ChangePriorityArgs)
 async def change_priority(call: Call) -> Response:
     """Change how urgent an execution is while it waits."""
     return await call.relay()
 
 
-@route("POST", f"{EXECUTION}/replay", Role.OPERATOR, statuses={200: ExecutionReplayed})
+@route("POST", f"{EXECUTION}/replay", "replay_execution", statuses={200: ExecutionReplayed})
 async def replay_execution(call: Call) -> Response:
     """Run an ended execution again."""
     return call.answer(await call.execute(ReplayExecutionArgs(execution_id=call.path_id("execution_id"))))
 
 
-@route("POST", f"{EXECUTION}/revoke-lease", Role.OPERATOR, statuses={200: RevokeLeaseResult})
+@route("POST", f"{EXECUTION}/revoke-lease", "revoke_lease", statuses={200: RevokeLeaseResult})
 async def revoke_lease(call: Call) -> Response:
     """Take an execution away from the worker that holds it."""
     command = RevokeLeaseArgs(execution_id=call.path_id("execution_id"), reason="operator_revoke")
@@ -162,7 +173,11 @@ async def revoke_lease(call: Call) -> Response:
 
 
 @route(
-    "POST", f"{EXECUTION}/reclaim", Role.WORKER, body=IssueReclaimGrantArgs, statuses={200: dict[str, Any]}
+    "POST",
+    f"{EXECUTION}/reclaim",
+    "issue_reclaim_grant",
+    body=IssueReclaimGrantArgs,
+    statuses={200: dict[str, Any]},
 )
 async def issue_reclaim_grant(call: Call) -> Response:
     """Ask for permission to take over an execution whose worker is gone."""
@@ -175,7 +190,7 @@ async def issue_reclaim_grant(call: Call) -> Response:
 @route(
     "POST",
     "/v1/workers/{worker_id}/claim",
-    Role.WORKER,
+    "claim_for_worker",
     body=ClaimForWorkerArgs,
     statuses={200: ClaimGrant, 204: None},
 )

@@ -16,7 +16,6 @@ from flowfabric.contracts.flows import (
     ReplayFlowArgs,
     StageDependencyEdgeArgs,
 )
-from flowfabric.server.auth import Role
 from flowfabric.server.problems import refused
 from flowfabric.server.routing import route, text
 
@@ -28,13 +27,13 @@ if TYPE_CHECKING:
 FLOW = "/v1/flows/{flow_id}"
 
 
-@route("POST", "/v1/flows", Role.SUBMIT, body=CreateFlowArgs, creates=True)
+@route("POST", "/v1/flows", "create_flow", body=CreateFlowArgs, creates=True)
 async def create_flow(call: Call) -> Response:
     """Open a flow; repeating it answers AlreadySatisfied."""
     return await call.relay(created=FlowCreated)
 
 
-@route("POST", f"{FLOW}/members", Role.SUBMIT, body=AddExecutionToFlowArgs, creates=True)
+@route("POST", f"{FLOW}/members", "add_execution_to_flow", body=AddExecutionToFlowArgs, creates=True)
 async def add_member(call: Call) -> Response:
     """Make an execution a member of a flow."""
     command = await call.command(AddExecutionToFlowArgs, flow_id=call.path_id("flow_id"))
@@ -48,7 +47,7 @@ async def add_member(call: Call) -> Response:
 @route(
     "POST",
     f"{FLOW}/cancel",
-    Role.SUBMIT,
+    "cancel_flow",
     body=CancelFlowArgs,
     query={"wait": text("true or 1: answer when all members are cancelled")},
 )
@@ -60,19 +59,21 @@ async def cancel_flow(call: Call) -> Response:
     return await call.relay(wait=wait in ("true", "1"))
 
 
-@route("POST", f"{FLOW}/edges", Role.SUBMIT, body=StageDependencyEdgeArgs, statuses={201: EdgeStaged})
+@route(
+    "POST", f"{FLOW}/edges", "stage_dependency_edge", body=StageDependencyEdgeArgs, statuses={201: EdgeStaged}
+)
 async def stage_edge(call: Call) -> Response:
     """Add an edge to a flow's graph."""
     return await call.relay(created=EdgeStaged)
 
 
-@route("POST", f"{FLOW}/edges/apply", Role.SUBMIT, body=ApplyDependencyToChildArgs)
+@route("POST", f"{FLOW}/edges/apply", "apply_dependency_to_child", body=ApplyDependencyToChildArgs)
 async def apply_edge(call: Call) -> Response:
     """Let an edge that was added decide about its child."""
     return await call.relay()
 
 
-@route("POST", f"{FLOW}/replay", Role.OPERATOR, body=ReplayFlowArgs)
+@route("POST", f"{FLOW}/replay", "replay_flow", body=ReplayFlowArgs)
 async def replay_flow(call: Call) -> Response:
     """Replay the members of a flow that have failed, expired or were skipped."""
     return await call.relay()

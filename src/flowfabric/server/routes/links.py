@@ -99,26 +99,26 @@ class Received(msgspec.Struct):
     effect: str | None
 
 
-@route("GET", "/w/", ignores_query=True, statuses={200: PageText})
+@route("GET", "/w/", None, ignores_query=True, statuses={200: PageText})
 async def read_answer_page(call: Call) -> Response:
     """Show the page that answers a waitpoint; it is the same for all of them."""
     return _file("html")
 
 
-@route("GET", "/w/answer.js", ignores_query=True, statuses={200: PageText})
+@route("GET", "/w/answer.js", None, ignores_query=True, statuses={200: PageText})
 async def read_answer_script(call: Call) -> Response:
     """Fetch the script of that page."""
     return _file("js")
 
 
-@route("GET", "/w/answer.css", ignores_query=True, statuses={200: PageText})
+@route("GET", "/w/answer.css", None, ignores_query=True, statuses={200: PageText})
 async def read_answer_style(call: Call) -> Response:
     """Fetch the style of that page."""
     return _file("css")
 
 
 # Clients send it all that the link holds, and it changes nothing.
-@plain_route("POST", "/w/question", body=HeldLink, answers=Question, ignores_members=True)
+@plain_route("POST", "/w/question", None, body=HeldLink, answers=Question, ignores_members=True)
 async def read_question(call: Call) -> Response:
     """Say what an open waitpoint waits for, to whoever holds its token."""
     held: HeldLink = await _held(call, HeldLink)
@@ -135,7 +135,7 @@ async def read_question(call: Call) -> Response:
     return call.answer(question, headers=NO_STORE)
 
 
-@plain_route("POST", "/w/answer", body=LinkAnswer, answers=Received)
+@plain_route("POST", "/w/answer", None, body=LinkAnswer, answers=Received)
 async def answer_waitpoint(call: Call) -> Response:
     """Answer a waitpoint with its token, once; who answers is recorded with the signal."""
     given: LinkAnswer = await _held(call, LinkAnswer)

@@ -12,7 +12,6 @@ from flowfabric.client.updates import ExecutionPlace
 from flowfabric.contracts.cursors import BEGINNING, StreamCursor
 from flowfabric.contracts.events import FROM_NOW, FROM_START, Family, TailEventsArgs
 from flowfabric.contracts.ids import parse_any_execution_id, parse_uuid
-from flowfabric.server.auth import Role
 from flowfabric.server.live.response import LiveResponse
 from flowfabric.server.live.sources import EventSource, ExecutionSource, FlowSource, FrameSource
 from flowfabric.server.routes.streams import attempt_index_of
@@ -39,21 +38,21 @@ LOG_QUERY = {
 AFTER = text("the place to go on behind, as in Last-Event-ID: start, or the id of the last message")
 
 
-def _stream(path: str, query: dict[str, Parameter]) -> Callable[[Answer], Answer]:
+def _stream(path: str, operation: str, query: dict[str, Parameter]) -> Callable[[Answer], Answer]:
     statuses = {200: EventText, 204: None}
     return plain_route(
-        "GET", f"/v1/live/{path}", Role.READ, statuses=statuses, query=query | {"after": AFTER}
+        "GET", f"/v1/live/{path}", operation, statuses=statuses, query=query | {"after": AFTER}
     )
 
 
-@_stream("events", LOG_QUERY)
+@_stream("events", "tail_events", LOG_QUERY)
 async def follow_events(call: Call) -> Response:
     """Follow the log of events, from now on or from a place."""
     asked = log_asked(call)
     return await followed(call, lambda place: EventSource(call, replace(asked, after=place or FROM_NOW)))
 
 
-@_stream("executions/{execution_id}", {"families": FAMILIES})
+@_stream("executions/{execution_id}", "tail_events", {"families": FAMILIES})
 async def follow_execution(call: Call) -> Response:
     """Follow an execution's life: state, progress, notes, steps, events and frames, until it ends."""
     execution_id, families = call.path_id("execution_id"), families_of(call)
@@ -64,7 +63,7 @@ async def follow_execution(call: Call) -> Response:
     return await followed(call, from_place)
 
 
-@_stream("executions/{execution_id}/attempts/{attempt_index}", {})
+@_stream("executions/{execution_id}/attempts/{attempt_index}", "tail_frames", {})
 async def follow_attempt(call: Call) -> Response:
     """Follow the frames of one attempt until its stream is closed."""
     execution_id, attempt_index = call.path_id("execution_id"), attempt_index_of(call)
@@ -76,7 +75,7 @@ async def follow_attempt(call: Call) -> Response:
     return await followed(call, from_place)
 
 
-@_stream("flows/{flow_id}", {"families": FAMILIES})
+@_stream("flows/{flow_id}", "tail_events", {"families": FAMILIES})
 async def follow_flow(call: Call) -> Response:
     """Follow a flow and its members until it has ended, from now on or from a place."""
     flow_id, families = call.path_id("flow_id"), families_of(call)

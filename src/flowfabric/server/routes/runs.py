@@ -30,7 +30,6 @@ from flowfabric.contracts.states import PublicState
 from flowfabric.core.payload_marks import without_class_tags
 from flowfabric.core.rules.declarations import require_fitting_input
 from flowfabric.engine.notifications.topics import ended_topic
-from flowfabric.server.auth import Role
 from flowfabric.server.problems import Refused
 from flowfabric.server.routing import DATA_BODY_BYTES, plain_route, whole_number
 
@@ -122,7 +121,7 @@ class GraphDocument(FlowDocument, forbid_unknown_fields=True, kw_only=True):
 @plain_route(
     "POST",
     "/v1/runs",
-    Role.SUBMIT,
+    "create_execution",
     body=RunDocument,
     statuses={200: RunAnswer, 201: RunAnswer},
     query=WAIT,
@@ -138,7 +137,7 @@ async def submit_run(call: Call) -> Response:
     return call.answer(_answer(view, duplicate=duplicate), 200 if duplicate else 201)
 
 
-@plain_route("GET", "/v1/runs/{execution_id}", Role.READ, answers=RunAnswer, query=WAIT)
+@plain_route("GET", "/v1/runs/{execution_id}", "read_run", answers=RunAnswer, query=WAIT)
 async def read_run(call: Call) -> Response:
     """Read how a run stands, and wait for its end if asked to."""
     return call.answer(_answer(await _awaited(call, call.path_id("execution_id"))))
@@ -147,7 +146,7 @@ async def read_run(call: Call) -> Response:
 @plain_route(
     "POST",
     "/v1/runs/batch",
-    Role.SUBMIT,
+    "create_execution",
     body=ManyRuns,
     answers=ManySubmitted,
     body_bytes_max=DATA_BODY_BYTES,
@@ -173,7 +172,7 @@ async def submit_runs(call: Call) -> Response:
 @plain_route(
     "POST",
     "/v1/graphs",
-    Role.SUBMIT,
+    "submit_flow",
     body=GraphDocument,
     statuses={200: GraphAnswer, 201: GraphAnswer},
     query={"validate": whole_number("1: only say whether it could be submitted", 0, 1)},

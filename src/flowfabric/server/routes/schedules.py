@@ -90,7 +90,7 @@ class BackfillDocument(ScheduleReason):
 @plain_route(
     "GET",
     "/v1/schedules",
-    Role.READ,
+    "list_schedules",
     answers=SchedulesPage,
     query={"cursor": CURSOR, "limit": whole_number("how many at most", 1, PAGE_ROWS_MAX)},
 )
@@ -103,8 +103,8 @@ async def list_schedules(call: Call) -> Response:
 @plain_route(
     "POST",
     "/v1/schedules",
-    Role.OPERATOR,
-    Role.WORKER,
+    "create_schedule",
+    roles=[Role.OPERATOR, Role.WORKER],
     body=ScheduleDocument,
     statuses={200: ScheduleUpdated, 201: ScheduleUpdated},
     body_bytes_max=EXECUTION_BODY_BYTES,
@@ -119,7 +119,7 @@ async def create_schedule(call: Call) -> Response:
     return call.answer(outcome, 201 if outcome.changed else 200)
 
 
-@plain_route("GET", SCHEDULE, Role.READ, answers=ScheduleInfo)
+@plain_route("GET", SCHEDULE, "describe_schedule", answers=ScheduleInfo)
 async def read_schedule(call: Call) -> Response:
     """Read a schedule: its next times, its last runs, and what was missed or skipped."""
     return call.answer(await call.execute(DescribeScheduleArgs(**_named(call))))
@@ -128,7 +128,7 @@ async def read_schedule(call: Call) -> Response:
 @plain_route(
     "DELETE",
     SCHEDULE,
-    Role.OPERATOR,
+    "delete_schedule",
     answers=ScheduleUpdated,
     query={"reason": text("why, for the operators' log")},
 )
@@ -153,8 +153,9 @@ def _verb(name: str, kind: Any, body: type[Any], summary: str) -> None:
         )
         return call.answer(await call.execute(kind(**_named(call), **fields)))
 
-    answer.__name__, answer.__doc__ = operation_name(kind), summary
-    plain_route("POST", f"{SCHEDULE}/{name}", Role.OPERATOR, body=body, answers=result_type_of(kind))(answer)
+    operation = operation_name(kind)
+    answer.__name__, answer.__doc__ = operation, summary
+    plain_route("POST", f"{SCHEDULE}/{name}", operation, body=body, answers=result_type_of(kind))(answer)
 
 
 _verb("pause", PauseScheduleArgs, ScheduleReason, "Submit nothing until the schedule is resumed.")

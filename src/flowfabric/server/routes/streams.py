@@ -9,7 +9,6 @@ from flowfabric.contracts.cursors import StreamCursor
 from flowfabric.contracts.limits import TAIL_BLOCK_MS_MAX, U32_MAX
 from flowfabric.contracts.streams import ReadFramesArgs, StreamFrames, TailFramesArgs
 from flowfabric.contracts.wire import to_wire
-from flowfabric.server.auth import Role
 from flowfabric.server.problems import refused
 from flowfabric.server.request import unreadable, whole
 from flowfabric.server.routes.executions import EXECUTION
@@ -63,7 +62,7 @@ def rows_of(call: Call, default: int) -> int:
 @route(
     "GET",
     STREAM,
-    Role.READ,
+    "read_frames",
     statuses={200: StreamFrames},
     query={
         "from": text("the first frame, or start"),
@@ -87,7 +86,7 @@ async def read_stream(call: Call) -> Response:
 @route(
     "GET",
     f"{STREAM}/tail",
-    Role.READ,
+    "tail_frames",
     statuses={200: StreamFrames},
     query={
         "after": text("the last frame that was seen"),

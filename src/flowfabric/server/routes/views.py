@@ -59,8 +59,6 @@ from flowfabric.contracts.tallies import ReadTalliesArgs
 from flowfabric.contracts.workers import ListWorkersArgs
 from flowfabric.core.registry import result_type_of
 from flowfabric.engine.layers import operation_name
-from flowfabric.server.auth import Role
-from flowfabric.server.permissions import roles_for
 from flowfabric.server.problems import refused
 from flowfabric.server.routes.live import LOG_QUERY, log_asked
 from flowfabric.server.routing import CURSOR, PATH_FIELD, Parameter, plain_route, text, whole_number
@@ -129,7 +127,8 @@ def view(path: str, kind: type[Command[Any]], summary: str, **defaults: Any) -> 
             fields["filter"]["tags"] = _tags(query.get("tag"))
         return answered(call, await call.execute(made(kind, defaults | fields)))
 
-    answer.__name__ = f"view_{operation_name(kind)}"
+    operation = operation_name(kind)
+    answer.__name__ = f"view_{operation}"
     answer.__doc__ = summary
     schemas, parameters = Schemas(Form.PLAIN), {}
     for field in asked:
@@ -137,8 +136,7 @@ def view(path: str, kind: type[Command[Any]], summary: str, **defaults: Any) -> 
         parameters[field.name] = Parameter(meaning, _query_schema(schemas, hints[field.name]), field.required)
     if conditions:
         parameters["tag"] = text("key=value; several with commas between, a key without a dot first")
-    roles = roles_for(operation_name(kind))
-    plain_route("GET", path, *roles, answers=_present(result_type_of(kind)), query=parameters)(answer)
+    plain_route("GET", path, operation, answers=_present(result_type_of(kind)), query=parameters)(answer)
 
 
 def _tags(given: str | None) -> dict[str, str]:
@@ -247,7 +245,7 @@ view("/v1/view/keys", ListWaitpointHmacKidsArgs, "List the ids of the keys that 
 @plain_route(
     "GET",
     f"{FLOW}/members/{{execution_id}}/edges",
-    Role.READ,
+    "list_edges",
     answers=EdgeList,
     query={"direction": Parameter("in, the default, or out", {"type": "string", "enum": ["in", "out"]})},
 )
@@ -264,7 +262,7 @@ async def view_edges(call: Call) -> Response:
 @plain_route(
     "GET",
     "/v1/view/events",
-    Role.READ,
+    "tail_events",
     answers=EventsPage,
     query={
         **LOG_QUERY,

@@ -11,10 +11,9 @@ from starlette.responses import Response
 from flowfabric import errors
 from flowfabric.contracts.counts import CappedCount, ListFailureReasonsArgs
 from flowfabric.contracts.questions import ListQuestionsArgs
-from flowfabric.server.permissions import roles_for
 from flowfabric.server.problems import Refused
 from flowfabric.server.routes.live import followed
-from flowfabric.server.routing import BODY_BYTES, Route, text
+from flowfabric.server.routing import BODY_BYTES, Route, route_roles, text
 from flowfabric.server.ui.formats import total
 from flowfabric.server.ui.live import PageSource, Probe, position_of
 from flowfabric.server.ui.request import Said, Visit
@@ -59,12 +58,12 @@ def route(
     """
 
     def register(view: View) -> View:
-        roles = frozenset() if operation is None else roles_for(operation)
         ROUTES.append(
             Route(
                 method=method,
                 path=f"/ui/{path}",
-                roles=roles,
+                roles=route_roles(operation),
+                operation=operation,
                 answer=view,
                 body_bytes_max=BODY_BYTES,
                 query={name: text(name) for name in ("ns", "back", *query)},
