@@ -187,7 +187,7 @@ def test_a_token_that_is_wrong_is_named_by_its_line(tmp_path: Path) -> None:
     path = tmp_path / "tokens.toml"
     good = f'[[token]]\nname="a"\nsha256="{"0" * 64}"\n'
     path.write_text(f"# ours\n{good}\n{good}expires_at=2026-12-31T00:00:00\n")
-    with pytest.raises(InvalidInput, match=r"line 6 is no token: expires_at: an instant with its zone"):
+    with pytest.raises(InvalidInput, match=r"line 6 is not a valid token: expires_at: .* a time zone"):
         read_tokens(path)
 
 

@@ -72,7 +72,7 @@ async def test_a_server_whose_store_keeps_less_than_it_did_is_not_ready() -> Non
         store.level = "D1"
         await engine.attest()
         answer = await asked(service, "/readyz")
-        assert (answer.status_code, "survive less" in answer.text) == (503, True)
+        assert (answer.status_code, "durability is lower" in answer.text) == (503, True)
         store.level = "D2"
         await engine.attest()
         assert (await asked(service, "/readyz")).status_code == 200

@@ -134,7 +134,7 @@ class Tokens:
         replacement: dict[bytes, TokenEntry] = {}
         for entry in entries:
             replacement.setdefault(bytes.fromhex(entry.sha256), entry)
-        assert replacement or not self._entries, "a server that had tokens never opens to everybody"
+        assert replacement or not self._entries, "reloading must never turn authentication off"
         if replacement == self._entries:
             return False
         self._entries = replacement
@@ -218,7 +218,7 @@ def read_tokens(path: Path) -> list[TokenEntry]:
         raise wrong_file(path, f"{what}. `flowfabric new-token` prints such a table")
     entries = [_entry_of(table, path, number) for number, table in enumerate(tables)]
     if len({entry.sha256.lower() for entry in entries}) < len(entries):
-        raise wrong_file(path, "has a token twice. Remove one of the two")
+        raise wrong_file(path, "has a token twice. Remove the duplicate")
     return entries
 
 
@@ -229,10 +229,10 @@ def _entry_of(table: Any, path: Path, number: int) -> TokenEntry:
             told["expires_at"] = _instant_ms(told["expires_at"])
         entry = msgspec.convert(told, TokenEntry)
     except ValueError as error:
-        raise wrong_file(line_of_table(path, "token", number), f"is no token: {error}") from error
+        raise wrong_file(line_of_table(path, "token", number), f"is not a valid token:  {error}") from error
     if not (entry.roles and re.fullmatch("[0-9a-fA-F]{64}", entry.sha256)):
         why = "sha256 needs 64 hexadecimal digits" if entry.roles else "it has no roles"
-        raise wrong_file(line_of_table(path, "token", number), f"is no token: {why}")
+        raise wrong_file(line_of_table(path, "token", number), f"is not a valid token:  {why}")
     return entry
 
 
@@ -248,5 +248,5 @@ def _instant_ms(told: Any) -> int:
     if isinstance(told, datetime) and told.tzinfo is not None:
         return int(told.timestamp() * 1_000)
     if type(told) is not int or told < 0:
-        raise ValueError("expires_at: an instant with its zone, such as 2027-01-31T00:00:00Z")
+        raise ValueError("expires_at: expected a time with a time zone, such as 2027-01-31T00:00:00Z")
     return told * 1_000 if told < SECONDS_MAX else told

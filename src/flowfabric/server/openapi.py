@@ -21,21 +21,23 @@ VERSION: Final = "3.1.0"
 _TEXT: Final = "text/plain"
 _PROBLEM: Final[Schema] = {
     "type": "object",
-    "description": "What went wrong.",
+    "description": "An error response.",
     "properties": {
-        "error": {"type": "string", "description": "the code, with its detail"},
-        "kind": {"type": "string", "description": "the class of errors it belongs to"},
+        "error": {"type": "string", "description": "the error code, followed by details"},
+        "kind": {"type": "string", "description": "the category of the error"},
         "retryable": {"type": "boolean", "description": "whether the same request may succeed later"},
         "code": {"type": "string"},
-        "message": {"type": "string", "description": "what happened, and what to do"},
+        "message": {"type": "string", "description": "a description of the error and how to resolve it"},
         "details": {"type": "object", "additionalProperties": {"type": "string"}},
     },
     "required": ["error"],
 }
 _HEADER: Final[Schema] = {"type": "string", "maxLength": 256, "pattern": "^[!-~]*$"}
-_REQUEST_ID: Final = Parameter("Repeat it to ask again after a lost answer.", _HEADER)
+_REQUEST_ID: Final = Parameter(
+    "A request id. Send the same value when retrying after a lost response.", _HEADER
+)
 _LAST_EVENT_ID: Final = Parameter(
-    "The id of the last message that was dealt with; nothing behind it is left out.", _HEADER
+    "The id of the last message processed. The stream resumes after it, without gaps.", _HEADER
 )
 _TEXTS: Final = {
     PlainText: [_TEXT],
@@ -98,7 +100,7 @@ def _operation(route: Route, name: str, schemas: Schemas) -> Schema:
 
     responses = {str(status): _success(kind, schemas, forms) for status, kind in route.statuses.items()}
     problem = _content({"$ref": "#/components/schemas/Problem"}, [JSON])
-    responses["default"] = {"description": "Refused, or failed.", "content": problem}
+    responses["default"] = {"description": "The request was rejected or failed.", "content": problem}
     has_numbers = any(one.schema.get("type") == "integer" for one in route.query.values())
     if route.form is Form.PUBLIC and (has_numbers or "attempt_index" in in_path):  # see calls.unreadable
         responses["400"] = responses["default"] | {"content": problem | _content({"type": "string"}, [_TEXT])}
@@ -129,14 +131,14 @@ def _without(schema: Schema, fields: set[str], schemas: Schemas) -> Schema:
 
 def _success(kind: Any, schemas: Schemas, forms: list[str]) -> Schema:
     if kind is None:
-        return {"description": "Nothing to say."}
+        return {"description": "No content."}
     if kind is bytes:
         schema, forms = {"type": "string", "format": "binary"}, ["application/octet-stream"]
     elif kind in _TEXTS:
         schema, forms = {"type": "string"}, _TEXTS[kind]
     else:
         schema = schemas.of(kind)
-    return {"description": "Done.", "content": _content(schema, forms)}
+    return {"description": "Success.", "content": _content(schema, forms)}
 
 
 def _content(schema: Schema, forms: list[str]) -> Schema:

@@ -27,7 +27,7 @@ def check_headers(headers: Iterable[tuple[bytes, bytes]]) -> None:
     names = Counter(name for name, _ in set(map(tuple, headers)) if name in SINGLE_HEADERS)
     for name, count in names.items():
         if count > 1:
-            raise refused(400, f"invalid head: send {name.decode()} at most once")
+            raise refused(400, f"invalid headers: send {name.decode()} at most once")
 
 
 def check_query(route: Route, query: bytes) -> None:

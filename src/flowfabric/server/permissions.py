@@ -260,8 +260,8 @@ def as_principal(principal: Principal, command: C) -> C:
     """
     if principal.namespace is not None and type(command) in STORE_WIDE:
         raise Unauthorized(
-            "This concerns all namespaces, and the token is bound to one. "
-            "Use one from `flowfabric new-token --everywhere`."
+            "This operation affects all namespaces, but the token is bound to one. "
+            "Use a token from `flowfabric new-token --everywhere`."
         )
     if isinstance(command, AnswerQuestionArgs) and not principal.may(_OPERATES):
         return replace(command, by=_own_name(principal, command.by))
@@ -284,6 +284,6 @@ def _confirming_only(command: C) -> C:
 def _own_name(principal: Principal, named: str | None) -> str:
     if named and named != principal.name:
         raise Unauthorized(
-            f"This token speaks for {principal.name!r} only. Naming others needs the role operator."
+            f"This token may act only as {principal.name!r}. Acting as others needs the role operator."
         )
     return principal.name

@@ -67,7 +67,7 @@ class CommitCheck:
             await store.commit(Commit(await store.now(), [], [], [], [], [], [], []))
         except errors.FlowFabricError as error:
             if not self._is_failing:
-                log.warning("not ready, because the store takes no commit: %s", error)
+                log.warning("not ready, because commits to the store fail: %s", error)
             self._is_failing = True
         else:
             self._proven_until, self._is_failing = monotonic() + FRESH_S, False

@@ -284,7 +284,7 @@ class Call:
                 raise self._too_large()
             if not message.get("more_body"):
                 return b"".join(parts)
-        raise refused(400, "the client left before its body was complete")
+        raise refused(400, "the client disconnected before the request body was complete")
 
     def _too_large(self) -> Refused:
         limit, path = self.route.body_bytes_max, self.route.template
@@ -429,7 +429,7 @@ def _require_unambiguous(data: bytes, decoded: Any) -> None:
         with suppress(ValueError, RecursionError):  # whoever decodes it says what is wrong
             _NUMBERS.decode(data.decode())
     if (name := repeated_member(data, decoded)) is not None:
-        raise refused(400, "invalid JSON: Bad Request", detail=f"the name {name[:64]!r} is there twice")
+        raise refused(400, "invalid JSON: Bad Request", detail=f"the name {name[:64]!r} appears twice")
 
 
 def _bounded_integer(digits: str) -> None:

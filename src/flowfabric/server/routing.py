@@ -108,7 +108,7 @@ def text(summary: str) -> Parameter:
     return Parameter(summary, {"type": "string"})
 
 
-CURSOR: Final = text("the next_cursor of the page before")
+CURSOR: Final = text("the next_cursor of the previous page")
 
 
 def route(

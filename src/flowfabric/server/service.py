@@ -105,7 +105,7 @@ class Service:
         """What this server promised at its start and cannot keep now; None if it keeps everything."""
         durability = self.engine.durability
         if durability is None or durability.level < self._level_promised:
-            return "acknowledged commits survive less than when the server started"
+            return "the store's durability is lower than when the server started"
         stalled = [] if self.scanners is None else self.scanners.stalled()
         return f"background duties have stalled: {', '.join(stalled)}" if stalled else None
 

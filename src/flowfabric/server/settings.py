@@ -80,7 +80,7 @@ def read_settings(flags: Mapping[str, Any], environment: Mapping[str, str], file
         raise InvalidInput(
             field="listen",
             value=found["listen"],
-            rule="a loopback address while no token is set; set tokens, or say --insecure",
+            rule="a loopback address while no token is set; set tokens, or pass --insecure",
         )
     # Whoever waits holds a connection. Those who work need some, too.
     found.update(tokens=tuple(tokens), insecure=insecure, waits_max=max(1, found["connections_max"] * 3 // 4))

@@ -54,12 +54,12 @@ class Site:
         # An in-process test client gives the name of its base URL as the server's; a socket has an address.
         if host is not None and not self._is_own(host, (scope.get("server") or ("",))[0]):
             raise Unauthorized(
-                f"This server has no tokens, so it does not answer as {host[:100].decode('latin-1')!r}. "
+                f"This server has no tokens, so it rejects the host {host[:100].decode('latin-1')!r}. "
                 "Add that name to FF_ALLOWED_HOSTS (allowed_hosts in ServerOptions), or set tokens."
             )
         if self._is_cross_origin(scope, headers):
             raise Unauthorized(
-                "This server has no tokens, so it does not answer pages of other origins. "
+                "This server has no tokens, so it rejects requests from other origins. "
                 "Add the page's origin to FF_CORS_ORIGINS."
             )
 

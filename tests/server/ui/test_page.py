@@ -362,7 +362,7 @@ async def test_a_bulk_action_asks_for_the_namespace_where_there_are_several(clie
     [run] = await shop.invoices(1)
     async with FlowFabric(shop.ff.url, namespace="elsewhere") as other:
         await other.submit("anything")
-    assert "In which namespace?" in await read(client, "/ui/replay?state=failed")
+    assert "Choose a namespace" in await read(client, "/ui/replay?state=failed")
     assert (await client.post("/ui/replay?state=failed", data={"reason": "x"})).status_code == 400
     assert (await run.view()).generation == 0
 

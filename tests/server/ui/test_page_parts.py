@@ -55,8 +55,8 @@ def test_a_wait_takes_its_share_of_the_axis_up_to_a_third(wait_ms, width):
     [
         (b"[1]", "[\n  1\n]"),
         (b"{plain", "{plain"),
-        (b"\xff\xfe", "2 bytes that are not text"),
-        (b"x" * 11, "xxxxxxxxxx\n… 11 bytes in all"),
+        (b"\xff\xfe", "2 bytes of binary data"),
+        (b"x" * 11, "xxxxxxxxxx\n… 11 bytes in total"),
     ],
 )
 def test_any_payload_can_be_shown(data, shown):

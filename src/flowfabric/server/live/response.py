@@ -109,7 +109,7 @@ class LiveResponse(Response):
             async with asyncio.timeout(self._service.options.send_timeout_ms / 1_000):
                 await send({"type": "http.response.body", "body": data, "more_body": not is_last})
         except TimeoutError:
-            log.info("a client that took no message for too long was cut off")
+            log.info("disconnected a live stream whose client stopped reading")
             if ABORT in scope:
                 scope[ABORT]()
             return False

@@ -3,9 +3,9 @@
 "use strict";
 
 const CLOSED = "This question is closed, or this link is not valid any more.";
-const ANSWERED = "This was answered before; nothing was changed.";
-const UNCHECKED = "Thank you. Your answer has arrived. Its fields are checked once enough people have answered.";
-const NOT_SENT = "Your answer may not have arrived. Please send it again.";
+const ANSWERED = "This question has already been answered. Nothing was changed.";
+const UNCHECKED = "Thank you. Your answer was received. Its fields are checked once enough people have answered.";
+const NOT_SENT = "Your answer may not have been received. Please send it again.";
 
 const element = (id) => document.getElementById(id);
 const make = (tag, properties) => Object.assign(document.createElement(tag), properties);
@@ -39,17 +39,17 @@ async function send(link, answer) {
   const who = link.p || element("who").value.trim();
   if (!who) {
     element("who").focus();
-    return "Please say who you are.";
+    return "Please enter your name.";
   }
   if (!element("form").reportValidity()) return "";
   const { status, body } = await post("answer", link, { name: link.n, who, ...answer });
   if (status === 400 && body.details && body.details.field === "payload") {
-    return `This answer does not fit what is asked for. ${body.details.rule}`;
+    return `This answer is not valid. ${body.details.rule}`;
   }
   if (status === 429 || status >= 500) return NOT_SENT;
   element("form").hidden = true;
   if (status === 200 && link.hasValidators && body.effect === "appended_to_waitpoint") return UNCHECKED;
-  if (status === 200 && !body.duplicate) return "Thank you. Your answer has arrived.";
+  if (status === 200 && !body.duplicate) return "Thank you. Your answer was received.";
   if (status === 200 || body.code === "idempotency_conflict") return ANSWERED;
   return CLOSED;
 }
@@ -105,7 +105,7 @@ function offer(link, asked) {
 async function begin() {
   const link = readLink();
   const { status, body } = await post("question", link, {}).catch(() => ({ status: 503 }));
-  if (status === 429 || status >= 500) return "The server does not answer. Please open the link again later.";
+  if (status === 429 || status >= 500) return "The server is not responding. Please open the link again later.";
   if (status !== 200) return CLOSED;
   if (body.question || link.q) element("question").textContent = body.question || link.q;
   if (!link.n) link.n = body.required_signal_names[0] || "answer";
@@ -115,4 +115,4 @@ async function begin() {
 
 // Another link that is opened in this tab differs only behind the "#", which loads nothing by itself.
 addEventListener("hashchange", () => location.reload());
-begin().then(say, () => say("This link is not complete. Please open it again as you got it."));
+begin().then(say, () => say("This link is incomplete. Please open the full link that you received."));

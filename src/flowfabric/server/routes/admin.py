@@ -41,11 +41,11 @@ async def read_readiness(call: Call) -> Response:
         async with asyncio.timeout(PATIENCE_S):
             await call.engine.execute(ServerTimeArgs())
     except (errors.StoreError, TimeoutError) as error:
-        raise refused(503, "the store does not answer", kind="unavailable", retryable=True) from error
+        raise refused(503, "the store is not responding", kind="unavailable", retryable=True) from error
     if missing := call.service.missing():
         raise refused(503, missing, kind="unavailable", retryable=True)
     if not await call.service.commits.passes():
-        raise refused(503, "the store takes no commit", kind="unavailable", retryable=True)
+        raise refused(503, "the store does not accept commits", kind="unavailable", retryable=True)
     return call.answer({"status": "ready"})
 
 
@@ -119,7 +119,7 @@ async def read_metrics(call: Call) -> Response:
     """Tell what this process has counted, and what its store holds, if the server has metrics on."""
     watched = call.service.watched
     if watched is None or not call.service.options.metrics:
-        raise refused(404, "not found: this server has no metrics; FF_METRICS=on serves them")
+        raise refused(404, "not found: this server has no metrics; enable them with FF_METRICS=on")
     return Response(
         await watched.render(), headers={"Content-Type": "text/plain; version=0.0.4; charset=utf-8"}
     )

@@ -52,9 +52,9 @@ class Revocation(msgspec.Struct, forbid_unknown_fields=True):
     "list_questions",
     answers=ApprovalsPage,
     query={
-        "of": text("only what waits for this person"),
+        "of": text("only approvals that wait for this person"),
         "cursor": CURSOR,
-        "limit": whole_number("rows", 1, QUESTIONS_PAGE_MAX),
+        "limit": whole_number("maximum number of rows", 1, QUESTIONS_PAGE_MAX),
     },
 )
 async def list_approvals(call: Call) -> Response:

@@ -65,7 +65,7 @@ async def start_bulk(call: Call) -> Response:
     "/v1/bulk/{bulk_id}/stop",
     "stop_bulk",
     answers=BulkView,
-    query={"reason": text("why, for the operator log")},
+    query={"reason": text("the reason, recorded in the operator log")},
 )
 async def stop_bulk(call: Call) -> Response:
     """Stop a bulk action after the round that has begun."""
@@ -73,5 +73,5 @@ async def stop_bulk(call: Call) -> Response:
     return answered(call, await call.execute(stop))
 
 
-view("/v1/bulk", ListBulksArgs, "List bulk actions, the newest first.")
-view("/v1/bulk/{bulk_id}", DescribeBulkArgs, "See what a bulk action has done, and what was refused.")
+view("/v1/bulk", ListBulksArgs, "List bulk actions, newest first.")
+view("/v1/bulk/{bulk_id}", DescribeBulkArgs, "Read a bulk action's progress and refusals.")

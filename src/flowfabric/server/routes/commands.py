@@ -167,8 +167,8 @@ async def claim_work(call: Call) -> Response:
     roles=Role,
     statuses={200: dict[str, str]},
     query={
-        "after": text("the mark of the answer before"),
-        "wait_ms": whole_number("how long to wait", 0, WAIT_MS_MAX),
+        "after": text("the mark from the previous response"),
+        "wait_ms": whole_number("how long to wait for a change", 0, WAIT_MS_MAX),
     },
 )
 async def wait_for_change(call: Call) -> Response:

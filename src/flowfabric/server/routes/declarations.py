@@ -31,7 +31,7 @@ class DeclarationList(msgspec.Struct):
     query={
         "kind": text("only the declarations of this kind"),
         "cursor": CURSOR,
-        "limit": whole_number("how many kinds at most", 1, PAGE_ROWS_MAX),
+        "limit": whole_number("maximum number of kinds", 1, PAGE_ROWS_MAX),
     },
 )
 async def list_declarations(call: Call) -> Response:

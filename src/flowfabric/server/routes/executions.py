@@ -59,8 +59,8 @@ EXECUTION = "/v1/executions/{execution_id}"
     statuses={200: ListExecutionsPage},
     query={
         "partition": whole_number("which partition to list", 0, U16_MAX, required=True),
-        "cursor": text("the last id of the page before"),
-        "limit": whole_number("rows; more than 1000 are not given", 0, 10**15),
+        "cursor": text("the last id of the previous page"),
+        "limit": whole_number("maximum number of rows, capped at 1000", 0, 10**15),
     },
 )
 async def list_executions(call: Call) -> Response:

@@ -49,7 +49,7 @@ async def add_member(call: Call) -> Response:
     f"{FLOW}/cancel",
     "cancel_flow",
     body=CancelFlowArgs,
-    query={"wait": text("true or 1: answer when all members are cancelled")},
+    query={"wait": text("true or 1: respond only after all members are cancelled")},
 )
 async def cancel_flow(call: Call) -> Response:
     """Cancel a flow, and its members as the policy says."""

@@ -140,7 +140,7 @@ async def answer_waitpoint(call: Call) -> Response:
     """Answer a waitpoint with its token, once; who answers is recorded with the signal."""
     given: LinkAnswer = await _held(call, LinkAnswer)
     if not given.who.strip():
-        raise errors.InvalidInput(field="who", rule="the name of whoever answers")
+        raise errors.InvalidInput(field="who", rule="the name of the person answering")
     payload, encoding = encode_value(given.payload)
     schema = ""
     if given.form is not None:

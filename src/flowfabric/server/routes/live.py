@@ -25,17 +25,17 @@ if TYPE_CHECKING:
     from flowfabric.server.request import Call
 
 FAMILIES = Parameter(
-    "the kinds of events, separated by commas; all of them when absent",
+    "comma-separated event families; defaults to all",
     {"type": "string", "pattern": f"^({'|'.join(Family)})(,({'|'.join(Family)}))*$"},
 )
 LOG_QUERY = {
     "families": FAMILIES,
-    "execution_id": text("only of this execution"),
-    "flow_id": text("only of this flow and its members"),
-    "tag": text("only of executions that have this tag, as key=value"),
+    "execution_id": text("only events of this execution"),
+    "flow_id": text("only events of this flow and its members"),
+    "tag": text("only events of executions that have this tag, as key=value"),
 }
 """Which events of the log are asked for."""
-AFTER = text("the place to go on behind, as in Last-Event-ID: start, or the id of the last message")
+AFTER = text("where to resume, like Last-Event-ID: start, or the id of the last message received")
 
 
 def _stream(path: str, operation: str, query: dict[str, Parameter]) -> Callable[[Answer], Answer]:

@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 
 WAIT_MS_MAX: Final = 30_000
 RUNS_MAX: Final = 1_000
-WAIT: Final = {"wait_ms": whole_number("how long to wait for the end", 0, WAIT_MS_MAX)}
+WAIT: Final = {"wait_ms": whole_number("how long to wait for the run to end", 0, WAIT_MS_MAX)}
 
 
 class RunDocument(msgspec.Struct, forbid_unknown_fields=True):
@@ -175,7 +175,7 @@ async def submit_runs(call: Call) -> Response:
     "submit_flow",
     body=GraphDocument,
     statuses={200: GraphAnswer, 201: GraphAnswer},
-    query={"validate": whole_number("1: only say whether it could be submitted", 0, 1)},
+    query={"validate": whole_number("1: validate the flow without submitting it", 0, 1)},
     body_bytes_max=DATA_BODY_BYTES,
 )
 async def submit_graph(call: Call) -> Response:

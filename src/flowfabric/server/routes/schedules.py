@@ -92,7 +92,7 @@ class BackfillDocument(ScheduleReason):
     "/v1/schedules",
     "list_schedules",
     answers=SchedulesPage,
-    query={"cursor": CURSOR, "limit": whole_number("how many at most", 1, PAGE_ROWS_MAX)},
+    query={"cursor": CURSOR, "limit": whole_number("maximum number of schedules", 1, PAGE_ROWS_MAX)},
 )
 async def list_schedules(call: Call) -> Response:
     """List schedules by name."""
@@ -130,7 +130,7 @@ async def read_schedule(call: Call) -> Response:
     SCHEDULE,
     "delete_schedule",
     answers=ScheduleUpdated,
-    query={"reason": text("why, for the operators' log")},
+    query={"reason": text("the reason, recorded in the operator log")},
 )
 async def delete_schedule(call: Call) -> Response:
     """Remove a schedule; what it has submitted goes on."""
@@ -158,9 +158,16 @@ def _verb(name: str, kind: Any, body: type[Any], summary: str) -> None:
     plain_route("POST", f"{SCHEDULE}/{name}", operation, body=body, answers=result_type_of(kind))(answer)
 
 
-_verb("pause", PauseScheduleArgs, ScheduleReason, "Submit nothing until the schedule is resumed.")
-_verb("resume", ResumeScheduleArgs, ScheduleReason, "End the pause of a schedule.")
+_verb("pause", PauseScheduleArgs, ScheduleReason, "Pause a schedule until it is resumed.")
+_verb("resume", ResumeScheduleArgs, ScheduleReason, "Resume a paused schedule.")
 _verb("trigger", TriggerScheduleArgs, ScheduleReason, "Submit one run of a schedule now.")
-_verb("backfill", BackfillScheduleArgs, BackfillDocument, "Run past times that have not run, one by one.")
-_verb("change", ChangeScheduleArgs, ScheduleChange, "Give a schedule other times from now on.")
-_verb("remove-overrides", RemoveScheduleOverridesArgs, OverrideRemoval, "Return to the declared timing.")
+_verb(
+    "backfill",
+    BackfillScheduleArgs,
+    BackfillDocument,
+    "Run a schedule's past times that have not run, one at a time.",
+)
+_verb("change", ChangeScheduleArgs, ScheduleChange, "Change a schedule's timing from now on.")
+_verb(
+    "remove-overrides", RemoveScheduleOverridesArgs, OverrideRemoval, "Restore a schedule's declared timing."
+)

@@ -65,9 +65,9 @@ def rows_of(call: Call, default: int) -> int:
     "read_frames",
     statuses={200: StreamFrames},
     query={
-        "from": text("the first frame, or start"),
-        "to": text("the last frame, or end"),
-        "limit": whole_number("how many frames", 1, ROWS_MAX),
+        "from": text("the id of the first frame, or start"),
+        "to": text("the id of the last frame, or end"),
+        "limit": whole_number("maximum number of frames", 1, ROWS_MAX),
     },
 )
 async def read_stream(call: Call) -> Response:
@@ -89,9 +89,9 @@ async def read_stream(call: Call) -> Response:
     "tail_frames",
     statuses={200: StreamFrames},
     query={
-        "after": text("the last frame that was seen"),
+        "after": text("the id of the last frame received"),
         "block_ms": whole_number("how long to wait for frames", 0, TAIL_BLOCK_MS_MAX),
-        "limit": whole_number("how many frames", 1, ROWS_MAX),
+        "limit": whole_number("maximum number of frames", 1, ROWS_MAX),
     },
 )
 async def tail_stream(call: Call) -> Response:

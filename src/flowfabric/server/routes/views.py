@@ -75,11 +75,11 @@ _LISTS: Final = (frozenset, tuple)
 PAGE_ROWS: Final = 100
 _MEANINGS: Final = {
     "cursor": CURSOR.summary,
-    "limit": "rows",
+    "limit": "maximum number of rows",
     "since": "a duration before now, such as 6h, a time in ISO 8601, or milliseconds since 1970",
-    "changed_after": "like since, for the latest change of state",
-    "reason": "a part of the reason",
-    "families": "the kinds of events, separated by commas",
+    "changed_after": "like since, but applied to the latest state change",
+    "reason": "a substring of the reason",
+    "families": "comma-separated event families",
 }
 """What query parameters mean whose names do not say it."""
 
@@ -135,7 +135,7 @@ def view(path: str, kind: type[Command[Any]], summary: str, **defaults: Any) -> 
         meaning = _MEANINGS.get(field.name, field.name.removesuffix("_id").replace("_", " "))
         parameters[field.name] = Parameter(meaning, _query_schema(schemas, hints[field.name]), field.required)
     if conditions:
-        parameters["tag"] = text("key=value; several with commas between, a key without a dot first")
+        parameters["tag"] = text("comma-separated key=value pairs; if any key has no dot, put it first")
     plain_route("GET", path, operation, answers=_present(result_type_of(kind)), query=parameters)(answer)
 
 
@@ -202,15 +202,17 @@ def _query_schema(schemas: Schemas, hint: Any) -> dict[str, Any]:
 EXECUTION: Final = "/v1/view/executions/{execution_id}"
 FLOW: Final = "/v1/view/flows/{flow_id}"
 
-view("/v1/view/executions", ListExecutionSummariesArgs, "List executions, the newest first.", with_input=True)
+view("/v1/view/executions", ListExecutionSummariesArgs, "List executions, newest first.", with_input=True)
 view("/v1/view/counts", CountStatesArgs, "Count executions by state and lane, with the load of each lane.")
-view("/v1/view/versions", CountVersionsArgs, "Count open work by kind and version.")
-view("/v1/view/reasons", ListFailureReasonsArgs, "Group failures by their reason, the most frequent first.")
+view("/v1/view/versions", CountVersionsArgs, "Count unfinished executions by kind and version.")
+view("/v1/view/reasons", ListFailureReasonsArgs, "Group failures by reason, most frequent first.")
 view("/v1/view/tallies", ReadTalliesArgs, "Read how many executions completed and failed in each minute.")
-view(EXECUTION, DescribeExecutionArgs, "Look at an execution as it is now.")
-view(f"{EXECUTION}/explanation", ExplainExecutionArgs, "Say why an execution does not run.")
-view(f"{EXECUTION}/input", ReadExecutionContextArgs, "Read what an execution's handler is given.")
-view(f"{EXECUTION}/inputs", ReadParentResultsArgs, "Read what its upstreams hand down to an execution.")
+view(EXECUTION, DescribeExecutionArgs, "Read the current snapshot of an execution.")
+view(f"{EXECUTION}/explanation", ExplainExecutionArgs, "Explain why an execution is not running.")
+view(f"{EXECUTION}/input", ReadExecutionContextArgs, "Read the input and context of an execution.")
+view(
+    f"{EXECUTION}/inputs", ReadParentResultsArgs, "Read the results of an execution's upstream flow members."
+)
 view(f"{EXECUTION}/attempts", ListAttemptsArgs, "List the attempts of an execution.")
 view(
     f"{EXECUTION}/attempts/{{attempt_index}}/summary",
@@ -218,26 +220,26 @@ view(
     "Read the summary document of an attempt's stream.",
 )
 view(f"{EXECUTION}/signals", ListSignalsArgs, "List the signals that an execution has received.")
-view(f"{EXECUTION}/waitpoints", ListPendingWaitpointsArgs, "List what an execution waits for.")
+view(f"{EXECUTION}/waitpoints", ListPendingWaitpointsArgs, "List the pending waitpoints of an execution.")
 view(f"{EXECUTION}/journal", ReadJournalArgs, "Read the journal of an execution's current generation.")
-view(f"{EXECUTION}/events", ListEventsArgs, "Read the history of an execution, the oldest events first.")
-view(f"{EXECUTION}/children", ListChildrenArgs, "List the children of an execution, the oldest first.")
-view(f"{EXECUTION}/cost", ReadCostArgs, "Read what an execution, its steps and its tree have spent.")
-view("/v1/view/budgets", ListBudgetsArgs, "List budgets with what is spent and reserved.")
-view("/v1/view/budgets/{budget_id}/top", ListTopSpendersArgs, "List who has spent most of a budget.")
-view("/v1/view/inbox", ListQuestionsArgs, "List open questions and approvals, the earliest deadline first.")
-view("/v1/view/suspended", ListSuspendedArgs, "List suspended executions, the earliest deadline first.")
-view("/v1/view/expired-leases", ListExpiredLeasesArgs, "List lapsed leases, the oldest first.")
+view(f"{EXECUTION}/events", ListEventsArgs, "Read the history of an execution, oldest events first.")
+view(f"{EXECUTION}/children", ListChildrenArgs, "List the children of an execution, oldest first.")
+view(f"{EXECUTION}/cost", ReadCostArgs, "Read the cost of an execution, its steps and its descendants.")
+view("/v1/view/budgets", ListBudgetsArgs, "List budgets with their spent and reserved amounts.")
+view("/v1/view/budgets/{budget_id}/top", ListTopSpendersArgs, "List the top spenders of a budget.")
+view("/v1/view/inbox", ListQuestionsArgs, "List open questions and approvals, earliest deadline first.")
+view("/v1/view/suspended", ListSuspendedArgs, "List suspended executions, earliest deadline first.")
+view("/v1/view/expired-leases", ListExpiredLeasesArgs, "List expired leases, oldest first.")
 view("/v1/view/flows", ListFlowsArgs, "List flows.")
-view("/v1/view/recent-flows", ListRecentFlowsArgs, "List flows, the newest first.")
+view("/v1/view/recent-flows", ListRecentFlowsArgs, "List flows, newest first.")
 view(f"{FLOW}/graph", ReadFlowGraphArgs, "Read all members and edges of a flow.")
-view(FLOW, DescribeFlowArgs, "Look at a flow as it is now.")
+view(FLOW, DescribeFlowArgs, "Read the current snapshot of a flow.")
 view(f"{FLOW}/members", ListFlowMembersArgs, "List the members of a flow.")
-view(f"{FLOW}/edges/{{edge_id}}", DescribeEdgeArgs, "Look at one edge.")
-view("/v1/view/lanes", ListLanesArgs, "List lanes, and what operators have said about them.")
+view(f"{FLOW}/edges/{{edge_id}}", DescribeEdgeArgs, "Read one edge of a flow.")
+view("/v1/view/lanes", ListLanesArgs, "List lanes and their states.")
 view("/v1/view/workers", ListWorkersArgs, "List workers.", count_leases=True)
 view("/v1/view/quotas", ListQuotaPoliciesArgs, "List quota policies with their limits and overrides.")
-view("/v1/view/quotas/{quota_policy_id}", ReadQuotaPolicyLimitsArgs, "Look at a quota policy.")
+view("/v1/view/quotas/{quota_policy_id}", ReadQuotaPolicyLimitsArgs, "Read a quota policy.")
 view("/v1/view/quotas/{quota_policy_id}/keys", ListQuotaKeysArgs, "List the busiest keys of a quota policy.")
 view("/v1/view/keys", ListWaitpointHmacKidsArgs, "List the ids of the keys that sign waitpoint tokens.")
 
@@ -247,7 +249,12 @@ view("/v1/view/keys", ListWaitpointHmacKidsArgs, "List the ids of the keys that 
     f"{FLOW}/members/{{execution_id}}/edges",
     "list_edges",
     answers=EdgeList,
-    query={"direction": Parameter("in, the default, or out", {"type": "string", "enum": ["in", "out"]})},
+    query={
+        "direction": Parameter(
+            "in (the default) for incoming edges, out for outgoing edges",
+            {"type": "string", "enum": ["in", "out"]},
+        )
+    },
 )
 async def view_edges(call: Call) -> Response:
     """List the edges before or behind a member of a flow."""
@@ -266,8 +273,8 @@ async def view_edges(call: Call) -> Response:
     answers=EventsPage,
     query={
         **LOG_QUERY,
-        "after": text("the next_cursor of the page before; absent, all that are kept"),
-        "limit": whole_number("events", 1, PAGE_ROWS_MAX),
+        "after": text("the next_cursor of the previous page; defaults to the oldest stored event"),
+        "limit": whole_number("maximum number of events", 1, PAGE_ROWS_MAX),
     },
 )
 async def view_events(call: Call) -> Response:

@@ -55,11 +55,11 @@ async def change_limits(visit: Visit) -> Dialog:
         typed = {dimension: typed_limit(dimension) for dimension in dimensions}
         changed = {key: limit for key, limit in typed.items() if limit != budget.hard_limits.get(key, 0)}
         await visit.execute(limits_change(budget, changed, {}, reason))
-        return Said(f"The limits of {name} are changed.")
+        return Said(f"Changed the limits of {name}.")
 
     return Dialog(
         title=f"Change the limits of {name}",
-        text="Work that waits for this budget goes on as soon as it fits. 0 means no limit.",
+        text="Executions blocked by this budget resume once the limits allow. 0 means no limit.",
         button="Change the limits",
         act=act,
         template="limits_dialog",

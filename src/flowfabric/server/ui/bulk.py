@@ -33,7 +33,7 @@ async def replay_all(visit: Visit) -> Dialog:
 async def cancel_all(visit: Visit) -> Dialog:
     """Cancel what the filter in the address means."""
     return await _bulk_dialog(
-        visit, BulkAct.CANCEL, "Their children are cancelled with them. You can replay them later."
+        visit, BulkAct.CANCEL, "Children of these executions are cancelled too. You can replay them later."
     )
 
 
@@ -50,7 +50,7 @@ async def _bulk_dialog(visit: Visit, what: BulkAct, text: str) -> Dialog:
         typed = visit.form.get("at_once", "all")
         at_once = whole(typed, PAGE_ROWS_MAX)
         if at_once is None and typed != "all":
-            raise refused(400, f"The number at the same time is at most {PAGE_ROWS_MAX:,}, or all.")
+            raise refused(400, f"The concurrency must be a number up to {PAGE_ROWS_MAX:,}, or all.")
         started = await visit.execute(
             StartBulkArgs(
                 bulk_id=visit.request_id or new_uuid4(),
@@ -98,5 +98,5 @@ async def stop(visit: Visit) -> Dialog:
     """Stop a bulk action."""
     found = await _progress(visit)
     act = visit.act(StopBulkArgs(bulk_id=found.bulk_id), Said("The bulk action is stopped."))
-    text = "What it has done stays done. The remaining executions are left as they are."
+    text = "Changes made so far are not undone. The remaining executions are left unchanged."
     return Dialog(title=f"Stop this bulk {found.act}?", text=text, button="Stop", act=act)

@@ -169,7 +169,7 @@ async def replay(visit: Visit) -> Dialog:
     run = await visit.read(ReadRunArgs(execution_id=visit.execution_id))
     keep_journal = visit.form.get("journal") == "keep"
     command = ReplayExecutionArgs(execution_id=run.execution_id, keep_journal=keep_journal)
-    act = visit.act(command, Said(f"{run.execution_kind} runs again."))
+    act = visit.act(command, Said(f"{run.execution_kind} will run again."))
     return Dialog(title=f"Replay {run.execution_kind}?", button="Replay", act=act, template="replay_dialog")
 
 
@@ -184,5 +184,5 @@ async def cancel(visit: Visit) -> Dialog:
             f"{run.execution_kind} is {'cancelled' if done.public_state in ENDED else 'rolling back'}."
         )
 
-    text = "It stops where it is, and its children are cancelled with it. You can replay it later."
+    text = "The execution stops, and its children are cancelled too. You can replay it later."
     return Dialog(title=f"Cancel {run.execution_kind}?", text=text, button="Cancel the execution", act=act)

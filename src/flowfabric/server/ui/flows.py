@@ -110,7 +110,7 @@ async def replay(visit: Visit) -> Dialog:
     failed = found.outcomes.get("failed", 0) + found.outcomes.get("expired", 0)
     return Dialog(
         title=f"Replay {number(failed, 'failed member')} of {found.flow_kind}?",
-        text="Members that were skipped because of them get their turn, too.",
+        text="Members that were skipped because of these failures run too.",
         button="Replay",
         act=act,
         template="replay_dialog",
@@ -124,5 +124,5 @@ async def cancel(visit: Visit) -> Dialog:
     policy = FlowCancellationPolicy.CANCEL_ALL
     command = CancelFlowArgs(flow_id=found.flow_id, reason="", cancellation_policy=policy)
     act = visit.act(command, Said(f"{found.flow_kind} is cancelled."))
-    text = "Every member that has not ended is cancelled. To run the flow again, you have to submit it again."
+    text = "All unfinished members are cancelled. To run the flow again, you must resubmit it."
     return Dialog(title=f"Cancel {found.flow_kind}?", text=text, button="Cancel the flow", act=act)

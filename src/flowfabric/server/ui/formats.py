@@ -124,10 +124,10 @@ def payload(data: bytes, chars_max: int = PAYLOAD_CHARS_MAX) -> str:
         if len(text) <= chars_max:
             text = msgspec.json.format(text)
     except UnicodeDecodeError:
-        return f"{len(data):,} bytes that are not text"
+        return f"{len(data):,} bytes of binary data"
     except (msgspec.DecodeError, RecursionError):
         text = data.decode()
-    return text if len(text) <= chars_max else f"{text[:chars_max]}\n… {len(data):,} bytes in all"
+    return text if len(text) <= chars_max else f"{text[:chars_max]}\n… {len(data):,} bytes in total"
 
 
 def summary(preview: str | None) -> str:

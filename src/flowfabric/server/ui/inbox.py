@@ -41,7 +41,7 @@ async def answer(visit: Visit) -> Response:
     asked = next(iter((await visit.read(wanted)).questions), None)
     if asked is None:
         raise refused(
-            409, "This question is closed: it was answered, its time is over, or the work has ended."
+            409, "This question is closed: it was answered, it timed out, or its execution has ended."
         )
     pressed = visit.form.get("pressed", "")
     typed = {name.removeprefix(FIELD): text for name, text in visit.form.items() if name.startswith(FIELD)}
@@ -55,7 +55,7 @@ async def answer(visit: Visit) -> Response:
     elif not asked.quorum and not asked.choices:
         done, payload = "Answered", form_payload(asked.payload_schema, typed)
     else:
-        raise refused(400, "Press one of the buttons of the question.")
+        raise refused(400, "Choose one of the question's buttons.")
     by = visit.form.get("by", "")
     given = AnswerQuestionArgs(
         execution_id=asked.execution_id, name=asked.waitpoint_id, by=by, payload=payload

@@ -32,14 +32,14 @@ NEEDS_SOMEBODY: Final = frozenset(
     }
 )
 _CHANGES: Final[dict[str, tuple[str, str, str]]] = {
-    LaneState.ACTIVE: ("Open", "open", "It takes new work, and workers claim from it."),
+    LaneState.ACTIVE: ("Open", "open", "The lane accepts submissions, and workers claim from it."),
     LaneState.PAUSED: (
         "Pause",
         "paused",
-        "Workers claim nothing from it. Running work goes on, and new work waits.",
+        "Workers stop claiming from the lane. Running executions continue, and new ones wait.",
     ),
-    LaneState.DRAINING: ("Drain", "draining", "It refuses new work, and finishes what it has."),
-    LaneState.DISABLED: ("Disable", "disabled", "It refuses new work, and workers claim nothing from it."),
+    LaneState.DRAINING: ("Drain", "draining", "The lane rejects submissions. Existing executions still run."),
+    LaneState.DISABLED: ("Disable", "disabled", "The lane rejects submissions, and workers stop claiming."),
 }
 
 

@@ -39,7 +39,7 @@ class PageSource:
 
     def __init__(self, visit: Visit, probe: Probe | None, position: str) -> None:
         if not (position.isascii() and position.isprintable()):
-            raise errors.InvalidEventCursor(field="after", rule="the position that a page has named")
+            raise errors.InvalidEventCursor(field="after", rule="the position from a page's live URL")
         self.place = position
         self._visit = visit
         self._probe = probe

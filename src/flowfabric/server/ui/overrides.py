@@ -20,14 +20,14 @@ def removal_dialog(visit: Visit, name: str, overrides: Sequence[Override], comma
     """Ask before the override that ``setting=`` names is removed, or all of them if it names none."""
     setting = visit.query("setting")
     effects = [
-        f"The setting {one.setting} goes from {one.value} to {one.declared or 0}."
+        f"The setting {one.setting} changes from {one.value} to {one.declared or 0}."
         for one in overrides
         if setting in (None, one.setting)
     ]
     removal = replace(command, settings=(setting,) if setting else ())
     return Dialog(
         title=f"Remove the override of {name}?",
-        text=" ".join(effects) or "It is already removed.",
+        text=" ".join(effects) or "The override has already been removed.",
         button="Remove the override",
         act=visit.act(removal, Said(f"{setting or 'Each setting'} of {name} has its declared value again.")),
     )

@@ -18,8 +18,8 @@ from flowfabric.server.ui.request import Said, Visit
 from flowfabric.server.ui.routing import Dialog, action
 
 LIMITS: Final = {
-    "max_concurrent": "Executions at once",
-    "max_requests_per_window": "Claims in one window",
+    "max_concurrent": "Concurrent executions",
+    "max_requests_per_window": "Claims per window",
     "window_seconds": "Window in seconds",
 }
 
@@ -38,11 +38,11 @@ async def change_quota_limits(visit: Visit) -> Dialog:
         await visit.execute(
             ChangeQuotaLimitsArgs(quota_policy_id=quota.quota_policy_id, reason=reason, **typed)
         )
-        return Said(f"The limits of {name} are changed.")
+        return Said(f"Changed the limits of {name}.")
 
     return Dialog(
         title=f"Change the limits of {name}",
-        text="Waiting work goes on as soon as there is room; running work is not stopped. 0 means no limit.",
+        text="Waiting executions start once the limits allow; running ones continue. 0 means no limit.",
         button="Change the limits",
         act=act,
         template="quota_dialog",

@@ -70,7 +70,7 @@ class Visit(Call):
         """A query parameter that has to be there."""
         value = self.query(name)
         if value is None:
-            raise refused(400, f"This address is incomplete: {name}= is missing.")
+            raise refused(400, f"This URL is incomplete: {name}= is missing.")
         return value
 
     async def read_form(self) -> None:
@@ -98,7 +98,7 @@ class Visit(Call):
         found: R | None = self._reads[key]
         if found is None:
             raise refused(
-                404, "It is in another namespace, was removed after its retention, or never existed."
+                404, "This item is in another namespace, was deleted after its retention, or never existed."
             )
         return found
 

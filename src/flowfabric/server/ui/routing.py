@@ -128,7 +128,7 @@ def action(
         @route("POST", path, operation, query=query, fields={"request": (), "reason": (), **(fields or {})})
         async def act(visit: Visit) -> Response:
             dialog = await describe(visit)
-            status, problem = 400, "Give a reason. It goes into the operators' log."
+            status, problem = 400, "Give a reason. It is recorded in the operator log."
             try:
                 if reason := visit.form.get("reason", "").strip():
                     return visit.go_back(await dialog.act(reason))
@@ -144,7 +144,7 @@ def action(
 def describe_error(visit: Visit, error: Exception) -> tuple[int, str]:
     """The status and the sentence for an error. What a store says about itself goes only to the log."""
     problem = visit.report(error, f"{visit.route.method} {visit.route.path}")
-    otherwise = str(error) if isinstance(error, Refused) else "The server's log says why."
+    otherwise = str(error) if isinstance(error, Refused) else "See the server's log for details."
     return problem.status, problem.body.get("message", otherwise)
 
 

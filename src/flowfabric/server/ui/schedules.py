@@ -34,7 +34,7 @@ async def trigger(visit: Visit) -> Dialog:
     command = TriggerScheduleArgs(namespace=found.namespace, name=found.name)
     done = f"{found.execution_kind} was submitted."
     act = visit.act(command, lambda run: Said(done, link=visit.execution_url(run.execution_id)))
-    text = "This is one extra run, even if the last one has not ended. The scheduled times stay."
+    text = "This submits one extra run, even if the previous run has not ended. The schedule is unchanged."
     return Dialog(title=f"Run {found.name} now?", text=text, button="Run now", act=act)
 
 
@@ -46,7 +46,7 @@ async def pause(visit: Visit) -> Dialog:
         f"{found.name} is paused.", undo=visit.url("schedule/resume", name=found.name, back=visit.back)
     )
     act = visit.act(PauseScheduleArgs(namespace=found.namespace, name=found.name), said)
-    text = "Times that pass during the pause are not made up for."
+    text = "Runs that fall due during the pause are not caught up afterwards."
     return Dialog(title=f"Pause {found.name}?", text=text, button="Pause", act=act)
 
 
@@ -59,7 +59,10 @@ async def resume(visit: Visit) -> Dialog:
     )
     act = visit.act(ResumeScheduleArgs(namespace=found.namespace, name=found.name), said)
     return Dialog(
-        title=f"Resume {found.name}?", text="It runs again from its next time on.", button="Resume", act=act
+        title=f"Resume {found.name}?",
+        text="Runs resume at the next scheduled time.",
+        button="Resume",
+        act=act,
     )
 
 

@@ -34,7 +34,7 @@ async function show(address, { body, form, refresh } = {}) {
     refreshSoon();
     if (signal.aborted && !body) return;
     listen(null, "no connection");
-    const words = "The server did not answer. It is safe to try again.";
+    const words = "The server did not respond. It is safe to try again.";
     if (!refresh) dialog.open ? one("[role=alert]", dialog).replaceChildren(words) : say(words);
   } finally {
     if (!refresh) asking--;
@@ -135,7 +135,7 @@ function holdAnswer(form, body, button) {
   answers.set(form, { body, button, wasEdited: edited.has(form), timer: setTimeout(sendAnswer, UNDO_MS, form) });
   edited.add(form);
   form.classList.add("pending");
-  one(".undo span", form).textContent = `“${button.textContent}” is sent in 5 seconds`;
+  one(".undo span", form).textContent = `“${button.textContent}” will be sent in 5 seconds`;
   one(".undo button", form).focus();
 }
 
