@@ -29,7 +29,7 @@ async def test_a_reason_leads_to_its_executions_and_is_gone_after_a_replay(open_
     shop.is_broken = False
     await link(page, "Replay all").click()
     await confirm(page, "Replay 3")
-    await expect(page.locator("#said")).to_contain_text("3 executions replayed")
+    await expect(page.locator("#flash")).to_contain_text("3 executions replayed")
     assert [await run.result() for run in runs] == ["sent"] * 3
     assert (shop.rendered, await other.state()) == (4, "failed")
     await link(page, "Overview").click()
@@ -88,7 +88,7 @@ async def test_pausing_a_lane_can_be_undone(open_page, shop, scripts):
     if scripts:
         await expect(button(page, "Undo")).to_be_focused()
     await button(page, "Undo").click()
-    await expect(page.locator("#said")).to_contain_text("Lane mail is open")
+    await expect(page.locator("#flash")).to_contain_text("Lane mail is open")
     await expect(page.locator("#lanes")).not_to_contain_text("Paused")
 
 

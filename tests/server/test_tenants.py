@@ -207,7 +207,7 @@ class TestPools:
     """Where a server has a number of slots, a namespace has half of them at most."""
 
     def test_a_namespace_never_has_all_places(self) -> None:
-        pool = ConcurrencyLimit("tails", most=4)
+        pool = ConcurrencyLimit("tails", total=4)
         with pool.taking(A), pool.taking(A):
             with pytest.raises(Refused, match=r"of one namespace \(max: 2\)"):
                 pool.require(A)
@@ -216,14 +216,14 @@ class TestPools:
         assert pool.taken == 0
 
     def test_a_token_for_all_namespaces_may_have_them_all(self) -> None:
-        pool = ConcurrencyLimit("tails", most=2)
+        pool = ConcurrencyLimit("tails", total=2)
         with pool.taking(ALL):
             pool.require(ALL)
             with pool.taking(ALL), pytest.raises(Refused, match=r"server max: 2"):
                 pool.require(ALL)
 
     def test_all_places_are_all(self) -> None:
-        pool = ConcurrencyLimit("tails", most=2)
+        pool = ConcurrencyLimit("tails", total=2)
         with pool.taking(A), pool.taking(B), pytest.raises(Refused, match=r"server max: 2"):
             pool.require(Tenant("c", ""))
 

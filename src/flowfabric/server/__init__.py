@@ -1,4 +1,4 @@
-"""The HTTP server: every operation for other languages, browsers, and workers without a store."""
+"""The HTTP server, which exposes every operation to other languages, browsers and remote workers."""
 
 from flowfabric.server.app import make_app
 from flowfabric.server.auth import Principal, Role, TokenEntry, Tokens, entry_for, new_token, read_tokens

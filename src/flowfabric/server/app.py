@@ -1,8 +1,8 @@
-"""The ASGI application: the access middleware in front of the routes.
+"""The ASGI application: the access middleware and the routes behind it.
 
-Deny by default: a route exists only as a row of the table, every row names its role, and a request
-without a known token goes no further, whatever its path. The web page checks its own sessions.
-Host, origin and parameters are checked here and by the row, never by a route's function.
+Access is denied by default. Every route is an entry in the route table with its required roles, and a request
+without a known token is rejected unless its route is explicitly open. The web page checks its own sessions.
+Host, origin and parameters are validated here, using the route's entry, and never by a route's function.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ from flowfabric.contracts.schema import Form
 from flowfabric.errors import Unauthorized
 from flowfabric.server.auth import ANYONE, NOBODY, Grant, wall_clock_ms
 from flowfabric.server.problems import Problem, Refused, problem_of
-from flowfabric.server.request import GRANT, SLOT, Call
+from flowfabric.server.request import GRANT, SLOT, ApiRequest
 from flowfabric.server.routes import ROUTES
 from flowfabric.server.service import Service
-from flowfabric.server.telemetry import TEMPLATE, Watch
+from flowfabric.server.telemetry import TEMPLATE, TelemetryMiddleware
 from flowfabric.server.ui import WebPage
 
 if TYPE_CHECKING:
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from flowfabric.server import routing
 
 
-SENT_BY_PAGES: Final = (
+CORS_ALLOW_HEADERS: Final = (
     "content-type",
     "flowfabric-namespace",
     "idempotency-key",
@@ -46,15 +46,15 @@ SENT_BY_PAGES: Final = (
     "tracestate",
     "x-request-id",
 )
-"""What a web page of an allowed origin may say in the head of a request."""
-SHOWN_TO_PAGES: Final = ("flowfabric-insecure", "retry-after", "x-request-id")
-"""What such a page may read in the head of an answer."""
+"""The request headers that a page from an allowed CORS origin may send."""
+CORS_EXPOSE_HEADERS: Final = ("flowfabric-insecure", "retry-after", "x-request-id")
+"""The response headers that a page from an allowed CORS origin may read."""
 POLICY_VIOLATION: Final = 1008
-"""The close code for a refused WebSocket. We have no such route, but users may add one."""
+"""The close code for a rejected WebSocket. FlowFabric has no WebSocket routes, but users may add some."""
 
 
 def make_app(service: Service) -> Starlette:
-    """The application that serves every route for this service."""
+    """Create the ASGI application that serves all routes for ``service``."""
 
     @asynccontextmanager
     async def lifespan(app: Starlette) -> AsyncIterator[None]:
@@ -67,50 +67,55 @@ def make_app(service: Service) -> Starlette:
         lifespan=lifespan,
     )
     app.router.redirect_slashes = False
-    # From the inside out.
-    app.add_middleware(Access, service=service, routes=app.routes)
+    # Middleware is added innermost first.
+    app.add_middleware(AccessMiddleware, service=service, routes=app.routes)
     if service.options.cors_origins:
         app.add_middleware(
             CORSMiddleware,
             allow_origins=service.options.cors_origins,
             allow_methods=sorted({route.method for route in ROUTES}),
-            allow_headers=[*SENT_BY_PAGES, "authorization"] if service.options.tokens else SENT_BY_PAGES,
-            expose_headers=SHOWN_TO_PAGES,
+            allow_headers=[*CORS_ALLOW_HEADERS, "authorization"]
+            if service.options.tokens
+            else CORS_ALLOW_HEADERS,
+            expose_headers=CORS_EXPOSE_HEADERS,
         )
-    app.add_middleware(Watch, service=service)
+    app.add_middleware(TelemetryMiddleware, service=service)
     return app
 
 
 class ApiRoute(Route):
-    """A row of the table as a Starlette route, named after the function that answers it."""
+    """A Starlette route for one entry of the route table, named after the entry's function."""
 
     def __init__(self, row: routing.Route, service: Service) -> None:
         path = row.path.replace("{key}", "{key:path}")  # only an idempotency key may have slashes
-        super().__init__(path, self.answer, methods=[row.method], name=row.answer.__name__)
+        super().__init__(path, self.respond, methods=[row.method], name=row.endpoint.__name__)
         self.row = row
         self._service = service
 
-    async def answer(self, request: Request) -> Response:
-        """The answer, whatever happens. What went wrong inside is in the log, not in the answer."""
-        row, principal = self.row, request.scope["principal"] or NOBODY
-        request.scope[TEMPLATE] = row.template
-        call = Call(request, row, self._service, principal)
+    async def respond(self, http: Request) -> Response:
+        """Handle a request, converting any exception to an error response.
+
+        Internal details are only logged.
+        """
+        row, principal = self.row, http.scope["principal"] or NOBODY
+        http.scope[TEMPLATE] = row.template
+        request = ApiRequest(http, row, self._service, principal)
         try:
             if row.roles:
                 principal.require(row.roles)
-            call.check_head()
+            request.check_head()
             if row.form is Form.PLAIN and row.body is None and row.path_operations is None:
-                await call.require_no_body()
-            return await row.answer(call)
-        except Exception as error:  # noqa: BLE001 - it is logged, and answered
-            return _respond(call.report(error, f"{row.method} {row.template}"))
+                await request.require_no_body()
+            return await row.endpoint(request)
+        except Exception as error:  # noqa: BLE001 - logged and returned as an error response
+            return _respond(request.report(error, f"{row.method} {row.template}"))
 
 
-class Access:
-    """Authenticates a request and hands it to its route. Until it is answered, it holds a slot of its tenant.
+class AccessMiddleware:
+    """Middleware that authenticates and dispatches each request, holding a tenant slot until it completes.
 
-    Our own routes are called from here: Starlette's router would try every route in turn for each request,
-    and wrap the one that fits twice more. It gets unknown paths, and the routes that users add.
+    FlowFabric's own routes are called directly, because Starlette's router would try every route in turn and
+    wrap the match in two more layers. That router only handles unknown paths and routes added by users.
     """
 
     def __init__(self, app: ASGIApp, service: Service, routes: list[BaseRoute]) -> None:
@@ -120,25 +125,24 @@ class Access:
         self._routes_at = lru_cache(256)(lambda path: _routes_at(routes, path))
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Answer the request, or pass it on."""
         try:
-            answer = self._app if scope["type"] == "lifespan" else self._admit(scope)
-            if scope["type"] == "websocket" and isinstance(answer, Response):
-                answer = WebSocketClose(POLICY_VIOLATION)
-            if isinstance(answer, ApiRoute):
-                answer = await answer.answer(Request(scope, receive))
-            await answer(scope, receive, send)
+            target = self._app if scope["type"] == "lifespan" else self._admit(scope)
+            if scope["type"] == "websocket" and isinstance(target, Response):
+                target = WebSocketClose(POLICY_VIOLATION)
+            if isinstance(target, ApiRoute):
+                target = await target.respond(Request(scope, receive))
+            await target(scope, receive, send)
         finally:
             if SLOT in scope:
                 scope[SLOT].release()
 
     def _admit(self, scope: Scope) -> ASGIApp:
-        """What answers a request: the web page, a refusal, one of our routes, or the router."""
+        """Return the ASGI app for a request: the web page, an error response, an API route or the router."""
         service, headers = self._service, dict(scope["headers"])
         path = service.site.route_path(scope, headers)
         is_http = scope["type"] == "http"
-        found = self._routes_at(path) if is_http else {}
-        route, fields = found.get(scope.get("method", ""), (None, {}))
+        routes_by_method = self._routes_at(path) if is_http else {}
+        route, fields = routes_by_method.get(scope.get("method", ""), (None, {}))
         row = route.row if isinstance(route, ApiRoute) else None
         try:
             if not service.tokens and (row is None or not row.is_probe):
@@ -153,24 +157,24 @@ class Access:
         except Refused as refusal:
             return _respond(refusal.problem)
 
-        if route is None and found:
-            return Response(None, 405, {"Allow": ", ".join(sorted(found))})
+        if route is None and routes_by_method:
+            return Response(None, 405, {"Allow": ", ".join(sorted(routes_by_method))})
         if not isinstance(route, ApiRoute):
             return self._app
         scope.update(route=route, endpoint=route.endpoint, path_params=fields)
         return route
 
     def _authenticate(self, scope: Scope, *, is_open: bool) -> None:
-        """Put the principal into the scope, and for a route that needs a token also the grant and a slot.
+        """Store the principal in the ASGI scope, plus the grant and a slot if the route requires a token.
 
         Raises:
-            Refused: there is no valid token, or its tenant has no free slot.
+            Refused: there is no valid token, or the token's tenant has no free slot.
         """
         tokens, entry = self._service.tokens, None
         scope["principal"] = ANYONE
         if tokens:
-            given = [value for name, value in scope["headers"] if name == b"authorization"]
-            entry = tokens.entry_of(given, wall_clock_ms())
+            authorization = [value for name, value in scope["headers"] if name == b"authorization"]
+            entry = tokens.entry_of(authorization, wall_clock_ms())
             scope["principal"] = None if entry is None else entry.principal
         if is_open:
             return
@@ -181,12 +185,12 @@ class Access:
 
 
 def _routes_at(routes: list[BaseRoute], path: str) -> dict[str, tuple[Route, dict[str, str]]]:
-    """The first route of each method that has this path, with what the path says for its fields."""
-    found: dict[str, tuple[Route, dict[str, str]]] = {}
+    """Return, for each HTTP method, the first route that matches ``path`` and its path parameters."""
+    matches: dict[str, tuple[Route, dict[str, str]]] = {}
     for route in routes:
         if isinstance(route, Route) and (fields := route.path_regex.fullmatch(path)):
-            found = dict.fromkeys(route.methods or (), (route, fields.groupdict())) | found
-    return found
+            matches = dict.fromkeys(route.methods or (), (route, fields.groupdict())) | matches
+    return matches
 
 
 def _respond(problem: Problem) -> Response:

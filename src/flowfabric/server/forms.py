@@ -1,6 +1,6 @@
-"""Forms for answers: fields from a JSON Schema, and the payload from what was typed into them.
+"""Answer forms: building form fields from a JSON Schema, and a payload from the submitted values.
 
-What cannot be converted is passed on as text, and the engine says what is wrong.
+A value that cannot be converted is passed on as text, and the engine reports the validation error.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
 WHOLE: Final = "$"
-"""The name of the only field where an answer is no object with known fields."""
+"""The name of the form's only field when the answer is not an object with known properties."""
 
 Kind = Literal["text", "integer", "number", "boolean", "choice", "json"]
 _KINDS: Final[dict[str, Kind]] = {
@@ -27,7 +27,7 @@ _KINDS: Final[dict[str, Kind]] = {
 
 
 class FormField(msgspec.Struct, frozen=True, kw_only=True):
-    """One input. Values are text, as a browser sends them; a ticked box is ``true`` or ``on``."""
+    """One input of a form. Values are strings, as browsers send them; a ticked box is ``true`` or ``on``."""
 
     name: str
     label: str
@@ -38,7 +38,7 @@ class FormField(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class _Schema(msgspec.Struct, rename={"ref": "$ref", "definitions": "$defs", "any_of": "anyOf"}):
-    """The part of JSON Schema that forms are made of."""
+    """The subset of JSON Schema that forms support."""
 
     type: str | list[str] = ""
     ref: str = ""
@@ -54,37 +54,37 @@ class _Schema(msgspec.Struct, rename={"ref": "$ref", "definitions": "$defs", "an
 class _Input(msgspec.Struct):
     field: FormField
     values: list[Any]
-    """What its options stand for."""
+    """The JSON values that correspond to the field's options."""
     is_null_if_empty: bool
 
 
 def form_fields(schema: str, *, is_approval: bool = False) -> list[FormField]:
-    """The inputs for an answer of this schema. In an approval, buttons take the place of ``approved``."""
-    return [one.field for one in _inputs(schema, is_approval=is_approval)]
+    """Return the form fields for a schema. An approval omits ``approved``, which its buttons supply."""
+    return [form_input.field for form_input in _inputs(schema, is_approval=is_approval)]
 
 
-def form_payload(schema: str, typed: Mapping[str, str], *, approved: bool | None = None) -> bytes:
-    """The JSON of a filled form. An input that was not sent, or was empty from the start, is left out.
+def form_payload(schema: str, submitted: Mapping[str, str], *, approved: bool | None = None) -> bytes:
+    """Return the JSON payload for a submitted form. Inputs that were not sent, or stayed empty, are omitted.
 
     Raises:
-        InvalidInput: an input was emptied of its default, and its type has no empty value.
+        InvalidInput: an input's default was cleared, and its type has no empty value.
     """
     values: dict[str, Any] = {}
-    for one in _inputs(schema, is_approval=approved is not None):
-        name, text = one.field.name, typed.get(one.field.name, "")
-        if one.field.kind == "boolean":
+    for form_input in _inputs(schema, is_approval=approved is not None):
+        name, text = form_input.field.name, submitted.get(form_input.field.name, "")
+        if form_input.field.kind == "boolean":
             values[name] = text in ("true", "on")
-        elif text in one.field.options:
-            values[name] = one.values[one.field.options.index(text)]
+        elif text in form_input.field.options:
+            values[name] = form_input.values[form_input.field.options.index(text)]
         elif text:
-            values[name] = text if one.field.kind in ("text", "choice") else _json_or_text(text)
-        elif one.field.default and name not in typed:
+            values[name] = text if form_input.field.kind in ("text", "choice") else _json_or_text(text)
+        elif form_input.field.default and name not in submitted:
             continue
-        elif one.is_null_if_empty:
+        elif form_input.is_null_if_empty:
             values[name] = None
-        elif one.field.default and one.field.kind == "text":
+        elif form_input.field.default and form_input.field.kind == "text":
             values[name] = ""
-        elif one.field.default:
+        elif form_input.field.default:
             raise InvalidInput(field="payload", rule=f"$.{name}: must not be empty")
     payload = values.get(WHOLE, values)
     if approved is not None and isinstance(payload, dict | None):
@@ -99,8 +99,8 @@ def _inputs(schema: str, *, is_approval: bool) -> list[_Input]:
         root = _Schema(type="" if schema or is_approval else "string")
     top = _resolved(root, root)
     if top.properties is None:
-        whole = _input(root, WHOLE, top, "Your answer", is_required=not is_approval)
-        return [_Input(whole.field, whole.values, is_null_if_empty=True)]
+        only_input = _input(root, WHOLE, top, "Your answer", is_required=not is_approval)
+        return [_Input(only_input.field, only_input.values, is_null_if_empty=True)]
     return [
         _input(
             root,
@@ -117,17 +117,17 @@ def _inputs(schema: str, *, is_approval: bool) -> list[_Input]:
 def _input(root: _Schema, name: str, schema: _Schema, label: str, *, is_required: bool) -> _Input:
     not_null = [option for option in schema.any_of if option.type != "null"]
     is_nullable = len(not_null) < len(schema.any_of)
-    wanted = _resolved(root, not_null[0] if len(not_null) == 1 else schema)
-    kind: Kind = "choice" if wanted.enum else _KINDS.get(str(wanted.type), "json")
+    resolved = _resolved(root, not_null[0] if len(not_null) == 1 else schema)
+    kind: Kind = "choice" if resolved.enum else _KINDS.get(str(resolved.type), "json")
     field = FormField(
         name=name,
         label=label,
         kind=kind,
         required=is_required and not is_nullable and kind != "boolean",
         default="" if schema.default is None else _as_text(schema.default),
-        options=tuple(map(_as_text, wanted.enum)),
+        options=tuple(map(_as_text, resolved.enum)),
     )
-    return _Input(field, wanted.enum, is_null_if_empty=is_nullable)
+    return _Input(field, resolved.enum, is_null_if_empty=is_nullable)
 
 
 def _resolved(root: _Schema, schema: _Schema) -> _Schema:

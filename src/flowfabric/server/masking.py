@@ -1,8 +1,8 @@
-"""Waitpoint tokens in what a server tells: whoever has one may answer, so those who only look see none.
+"""Masking of waitpoint tokens in responses. A token lets its holder answer, so readers must not see it.
 
-A handler may have put a token, or a link with one, into whatever it records, emits or returns. So all
-that is told is looked through, whatever route tells it. Long texts are cut where they are stored or listed,
-so the beginning of a token or link is masked like a whole one.
+A handler may put a token, or a link containing one, into anything that it records, emits or returns, so the
+outcomes of all routes are scanned. Long texts are truncated when stored or listed, so a truncated token or
+link is masked too.
 """
 
 from __future__ import annotations
@@ -18,24 +18,24 @@ if TYPE_CHECKING:
 
 R = TypeVar("R")
 
-_SIGNS: Final = re.compile(f":{MAC_PATTERN}|#{LINK_PATTERN}".encode())
+_TOKEN_LIKE: Final = re.compile(f":{MAC_PATTERN}|#{LINK_PATTERN}".encode())
 
 
 def may_hold_tokens(outcome: Any) -> bool:
-    """Whether anything in an outcome looks like a token or a link; hardly any does."""
-    return _SIGNS.search(pack(outcome, MSGPACK)) is not None
+    """Return whether an outcome contains text that looks like a token or link. Few outcomes do."""
+    return _TOKEN_LIKE.search(pack(outcome, MSGPACK)) is not None
 
 
 def without_tokens(outcome: R, kind: Any, kids: Iterable[str]) -> R:
-    """The outcome, with asterisks in the place of tokens and of what is behind the ``#`` of links.
+    """Return the outcome with waitpoint tokens, and the fragments of links, replaced by asterisks.
 
     Args:
-        outcome: what is told.
-        kind: its type.
-        kids: the ids of the keys that tokens may be signed with.
+        outcome: the outcome to mask.
+        kind: the outcome's type.
+        kids: the ids of the keys that may have signed tokens.
     """
     secret = rf"(?:{'|'.join(map(re.escape, kids))}):{MAC_PATTERN}|{LINK_PATTERN}".encode()
-    # Nothing changes its length, so what is packed stays well-formed.
-    packed = re.sub(secret, lambda found: b"*" * len(found[0]), pack(outcome, MSGPACK))
+    # The replacement has the same length, so the msgpack data stays well-formed.
+    packed = re.sub(secret, lambda match: b"*" * len(match[0]), pack(outcome, MSGPACK))
     masked: R = unpack(packed, kind, MSGPACK)
     return masked

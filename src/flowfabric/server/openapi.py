@@ -1,4 +1,4 @@
-"""The OpenAPI document, made from the table of routes and the contracts."""
+"""The OpenAPI document, generated from the route table and the contracts."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ _TEXTS: Final = {
 
 
 def openapi_document() -> dict[str, Any]:
-    """The whole document."""
+    """Return the OpenAPI document for the HTTP API."""
     public, plain = Schemas(Form.PUBLIC), Schemas(Form.PLAIN)
     paths: dict[str, dict[str, Any]] = {}
     for route in ROUTES:
@@ -67,9 +67,9 @@ def openapi_document() -> dict[str, Any]:
 
 
 def _rows_of(route: Route) -> Iterator[tuple[Route, str]]:
-    """The route with its name; or, where its path names an operation, one row for each."""
+    """Yield a route with its operation id, expanding an ``{operation}`` path into one route per command."""
     if route.path_operations is None:
-        yield route, route.answer.__name__
+        yield route, route.endpoint.__name__
         return
     for name, kind in route.path_operations().items():
         row = replace(
@@ -93,16 +93,22 @@ def _operation(route: Route, name: str, schemas: Schemas) -> Schema:
         {"name": field, "in": "path", "required": True, "schema": {"type": "string", "minLength": 1}}
         for field in in_path
     ] + [
-        {"name": key, "in": where, "required": one.required, "description": one.summary, "schema": one.schema}
-        for where, named in (("query", route.query), ("header", headers))
-        for key, one in named.items()
+        {
+            "name": key,
+            "in": location,
+            "required": parameter.required,
+            "description": parameter.summary,
+            "schema": parameter.schema,
+        }
+        for location, by_name in (("query", route.query), ("header", headers))
+        for key, parameter in by_name.items()
     ]
 
     responses = {str(status): _success(kind, schemas, forms) for status, kind in route.statuses.items()}
     problem = _content({"$ref": "#/components/schemas/Problem"}, [JSON])
     responses["default"] = {"description": "The request was rejected or failed.", "content": problem}
-    has_numbers = any(one.schema.get("type") == "integer" for one in route.query.values())
-    if route.form is Form.PUBLIC and (has_numbers or "attempt_index" in in_path):  # see calls.unreadable
+    has_numbers = any(parameter.schema.get("type") == "integer" for parameter in route.query.values())
+    if route.form is Form.PUBLIC and (has_numbers or "attempt_index" in in_path):  # see invalid_number()
         responses["400"] = responses["default"] | {"content": problem | _content({"type": "string"}, [_TEXT])}
 
     entry: Schema = {
@@ -115,18 +121,18 @@ def _operation(route: Route, name: str, schemas: Schemas) -> Schema:
         entry["security"] = [{"token": []}]
         entry["description"] = f"Needs one of the roles: {', '.join(sorted(route.roles))}."
     if route.body is not None:
-        body = _without(schemas.of(route.body), set(in_path), schemas)
+        body = _with_optional_fields(schemas.of(route.body), set(in_path), schemas)
         entry["requestBody"] = {"required": True, "content": _content(body, forms)}
     return entry
 
 
-def _without(schema: Schema, fields: set[str], schemas: Schemas) -> Schema:
-    """The schema of a body that need not repeat what the path says."""
-    named = dict(schemas.found[schema["$ref"].rpartition("/")[2]]) if "$ref" in schema else {}
-    if fields.isdisjoint(named.get("properties", ())):
+def _with_optional_fields(schema: Schema, fields: set[str], schemas: Schemas) -> Schema:
+    """Return a body schema in which the given path fields are no longer required."""
+    resolved = dict(schemas.found[schema["$ref"].rpartition("/")[2]]) if "$ref" in schema else {}
+    if fields.isdisjoint(resolved.get("properties", ())):
         return schema
-    required = [name for name in named.pop("required", ()) if name not in fields]
-    return named | {"required": required} if required else named
+    required = [name for name in resolved.pop("required", ()) if name not in fields]
+    return resolved | {"required": required} if required else resolved
 
 
 def _success(kind: Any, schemas: Schemas, forms: list[str]) -> Schema:

@@ -1,4 +1,4 @@
-"""The options of a server, as its requests see them."""
+"""The options that control how a server handles requests."""
 
 from __future__ import annotations
 
@@ -8,37 +8,43 @@ from flowfabric.server.auth import TokenEntry
 
 
 class ServerOptions(msgspec.Struct, frozen=True, kw_only=True):
-    """How a server behaves. Every option is on the page about configuration."""
+    """Options for the HTTP server. The configuration reference describes each of them."""
 
     tokens: tuple[TokenEntry, ...] = ()
-    """The accepted tokens; with none, requests need no token."""
+    """The accepted tokens. If empty, requests need no token."""
     insecure: bool = False
-    """Whether the server may be reached from other machines without tokens; every answer says so."""
+    """Whether other machines may reach the server without tokens.
+
+    If so, every response has a warning header.
+    """
     cors_origins: tuple[str, ...] = ()
-    """Web pages of these origins may call the server; none by default."""
+    """The origins whose web pages may call the server (CORS). None by default."""
     allowed_hosts: tuple[str, ...] = ()
-    """Further names under which a server without tokens answers; ``*.example.com`` and ``*`` are patterns."""
+    """Additional host names accepted by a server without tokens.
+
+    ``*.example.com`` and ``*`` are wildcards.
+    """
     public_url: str | None = None
-    """Where outsiders reach the server: one more of its names, and the path prefix of its web page."""
+    """The server's external URL, which adds an accepted host name and sets the web page's path prefix."""
     streams_max: int = 64
-    """How many stream reads and tails are served at once."""
+    """The maximum number of concurrent stream reads and tails."""
     body_timeout_ms: int = 30_000
     """How long a request's body may take to arrive."""
     live_max: int = 256
-    """How many clients may follow what happens at once."""
+    """The maximum number of concurrent live streams (server-sent events)."""
     requests_per_namespace_max: int = 256
-    """How many requests of one namespace are carried out at once."""
+    """The maximum number of concurrent active requests per namespace."""
     waits_per_namespace_max: int = 512
-    """How many requests of one namespace wait at once; those that follow what happens are among them."""
+    """The maximum number of waiting requests per namespace, including live streams."""
     waits_max: int = 750
-    """How many requests wait at once, whoever sends them, so that others find a connection."""
+    """The maximum number of waiting requests in total, so that other requests can still get a connection."""
     heartbeat_ms: int = 15_000
-    """How long such a client hears nothing at most. Proxies cut connections that are silent."""
+    """The longest silence on a live stream before a heartbeat is sent. Proxies close idle connections."""
     send_timeout_ms: int = 30_000
-    """How long such a client may take to receive a message before it is cut off."""
+    """How long a live stream's client may take to receive a message before it is disconnected."""
     hmac_grace_ms: int = 86_400_000
-    """How long a key that was rotated out still verifies tokens."""
+    """How long a rotated-out signing key still verifies waitpoint tokens."""
     access_log: bool = False
     """Whether a line is logged for each request."""
     metrics: bool = False
-    """Whether ``/metrics`` answers, to everybody."""
+    """Whether to serve ``/metrics``, which requires no token."""

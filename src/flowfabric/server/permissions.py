@@ -1,4 +1,4 @@
-"""Which roles may carry out which operation. What is not named here, only an admin may do."""
+"""The roles that may execute each operation. An operation that is not listed requires ``admin``."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ _SIGNALS: Final = frozenset({Role.SIGNAL})
 _OPERATES: Final = frozenset({Role.OPERATOR})
 
 _CREATIONS: Final = (CreateBudgetArgs, CreateQuotaPolicyArgs, CreateScheduleArgs, DeclareScheduleArgs)
-"""Commands that a process which only submits may send to confirm what exists."""
+"""Creation commands that a submit-only token may send, but only to confirm that the object already exists."""
 
 STORE_WIDE: Final = frozenset(
     {
@@ -42,7 +42,7 @@ STORE_WIDE: Final = frozenset(
         TrimRetentionArgs,
     }
 )
-"""Commands about what all namespaces share. No role gives them to a token that is bound to one."""
+"""Commands that affect all namespaces. A token bound to one namespace may never send them."""
 
 _GROUPS: Final[dict[frozenset[Role], tuple[str, ...]]] = {
     _READS: (
@@ -180,7 +180,7 @@ _GROUPS: Final[dict[frozenset[Role], tuple[str, ...]]] = {
         "declare_quota_policy",
         "declare_schedule",
     ),
-    _WORKS | _OPERATES: ("expire_execution",),  # it acts only on a deadline that has passed
+    _WORKS | _OPERATES: ("expire_execution",),  # harmless: it has no effect before the deadline
     _SIGNALS: ("answer_question", "buffer_signal", "deliver_signal", "send_signal"),
     _READS | _SIGNALS: ("find_run", "list_questions"),
     _OPERATES: (
@@ -247,16 +247,16 @@ NEEDED: Final[dict[str, frozenset[Role]]] = {
 
 
 def roles_for(operation: str) -> frozenset[Role]:
-    """The roles of which one is needed for an operation."""
+    """Return the roles that may execute an operation. Any one of them is sufficient."""
     return NEEDED.get(operation, frozenset({Role.ADMIN}))
 
 
 def as_principal(principal: Principal, command: C) -> C:
-    """The command as this principal may have it carried out: only operators speak for other people.
+    """Return the command restricted to the principal's rights. Only operators may act for other people.
 
     Raises:
-        Unauthorized: it answers for somebody else, or asks for their inbox without the role ``read``;
-            or it concerns all namespaces, and the principal is bound to one.
+        Unauthorized: the command answers for another person, lists another person's inbox without the role
+            ``read``, or affects all namespaces while the principal is bound to one.
     """
     if principal.namespace is not None and type(command) in STORE_WIDE:
         raise Unauthorized(
@@ -273,7 +273,7 @@ def as_principal(principal: Principal, command: C) -> C:
 
 
 def _confirming_only(command: C) -> C:
-    """A creation or a declaration that changes nothing; any other command as it is."""
+    """Set ``existing_only`` on a creation or declaration command. Return other commands unchanged."""
     if isinstance(command, DeclareBudgetArgs):
         return replace(command, budget=_confirming_only(command.budget))
     if isinstance(command, DeclareQuotaPolicyArgs):
@@ -281,8 +281,8 @@ def _confirming_only(command: C) -> C:
     return replace(command, existing_only=True) if isinstance(command, _CREATIONS) else command
 
 
-def _own_name(principal: Principal, named: str | None) -> str:
-    if named and named != principal.name:
+def _own_name(principal: Principal, requested_name: str | None) -> str:
+    if requested_name and requested_name != principal.name:
         raise Unauthorized(
             f"This token may act only as {principal.name!r}. Acting as others needs the role operator."
         )

@@ -1,12 +1,11 @@
-"""Errors as HTTP answers: one table from wire codes to statuses, and one envelope.
+"""HTTP error responses: the mapping from error codes to statuses, and the JSON error envelope.
 
-The envelope always has ``error``, the code with its detail; where a class of errors says so, it has
-``kind`` and ``retryable``. ``code``, ``message`` and ``details`` let a client of ours raise the very
-error that was raised here.
+The envelope always has ``error``, which holds the code and its detail. Some classes of error add ``kind``
+and ``retryable``. ``code``, ``message`` and ``details`` let the Python client re-raise the original error.
 
-- Refused, contended, limited and failed never share a status with one another.
-- What a store says about itself never reaches a client: a fault of the server has its code and a
-  sentence of ours.
+- Refusals, contention, exceeded limits and faults are reported distinctly from each other.
+- A store's own error text never reaches a client. A server fault is reported with its code and default
+  message only.
 """
 
 from __future__ import annotations
@@ -41,9 +40,9 @@ OWN_KINDS: Final = frozenset(
         "waitpoint_already_exists",
     }
 )
-"""Refusals whose code is their kind."""
+"""Error codes that are also used as the response's ``kind``."""
 SATISFIED: Final = ("already_satisfied", "stream_already_closed", "lease_expired", "lease_revoked")
-"""State refusals that clients know by one word: what was asked for is so, or over, already."""
+"""Error codes reported with the kind ``already_satisfied``: the requested state holds, or has ended."""
 CONTENDED: Final = (
     "execution_not_active",
     "execution_not_eligible",
@@ -52,81 +51,82 @@ CONTENDED: Final = (
     "no_active_lease",
     "waitpoint_not_found",
 )
-"""Refusals that are answered as contention: another caller was faster, and may be again."""
+"""Error codes reported as retryable contention, because another caller won a race."""
 INPUT_LIMITS: Final = ("signal_limit_exceeded", "flow_too_large")
-"""Caps that a request breaks by what it asks for; waiting does not help."""
+"""Limit errors caused by the request's own content. Retrying later does not help."""
 STORE_KINDS: Final = {"store_timeout": "timeout", "store_corrupt": "protocol"}
 RETRY_AFTER_S: Final = 1
-FAULTS: Final = 500
-"""Statuses from here on are faults of the server. What they tell is in its log, not in the answer."""
+FAULT_STATUS_MIN: Final = 500
+"""The lowest status that means a server fault. A fault's details are logged, not sent to the client."""
 
 
 class Problem(msgspec.Struct, frozen=True):
-    """What a failed request is answered with."""
+    """The status and body of an error response."""
 
     status: int
     body: dict[str, Any]
     is_plain: bool = False
-    """Whether the answer is the bare sentence instead of the envelope."""
+    """Whether to send only the ``error`` text, as plain text, instead of the JSON envelope."""
 
     @property
     def is_fault(self) -> bool:
-        """Whether it is the server's fault and not the client's."""
-        return self.status >= FAULTS
+        """Whether this is a server error (5xx) rather than a client error."""
+        return self.status >= FAULT_STATUS_MIN
 
     @property
     def headers(self) -> dict[str, str]:
-        """When to come back, where that helps."""
+        """The ``Retry-After`` header for a 429 or 503 response, and no headers otherwise."""
         return {"Retry-After": str(RETRY_AFTER_S)} if self.status in (429, 503) else {}
 
     @property
     def media_type(self) -> str:
-        """The form of what ``encode`` returns."""
+        """The content type of the encoded body."""
         return "text/plain; charset=utf-8" if self.is_plain else "application/json"
 
     def encode(self) -> bytes:
-        """The envelope as JSON, or the sentence alone."""
+        """Return the body: the JSON envelope, or only the error text if ``is_plain`` is set."""
         return str(self.body["error"]).encode() if self.is_plain else msgspec.json.encode(self.body)
 
 
 def problem_of(error: errors.FlowFabricError) -> Problem:
-    """The answer to a request that ended with this error."""
+    """Return the error response for a FlowFabric error."""
     if isinstance(error, errors.StoreReplaced):
-        # This process ends for that, and its successor has the new store: clients have to wait for it.
+        # This process exits, and its replacement will open the new store, so clients should wait and retry.
         error = errors.StoreUnreachable()
-    status, kind, retryable = _class_of(error)
+    status, kind, retryable = _classify(error)
     body: dict[str, Any] = {"error": _headline(error)}
     if kind is not None:
         body["kind"] = kind
     if retryable is not None:
         body["retryable"] = retryable
-    details = error.details if status < FAULTS else {}
-    message = error.message if status < FAULTS else error.default_message
+    details = error.details if status < FAULT_STATUS_MIN else {}
+    message = error.message if status < FAULT_STATUS_MIN else error.default_message
     code = error.code
     if isinstance(error, errors.StoreUnreachable) and code != errors.StoreUnreachable.code:
-        # Clients that do not know the narrower word must learn all the same that asking again may help.
+        # Send the generic code, so that clients that lack the specific one still see a retryable error.
         body["fault"], code = code, errors.StoreUnreachable.code
     return Problem(status, {**body, "code": code, "message": message, "details": details})
 
 
-def report(error: Exception, what: str, *, log_known: bool = True) -> Problem:
-    """The answer to ``what``, which has raised this. A fault of the server goes to its log in full.
+def report(error: Exception, action: str, *, log_known: bool = True) -> Problem:
+    """Return the error response for an exception raised by ``action``, and log server faults in full.
 
-    Batches log only what is unexpected: a store that is away would give a line for each of their commands.
+    Batch routes pass ``log_known=False`` to log only unexpected errors: otherwise an unreachable store would
+    produce one log line per command.
     """
     if isinstance(error, Refused):
         return error.problem
     if not isinstance(error, errors.FlowFabricError):
-        log.error("%s failed unexpectedly", what, exc_info=error)
+        log.error("%s failed unexpectedly", action, exc_info=error)
         return Problem(500, {"error": "internal error", "retryable": False})
     problem = problem_of(error)
     if log_known and problem.is_fault:
-        log.warning("%s failed: %s", what, error)
+        log.warning("%s failed: %s", action, error)
     return problem
 
 
-def _class_of(error: errors.FlowFabricError) -> tuple[int, str | None, bool | None]:
-    """The status, the kind and whether to try again, by the first row that fits."""
+def _classify(error: errors.FlowFabricError) -> tuple[int, str | None, bool | None]:
+    """Return an error's status, kind and retryable flag, from the first matching row."""
     code = error.code
     rows = (
         (code in OWN_KINDS, 409, code, False),
@@ -147,7 +147,7 @@ def _class_of(error: errors.FlowFabricError) -> tuple[int, str | None, bool | No
 
 
 def _headline(error: errors.FlowFabricError) -> str:
-    """The code, followed by what was wrong where the code alone does not say it."""
+    """Return the envelope's ``error`` text: the code, plus details if the code alone is not enough."""
     if isinstance(error, errors.NotFound):
         return f"not found: {error.code.removesuffix('_not_found').replace('_', ' ')}"
     if isinstance(error, errors.InvalidInput) and error.rule:
@@ -156,18 +156,18 @@ def _headline(error: errors.FlowFabricError) -> str:
 
 
 class Refused(Exception):
-    """A request that ends here, with the answer it gets."""
+    """An exception that ends a request with the given error response."""
 
     def __init__(self, problem: Problem) -> None:
         super().__init__(problem.body["error"])
         self.problem = problem
 
 
-def refused(status: int, error: str, **more: Any) -> Refused:
-    """A refusal that stands for no error of the engine."""
-    return Refused(Problem(status, {"error": error, **more}))
+def refused(status: int, error: str, **fields: Any) -> Refused:
+    """Return a ``Refused`` for an HTTP-level error that has no corresponding engine error."""
+    return Refused(Problem(status, {"error": error, **fields}))
 
 
 def access_ended() -> Refused:
-    """The refusal of a request whose token ended while it was open."""
+    """Return the 401 error for a request whose token became invalid while it was in progress."""
     return refused(401, "the token has expired, or was removed or changed; send the request with a valid one")

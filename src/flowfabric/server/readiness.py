@@ -1,4 +1,4 @@
-"""The readiness check for writes: a store can answer reads and still take no commit."""
+"""The readiness check for writes, needed because a store can serve reads while its commits fail."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ if TYPE_CHECKING:
 log = logging.getLogger("flowfabric.server")
 
 FRESH_S: Final = 2.0
-"""How long a commit counts as proof."""
+"""How long a successful commit counts as proof that the store is writable."""
 PATIENCE_S: Final = 1.5
-"""How long a probe waits for the test commit, which goes on for the next probe."""
+"""How long a probe waits for the test commit. A slower commit keeps running for the next probe."""
 FULL_S: Final = 10.0
-"""How long a full store counts as full without another refusal. An empty commit may still fit into it."""
+"""How long the store counts as full after a ``StoreFull`` error, since an empty commit may still succeed."""
 
 
 class CommitCheck:
-    """Knows whether commits get through. Only an idle server writes to find out, and then an empty commit."""
+    """Tracks whether commits succeed. An idle server tests this with an empty commit."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
@@ -33,7 +33,7 @@ class CommitCheck:
         self._is_failing = False
 
     async def passes(self) -> bool:
-        """Whether a commit got through a moment ago, or does now."""
+        """Return whether a commit succeeded recently, making a test commit if necessary."""
         if self._committed not in self._engine.commit_listeners:
             self._engine.commit_listeners.append(self._committed)
         if monotonic() < self._full_until:
@@ -45,7 +45,7 @@ class CommitCheck:
         return monotonic() < self._proven_until
 
     def note_failure(self, error: Exception) -> None:
-        """Discard the proof if a request has failed because of the store."""
+        """Forget the last successful commit if a request failed with a store error."""
         if isinstance(error, errors.StoreError):
             self._proven_until = 0.0
         if isinstance(error, errors.StoreFull):

@@ -1,7 +1,7 @@
-"""One request on its way: who asks, what the body says, and the answer in the right form.
+"""``ApiRequest``: the caller's identity, the parsing of the request and the encoding of the response.
 
-The order of checks is always the same: host and origin, the token, the role, the namespace, the parameters,
-the size of the body, its syntax, its types; only then the engine sees a command.
+Checks always run in this order: host and origin, token, role, namespace, parameters, body size, body syntax
+and body types. A command reaches the engine only after all of them pass.
 """
 
 from __future__ import annotations
@@ -54,9 +54,9 @@ R = TypeVar("R")
 JSON: Final = "application/json"
 REQUEST_ID: Final = b"idempotency-key"
 NAMESPACE: Final = b"flowfabric-namespace"
-KNOW_TOKENS: Final = frozenset({Role.WORKER, Role.OPERATOR})
-"""Who may see waitpoint tokens: those who make them, and those who may answer without any."""
-HANDED_OVER: Final = (
+TOKEN_VIEWER_ROLES: Final = frozenset({Role.WORKER, Role.OPERATOR})
+"""The roles that may see waitpoint tokens: workers create them, and operators can answer without them."""
+SUBMITTER_READS: Final = (
     ReadRunArgs,
     GetExecutionResultArgs,
     ReadFramesArgs,
@@ -64,94 +64,94 @@ HANDED_OVER: Final = (
     ReadSummaryArgs,
     ReadNotesArgs,
 )
-"""What tells a submitter what a handler has for them: that may be the link which they shall pass on."""
+"""Reads in which submitters also see waitpoint tokens, since a handler may give them a link to forward."""
 SLOT: Final = "flowfabric.slot"
-"""Where the access middleware leaves the slot of a request, in its scope."""
+"""The ASGI scope key under which the access middleware stores the request's slot."""
 GRANT: Final = "flowfabric.grant"
-"""Where it leaves the token that the request was admitted with."""
+"""The ASGI scope key under which the access middleware stores the request's ``Grant``."""
 BODY_ARRIVED: Final = "flowfabric.body_arrived"
-"""In the scope once the whole body is in memory, so that reading it needs no timer."""
+"""The ASGI scope key that is set once the whole body is in memory, so that reading needs no timeout."""
 NO_STORE: Final = {"Cache-Control": "no-store"}
 TOLERATED_MEMBERS: Final = ("now", "attempt_index")
-"""Clients add their clock and their lease's attempt to every command, also to those that need neither."""
+"""Members accepted in any command, because clients add their clock and attempt index to every command."""
 _REQUEST_ID: Final = re.compile(r"[ -~]{0,256}")
 
 
-def unreadable(what: str, route: Route) -> Refused:
-    """A refusal of a number in the query or the path that is none.
+def invalid_number(message: str, route: Route) -> Refused:
+    """Return the 400 error for a malformed number in the query or the path.
 
-    Clients of other makes expect a bare sentence for it from the routes that they know.
+    Public-form routes send this error as plain text, which third-party clients expect.
     """
-    return Refused(Problem(400, {"error": what}, is_plain=route.form is Form.PUBLIC))
+    return Refused(Problem(400, {"error": message}, is_plain=route.form is Form.PUBLIC))
 
 
-class Call:
-    """A request that has passed the access middleware, as the function of its route sees it."""
+class ApiRequest:
+    """An API request that has passed the access middleware. Every route function receives one."""
 
-    def __init__(self, request: Request, route: Route, service: Service, principal: Principal) -> None:
-        self.request = request
+    def __init__(self, http: Request, route: Route, service: Service, principal: Principal) -> None:
+        self.http = http
         self.route = route
         self.service = service
         self.principal = principal
         self._document: dict[str, Any] | None = None
-        self.headers: dict[bytes, bytes] = dict(reversed(list(request.scope["headers"])))
+        self.headers: dict[bytes, bytes] = dict(reversed(list(http.scope["headers"])))
         self.request_id = self.headers.get(REQUEST_ID, b"").decode("latin-1") or None
-        """The id under which the request may be sent again."""
+        """The ``Idempotency-Key`` header, which makes the request safe to retry."""
         self.content_type = (
             self.headers.get(b"content-type", b"").partition(b";")[0].strip().lower().decode("latin-1")
         )
-        named = self.headers.get(NAMESPACE)
-        self._namespace_named = None if named is None else named.decode("latin-1")
+        namespace_header = self.headers.get(NAMESPACE)
+        self._requested_namespace = None if namespace_header is None else namespace_header.decode("latin-1")
 
     @property
     def engine(self) -> Engine:
-        """The engine behind the server."""
         return self.service.engine
 
     @property
     def namespace(self) -> str | None:
-        """The only namespace the request may see: the token's, or the one it names itself.
+        """The namespace that the request is confined to: the token's, or else the requested one, if any.
 
         Raises:
-            Unauthorized: it names another one than the token's.
+            Unauthorized: the requested namespace differs from the token's.
         """
-        bound, named = self.principal.namespace, self._namespace_named
-        if bound is not None and named not in (None, bound):
+        bound, requested = self.principal.namespace, self._requested_namespace
+        if bound is not None and requested not in (None, bound):
             raise errors.Unauthorized(f"This token is for the namespace {bound!r} only.")
-        return bound if named is None else named
+        return bound if requested is None else requested
 
     @property
     def own_namespace(self) -> str:
-        """The namespace of what the request creates or finds by name."""
+        """The namespace in which the request creates objects or looks them up by name."""
         return self.namespace or DEFAULT_NAMESPACE
 
     @property
     def slot(self) -> Slot:
-        """What this request takes of the server. Requests to routes that are open to everybody have none."""
-        slot: Slot = self.request.scope[SLOT]
+        """The concurrency slot that this request holds. Requests to open routes hold none."""
+        slot: Slot = self.http.scope[SLOT]
         return slot
 
     @property
     def grant(self) -> Grant | None:
-        """The token that the request was admitted with; None if it needed none."""
-        grant: Grant | None = self.request.scope.get(GRANT)
+        """The grant that admitted the request, or None if no token was required."""
+        grant: Grant | None = self.http.scope.get(GRANT)
         return grant
 
     @property
     def prefix(self) -> str:
         """The URL-encoded path prefix of a proxy or a mount."""
-        return quote(self.request.scope.get("root_path", "").rstrip("/"))
+        return quote(self.http.scope.get("root_path", "").rstrip("/"))
 
-    def report(self, error: Exception, what: str, *, log_known: bool = True) -> Problem:
-        """Return the answer to an error, which the log and the readiness check learn of."""
+    def report(self, error: Exception, action: str, *, log_known: bool = True) -> Problem:
+        """Convert an error to a ``Problem``, log it if needed, and pass it to the readiness check."""
         self.service.commits.note_failure(error)
-        return report(error, what, log_known=log_known)
+        return report(error, action, log_known=log_known)
 
     async def wait_for(self, work: Coroutine[Any, Any, R]) -> R:
-        """Await a coroutine that may wait long, unless the server stops or the token ends first.
+        """Await a long-running coroutine, aborting it if the server stops or the token becomes invalid.
 
         Raises:
-            Refused: too many of the tenant's requests wait, the server is stopping, or the token has ended.
+            Refused: the tenant has too many waiting requests, the server is stopping, or the token is no
+                longer valid.
         """
         try:
             self.slot.wait()
@@ -161,36 +161,38 @@ class Call:
         return await self.service.until_closing(work, self.grant)
 
     async def execute(self, command: Command[R]) -> R:
-        """Carry out a command for whoever asks, within the bounds of their token."""
-        outcome = await self.execute_unseen(as_principal(self.principal, command))
-        return outcome if self.principal.may(KNOW_TOKENS) else await self.masked(command, outcome)
+        """Execute a command with the caller's rights, masking tokens that the caller may not see."""
+        outcome = await self.execute_internal(as_principal(self.principal, command))
+        return outcome if self.principal.may(TOKEN_VIEWER_ROLES) else await self.masked(command, outcome)
 
-    def execute_unseen(self, command: Command[R]) -> Awaitable[R]:
-        """The same, for an outcome that is not told to whoever asks."""
+    def execute_internal(self, command: Command[R]) -> Awaitable[R]:
+        """Execute a command without restricting or masking it. The outcome must not be sent to the caller."""
         return self.service.engine.execute(
             command, request_id=self.request_id, namespace=self.namespace, actor=self.principal.name
         )
 
     async def masked(self, command: Command[R], outcome: R) -> R:
-        """An outcome as whoever asks may see it: without waitpoint tokens, unless they may use them."""
-        knows = KNOW_TOKENS | {Role.SUBMIT} if type(command) in HANDED_OVER else KNOW_TOKENS
-        if self.principal.may(knows) or not may_hold_tokens(outcome):
+        """Return the outcome with waitpoint tokens masked, unless the caller's roles may see them."""
+        viewers = (
+            TOKEN_VIEWER_ROLES | {Role.SUBMIT} if type(command) in SUBMITTER_READS else TOKEN_VIEWER_ROLES
+        )
+        if self.principal.may(viewers) or not may_hold_tokens(outcome):
             return outcome
         keys = await self.engine.execute(ListWaitpointHmacKidsArgs())
         kids = [key.kid for key in keys.verifying] + ([keys.current_kid] if keys.current_kid else [])
         return without_tokens(outcome, result_type_of(type(command)), kids) if kids else outcome
 
-    # What the request says
+    # Reading the request
 
     def path(self, name: str) -> str:
-        """A part of the path, decoded."""
-        return str(self.request.path_params[name])
+        """Return a decoded path parameter."""
+        return str(self.http.path_params[name])
 
     def path_id(self, name: str) -> str:
-        """An id in the path, in its canonical form: that of an execution, or a uuid.
+        """Return a path parameter as a canonical execution id or UUID.
 
         Raises:
-            Refused: it is no such id.
+            Refused: the parameter is not a valid id.
         """
         try:
             return (parse_any_execution_id if name == "execution_id" else parse_uuid)(self.path(name))
@@ -199,36 +201,36 @@ class Call:
             raise refused(400, f"{label}: {error.rule}") from error
 
     def query(self, name: str) -> str | None:
-        """A query parameter; None when it is absent or empty."""
-        return self.request.query_params.get(name) or None
+        """Return a query parameter, or None if it is absent or empty."""
+        return self.http.query_params.get(name) or None
 
-    def query_number(self, name: str, default: int | None = None, most: int = U64_MAX) -> int:
-        """A query parameter that has to be a whole number, and at most ``most``.
+    def query_number(self, name: str, default: int | None = None, maximum: int = U64_MAX) -> int:
+        """Return a query parameter as a non-negative integer of at most ``maximum``.
 
         Raises:
-            Refused: it is missing, no number, or larger.
+            Refused: the parameter is malformed, too large, or missing without a default.
         """
-        text = self.request.query_params.get(name)
+        text = self.http.query_params.get(name)
         if text is None and default is not None:
             return default
-        if text is None or whole(text, most) is None:
-            raise unreadable(f"invalid query: {name} must be a whole number up to {most}", self.route)
+        if text is None or parse_unsigned(text, maximum) is None:
+            raise invalid_number(f"invalid query: {name} must be a whole number up to {maximum}", self.route)
         return int(text)
 
     def check_head(self) -> None:
-        """Check what every request may say, before anything is read of its body.
+        """Validate the headers and the query string before any of the body is read.
 
         Raises:
-            InvalidInput: the request id cannot be kept.
-            Unauthorized: it names another namespace than the token's.
-            Refused: a parameter is unknown or repeated, or the body is too long.
+            InvalidInput: the ``Idempotency-Key`` header is malformed.
+            Unauthorized: the requested namespace differs from the token's.
+            Refused: a parameter is unknown or repeated, or ``Content-Length`` exceeds the route's limit.
         """
-        scope = self.request.scope
+        scope = self.http.scope
         if self.request_id and not _REQUEST_ID.fullmatch(self.request_id):
             raise errors.InvalidInput(field="Idempotency-Key", rule="up to 256 printable ASCII characters")
         if len(self.headers) < len(scope["headers"]):
             check_headers(scope["headers"])
-        _ = self.namespace  # also on routes that never ask for it
+        _ = self.namespace  # rejects a foreign namespace even if the route never reads it
         if scope["query_string"]:
             check_query(self.route, scope["query_string"])
         length, limit = self.headers.get(b"content-length", b"0"), self.route.body_bytes_max
@@ -236,22 +238,19 @@ class Call:
             raise self._too_large()
 
     async def require_no_body(self) -> None:
-        """Refuse a body on a route that takes none; an empty object counts as none.
-
-        Raises:
-            Refused: there is one.
-        """
+        """Raise ``Refused`` if the request has a body. An empty JSON object or ``null`` counts as no body."""
         if self.headers.get(b"content-length", b"0") == b"0" and b"transfer-encoding" not in self.headers:
             return
         if not self.route.body_bytes_max or (await self.raw_body()).strip() not in (b"", b"{}", b"null"):
-            takes = ", ".join(sorted(self.route.query)) or "nothing"
-            raise refused(400, f"this route takes no body; in its query it takes {takes}")
+            parameters = ", ".join(sorted(self.route.query)) or "nothing"
+            raise refused(400, f"this route takes no body; in its query it takes {parameters}")
 
     async def body(self) -> bytes:
-        """The body, which is never read beyond the route's limit.
+        """Return the body, never reading past the route's size limit.
 
         Raises:
-            Refused: it is too long, too slow, or JSON that others may read differently.
+            Refused: the body is too large, arrives too slowly, or is JSON that other parsers may read
+                differently.
         """
         data = await self.raw_body()
         if self.content_type == JSON:
@@ -259,12 +258,13 @@ class Call:
         return data
 
     async def raw_body(self) -> bytes:
-        """The body, whatever it holds.
+        """Return the body without validating its content.
 
         Raises:
-            Refused: it is too long or too slow, or the token has ended while it arrived.
+            Refused: the body is too large or arrives too slowly, or the token became invalid while it
+                arrived.
         """
-        if BODY_ARRIVED in self.request.scope:
+        if BODY_ARRIVED in self.http.scope:
             return await self._receive_body()
         try:
             async with asyncio.timeout(self.service.options.body_timeout_ms / 1_000):
@@ -277,7 +277,7 @@ class Call:
 
     async def _receive_body(self) -> bytes:
         parts, size = [], 0
-        while (message := await self.request.receive())["type"] == "http.request":
+        while (message := await self.http.receive())["type"] == "http.request":
             parts.append(message.get("body", b""))
             size += len(parts[-1])
             if size > self.route.body_bytes_max:
@@ -291,13 +291,13 @@ class Call:
         return refused(413, "payload_too_large", limit_bytes=limit, route=path)
 
     async def json(self, *, has_payload: bool = False) -> dict[str, Any]:
-        """The body as a JSON object. It is read once, however often it is asked for.
+        """Return the body as a JSON object. The result is cached.
 
         Args:
-            has_payload: whether a payload that is an array of numbers may be given as bytes.
+            has_payload: whether a payload sent as an array of numbers may be returned as ``bytes``.
 
         Raises:
-            Refused: it is no JSON, or no object.
+            Refused: the body is not a JSON object.
         """
         if self._document is not None:
             return self._document
@@ -306,20 +306,20 @@ class Call:
         data = await self.raw_body()
         data, payload = _split_payload(data) if has_payload else (data, {})
         try:
-            found = msgspec.json.decode(data)
+            decoded = msgspec.json.decode(data)
         except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
             raise refused(400, "invalid JSON: Bad Request", detail=str(error)) from error
-        _require_unambiguous(data, found)
-        if not isinstance(found, dict):
+        _require_unambiguous(data, decoded)
+        if not isinstance(decoded, dict):
             raise _unprocessable("the body must be an object")
-        self._document = found | payload
+        self._document = decoded | payload
         return self._document
 
     async def document(self, kind: type[T]) -> T:
-        """What a body in plain JSON describes.
+        """Decode a plain JSON body as ``kind``.
 
         Raises:
-            Refused, InvalidInput: it is no JSON, or describes something else.
+            Refused, InvalidInput: the body is not JSON or does not match ``kind``.
         """
         if self.content_type != JSON:
             raise refused(415, f"send Content-Type: {JSON}")
@@ -328,87 +328,91 @@ class Call:
     def unpacked(
         self, data: bytes | msgspec.Raw, kind: type[T], form: str, permit: Callable[[T], T] | None = None
     ) -> T:
-        """The value that a body, or a part of one, describes in plain JSON or in msgpack.
+        """Decode a body, or part of a body, from plain JSON or msgpack as ``kind``.
 
-        Only msgpack may have unknown members: our client sends every field of its own release in it.
-        ``permit`` refuses or adjusts the value before its members are judged.
+        Only msgpack may contain unknown members, because the Python client sends every field that its release
+        has.
+        ``permit`` may reject or adjust the value, and runs before the check for unknown members.
 
         Raises:
-            Refused, InvalidInput: it describes something else, or has a repeated or an unknown member.
+            Refused, InvalidInput: the data does not match ``kind``, or has a repeated or unknown member.
         """
         decoded = None
         if form == JSON:
             decoded = _decoded(data := bytes(data))
             _require_unambiguous(data, decoded)
-        found: T = unpack(data, kind, form)
+        value: T = unpack(data, kind, form)
         if permit is not None:
-            found = permit(found)
+            value = permit(value)
         if decoded is not None:
-            self._require_known(decoded, found)
-        return found
+            self._require_known(decoded, value)
+        return value
 
     def _require_known(self, decoded: Any, value: Any) -> None:
         if self.route.form is Form.PUBLIC or self.route.ignores_members or not isinstance(decoded, dict):
             return
-        given = {name: part for name, part in decoded.items() if name not in TOLERATED_MEMBERS}
-        if (path := unknown_member(given, value)) is not None:
+        members = {name: part for name, part in decoded.items() if name not in TOLERATED_MEMBERS}
+        if (path := unknown_member(members, value)) is not None:
             raise errors.InvalidInput(field=path[:128], rule="a known field; see /openapi.json")
 
     async def command(self, kind: type[T], **fields: Any) -> T:
-        """The command that the body describes; ``fields`` come from the path or from us.
+        """Decode the body as a command, adding ``fields``, which come from the path or from the server.
 
         Raises:
-            Refused: the body has another id than the path, or does not describe such a command.
+            Refused: the body contradicts one of ``fields``, or is not a valid command.
         """
         body = await self.json(has_payload=True)
         for name, value in fields.items():
-            given = body.get(name, value)
-            # 0 is not false, and the case of an id's hexadecimal digits does not count.
-            if type(given) is not type(value) or (
-                given.lower() != value.lower() if isinstance(value, str) else given != value
+            in_body = body.get(name, value)
+            # Compare types so that 0 differs from false. Ignore the case of an id's hexadecimal digits.
+            if type(in_body) is not type(value) or (
+                in_body.lower() != value.lower() if isinstance(value, str) else in_body != value
             ):
                 raise refused(400, f"path {name} does not match body {name}")
         command = read_as(kind, body | fields)
         self._require_known(body, command)
         return command
 
-    # What the answer says
+    # Building the response
 
     async def relay(self, created: type | None = None, **fields: Any) -> Response:
-        """Carry out the command of the body and the path's ids. An outcome of type ``created`` is a 201."""
-        for name in self.request.path_params:
+        """Execute the command in the body, with the path's ids.
+
+        An outcome of type ``created`` gives a 201.
+        """
+        for name in self.http.path_params:
             fields[name] = self.path_id(name)
         outcome = await self.execute(await self.command(self.route.body, **fields))
-        return self.answer(outcome, 201 if type(outcome) is created else 200)
+        return self.respond(outcome, 201 if type(outcome) is created else 200)
 
-    def answer(self, value: Any, status: int = 200, headers: dict[str, str] | None = None) -> Response:
-        """A JSON answer in the form of the route."""
+    def respond(self, value: Any, status: int = 200, headers: dict[str, str] | None = None) -> Response:
+        """Return a JSON response in the route's format."""
         content = msgspec.json.encode(to_wire(value) if self.route.form is Form.PUBLIC else value)
         return Response(content, status, headers, JSON)
 
 
 _DIGITS_MAX: Final = 18
 _INTEGER_DIGITS_MAX: Final = 308
-"""What a floating-point number can hold, which is all that many readers of JSON have."""
+"""The most digits that fit in a double, which is the only number type of many JSON parsers."""
 _DIGITS_AS_ZEROS: Final = bytes.maketrans(b"123456789", b"000000000")
 _PAYLOAD_NAME: Final = re.compile(rb'payload": ?(?=\[)')
 _decode_numbers: Final = msgspec.json.Decoder(list[int]).decode
 
 
 def _split_payload(data: bytes) -> tuple[bytes, dict[str, bytes]]:
-    """Take an array of bytes out of a JSON object, so that what is most of the body is parsed only once.
+    """Extract the payload's byte array from a JSON object, so that the bulk of the body is parsed only once.
 
-    Whatever is no such array, or no member of the outermost object, stays where it is.
+    The data is returned unchanged unless the payload is an array of bytes in the outermost object.
 
     >>> _split_payload(b'{"payload": [104, 105], "n": 1}')
     (b'{"payload": [], "n": 1}', {'payload': b'hi'})
     """
-    found = _PAYLOAD_NAME.search(data)
-    if found is None:
+    match = _PAYLOAD_NAME.search(data)
+    if match is None:
         return data, {}
-    start, end = found.end(), data.find(b"]", found.end()) + 1
+    start, end = match.end(), data.find(b"]", match.end()) + 1
     try:
-        *_, name = msgspec.json.decode(data[:start] + b"[]}")  # fails if it is nested
+        *_, name = msgspec.json.decode(data[:start] + b"[]}")  # fails if the payload is nested
         payload = bytes(bytearray(_decode_numbers(memoryview(data)[start:end])))
     except (ValueError, msgspec.DecodeError, RecursionError):
         return data, {}
@@ -416,7 +420,7 @@ def _split_payload(data: bytes) -> tuple[bytes, dict[str, bytes]]:
 
 
 def _decoded(data: bytes) -> Any:
-    """The value of JSON; None if it is no JSON, which whoever reads it as a type reports."""
+    """Decode JSON, returning None if it is malformed. The typed decoder reports that error later."""
     try:
         return msgspec.json.decode(data)
     except (msgspec.DecodeError, UnicodeError, RecursionError):
@@ -424,9 +428,9 @@ def _decoded(data: bytes) -> Any:
 
 
 def _require_unambiguous(data: bytes, decoded: Any) -> None:
-    """Refuse JSON that others may read differently than we do."""
+    """Reject JSON that other parsers may read differently: huge integers and repeated member names."""
     if b"0" * (_INTEGER_DIGITS_MAX + 1) in data.translate(_DIGITS_AS_ZEROS):
-        with suppress(ValueError, RecursionError):  # whoever decodes it says what is wrong
+        with suppress(ValueError, RecursionError):  # the real decoder reports malformed JSON
             _NUMBERS.decode(data.decode())
     if (name := repeated_member(data, decoded)) is not None:
         raise refused(400, "invalid JSON: Bad Request", detail=f"the name {name[:64]!r} appears twice")
@@ -441,27 +445,27 @@ def _bounded_integer(digits: str) -> None:
 _NUMBERS: Final = json.JSONDecoder(parse_int=_bounded_integer)
 
 
-def whole(text: str, most: int) -> int | None:
-    """The whole number that is written as digits; None if it is none, or larger than ``most``."""
-    if not (text.isascii() and text.isdigit()) or len(text) > len(str(most)) or int(text) > most:
+def parse_unsigned(text: str, maximum: int) -> int | None:
+    """Parse a non-negative decimal integer. Return None if it is malformed or exceeds ``maximum``."""
+    if not (text.isascii() and text.isdigit()) or len(text) > len(str(maximum)) or int(text) > maximum:
         return None
     return int(text)
 
 
 def read_as(kind: type[T], raw: dict[str, Any]) -> T:
-    """The value of a contract's type that decoded JSON describes.
+    """Convert decoded public-form JSON to a contract type.
 
     Raises:
-        Refused: it does not describe one; the field is named.
-        InvalidPolicyJson, InvalidCapabilities: its policy cannot be honoured.
+        Refused: the JSON does not match the type. The message names the field.
+        InvalidPolicyJson, InvalidCapabilities: the execution policy in the JSON cannot be honoured.
     """
     try:
-        found: T = from_wire(raw, kind)
+        value: T = from_wire(raw, kind)
     except (errors.InvalidPolicyJson, errors.InvalidCapabilities):
         raise
     except errors.InvalidInput as error:
         raise _unprocessable(f"{error.field}: {error.rule}") from error
-    return found
+    return value
 
 
 def _unprocessable(detail: str) -> Refused:

@@ -1,4 +1,4 @@
-"""What a route is: one row with everything that the access middleware, the documents and the tests need."""
+"""The route table, which drives the access middleware, the generated documentation and the tests."""
 
 from __future__ import annotations
 
@@ -24,24 +24,24 @@ SIGNAL_BODY_BYTES: Final = 256 * KIB
 EXECUTION_BODY_BYTES: Final = 1_024 * KIB
 DATA_BODY_BYTES: Final = 4_096 * KIB
 
-Answer: TypeAlias = "Callable[[Any], Awaitable[Response]]"
-"""It is given a ``Call``, which knows its route."""
+Endpoint: TypeAlias = "Callable[[Any], Awaitable[Response]]"
+"""A route's function. It takes an ``ApiRequest`` (or a ``PageRequest``) and returns the response."""
 
 
 class PlainText:
-    """Stands for an answer that is plain text."""
+    """Marks a plain-text response in ``Route.statuses``."""
 
 
 class PageText:
-    """Stands for an answer that is a part of a web page."""
+    """Marks an HTML, JavaScript or CSS response in ``Route.statuses``."""
 
 
 class EventText:
-    """Stands for an answer that is a stream of server-sent events."""
+    """Marks a stream of server-sent events in ``Route.statuses``."""
 
 
 class Parameter(msgspec.Struct, frozen=True):
-    """A query parameter: what it means, its schema, and whether it has to be there."""
+    """The description and JSON Schema of a query parameter or header."""
 
     summary: str
     schema: dict[str, Any]
@@ -49,62 +49,65 @@ class Parameter(msgspec.Struct, frozen=True):
 
 
 class Route(msgspec.Struct, frozen=True, kw_only=True, dict=True):
-    """A method and a path, the role it needs, and the function that answers.
+    """An HTTP method and path, with the roles that may use it and the function that handles it.
 
-    One of ``roles`` is needed; there are none for the few routes that are open to everybody.
+    A token needs any one of ``roles``. A route with no roles requires no token.
     """
 
     method: str
     path: str
     roles: frozenset[Role]
-    answer: Answer
+    endpoint: Endpoint
     operation: str | None = None
     """The main operation that the route executes, from which ``roles`` is derived."""
     summary: str = ""
     body: Any = None
-    """The type that the body describes; the fields that are in the path need not be in the body."""
+    """The type of the request body. Fields that appear in the path may be omitted from the body."""
     statuses: dict[int, Any] = {}
-    """What a success answers with, by status; None for an empty body."""
+    """The response type for each success status, or None for an empty body."""
     query: dict[str, Parameter] = {}
     form: Form = Form.PUBLIC
-    """How body and answer are written."""
+    """The JSON format of the request and response bodies."""
     path_operations: Callable[[], dict[str, Any]] | None = None
-    """The commands of a route that names an operation in its path."""
+    """For a path with an ``{operation}`` parameter: returns the command types by operation name."""
     body_bytes_max: int = 0
     fields: dict[str, tuple[str, ...]] = {}
-    """The fields of a page's form, each with its choices if it has any. ``limit.*`` stands for a family."""
+    """The fields of a web page form, each with its allowed values, if restricted.
+
+    ``limit.*`` matches a prefix.
+    """
     is_probe: bool = False
-    """Whether it answers under any host name and to any origin, as health checks need. It tells no data."""
+    """Whether host and origin checks are skipped, as health checks require. A probe must expose no data."""
     ignores_query: bool = False
-    """Whether any query is let through: it selects nothing, and mail programs and probes append their own."""
+    """Whether any query string is accepted and ignored, since mail clients and probes append their own."""
     ignores_members: bool = False
-    """Whether a plain JSON body may have unknown members. In the public form it always may."""
+    """Whether a plain-form JSON body may have unknown members. A public-form body always may."""
 
     @cached_property
     def is_page(self) -> bool:
-        """Whether it belongs to the web page, which has sessions and forms instead of tokens and JSON."""
+        """Whether the route belongs to the web page, which uses sessions and forms, not tokens and JSON."""
         return self.path.startswith("/ui/")
 
     @cached_property
     def template(self) -> str:
-        """The path as clients know it, with short names for what varies."""
-        return PATH_FIELD.sub(lambda found: f"{{{_SHORT.get(found[1], found[1])}}}", self.path)
+        """The path as documented for clients, with shortened parameter names such as ``{id}``."""
+        return PATH_FIELD.sub(lambda match: f"{{{_SHORT_NAMES.get(match[1], match[1])}}}", self.path)
 
 
 PATH_FIELD: Final = re.compile(r"\{(\w+)\}")
-_SHORT: Final = {"execution_id": "id", "flow_id": "id", "budget_id": "id", "attempt_index": "idx"}
+_SHORT_NAMES: Final = {"execution_id": "id", "flow_id": "id", "budget_id": "id", "attempt_index": "idx"}
 
 
 ROUTES: Final[list[Route]] = []
 
 
-def whole_number(summary: str, least: int, most: int, *, required: bool = False) -> Parameter:
-    """A query parameter that is a whole number."""
-    return Parameter(summary, {"type": "integer", "minimum": least, "maximum": most}, required=required)
+def whole_number(summary: str, minimum: int, maximum: int, *, required: bool = False) -> Parameter:
+    """Describe an integer query parameter."""
+    return Parameter(summary, {"type": "integer", "minimum": minimum, "maximum": maximum}, required=required)
 
 
 def text(summary: str) -> Parameter:
-    """A query parameter that is any text."""
+    """Describe a string query parameter."""
     return Parameter(summary, {"type": "string"})
 
 
@@ -120,7 +123,7 @@ def route(
     body_bytes_max: int | None = None,
     creates: bool = False,
     **fields: Any,
-) -> Callable[[Answer], Answer]:
+) -> Callable[[Endpoint], Endpoint]:
     """Register the decorated coroutine function as a route. Its docstring's first line is the summary.
 
     Args:
@@ -135,7 +138,7 @@ def route(
     """
     allowed = route_roles(operation, roles)
 
-    def register(answer: Answer) -> Answer:
+    def register(endpoint: Endpoint) -> Endpoint:
         default = BODY_BYTES if method in ("POST", "PUT", "PATCH") else 0
         if "statuses" not in fields:
             fields["statuses"] = dict.fromkeys(
@@ -147,13 +150,13 @@ def route(
                 path=path,
                 roles=allowed,
                 operation=operation,
-                answer=answer,
-                summary=(answer.__doc__ or "").strip().partition("\n")[0],
+                endpoint=endpoint,
+                summary=(endpoint.__doc__ or "").strip().partition("\n")[0],
                 body_bytes_max=default if body_bytes_max is None else body_bytes_max,
                 **fields,
             )
         )
-        return answer
+        return endpoint
 
     return register
 
@@ -171,7 +174,7 @@ def route_roles(operation: str | None, roles: Iterable[Role] | None = None) -> f
 
 
 def plain_route(
-    method: str, path: str, operation: str | None, *, answers: Any = None, **fields: Any
-) -> Callable[[Answer], Answer]:
-    """Register a route that speaks plain JSON, with bytes in base64. It ``answers`` a type with 200."""
-    return route(method, path, operation, **{"form": Form.PLAIN, "statuses": {200: answers}, **fields})
+    method: str, path: str, operation: str | None, *, returns: Any = None, **fields: Any
+) -> Callable[[Endpoint], Endpoint]:
+    """Register a route that uses plain JSON, with bytes in base64. ``returns`` is its 200 response type."""
+    return route(method, path, operation, **{"form": Form.PLAIN, "statuses": {200: returns}, **fields})

@@ -1,7 +1,7 @@
-"""Running the application under uvicorn: limits on connections, and an end in good order.
+"""Running the application under uvicorn, with connection limits and graceful shutdown.
 
-When it is stopped, the server takes no more connections, ends every request that only waits, lets
-the others finish within their time, and only then lets go of the store.
+On shutdown, the server stops accepting connections, interrupts waiting requests and gives the remaining
+requests time to finish. Only then is the store closed.
 """
 
 from __future__ import annotations
@@ -35,35 +35,35 @@ log = logging.getLogger("flowfabric.server")
 
 HEAD_BYTES_MAX: Final = 64 * 1_024
 BODY_IN_FIRST_READ: Final = 256 * 1_024
-"""What one read may bring besides the head: the beginning of the body."""
+"""How many body bytes may arrive in the same read as the headers, on top of the header size limit."""
 VERSIONS: Final = ("1.0", "1.1")
 
 
 class CorkedTransport:
-    """Sends the head and the body of an answer in one packet; uvicorn writes each by itself."""
+    """A transport that sends a response's headers and body in one packet. uvicorn writes them separately."""
 
     def __init__(self, transport: asyncio.Transport, loop: asyncio.AbstractEventLoop) -> None:
         self._transport = transport
         self._loop = loop
-        self._held = b""
+        self._buffer = b""
         self.is_closing = transport.is_closing
 
     def write(self, data: bytes) -> None:
-        """Keep bytes until the next write, or the end of this turn."""
-        if self._held:
+        """Buffer the data until the next write or the end of this event loop iteration."""
+        if self._buffer:
             self.flush(data)
         else:
-            self._held = data
+            self._buffer = data
             self._loop.call_soon(self.flush)
 
     def flush(self, more: bytes = b"") -> None:
-        """Send what is kept."""
-        data, self._held = self._held + more, b""
+        """Send the buffered data, followed by ``more``."""
+        data, self._buffer = self._buffer + more, b""
         if data and not self.is_closing():
             self._transport.write(data)
 
     def close(self) -> None:
-        """Send what is kept, then close."""
+        """Flush the buffer and close the transport."""
         self.flush()
         self._transport.close()
 
@@ -72,16 +72,17 @@ class CorkedTransport:
 
 
 class GuardedProtocol(HttpToolsProtocol):
-    """One connection whose requests have to begin in good time, with heads of a bounded size.
+    """An HTTP protocol that limits the size of request headers and the time that they take to arrive.
 
-    A request that is answered before its body is there, because it is refused, has as long to end as
-    a head: whoever sends on for ever holds no connection.
+    If a request is rejected before its body has arrived, the rest of the body gets the same timeout as
+    headers,
+    so a client cannot hold a connection by sending forever.
     """
 
     head_timeout_s: ClassVar[float]
 
     def connection_made(self, transport: Any) -> None:
-        """Begin to wait for the first request."""
+        """Start the header timeout for the first request."""
         super().connection_made(transport)
         self._abort = transport.abort
         self.transport = cast("asyncio.Transport", CorkedTransport(transport, self.loop))
@@ -92,37 +93,36 @@ class GuardedProtocol(HttpToolsProtocol):
         self._expect_head()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Stop waiting."""
+        """Cancel the timers."""
         self._head_arrived()
         self._rest_arrived()
         super().connection_lost(exc)
 
     def data_received(self, data: bytes) -> None:
-        """Pass bytes on, unless they are a head that does not end."""
+        """Parse incoming data, or respond with 431 if the headers exceed the size limit."""
         if self._head_timer is not None:
             self._head_bytes += len(data)
             if self._head_bytes > HEAD_BYTES_MAX + BODY_IN_FIRST_READ:
-                self._give_up("431 Request Header Fields Too Large")
+                self._reject("431 Request Header Fields Too Large")
                 return
         super().data_received(data)
-        if self._is_in_head:  # nearly every head comes in one piece, and needs no timer
+        if self._is_in_head:  # headers nearly always arrive in one piece, and then need no timer
             self._expect_head()
         elif not self._is_arriving and self.cycle is not None and self.cycle.response_complete:
-            # Blank lines, or the rest of a refused body: uvicorn has stopped its timer, and no answer follows
-            # that would start it again.
+            # The data was blank lines or the rest of a rejected body. uvicorn has cancelled its keep-alive
+            # timer, and no response follows that would restart it.
             self.timeout_keep_alive_task = self.loop.call_later(self.timeout_keep_alive, self.transport.close)
 
     def on_message_begin(self) -> None:
-        """A request begins."""
         super().on_message_begin()
         self._is_arriving = self._is_in_head = True
         self.scope[ABORT] = self._abort  # type: ignore[typeddict-unknown-key]
 
     def on_headers_complete(self) -> None:
-        """The head is there.
+        """Cancel the header timeout and validate the HTTP version.
 
         Raises:
-            HttpParserError: the request is of a version without heads, or of one that is none.
+            HttpParserError: the version is neither 1.0 nor 1.1.
         """
         self._head_arrived()
         version = self.parser.get_http_version()
@@ -133,14 +133,14 @@ class GuardedProtocol(HttpToolsProtocol):
             self.cycle.send = _ended_by_closing(self.cycle)  # type: ignore[assignment, method-assign]
 
     def on_message_complete(self) -> None:
-        """The body is there."""
+        """Record that the whole body has arrived."""
         self._is_arriving = False
         self.scope[BODY_ARRIVED] = True  # type: ignore[typeddict-unknown-key]
         self._rest_arrived()
         super().on_message_complete()
 
     def on_response_complete(self) -> None:
-        """A request has its answer. If its body is still on the way, wait for the rest, but not long."""
+        """Start a timeout for the rest of the request body, if the response was sent before it arrived."""
         super().on_response_complete()
         is_body_on_the_way = self._is_arriving and self._head_timer is None
         if is_body_on_the_way and self.cycle.response_complete and self._rest_timer is None:
@@ -154,7 +154,7 @@ class GuardedProtocol(HttpToolsProtocol):
     def _expect_head(self) -> None:
         if self._head_timer is None:
             timeout = self.head_timeout_s
-            self._head_timer = self.loop.call_later(timeout, self._give_up, "408 Request Timeout")
+            self._head_timer = self.loop.call_later(timeout, self._reject, "408 Request Timeout")
 
     def _head_arrived(self) -> None:
         self._head_bytes, self._is_in_head = 0, False
@@ -162,7 +162,7 @@ class GuardedProtocol(HttpToolsProtocol):
             self._head_timer.cancel()
             self._head_timer = None
 
-    def _give_up(self, status: str) -> None:
+    def _reject(self, status: str) -> None:
         self._head_arrived()
         if not self.transport.is_closing():
             head = f"HTTP/1.1 {status}\r\nconnection: close\r\ncontent-length: 0\r\n\r\n"
@@ -171,9 +171,9 @@ class GuardedProtocol(HttpToolsProtocol):
 
 
 def _ended_by_closing(cycle: RequestResponseCycle) -> Callable[[Any], Coroutine[Any, Any, None]]:
-    """How a client of HTTP/1.0 is answered, which knows no chunks.
+    """Return an ASGI ``send`` for an HTTP/1.0 client, which does not support chunked encoding.
 
-    What has no length ends with the connection.
+    A response without ``Content-Length`` is ended by closing the connection.
     """
     send = cycle.send
     has_length = True
@@ -193,9 +193,9 @@ def _ended_by_closing(cycle: RequestResponseCycle) -> Callable[[Any], Coroutine[
 
 
 class Server(uvicorn.Server):
-    """A server that ends waiting requests before it waits for the others.
+    """A uvicorn server that interrupts waiting requests at shutdown, then lets the others finish.
 
-    It listens to no signals: whoever runs it does, since there is more to end than the server.
+    It installs no signal handlers. The caller does, because it has more to shut down than the server.
     """
 
     def __init__(
@@ -206,7 +206,7 @@ class Server(uvicorn.Server):
         self.tokens_file = tokens_file
 
     async def main_loop(self) -> None:
-        """Serve until told to stop, and follow the tokens file meanwhile."""
+        """Serve until stopped, reloading the tokens file when it changes."""
         if self.tokens_file is None:
             await super().main_loop()
             return
@@ -218,16 +218,16 @@ class Server(uvicorn.Server):
 
     @contextmanager
     def capture_signals(self) -> Generator[None, None, None]:
-        """Leave signals to others."""
+        """Install no signal handlers, unlike uvicorn's default."""
         yield
 
     def stop(self) -> None:
-        """Take nothing more, end whoever only waits, and let the others finish within their time."""
+        """Begin a graceful shutdown: accept no new requests, and interrupt the waiting ones."""
         self.service.close()
         self.should_exit = True
 
     async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
-        """End in good order; say so if requests had to be cut off."""
+        """Shut down, and log an error if requests were still running at the shutdown timeout."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + (self.config.timeout_graceful_shutdown or 0)
         await super().shutdown(sockets)
@@ -244,14 +244,14 @@ def make_server(
     watched: Exposed | None = None,
     tracing: Tracing | None = None,
 ) -> Server:
-    """The server of an engine that is started. ``await server.serve()`` runs it.
+    """Create a server for a started engine. Run it with ``await server.serve()``.
 
     Args:
-        engine: what it serves.
-        settings: how.
-        scanners: the background duties of its process; it is ready while they are alive.
-        watched: the metrics of its process.
-        tracing: opens spans for its requests.
+        engine: the engine to serve.
+        settings: the server's settings.
+        scanners: the process's background duties. The server is not ready while any of them has stalled.
+        watched: the process's metrics.
+        tracing: creates a span for each request.
     """
     service = Service(engine, settings.options, scanners=scanners, watched=watched, tracing=tracing)
     if watched is not None:
@@ -270,7 +270,7 @@ def make_server(
         limit_concurrency=settings.connections_max,
         timeout_keep_alive=max(1, settings.idle_timeout_ms // 1_000),
     )
-    # Its type says whole seconds, but it is only ever waited for.
+    # uvicorn annotates this as whole seconds, but only uses it as a timeout, so a float works.
     config.timeout_graceful_shutdown = settings.shutdown_timeout_ms / 1_000  # type: ignore[assignment]
     path = settings.tokens_file
     file = None if path is None else TokensFile(path, service.tokens, settings.fixed_tokens)

@@ -1,4 +1,4 @@
-"""What all requests of one server share: the engine, the options, the permits, and its end."""
+"""The state that all requests of a server share: the engine, options, concurrency limits and shutdown."""
 
 from __future__ import annotations
 
@@ -30,9 +30,9 @@ T = TypeVar("T")
 
 
 class Changes:
-    """Tells clients that something may have changed, without saying what.
+    """A change counter that lets clients wait for any new event without seeing its content.
 
-    A mark is valid for one server process; a mark of another one says «look again» at once.
+    A mark is valid only in the server process that issued it. A mark from another process counts as a change.
     """
 
     def __init__(self, notifier: Notifier) -> None:
@@ -42,13 +42,13 @@ class Changes:
         self._counting: asyncio.Task[None] | None = None
 
     async def next(self, after: str | None, wait_ms: int) -> str:
-        """The newest mark, as soon as it differs from ``after`` or the time is over."""
+        """Return the latest mark as soon as it differs from ``after``, or when ``wait_ms`` has passed."""
         if self._counting is None or self._counting.done():
             self._counting = asyncio.create_task(self._keep_counting(), name="flowfabric changes")
             await asyncio.sleep(0)
         if after == self._mark:
-            with self._notifier.subscribe(EVENTS) as news:
-                await news.wait(wait_ms)
+            with self._notifier.subscribe(EVENTS) as subscription:
+                await subscription.wait(wait_ms)
             await asyncio.sleep(0)
         return self._mark
 
@@ -57,19 +57,18 @@ class Changes:
         return f"{self._origin}-{self._count}"
 
     async def _keep_counting(self) -> None:
-        with self._notifier.subscribe(EVENTS) as news:
+        with self._notifier.subscribe(EVENTS) as subscription:
             while not self._notifier.closed:
-                await news.wait(None)
+                await subscription.wait(None)
                 self._count += 1
 
     def close(self) -> None:
-        """Stop counting."""
         if self._counting is not None:
             self._counting.cancel()
 
 
 class Service:
-    """One server's shared state. It is made before the first request and ends after the last."""
+    """The shared state of one server, created before the first request and closed at shutdown."""
 
     def __init__(
         self,
@@ -90,19 +89,19 @@ class Service:
         self.tracing = tracing
         self.changes = Changes(engine.notifier)
         self.waiting = 0
-        """How many requests wait for something to happen."""
-        self._requests = ConcurrencyLimit("requests", each=options.requests_per_namespace_max)
+        """The number of requests that are currently long-polling or otherwise waiting."""
+        self._requests = ConcurrencyLimit("requests", per_tenant=options.requests_per_namespace_max)
         self._waits = ConcurrencyLimit(
-            "waiting requests", each=options.waits_per_namespace_max, most=options.waits_max
+            "waiting requests", per_tenant=options.waits_per_namespace_max, total=options.waits_max
         )
-        self._streams = ConcurrencyLimit("stream_ops calls", most=options.streams_max)
-        self.live_streams = ConcurrencyLimit("live streams", most=options.live_max)
+        self._streams = ConcurrencyLimit("stream_ops calls", total=options.streams_max)
+        self.live_streams = ConcurrencyLimit("live streams", total=options.live_max)
         self._exclusive: set[str] = set()
         self._closing = asyncio.Event()
         self._level_promised = engine.durability.level if engine.durability is not None else ""
 
     def missing(self) -> str | None:
-        """What this server promised at its start and cannot keep now; None if it keeps everything."""
+        """Return why the server is degraded (reduced durability or stalled duties), or None if it is not."""
         durability = self.engine.durability
         if durability is None or durability.level < self._level_promised:
             return "the store's durability is lower than when the server started"
@@ -111,34 +110,34 @@ class Service:
 
     @property
     def closing(self) -> bool:
-        """True from the moment the server takes no more requests."""
+        """Whether shutdown has begun."""
         return self._closing.is_set()
 
     def close(self) -> None:
-        """End every request that only waits."""
+        """Begin shutdown, which interrupts all waiting requests and live streams."""
         self._closing.set()
         self.changes.close()
         self.commits.close()
 
     @property
     def live(self) -> int:
-        """How many clients follow what happens."""
+        """The number of open live streams."""
         return self.live_streams.taken
 
     def slot_for(self, principal: Principal) -> Slot:
-        """The slot of a request; whoever asked for it gives it back.
+        """Acquire a request slot for a principal. The caller must release it.
 
         Raises:
-            Refused: the principal's tenant has its share of requests.
+            Refused: the principal's tenant has reached its limit of concurrent requests.
         """
         return Slot(Tenant.of(principal), self._requests, self._waits)
 
     @contextmanager
     def stream_permit(self, tenant: Tenant) -> Iterator[None]:
-        """A slot among the stream operations.
+        """Hold one of the slots for reading or tailing an attempt's stream.
 
         Raises:
-            Refused: all are taken, the tenant has its share, or the server is shutting down.
+            Refused: the server or the tenant has no free slot, or the server is shutting down.
         """
         self.require_open()
         self._streams.require(tenant)
@@ -147,57 +146,57 @@ class Service:
 
     @contextmanager
     def interruptions(self, grant: Grant | None) -> Iterator[list[asyncio.Future[Any]]]:
-        """Futures for what ends a waiting request: the server's shutdown, and the end of its token."""
-        ends: list[asyncio.Future[Any]] = [asyncio.ensure_future(self._closing.wait())]
+        """Yield futures that complete when the server shuts down or the grant becomes invalid."""
+        futures: list[asyncio.Future[Any]] = [asyncio.ensure_future(self._closing.wait())]
         if grant is not None:
-            ends.append(asyncio.ensure_future(self.tokens.until_ended(grant)))
+            futures.append(asyncio.ensure_future(self.tokens.until_ended(grant)))
         try:
-            yield ends
+            yield futures
         finally:
-            for end in ends:
-                end.cancel()
+            for future in futures:
+                future.cancel()
 
     @contextmanager
-    def exclusive(self, what: str, **told: str) -> Iterator[None]:
-        """The only slot for calls of one kind, such as audits, which read a whole store.
+    def exclusive(self, name: str, **error_fields: str) -> Iterator[None]:
+        """Allow only one call of a kind at a time, for expensive calls such as audits of the whole store.
 
         Args:
-            what: the kind of call.
-            told: further fields of the refusal.
+            name: the kind of call.
+            error_fields: extra fields for the error response.
 
         Raises:
-            Refused: one is going on.
+            Refused: another call of this kind is in progress.
         """
-        if what in self._exclusive:
-            message = f"too many concurrent {what} calls (server max: 1); retry with backoff"
-            raise refused(429, message, **told, retryable=True)
-        self._exclusive.add(what)
+        if name in self._exclusive:
+            message = f"too many concurrent {name} calls (server max: 1); retry with backoff"
+            raise refused(429, message, **error_fields, retryable=True)
+        self._exclusive.add(name)
         try:
             yield
         finally:
-            self._exclusive.remove(what)
+            self._exclusive.remove(name)
 
     async def until_closing(self, work: Coroutine[Any, Any, T], grant: Grant | None = None) -> T:
-        """Await a coroutine, unless the server stops or the request's token ends first.
+        """Await a coroutine, cancelling it if the server stops or the request's token becomes invalid.
 
         Raises:
-            Refused: the server is shutting down, or the token has ended.
+            Refused: the server is shutting down, or the token is no longer valid.
         """
-        working = asyncio.ensure_future(work)
+        task = asyncio.ensure_future(work)
         self.waiting += 1
         try:
-            with self.interruptions(grant) as ends:
-                await asyncio.wait([working, *ends], return_when=asyncio.FIRST_COMPLETED)
-            if working.done() and self.tokens.holds(grant):
-                return working.result()
+            with self.interruptions(grant) as interruptions:
+                await asyncio.wait([task, *interruptions], return_when=asyncio.FIRST_COMPLETED)
+            if task.done() and self.tokens.holds(grant):
+                return task.result()
             self.require_open()
             raise access_ended()
         finally:
             self.waiting -= 1
-            working.cancel()
-            await asyncio.gather(working, return_exceptions=True)
+            task.cancel()
+            await asyncio.gather(task, return_exceptions=True)
 
     def require_open(self) -> None:
-        """Refuse a request, with 503, once the server is shutting down."""
+        """Raise ``Refused`` with status 503 if the server is shutting down."""
         if self.closing:
             raise refused(503, "shutting down", kind="unavailable", retryable=False)

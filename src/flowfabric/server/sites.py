@@ -1,8 +1,8 @@
-"""The server's public identity: its host names, its origin, and the path prefix of a proxy.
+"""The server's public identity: its host names, its origin and the path prefix of a proxy.
 
-Without tokens, being able to reach the server is the only credential, and every page in a local browser
-can. So such a server answers only under its own names, which stops DNS rebinding, and only to its own
-origin, which stops cross-site requests.
+Without tokens, network access is the only credential, and every page in a local browser has that access. A
+server without tokens therefore accepts only its own host names, which prevents DNS rebinding, and only its
+own origin, which prevents cross-site requests.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _DEFAULT_PORTS: Final = {"http": ":80", "https": ":443"}
 
 
 class Site:
-    """Decides whether a request was meant for this server, and under which path it was sent."""
+    """Validates a request's host and origin, and resolves its path prefix."""
 
     def __init__(self, options: ServerOptions) -> None:
         public = urlsplit(options.public_url or "")
@@ -45,13 +45,14 @@ class Site:
         self._is_own = lru_cache(64)(self._is_own_host)
 
     def require_own(self, scope: Scope, headers: Mapping[bytes, bytes]) -> None:
-        """Refuse a request under a foreign host name, or from a page of a foreign origin.
+        """Reject a request with an unknown ``Host`` header or from a page of another origin.
 
         Raises:
-            Unauthorized: it is one; the message names the setting that allows it.
+            Unauthorized: the host or origin is not allowed. The message names the setting that would allow
+                it.
         """
         host = headers.get(b"host")
-        # An in-process test client gives the name of its base URL as the server's; a socket has an address.
+        # With an in-process test client, scope["server"] holds the base URL's host; otherwise an IP address.
         if host is not None and not self._is_own(host, (scope.get("server") or ("",))[0]):
             raise Unauthorized(
                 f"This server has no tokens, so it rejects the host {host[:100].decode('latin-1')!r}. "
@@ -64,23 +65,25 @@ class Site:
             )
 
     def is_same_origin(self, headers: Mapping[bytes, bytes]) -> bool:
-        """Whether one of our own pages sent the request. Over plain HTTP, browsers send only ``Origin``."""
+        """Return whether the request is same-origin. Over plain HTTP, browsers send only ``Origin``."""
         if b"sec-fetch-site" in headers:
             return headers[b"sec-fetch-site"] == b"same-origin"
         host, origin = (headers.get(name, b"").decode("latin-1") for name in (b"host", b"origin"))
         return origin in (f"http://{host}", f"https://{host}", self._origin)
 
     def route_path(self, scope: Scope, headers: Mapping[bytes, bytes]) -> str:
-        """Return the path without the prefix of a mount or a proxy, and leave that in ``root_path``.
+        """Return the path without the prefix of a mount or proxy, and store that prefix in ``root_path``.
 
-        A proxy may remove its prefix or pass it on. Its header changes only the links that its sender gets.
+        A proxy may strip its prefix or pass it on. ``X-Forwarded-Prefix`` affects only the links in the
+        response to
+        the request that carries it.
         """
         path: str = scope["path"]
         root = scope.get("root_path", "").rstrip("/")
         if not root:
             forwarded = headers.get(b"x-forwarded-prefix", b"").decode("latin-1").rstrip("/")
             root = forwarded if forwarded and _PREFIX.fullmatch(forwarded) else self._prefix
-            if root in _OWN_SEGMENTS:  # it cannot be told from our own paths, so it counts as removed
+            if root in _OWN_SEGMENTS:  # ambiguous with our own paths, so assume the proxy stripped it
                 path = root + path
         if not root:
             return path
@@ -95,7 +98,7 @@ class Site:
             return False
         if name in self._names or name == server_name.lower() or _is_address(name):
             return True
-        # Containers use such names. Only the local network can define one, and that is let in anyway.
+        # Containers use dotless names. Only the local network can define them, and it has access anyway.
         if self._is_exposed and "." not in name:
             return True
         return any(own and own.startswith("*") and name.endswith(own[1:]) for own in self._names)
@@ -107,23 +110,23 @@ class Site:
             return not (is_allowed or self.is_same_origin(headers))
         if headers.get(b"sec-fetch-site") not in (b"cross-site", b"same-site"):
             return False
-        # Following a link from a mail or a chat is fine; an image or a script of another site is not.
+        # Allow following a link from an email or a chat, but not loading as another site's image or script.
         is_read = scope.get("method") in ("GET", "HEAD")
         return not (is_read and headers.get(b"sec-fetch-mode", b"navigate") == b"navigate")
 
 
 def host_name(authority: str) -> str | None:
-    """Return the name in a ``Host`` header, in lower case and without its port; None if it is malformed.
+    """Return the lower-case name in a ``Host`` header without the port, or None if it is malformed.
 
     >>> host_name("Flows.Example.:9090"), host_name("[::1]:80"), host_name("https://flows.example")
     ('flows.example', '::1', None)
     """
-    found = _AUTHORITY.fullmatch(authority.lower())
-    return None if found is None else found["address"] or found["name"]
+    match = _AUTHORITY.fullmatch(authority.lower())
+    return None if match is None else match["address"] or match["name"]
 
 
 def _is_address(name: str) -> bool:
-    """An IP address cannot be rebound: a page with that origin came from this server."""
+    """Return whether a host is an IP address, which is always allowed since DNS rebinding needs a name."""
     try:
         ipaddress.ip_address(name)
     except ValueError:

@@ -1,11 +1,11 @@
-"""Who takes how much of a server: slots for requests, so that nobody takes all of them.
+"""Concurrency limits that keep one tenant from using all of a server's capacity.
 
-What a request takes is counted for its tenant: the namespace of its token, whichever of its tokens asks,
-or the token itself if it is bound to none. A request beyond its tenant's bound is refused at once, before
-its body is read, and takes nothing from others. The namespace that a request names itself does not
-count, since whoever names it may name any.
+Each request holds a slot that counts against its tenant: the token's namespace, or the token itself if it is
+bound to no namespace. A request over the tenant's limit is rejected at once, before its body is read, so it
+does not affect other tenants. The namespace in a request's header is ignored here, because an unbound token
+could name any namespace.
 
-Requests that work and requests that wait are counted apart: waiting costs little and goes on for long.
+Active and waiting requests have separate limits, since waiting is cheap but lasts long.
 """
 
 from __future__ import annotations
@@ -24,66 +24,66 @@ if TYPE_CHECKING:
 
 
 class Tenant(msgspec.Struct, frozen=True):
-    """Whom slots are counted for: a namespace, or a token that is bound to none."""
+    """The unit that slots are counted for: a namespace, or a token that is bound to no namespace."""
 
     namespace: str | None
     token: str
 
     @classmethod
     def of(cls, principal: Principal) -> Tenant:
-        """The tenant that a principal belongs to."""
+        """Return the tenant that a principal belongs to."""
         bound = principal.namespace
         return cls(bound, "" if bound is not None else principal.name)
 
 
 class ConcurrencyLimit:
-    """A number of slots.
+    """A pool of slots with a total limit, a per-tenant limit, or both.
 
     Args:
-        what: what takes a slot, in errors.
-        each: how many one tenant may have; None if as many as there are, or half of them for a namespace.
-        most: how many there are; None if only each tenant has a bound.
+        label: the name of the limited resource, for error messages.
+        per_tenant: the limit per tenant. If None, a namespace may use half of ``total``, and an unbound token
+            all of it.
+        total: the limit for all tenants together, or None for no total limit.
     """
 
-    def __init__(self, what: str, *, each: int | None = None, most: int | None = None) -> None:
-        assert each is not None or most is not None, "a limit has a bound"
-        self._what = what
-        self._each = each
-        self._most = most
+    def __init__(self, label: str, *, per_tenant: int | None = None, total: int | None = None) -> None:
+        assert per_tenant is not None or total is not None, "a limit has a bound"
+        self._label = label
+        self._per_tenant = per_tenant
+        self._total = total
         self._taken: dict[Tenant, int] = {}
 
     @property
     def taken(self) -> int:
-        """How many slots are taken."""
+        """The number of slots in use."""
         return sum(self._taken.values())
 
     def require(self, tenant: Tenant) -> None:
-        """Look for a slot.
+        """Check that a slot is available to the tenant, without taking it.
 
         Raises:
-            Refused: all are taken, or the tenant has its share.
+            Refused: the total limit or the tenant's limit is reached.
         """
-        if self._most is not None and self.taken >= self._most:
-            raise _too_many(f"too many concurrent {self._what} (server max: {self._most})")
-        share = self._each
-        if share is None and self._most is not None and tenant.namespace is not None:
-            share = max(1, self._most // 2)  # only a token for all namespaces is trusted with all slots
+        if self._total is not None and self.taken >= self._total:
+            raise _too_many(f"too many concurrent {self._label} (server max: {self._total})")
+        share = self._per_tenant
+        if share is None and self._total is not None and tenant.namespace is not None:
+            share = max(1, self._total // 2)  # only an unbound token may use all slots
         if share is not None and self._taken.get(tenant, 0) >= share:
-            whose = "token" if tenant.namespace is None else "namespace"
-            raise _too_many(f"too many concurrent {self._what} of one {whose} (max: {share})")
+            tenant_kind = "token" if tenant.namespace is None else "namespace"
+            raise _too_many(f"too many concurrent {self._label} of one {tenant_kind} (max: {share})")
 
     def take(self, tenant: Tenant) -> None:
-        """Take a slot, whether there is one or not. Give it back when it is no longer needed."""
+        """Take a slot without checking the limits. The caller must release it."""
         self._taken[tenant] = self._taken.get(tenant, 0) + 1
 
     def release(self, tenant: Tenant) -> None:
-        """Give back what was taken."""
-        if left := self._taken.pop(tenant) - 1:
-            self._taken[tenant] = left
+        if remaining := self._taken.pop(tenant) - 1:
+            self._taken[tenant] = remaining
 
     @contextmanager
     def taking(self, tenant: Tenant) -> Iterator[None]:
-        """Take a slot, whether there is one or not, for as long as the block goes on."""
+        """Hold a slot for the duration of the block, without checking the limits."""
         self.take(tenant)
         try:
             yield
@@ -92,7 +92,7 @@ class ConcurrencyLimit:
 
 
 class Slot:
-    """What one request takes: at first a slot among those that work, then perhaps among those that wait."""
+    """The slot that one request holds: first in the active pool, and in the waiting pool once it waits."""
 
     def __init__(self, tenant: Tenant, working: ConcurrencyLimit, waiting: ConcurrencyLimit) -> None:
         self.tenant = tenant
@@ -102,10 +102,10 @@ class Slot:
         working.take(tenant)
 
     def wait(self) -> None:
-        """Change to a slot among those that wait, and stay there.
+        """Move the slot to the waiting pool for the rest of the request.
 
         Raises:
-            Refused: the tenant has its share of them.
+            Refused: the waiting pool has no slot available to the tenant.
         """
         if self._held is self._waiting:
             return
@@ -115,7 +115,6 @@ class Slot:
         self._held.take(self.tenant)
 
     def release(self) -> None:
-        """Leave."""
         self._held.release(self.tenant)
 
 

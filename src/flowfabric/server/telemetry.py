@@ -1,7 +1,7 @@
-"""Watches requests from outside the access middleware: counts them, and names each one.
+"""The outermost middleware: request ids, metrics, tracing and the access log.
 
-Every request has an id, the client's own or a new one. It is in the answer and in every line that is
-logged on the way, so that a complaint about one answer leads to its lines.
+Every request gets an id, either from the client or newly generated. The id appears in the response and in
+every log line of the request, so that a response can be traced to its log lines.
 """
 
 from __future__ import annotations
@@ -24,10 +24,10 @@ if TYPE_CHECKING:
 log = logging.getLogger("flowfabric.access")
 
 TEMPLATE: Final = "flowfabric.template"
-"""Where the route leaves the template of its path, in the scope of the request."""
+"""The ASGI scope key under which a route stores its path template."""
 REQUEST_ID: Final = b"x-request-id"
 CLIENT_GONE: Final = 499
-"""Stands for the answer that nobody waited for."""
+"""The status recorded when the client disconnects before a response is sent."""
 
 
 SAFE_HEADERS: Final = [(b"x-content-type-options", b"nosniff"), (b"referrer-policy", b"no-referrer")]
@@ -35,8 +35,8 @@ INSECURE_HEADER: Final = (b"flowfabric-insecure", b"true")
 _FITS_A_LOG_LINE: Final = re.compile(rb"[ -~]{1,128}")
 
 
-class Watch:
-    """Sees every request with its answer, and adds the headers that every answer has."""
+class TelemetryMiddleware:
+    """Middleware that records every request and adds the headers common to all responses."""
 
     def __init__(self, app: ASGIApp, service: Service) -> None:
         self._app = app
@@ -44,14 +44,13 @@ class Watch:
         self._headers = [*SAFE_HEADERS, INSECURE_HEADER] if service.options.insecure else SAFE_HEADERS
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Pass the request on."""
         if scope["type"] != "http":
             await self._app(scope, receive, send)
             return
         service, method, status, began = self._service, scope["method"], CLIENT_GONE, time.perf_counter()
         request_id = dict(reversed(list(scope["headers"]))).get(REQUEST_ID)
         if request_id is None or not _FITS_A_LOG_LINE.fullmatch(request_id):
-            request_id = b"%016x" % random.getrandbits(64)  # it names, and guards nothing
+            request_id = b"%016x" % random.getrandbits(64)  # only a label, so it need not be unpredictable
 
         def send_with_headers(message: Message) -> Awaitable[None]:
             nonlocal status
@@ -71,5 +70,7 @@ class Watch:
                 if service.watched is not None:
                     service.watched.metrics.requested(method, path, status, elapsed_s)
                 if service.options.access_log:
-                    who = getattr(scope.get("principal"), "name", "")
-                    log.info("%s %s %d %.1f ms %s", method, path or "unknown", status, elapsed_s * 1_000, who)
+                    caller = getattr(scope.get("principal"), "name", "")
+                    log.info(
+                        "%s %s %d %.1f ms %s", method, path or "unknown", status, elapsed_s * 1_000, caller
+                    )

@@ -1,4 +1,4 @@
-"""Reloading the tokens file of a running server. A broken file keeps the last good tokens."""
+"""Reloading the tokens file of a running server. If the file is invalid, the previous tokens stay active."""
 
 from __future__ import annotations
 
@@ -19,15 +19,15 @@ log = logging.getLogger("flowfabric.server")
 
 POLL_S: Final = 1.0
 SETTLE_S: Final = 0.2
-"""A file must stay the same for so long: cut off before its ``namespace``, a token would open everything."""
+"""How long the file must be unchanged: a token truncated before its ``namespace`` would get full scope."""
 
 
 class TokensFile:
-    """Keeps a server's tokens equal to a file.
+    """Keeps a server's tokens in sync with a file.
 
     Args:
-        path: the file. It is opened anew each time, so it may be replaced or be a link that is moved.
-        tokens: what is updated.
+        path: the tokens file. It is reopened on every read, so it may be replaced or be a retargeted symlink.
+        tokens: the token set to update.
         others: the tokens that do not come from the file.
     """
 
@@ -35,30 +35,33 @@ class TokensFile:
         self._path = path
         self._tokens = tokens
         self._others = others
-        self._asked = asyncio.Event()
+        self._reload_requested = asyncio.Event()
         self._is_broken = False
 
     def reload_soon(self) -> None:
         """Read the file without waiting for the next poll, and log the result even if nothing changed."""
-        self._asked.set()
+        self._reload_requested.set()
 
     async def watch(self) -> None:
         """Reload the file whenever its content changes, until cancelled."""
-        seen: object = object()  # it may have changed since the server read it
+        seen: object = object()  # the file may have changed since the server first read it
         while True:
             with suppress(TimeoutError):
-                await asyncio.wait_for(self._asked.wait(), POLL_S)
+                await asyncio.wait_for(self._reload_requested.wait(), POLL_S)
             content = await asyncio.to_thread(self._content)
-            if content == seen and not self._asked.is_set():
+            if content == seen and not self._reload_requested.is_set():
                 continue
             await asyncio.sleep(SETTLE_S)
-            found = await asyncio.to_thread(self._entries)
+            entries = await asyncio.to_thread(self._entries)
             if content == await asyncio.to_thread(self._content):
                 seen = content
-                self._apply(found)
+                self._apply(entries)
 
     def _content(self) -> bytes | None:
-        """A time of modification would miss two changes in one tick, and a restored copy."""
+        """Return the file's bytes.
+
+        Comparing mtimes would miss two changes in one tick, and a restored copy.
+        """
         try:
             return self._path.read_bytes()
         except OSError:
@@ -70,10 +73,14 @@ class TokensFile:
         except InvalidInput as error:
             return error
 
-    def _apply(self, found: list[TokenEntry] | InvalidInput) -> None:
-        if isinstance(found, InvalidInput):
-            log.error("the tokens file was not reloaded, and the last good tokens still apply: %s", found)
-        elif self._tokens.replace([*found, *self._others]) or self._is_broken or self._asked.is_set():
-            log.info("reloaded %d token(s) from %s", len(found), self._path)
-        self._is_broken = isinstance(found, InvalidInput)
-        self._asked.clear()
+    def _apply(self, entries: list[TokenEntry] | InvalidInput) -> None:
+        if isinstance(entries, InvalidInput):
+            log.error("the tokens file was not reloaded, and the last good tokens still apply: %s", entries)
+        elif (
+            self._tokens.replace([*entries, *self._others])
+            or self._is_broken
+            or self._reload_requested.is_set()
+        ):
+            log.info("reloaded %d token(s) from %s", len(entries), self._path)
+        self._is_broken = isinstance(entries, InvalidInput)
+        self._reload_requested.clear()

@@ -1,7 +1,7 @@
-"""Sending the answer of a form, and learning whether the handler has accepted it.
+"""Delivery of a form's answer, with a short wait to see whether the handler accepts it.
 
-The engine checks an answer against a schema. If the type has validators besides, only the handler can tell,
-so the request waits a moment for it: the person is still there, and can correct the answer.
+The engine validates an answer against its schema, but only the handler can run the payload type's own
+validators. The request therefore waits briefly for the handler, so that the person can correct the answer.
 """
 
 from __future__ import annotations
@@ -21,51 +21,51 @@ from flowfabric.engine.notifications.topics import execution_topic
 if TYPE_CHECKING:
     from flowfabric.contracts.questions import AnswerQuestionArgs
     from flowfabric.contracts.signals import DeliverSignalArgs, DeliverSignalResult
-    from flowfabric.server.request import Call
+    from flowfabric.server.request import ApiRequest
 
 VERDICT_S: Final = 3.0
-"""How long a form waits for the handler. An answer that is not refused by then counts as received."""
+"""How long a form waits for the handler. An answer that is not rejected by then counts as received."""
 POLL_MS: Final = 100
 
 
 def has_validators(schema: str) -> bool:
-    """Whether the handler may refuse an answer that fits this schema."""
+    """Return whether the handler may reject an answer even though it matches this schema."""
     return f'"{VALIDATED}":true' in schema
 
 
 async def send_answer(
-    call: Call, answer: DeliverSignalArgs | AnswerQuestionArgs, schema: str
+    request: ApiRequest, answer: DeliverSignalArgs | AnswerQuestionArgs, schema: str
 ) -> DeliverSignalResult:
-    """Deliver an answer. If it wakes a handler whose type has validators, wait until that has read it.
+    """Deliver an answer. If it resumes a handler whose payload type has validators, wait for their verdict.
 
     Raises:
-        InvalidInput: the answer does not fit the schema, or the handler has put it aside.
+        InvalidInput: the answer does not match the schema, or the handler rejected it.
     """
     if not has_validators(schema):
-        return await call.execute(answer)
-    position = await call.engine.store.last_event()
-    outcome = await call.execute(answer)
+        return await request.execute(answer)
+    position = await request.engine.store.last_event()
+    outcome = await request.execute(answer)
     if isinstance(outcome, SignalAccepted) and outcome.effect is SignalEffect.RESUME_CONDITION_SATISFIED:
         reason = None
-        with suppress(errors.FlowFabricError):  # the answer is stored, whatever becomes of these reads
-            reason = await _refusal(call, answer.execution_id, outcome.signal_id, position)
+        with suppress(errors.FlowFabricError):  # the answer is stored even if these reads fail
+            reason = await _refusal(request, answer.execution_id, outcome.signal_id, position)
         if reason is not None:
             raise errors.InvalidInput(field="payload", rule=reason)
     return outcome
 
 
-async def _refusal(call: Call, execution_id: str, signal_id: str, position: int) -> str | None:
-    """Why the handler has put the signal aside; None if it has gone on, or has not read it in time."""
+async def _refusal(request: ApiRequest, execution_id: str, signal_id: str, position: int) -> str | None:
+    """Return why the handler rejected a signal, or None if it accepted it or did not read it in time."""
     loop = asyncio.get_running_loop()
     deadline = loop.time() + VERDICT_S
-    with call.engine.notifier.subscribe(execution_topic(execution_id)) as changes:
+    with request.engine.notifier.subscribe(execution_topic(execution_id)) as changes:
         while True:
-            state = (await call.execute_unseen(ReadRunArgs(execution_id=execution_id))).public_state
-            for stored in await call.engine.store.read_events(position, execution_id=execution_id):
+            state = (await request.execute_internal(ReadRunArgs(execution_id=execution_id))).public_state
+            for stored in await request.engine.store.read_events(position, execution_id=execution_id):
                 position, event = stored.sequence, stored.event
                 if event.name == "signal_put_aside" and event.data["signal_id"] == signal_id:
                     return str(event.data["reason"])
-            has_gone_on = state in ENDED or state is PublicState.SUSPENDED
-            if has_gone_on or loop.time() >= deadline or call.service.closing:
+            has_continued = state in ENDED or state is PublicState.SUSPENDED
+            if has_continued or loop.time() >= deadline or request.service.closing:
                 return None
             await changes.wait(POLL_MS)

@@ -380,7 +380,7 @@ async def test_signals_that_were_never_read_are_named(client, shop):
     run = await shop.ff.submit("anything")
     await run.signal("paid")
     await run.cancel()
-    assert "were never read:</b> paid" in await read(client, f"/ui/executions/{run.execution_id}")
+    assert "accepted but never read:</b> paid" in await read(client, f"/ui/executions/{run.execution_id}")
 
 
 # Streams

@@ -1,4 +1,4 @@
-"""That something may have changed, as server-sent events for those who then look again."""
+"""Server-sent events that notify clients of a possible change, so that they can refetch their data."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ if TYPE_CHECKING:
     from flowfabric.server.service import Changes
 
 PAUSE_S: Final = 2.0
-"""A reader gets one message in this time at most, however much happens."""
+"""The minimum interval between two change messages to one client."""
 
 
 class ChangeSource:
-    """A message for all that has changed since a mark, or from now on. It is never over."""
+    """An endless source of change notifications, starting from a mark or from now."""
 
     def __init__(self, changes: Changes, mark: str | None) -> None:
         self._changes = changes
@@ -24,8 +24,8 @@ class ChangeSource:
         self.place = mark or ""
         self.over = False
 
-    async def look(self, block_ms: int) -> list[Message]:
-        """The next message, once the pause after the last one is over."""
+    async def poll(self, block_ms: int) -> list[Message]:
+        """Return the next change message, first waiting out the pause after the previous message."""
         await asyncio.sleep(max(0, self._quiet_until - time.monotonic()))
         before, self.place = self.place, await self._changes.next(self.place, block_ms)
         if before in ("", self.place):

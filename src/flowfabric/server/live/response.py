@@ -1,14 +1,14 @@
-"""Server-sent events: what happens, told to whoever keeps a connection open.
+"""The streaming response that sends server-sent events.
 
-- Every message has a place as its id. A client that comes back with it in ``Last-Event-ID`` misses
-  nothing that is still kept, also from another server, for places are those of the store.
-- Nothing is queued for a client: the next page is read when the one before was taken. A client that
-  does not take a message in good time is cut off.
-- While nothing happens a heartbeat goes out, which carries the place as well, so that a quiet
-  client is not overtaken by the trimming of the log.
-- A stream ends with its token, and its last message is then an ``error``.
-- A stream that is over says so, with the id ``end``; asked to go on behind it, the server answers
-  204, which tells browsers to stop.
+- Each message's id is a cursor. A client that reconnects with it in ``Last-Event-ID`` misses nothing that is
+  still stored, even on another server, because cursors come from the store.
+- Nothing is queued for a client: the next page is read only after the previous page was sent. A client that
+  reads too slowly is disconnected.
+- An idle stream sends heartbeats. They carry the cursor too, so that trimming the event log does not
+  overtake an idle client.
+- When the token becomes invalid, the stream ends with an ``error`` message.
+- A finished stream's last message has the id ``end``. A request to resume from there gets status 204, which
+  stops browsers from reconnecting.
 """
 
 from __future__ import annotations
@@ -26,67 +26,67 @@ from flowfabric.util.sse import Message, encoded, heartbeat
 if TYPE_CHECKING:
     from starlette.types import Receive, Scope, Send
 
-    from flowfabric.server.request import Call
+    from flowfabric.server.request import ApiRequest
 
 log = logging.getLogger("flowfabric.server")
 
 EVENT_STREAM: Final = "text/event-stream"
 RETRY_MS: Final = 1_000
-"""How soon a client whose connection broke shall come back."""
+"""How long a disconnected client should wait before it reconnects."""
 ABORT: Final = "flowfabric.abort"
-"""The key in a request's scope under which the protocol offers to cut the connection."""
+"""The ASGI scope key of a function that aborts the connection."""
 
 
 class Source(Protocol):
-    """Where messages come from."""
+    """A source of messages for a live stream."""
 
     over: bool
-    """Whether nothing can follow."""
+    """Whether the source has produced its last message."""
 
     @property
     def place(self) -> str:
-        """Where to go on behind everything that was told."""
+        """The cursor from which to resume after all messages returned so far."""
 
-    async def look(self, block_ms: int) -> list[Message]:
-        """What comes next; waits up to ``block_ms`` if there is nothing yet."""
+    async def poll(self, block_ms: int) -> list[Message]:
+        """Return the next messages, waiting up to ``block_ms`` if there are none yet."""
 
 
 class LiveResponse(Response):
-    """An answer that goes on until its source is over, the client is gone, or the server or token ends."""
+    """A response that streams until its source ends, the client leaves, or the server or token ends."""
 
-    def __init__(self, source: Source, first: list[Message], call: Call) -> None:
+    def __init__(self, source: Source, first: list[Message], request: ApiRequest) -> None:
         super().__init__(
             media_type=EVENT_STREAM, headers={"Cache-Control": "no-store", "X-Accel-Buffering": "no"}
         )
         self.raw_headers = [pair for pair in self.raw_headers if pair[0] != b"content-length"]
         self._source = source
         self._first = first
-        self._service = call.service
-        self._tenant = call.slot.tenant
-        self._grant = call.grant
-        self._place = ""
-        """Behind the last message that was sent; the source may be further on."""
+        self._service = request.service
+        self._tenant = request.slot.tenant
+        self._grant = request.grant
+        self._sent_cursor = ""
+        """The cursor after the last message sent. The source may be further ahead."""
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Send messages for as long as there is somebody to take them."""
+        """Stream messages until the response ends or is interrupted."""
         await send({"type": "http.response.start", "status": 200, "headers": self.raw_headers})
         if scope["method"] == "HEAD":
             await send({"type": "http.response.body"})
             return
         service = self._service
-        with service.live_streams.taking(self._tenant), service.interruptions(self._grant) as ends:
+        with service.live_streams.taking(self._tenant), service.interruptions(self._grant) as interruptions:
             sending = asyncio.ensure_future(self._send_messages(scope, send))
-            leaving = asyncio.ensure_future(_until_left(receive))
+            disconnect = asyncio.ensure_future(_wait_for_disconnect(receive))
             try:
-                await asyncio.wait([sending, leaving, *ends], return_when=asyncio.FIRST_COMPLETED)
+                await asyncio.wait([sending, disconnect, *interruptions], return_when=asyncio.FIRST_COMPLETED)
             finally:
                 sending.cancel()
-                leaving.cancel()
-                await asyncio.gather(sending, leaving, return_exceptions=True)
+                disconnect.cancel()
+                await asyncio.gather(sending, disconnect, return_exceptions=True)
             if not sending.cancelled():
                 sending.result()
-            elif leaving.cancelled():  # end in good order, so that the client comes back
-                await self._send(scope, send, b"" if service.closing else self._refusal(), is_last=True)
+            elif disconnect.cancelled():  # end the response cleanly, so that the client reconnects
+                await self._send(scope, send, b"" if service.closing else self._token_error(), is_last=True)
 
     async def _send_messages(self, scope: Scope, send: Send) -> None:
         source, options = self._source, self._service.options
@@ -95,16 +95,16 @@ class LiveResponse(Response):
             data = opening + (encoded(messages) if messages else heartbeat(source.place))
             if not await self._send(scope, send, data, is_last=source.over) or source.over:
                 return
-            self._place = source.place
+            self._sent_cursor = source.place
             try:
-                messages = await source.look(options.heartbeat_ms)
-            except errors.FlowFabricError as error:  # it is the last message, and the place stays
+                messages = await source.poll(options.heartbeat_ms)
+            except errors.FlowFabricError as error:  # send it as the last message, with the same cursor
                 messages, source.over = [Message("error", problem_of(error).body, source.place)], True
             opening = b""
-        await self._send(scope, send, self._refusal(), is_last=True)
+        await self._send(scope, send, self._token_error(), is_last=True)
 
     async def _send(self, scope: Scope, send: Send, data: bytes, *, is_last: bool) -> bool:
-        """Send bytes. Returns False if the client did not take them in time, and was cut off."""
+        """Send data. If the client does not read it in time, abort the connection and return False."""
         try:
             async with asyncio.timeout(self._service.options.send_timeout_ms / 1_000):
                 await send({"type": "http.response.body", "body": data, "more_body": not is_last})
@@ -115,10 +115,10 @@ class LiveResponse(Response):
             return False
         return True
 
-    def _refusal(self) -> bytes:
-        return encoded([Message("error", access_ended().problem.body, self._place)])
+    def _token_error(self) -> bytes:
+        return encoded([Message("error", access_ended().problem.body, self._sent_cursor)])
 
 
-async def _until_left(receive: Receive) -> None:
+async def _wait_for_disconnect(receive: Receive) -> None:
     while (await receive())["type"] != "http.disconnect":
         pass

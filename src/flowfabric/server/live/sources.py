@@ -1,7 +1,7 @@
-"""What can be followed live: the log of events, one attempt's frames, an execution, a flow.
+"""The sources of live streams: the event log, an attempt's frames, an execution and a flow.
 
-A source is asked for the next messages and keeps its place, nothing else. It looks again when a
-commit has woken it, so it tells of a change as soon as it is there.
+A source returns the next messages on request, and keeps little besides its cursor. Commits wake it, so it
+reports a change without a polling delay.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from flowfabric.engine.notifications.topics import (
 from flowfabric.util.sse import END, Message
 
 if TYPE_CHECKING:
-    from flowfabric.server.request import Call
+    from flowfabric.server.request import ApiRequest
 
 PAGE_ROWS: Final = 100
 FLOW_STATE: Final = ("flow_id", "flow_kind", "public_flow_state", "node_count", "edge_count", "outcomes")
@@ -44,31 +44,33 @@ ENDED_FLOWS: Final = frozenset({"completed", "failed", "cancelled"})
 
 
 class EventSource:
-    """The log of events, from a cursor on. It is never over."""
+    """An endless source that reads the event log from a cursor."""
 
-    def __init__(self, call: Call, asked: TailEventsArgs) -> None:
-        self._call = call
-        self._asked = replace(asked, limit=PAGE_ROWS)
-        self.place = asked.after
+    def __init__(self, request: ApiRequest, command: TailEventsArgs) -> None:
+        self._call = request
+        self._command = replace(command, limit=PAGE_ROWS)
+        self.place = command.after
         self.over = False
 
-    async def look(self, block_ms: int) -> list[Message]:
-        """The next events.
+    async def poll(self, block_ms: int) -> list[Message]:
+        """Return the next events.
 
         Raises:
-            InvalidEventCursor: the place is damaged, or of another store.
-            EventsTrimmed: what follows it was removed before it was read.
+            InvalidEventCursor: the cursor is malformed or belongs to another store.
+            EventsTrimmed: events after the cursor were deleted before they were read.
         """
-        page = await self._call.execute(replace(self._asked, after=self.place, block_ms=block_ms))
+        page = await self._call.execute(replace(self._command, after=self.place, block_ms=block_ms))
         self.place = page.next_cursor
         return [Message(family_of(event), event, event.cursor) for event in page.events]
 
 
 class FrameSource:
-    """The frames of one attempt. It is over when the attempt's stream is closed and read."""
+    """A source of one attempt's frames. It ends once the attempt's stream is closed and fully read."""
 
-    def __init__(self, call: Call, execution_id: str, attempt_index: int, after: StreamCursor) -> None:
-        self._call = call
+    def __init__(
+        self, request: ApiRequest, execution_id: str, attempt_index: int, after: StreamCursor
+    ) -> None:
+        self._call = request
         self._execution_id = execution_id
         self._attempt_index = attempt_index
         self._after = after
@@ -76,11 +78,11 @@ class FrameSource:
 
     @property
     def place(self) -> str:
-        """The id of the last frame."""
+        """The id of the last frame read."""
         return self._after.value
 
-    async def look(self, block_ms: int) -> list[Message]:
-        """The next frames, or that there are no more.
+    async def poll(self, block_ms: int) -> list[Message]:
+        """Return the next frames, or a ``closed`` message at the end of the stream.
 
         Raises:
             ExecutionNotFound: there is no such execution.
@@ -101,7 +103,7 @@ class FrameSource:
             self.over = True
             closed = {"closed_at": page.closed_at, "closed_reason": page.closed_reason}
             return [Message("closed", closed, END)]
-        # An execution that ends before this attempt begins closes no stream.
+        # If the execution ends before this attempt starts, the attempt's stream is never closed.
         view = await self._call.execute(ReadRunArgs(execution_id=self._execution_id))
         if view.public_state not in ENDED or self._attempt_index < view.total_attempt_count:
             return []
@@ -110,19 +112,19 @@ class FrameSource:
 
 
 class ExecutionSource(RunSource):
-    """An execution's life: what ``Run.follow`` gives, and besides it the events and the steps."""
+    """A source of an execution's updates: those of ``Run.follow``, plus events and steps."""
 
     def __init__(
-        self, call: Call, execution_id: str, place: ExecutionPlace, families: frozenset[Family]
+        self, request: ApiRequest, execution_id: str, cursor: ExecutionPlace, families: frozenset[Family]
     ) -> None:
-        super().__init__(call.execute, execution_id, place)
-        self._call = call
+        super().__init__(request.execute, execution_id, cursor)
+        self._call = request
         self._families = families
         self._sent_steps: set[StepInfo] = set()
-        """Those of the latest millisecond, which is read again because more may join them."""
+        """The steps sent from the latest millisecond, which is read again because it may gain more steps."""
 
-    async def look(self, block_ms: int) -> list[Message]:
-        """What has changed, and what was written.
+    async def poll(self, block_ms: int) -> list[Message]:
+        """Return the execution's next state changes, events, frames and steps.
 
         Raises:
             ExecutionNotFound: there is no such execution.
@@ -140,17 +142,17 @@ class ExecutionSource(RunSource):
         try:
             return [*await self._events(), *await super()._history(view), *await self._steps()]
         except errors.FlowFabricError:
-            self._place = before  # it is sent with the error, and must not pass what was never sent
+            self._place = before  # the error carries the cursor, which must not skip unsent messages
             raise
 
     async def _events(self) -> list[Message]:
-        asked = TailEventsArgs(
+        command = TailEventsArgs(
             families=self._families,
             after=self._place.events,
             execution_id=self._execution_id,
             limit=PAGE_ROWS,
         )
-        page = await self._call.execute(asked)
+        page = await self._call.execute(command)
         messages = []
         for event in page.events:
             self._place.events = event.cursor
@@ -159,15 +161,15 @@ class ExecutionSource(RunSource):
         return messages
 
     async def _steps(self) -> list[Message]:
-        asked = ListStepsArgs(execution_id=self._execution_id, since=self._place.steps_since)
+        command = ListStepsArgs(execution_id=self._execution_id, since=self._place.steps_since)
         while True:
-            page = await self._call.execute(asked)
-            new = [step for step in page.steps if step not in self._sent_steps]
-            if new or page.next_cursor is None:
+            page = await self._call.execute(command)
+            unsent = [step for step in page.steps if step not in self._sent_steps]
+            if unsent or page.next_cursor is None:
                 break
-            asked = replace(asked, cursor=page.next_cursor)
+            command = replace(command, cursor=page.next_cursor)
         messages = []
-        for step in new:
+        for step in unsent:
             if step.recorded_at > self._place.steps_since:
                 self._place.steps_since, self._sent_steps = step.recorded_at, set()
             self._sent_steps.add(step)
@@ -176,18 +178,18 @@ class ExecutionSource(RunSource):
 
 
 class FlowSource(EventSource):
-    """A flow: its state, and the events of the flow and of its members.
+    """A source of a flow's state and of the events of the flow and its members.
 
-    It is over when the flow has ended and everything that led there was told.
+    It ends once the flow has ended and all events up to that point have been returned.
     """
 
-    def __init__(self, call: Call, flow_id: str, asked: TailEventsArgs) -> None:
-        super().__init__(call, replace(asked, flow_id=flow_id))
+    def __init__(self, request: ApiRequest, flow_id: str, command: TailEventsArgs) -> None:
+        super().__init__(request, replace(command, flow_id=flow_id))
         self._flow_id = flow_id
         self._state: Any = None
 
-    async def look(self, block_ms: int) -> list[Message]:
-        """What has changed.
+    async def poll(self, block_ms: int) -> list[Message]:
+        """Return the flow's next events and state changes.
 
         Raises:
             FlowNotFound: there is no such flow.
@@ -195,23 +197,23 @@ class FlowSource(EventSource):
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + block_ms / 1_000
-        namespace, families = self._call.namespace, self._asked.families
+        namespace, families = self._call.namespace, self._command.families
         feeds = [EVENTS] if namespace is None else [feed_topic(family, namespace) for family in families]
         with self._call.engine.notifier.subscribe(flow_topic(self._flow_id), *feeds) as changes:
             while True:
-                messages = await self._look_once()
+                messages = await self._poll_once()
                 remaining_ms = (deadline - loop.time()) * 1_000
                 if messages or self.over or remaining_ms <= 0:
                     return messages
                 await changes.wait(remaining_ms)
 
-    async def _look_once(self) -> list[Message]:
+    async def _poll_once(self) -> list[Message]:
         if self.place == FROM_NOW:
-            self.place = (await self._call.execute(self._asked)).next_cursor
+            self.place = (await self._call.execute(self._command)).next_cursor
         flow = await self._call.execute(DescribeFlowArgs(flow_id=self._flow_id))
         if flow is None:
             raise errors.FlowNotFound(flow_id=self._flow_id)
-        messages = await super().look(0)
+        messages = await super().poll(0)
         self.over = flow.public_flow_state in ENDED_FLOWS and not messages
         state = {name: getattr(flow, name) for name in FLOW_STATE}
         if state != self._state:

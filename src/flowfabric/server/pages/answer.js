@@ -1,5 +1,5 @@
-// Shows what is asked, and sends the answer. All that is secret came behind the "#" and leaves only
-// in the bodies of requests; text goes into the page as text and never as markup.
+// Shows the question and sends the answer. The secret arrives in the URL fragment and is sent only in
+// request bodies. Text is always inserted as text, never as markup.
 "use strict";
 
 const CLOSED = "This question is closed, or this link is not valid any more.";
@@ -9,10 +9,10 @@ const NOT_SENT = "Your answer may not have been received. Please send it again."
 
 const element = (id) => document.getElementById(id);
 const make = (tag, properties) => Object.assign(document.createElement(tag), properties);
-const say = (text) => { element("status").textContent = text; };
+const showStatus = (text) => { element("status").textContent = text; };
 
 function readLink() {
-  // The secret leaves the address bar, and stays with this entry of the tab's history for a reload.
+  // Move the secret from the address bar into the history entry's state, where it survives a reload.
   const secret = location.hash.slice(1) || history.state || "";
   history.replaceState(secret, "", location.pathname);
   const text = secret.replace(/-/g, "+").replace(/_/g, "/");
@@ -24,7 +24,7 @@ function readLink() {
 
 async function post(path, link, more) {
   const body = { execution_id: link.e, waitpoint_id: link.w, token: link.t, who: link.p, ...more };
-  const answer = await fetch(path, {
+  const response = await fetch(path, {
     method: "POST",
     headers: { "Content-Type": "application/json" },
     body: JSON.stringify(body),
@@ -32,7 +32,7 @@ async function post(path, link, more) {
     cache: "no-store",
     referrerPolicy: "no-referrer",
   });
-  return { status: answer.status, body: await answer.json() };
+  return { status: response.status, body: await response.json() };
 }
 
 async function send(link, answer) {
@@ -58,9 +58,9 @@ function addButton(link, label, answerOf) {
   const button = make("button", { type: "button", textContent: label });
   button.addEventListener("click", async () => {
     const buttons = document.querySelectorAll("button");
-    for (const one of buttons) one.disabled = true;
-    say(await send(link, answerOf()).catch(() => NOT_SENT));
-    for (const one of buttons) one.disabled = false;
+    for (const other of buttons) other.disabled = true;
+    showStatus(await send(link, answerOf()).catch(() => NOT_SENT));
+    for (const other of buttons) other.disabled = false;
   });
   element("choices").append(button);
 }
@@ -83,15 +83,15 @@ function addField(field, index) {
   return () => [field.name, field.kind === "boolean" ? String(input.checked) : input.value];
 }
 
-function offer(link, asked) {
-  const choices = Object.entries(link.c || asked.choices || {});
-  element("text").hidden = element("text-label").hidden = choices.length > 0 || Boolean(asked.fields);
+function showForm(link, question) {
+  const choices = Object.entries(link.c || question.choices || {});
+  element("text").hidden = element("text-label").hidden = choices.length > 0 || Boolean(question.fields);
   if (choices.length) {
     for (const [label, payload] of choices) addButton(link, label, () => ({ payload }));
-  } else if (asked.fields) {
-    const readers = asked.fields.map(addField);
+  } else if (question.fields) {
+    const readers = question.fields.map(addField);
     const form = () => Object.fromEntries(readers.map((read) => read()));
-    const buttons = asked.is_approval ? [["Approve", true], ["Refuse", false]] : [["Send", null]];
+    const buttons = question.is_approval ? [["Approve", true], ["Refuse", false]] : [["Send", null]];
     for (const [label, approved] of buttons) addButton(link, label, () => ({ form: form(), approved }));
   } else {
     addButton(link, "Send", () => ({ payload: element("text").value }));
@@ -99,7 +99,7 @@ function offer(link, asked) {
   if (link.p) Object.assign(element("who"), { value: link.p, readOnly: true });
   element("form").addEventListener("submit", (event) => event.preventDefault());
   element("form").hidden = false;
-  return asked.expires_at ? `Please answer by ${new Date(asked.expires_at).toLocaleString()}.` : "";
+  return question.expires_at ? `Please answer by ${new Date(question.expires_at).toLocaleString()}.` : "";
 }
 
 async function begin() {
@@ -110,9 +110,9 @@ async function begin() {
   if (body.question || link.q) element("question").textContent = body.question || link.q;
   if (!link.n) link.n = body.required_signal_names[0] || "answer";
   link.hasValidators = body.has_validators;
-  return body.is_answered ? ANSWERED : offer(link, body);
+  return body.is_answered ? ANSWERED : showForm(link, body);
 }
 
-// Another link that is opened in this tab differs only behind the "#", which loads nothing by itself.
+// Another link opened in this tab differs only in its fragment, which does not trigger a page load.
 addEventListener("hashchange", () => location.reload());
-begin().then(say, () => say("This link is incomplete. Please open the full link that you received."));
+begin().then(showStatus, () => showStatus("This link is incomplete. Please open the full link that you received."));

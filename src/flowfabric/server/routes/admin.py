@@ -1,4 +1,4 @@
-"""Health, metrics, the audit, and the keys that sign waitpoint tokens."""
+"""Routes for health checks, metrics, the audit and the rotation of waitpoint signing keys."""
 
 from __future__ import annotations
 
@@ -21,71 +21,71 @@ from flowfabric.server.routing import PlainText, plain_route, route
 from flowfabric.util.version import installed_version
 
 if TYPE_CHECKING:
-    from flowfabric.server.request import Call
+    from flowfabric.server.request import ApiRequest
 
 ROTATION_S: Final = 120
 
 
 @route("GET", "/healthz", None, is_probe=True, ignores_query=True, statuses={200: dict[str, str]})
-async def read_health(call: Call) -> Response:
-    """Say whether the server reaches its store."""
-    await call.engine.execute(ServerTimeArgs())
-    return call.answer({"status": "ok"})
+async def read_health(request: ApiRequest) -> Response:
+    """Check that the server can reach its store."""
+    await request.engine.execute(ServerTimeArgs())
+    return request.respond({"status": "ok"})
 
 
 @route("GET", "/readyz", None, is_probe=True, ignores_query=True, statuses={200: dict[str, str]})
-async def read_readiness(call: Call) -> Response:
-    """Say whether requests should come here: not while it ends, or while it cannot do all it should."""
-    call.service.require_open()
+async def read_readiness(request: ApiRequest) -> Response:
+    """Check that the server is ready for traffic: it is neither shutting down nor degraded."""
+    request.service.require_open()
     try:
         async with asyncio.timeout(PATIENCE_S):
-            await call.engine.execute(ServerTimeArgs())
+            await request.engine.execute(ServerTimeArgs())
     except (errors.StoreError, TimeoutError) as error:
         raise refused(503, "the store is not responding", kind="unavailable", retryable=True) from error
-    if missing := call.service.missing():
+    if missing := request.service.missing():
         raise refused(503, missing, kind="unavailable", retryable=True)
-    if not await call.service.commits.passes():
+    if not await request.service.commits.passes():
         raise refused(503, "the store does not accept commits", kind="unavailable", retryable=True)
-    return call.answer({"status": "ready"})
+    return request.respond({"status": "ready"})
 
 
 @route("GET", "/openapi.json", None, ignores_query=True, statuses={200: dict[str, object]})
-async def read_openapi(call: Call) -> Response:
-    """Describe every route."""
+async def read_openapi(request: ApiRequest) -> Response:
+    """Read the OpenAPI document."""
     return Response(_document(), media_type=JSON)
 
 
 @cache
 def _document() -> bytes:
-    """The document as it is sent. It is large, and open to everybody, so it is written once."""
-    from flowfabric.server.openapi import openapi_document  # noqa: PLC0415 - it needs the finished table
+    """Return the encoded OpenAPI document. It is cached because it is large and needs no token."""
+    from flowfabric.server.openapi import openapi_document  # noqa: PLC0415 - needs the complete route table
 
     return msgspec.json.encode(openapi_document())
 
 
 @route("GET", "/v1/server", None, roles=Role, statuses={200: dict[str, object]})
-async def read_server(call: Call) -> Response:
-    """Say what this server is, what its store keeps, and who is asking."""
-    durability = call.engine.durability
+async def read_server(request: ApiRequest) -> Response:
+    """Read the server's version, store and durability level, and the caller's identity."""
+    durability = request.engine.durability
     assert durability is not None
-    return call.answer(
+    return request.respond(
         {
             "version": installed_version(),
             "store": durability.store,
             "durability": durability.level,
-            "name": call.principal.name,
-            "namespace": call.namespace,
-            "roles": sorted(call.principal.roles),
+            "name": request.principal.name,
+            "namespace": request.namespace,
+            "roles": sorted(request.principal.roles),
         }
     )
 
 
-@plain_route("POST", "/v1/admin/audit", None, roles=[Role.ADMIN], answers=AuditReport)
-async def audit_store(call: Call) -> Response:
-    """Check the invariants of everything that is stored in the caller's namespace, or in all."""
-    with call.service.exclusive("audit", kind="resource_exhausted"):
-        report = await call.wait_for(audit(call.engine, namespace=call.namespace))
-    return call.answer(report)
+@plain_route("POST", "/v1/admin/audit", None, roles=[Role.ADMIN], returns=AuditReport)
+async def audit_store(request: ApiRequest) -> Response:
+    """Check the invariants of the stored data in the caller's namespace, or in all namespaces."""
+    with request.service.exclusive("audit", kind="resource_exhausted"):
+        report = await request.wait_for(audit(request.engine, namespace=request.namespace))
+    return request.respond(report)
 
 
 @route(
@@ -95,30 +95,30 @@ async def audit_store(call: Call) -> Response:
     body=RotateWaitpointHmacSecretAllArgs,
     statuses={200: dict[str, object]},
 )
-async def rotate_waitpoint_secret(call: Call) -> Response:
-    """Install a new key that signs waitpoint tokens; the old one verifies for a while."""
-    grace_ms = (await call.json()).get("grace_ms", call.service.options.hmac_grace_ms)
-    command = await call.command(RotateWaitpointHmacSecretAllArgs, grace_ms=grace_ms)
+async def rotate_waitpoint_secret(request: ApiRequest) -> Response:
+    """Rotate the key that signs waitpoint tokens. The old key stays valid for a grace period."""
+    grace_ms = (await request.json()).get("grace_ms", request.service.options.hmac_grace_ms)
+    command = await request.command(RotateWaitpointHmacSecretAllArgs, grace_ms=grace_ms)
     if not command.new_kid or ":" in command.new_kid:
         raise refused(400, "new_kid must be non-empty and must not contain ':'")
-    with call.service.exclusive("admin_rotate"):
+    with request.service.exclusive("admin_rotate"):
         try:
             async with asyncio.timeout(ROTATION_S):
-                result = await call.execute(command)
+                result = await request.execute(command)
         except TimeoutError:
             raise refused(504, "rotation timed out; it is safe to send the request again") from None
     failed = [entry.partition for entry in result.entries if entry.error_code is not None]
-    done = len(result.entries) - len(failed)
-    if not done:
+    rotated = len(result.entries) - len(failed)
+    if not rotated:
         raise errors.RotationConflict(kid=command.new_kid)
-    return call.answer({"rotated": done, "failed": failed, "new_kid": command.new_kid})
+    return request.respond({"rotated": rotated, "failed": failed, "new_kid": command.new_kid})
 
 
 @route("GET", "/metrics", None, ignores_query=True, statuses={200: PlainText})
-async def read_metrics(call: Call) -> Response:
-    """Tell what this process has counted, and what its store holds, if the server has metrics on."""
-    watched = call.service.watched
-    if watched is None or not call.service.options.metrics:
+async def read_metrics(request: ApiRequest) -> Response:
+    """Read the Prometheus metrics of this process and its store, if metrics are enabled."""
+    watched = request.service.watched
+    if watched is None or not request.service.options.metrics:
         raise refused(404, "not found: this server has no metrics; enable them with FF_METRICS=on")
     return Response(
         await watched.render(), headers={"Content-Type": "text/plain; version=0.0.4; charset=utf-8"}

@@ -1,4 +1,4 @@
-"""Approvals and signals in plain JSON, for web hooks and for pages of your own."""
+"""Plain JSON routes for approvals and signals, for use by webhooks and custom pages."""
 
 from __future__ import annotations
 
@@ -21,26 +21,26 @@ from flowfabric.server.routes.links import Received, received
 from flowfabric.server.routing import CURSOR, SIGNAL_BODY_BYTES, plain_route, text, whole_number
 
 if TYPE_CHECKING:
-    from flowfabric.server.request import Call
+    from flowfabric.server.request import ApiRequest
 
 
 class ApprovalsPage(msgspec.Struct):
-    """Open approvals, the earliest deadline first."""
+    """A page of open approvals, earliest deadline first."""
 
     approvals: list[OpenApproval]
     next_cursor: str | None
 
 
 class AnswerDocument(msgspec.Struct):
-    """An answer. The other fields of its type stand beside these."""
+    """An answer to an approval. Other fields of the approval's payload type go in the same object."""
 
     approved: bool
     by: str = ""
-    """Who answers; the name of the token when absent. Only operators may name somebody else."""
+    """The person answering. Defaults to the token's name; only operators may name another person."""
 
 
 class Revocation(msgspec.Struct, forbid_unknown_fields=True):
-    """Who has no more say, and why."""
+    """The person to remove from an approval, and the reason."""
 
     person: str
     reason: str = ""
@@ -50,22 +50,22 @@ class Revocation(msgspec.Struct, forbid_unknown_fields=True):
     "GET",
     "/v1/approvals",
     "list_questions",
-    answers=ApprovalsPage,
+    returns=ApprovalsPage,
     query={
         "of": text("only approvals that wait for this person"),
         "cursor": CURSOR,
         "limit": whole_number("maximum number of rows", 1, QUESTIONS_PAGE_MAX),
     },
 )
-async def list_approvals(call: Call) -> Response:
-    """List open approvals; a token that only signals sees those that wait for its name."""
-    limit = call.query_number("limit", QUESTIONS_PAGE, QUESTIONS_PAGE_MAX)
-    asked = ListQuestionsArgs(
-        of=call.query("of"), approvals_only=True, cursor=call.query("cursor"), limit=limit
+async def list_approvals(request: ApiRequest) -> Response:
+    """List open approvals. A token with only the signal role sees those that wait for its own name."""
+    limit = request.query_number("limit", QUESTIONS_PAGE, QUESTIONS_PAGE_MAX)
+    command = ListQuestionsArgs(
+        of=request.query("of"), approvals_only=True, cursor=request.query("cursor"), limit=limit
     )
-    page = await call.execute(asked)
-    found = ApprovalsPage([open_approval(info) for info in page.questions], page.next_cursor)
-    return call.answer(found)
+    page = await request.execute(command)
+    approvals = ApprovalsPage([open_approval(info) for info in page.questions], page.next_cursor)
+    return request.respond(approvals)
 
 
 @plain_route(
@@ -73,19 +73,19 @@ async def list_approvals(call: Call) -> Response:
     "/v1/approvals/{execution_id}/{name}",
     "answer_question",
     body=AnswerDocument,
-    answers=Received,
+    returns=Received,
     ignores_members=True,
 )
-async def answer_approval(call: Call) -> Response:
-    """Approve or refuse, in the name of the token."""
-    execution_id, document = call.path_id("execution_id"), await call.json()
+async def answer_approval(request: ApiRequest) -> Response:
+    """Approve or refuse an open approval, by default under the token's name."""
+    execution_id, document = request.path_id("execution_id"), await request.json()
     answer = AnswerQuestionArgs(
         execution_id=execution_id,
-        name=call.path("name"),
+        name=request.path("name"),
         by=read_as(AnswerDocument, document).by,
         payload=msgspec.json.encode({name: value for name, value in document.items() if name != "by"}),
     )
-    return received(await call.execute(answer))
+    return received(await request.execute(answer))
 
 
 @plain_route(
@@ -95,12 +95,15 @@ async def answer_approval(call: Call) -> Response:
     body=Revocation,
     statuses={204: None},
 )
-async def revoke_approver(call: Call) -> Response:
-    """Take a person out of an open approval, with their answer and their link."""
-    execution_id, given = call.path_id("execution_id"), await call.command(Revocation)
-    await call.execute(
+async def revoke_approver(request: ApiRequest) -> Response:
+    """Remove a person from an open approval, discarding their answer and invalidating their link."""
+    execution_id, revocation = request.path_id("execution_id"), await request.command(Revocation)
+    await request.execute(
         RevokeAnswerArgs(
-            execution_id=execution_id, name=call.path("name"), person=given.person, reason=given.reason
+            execution_id=execution_id,
+            name=request.path("name"),
+            person=revocation.person,
+            reason=revocation.reason,
         )
     )
     return Response(status_code=204)
@@ -111,27 +114,29 @@ async def revoke_approver(call: Call) -> Response:
     "/v1/runs/by-key/{key}/signals/{name}",
     "send_signal",
     body=Any,
-    answers=Received,
+    returns=Received,
     body_bytes_max=SIGNAL_BODY_BYTES,
 )
-async def signal_run_by_key(call: Call) -> Response:
-    """Send the body as a signal to the run with this idempotency key; Idempotency-Key is the signal's own."""
-    if call.content_type != JSON:
+async def signal_run_by_key(request: ApiRequest) -> Response:
+    """Send the body as a signal to the run with this key. Idempotency-Key deduplicates the signal."""
+    if request.content_type != JSON:
         raise refused(415, f"send Content-Type: {JSON}")
-    payload = await call.body() or None
+    payload = await request.body() or None
     if payload is not None:
         unpack(payload, Any, JSON)
-    namespace = call.own_namespace
+    namespace = request.own_namespace
     signal = SendSignalArgs(
-        execution_id=await call.execute(FindRunArgs(namespace=namespace, idempotency_key=call.path("key"))),
+        execution_id=await request.execute(
+            FindRunArgs(namespace=namespace, idempotency_key=request.path("key"))
+        ),
         signal_id=new_signal_id(),
-        signal_name=call.path("name"),
+        signal_name=request.path("name"),
         source_type="submitter",
-        source_identity=call.principal.name,
+        source_identity=request.principal.name,
         payload=payload,
         payload_encoding=None if payload is None else "json",
-        idempotency_key=call.request_id,
+        idempotency_key=request.request_id,
     )
-    # Not under the header as its request id: another body with the same key must be a conflict.
-    signal = as_principal(call.principal, signal)
-    return received(await call.engine.execute(signal, namespace=namespace, actor=call.principal.name))
+    # Do not use the header as the request id: a different body with the same key must be a conflict.
+    signal = as_principal(request.principal, signal)
+    return received(await request.engine.execute(signal, namespace=namespace, actor=request.principal.name))

@@ -1,4 +1,4 @@
-"""Budgets and quota policies: create, read, report, reset, change limits, remove overrides."""
+"""Routes for budgets and quota policies."""
 
 from __future__ import annotations
 
@@ -38,14 +38,14 @@ from flowfabric.server.routing import plain_route, route
 if TYPE_CHECKING:
     from starlette.responses import Response
 
-    from flowfabric.server.request import Call
+    from flowfabric.server.request import ApiRequest
 
 BUDGET = "/v1/budgets/{budget_id}"
 QUOTA = "/v1/quotas/{quota_policy_id}"
 
 
 class BudgetLimits(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
-    """New limits of a budget, by dimension; 0 means none."""
+    """New limits for a budget, by dimension. 0 means no limit."""
 
     hard: AmountByDimension = {}
     soft: AmountByDimension = {}
@@ -53,7 +53,7 @@ class BudgetLimits(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
 
 
 class QuotaLimits(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
-    """New limits of a quota policy; 0 means none."""
+    """New limits for a quota policy. 0 means no limit."""
 
     window_seconds: Amount | None = None
     max_requests_per_window: Amount | None = None
@@ -62,52 +62,54 @@ class QuotaLimits(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
 
 
 class OverrideRemoval(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
-    """The settings whose overrides are removed; all of them when none is named."""
+    """The settings whose overrides to remove. An empty list removes all overrides."""
 
     settings: SettingNames = ()
     reason: Text = ""
 
 
 @route("POST", "/v1/budgets", "create_budget", roles=[Role.OPERATOR], body=CreateBudgetArgs, creates=True)
-async def create_budget(call: Call) -> Response:
-    """Create a budget; repeating it answers AlreadySatisfied."""
-    return await call.relay(created=BudgetCreated)
+async def create_budget(request: ApiRequest) -> Response:
+    """Create a budget. Repeating the request returns AlreadySatisfied."""
+    return await request.relay(created=BudgetCreated)
 
 
 @route("GET", BUDGET, "get_budget_status", statuses={200: BudgetStatus})
-async def read_budget(call: Call) -> Response:
-    """Read a budget: its limits, and what has been spent."""
-    return call.answer(await call.execute(GetBudgetStatusArgs(budget_id=call.path_id("budget_id"))))
+async def read_budget(request: ApiRequest) -> Response:
+    """Read a budget's limits and usage."""
+    return request.respond(await request.execute(GetBudgetStatusArgs(budget_id=request.path_id("budget_id"))))
 
 
 @route(
     "POST", f"{BUDGET}/usage", "report_usage_admin", body=dict[str, Any], statuses={200: ReportUsageResult}
 )
-async def report_usage(call: Call) -> Response:
-    """Report usage in some dimensions; beyond a hard limit nothing of it counts."""
-    body = await call.json()
+async def report_usage(request: ApiRequest) -> Response:
+    """Report usage against a budget. A report that would exceed a hard limit is not counted at all."""
+    body = await request.json()
     usage = body.get("dimensions")
     if not isinstance(usage, dict):
         raise refused(422, "invalid JSON: Unprocessable Entity", detail="dimensions: Expected `object`")
-    told = {**body, "dimensions": list(usage), "deltas": list(usage.values())}
-    command = read_as(ReportUsageAdminArgs, {**told, "budget_id": call.path_id("budget_id")})
-    return call.answer(await call.execute(command))
+    fields = {**body, "dimensions": list(usage), "deltas": list(usage.values())}
+    command = read_as(ReportUsageAdminArgs, {**fields, "budget_id": request.path_id("budget_id")})
+    return request.respond(await request.execute(command))
 
 
 @route("POST", f"{BUDGET}/reset", "reset_budget", statuses={200: BudgetReset})
-async def reset_budget(call: Call) -> Response:
-    """Begin a new period: what was spent no longer counts."""
-    return call.answer(await call.execute(ResetBudgetArgs(budget_id=call.path_id("budget_id"))))
+async def reset_budget(request: ApiRequest) -> Response:
+    """Reset a budget's usage and start a new period."""
+    return request.respond(await request.execute(ResetBudgetArgs(budget_id=request.path_id("budget_id"))))
 
 
 @plain_route(
-    "POST", f"{BUDGET}/limits", "change_budget_limits", body=BudgetLimits, answers=BudgetLimitsChanged
+    "POST", f"{BUDGET}/limits", "change_budget_limits", body=BudgetLimits, returns=BudgetLimitsChanged
 )
-async def change_budget_limits(call: Call) -> Response:
-    """Override limits of a budget; those that are not named stay."""
-    budget_id, asked = call.path_id("budget_id"), await call.document(BudgetLimits)
-    current = await call.execute_unseen(GetBudgetStatusArgs(budget_id=budget_id))
-    return call.answer(await call.execute(limits_change(current, asked.hard, asked.soft, asked.reason)))
+async def change_budget_limits(request: ApiRequest) -> Response:
+    """Override a budget's limits. Limits that are not named stay unchanged."""
+    budget_id, limits = request.path_id("budget_id"), await request.document(BudgetLimits)
+    current = await request.execute_internal(GetBudgetStatusArgs(budget_id=budget_id))
+    return request.respond(
+        await request.execute(limits_change(current, limits.hard, limits.soft, limits.reason))
+    )
 
 
 @plain_route(
@@ -115,12 +117,14 @@ async def change_budget_limits(call: Call) -> Response:
     f"{BUDGET}/remove-overrides",
     "remove_budget_overrides",
     body=OverrideRemoval,
-    answers=OverridesRemoved,
+    returns=OverridesRemoved,
 )
-async def remove_budget_overrides(call: Call) -> Response:
-    """Return to the declared limits of a budget."""
-    budget_id, asked = call.path_id("budget_id"), await call.document(OverrideRemoval)
-    return call.answer(await call.execute(RemoveBudgetOverridesArgs(budget_id=budget_id, **asdict(asked))))
+async def remove_budget_overrides(request: ApiRequest) -> Response:
+    """Restore a budget's declared limits."""
+    budget_id, removal = request.path_id("budget_id"), await request.document(OverrideRemoval)
+    return request.respond(
+        await request.execute(RemoveBudgetOverridesArgs(budget_id=budget_id, **asdict(removal)))
+    )
 
 
 @route(
@@ -131,16 +135,18 @@ async def remove_budget_overrides(call: Call) -> Response:
     body=CreateQuotaPolicyArgs,
     creates=True,
 )
-async def create_quota_policy(call: Call) -> Response:
-    """Create a quota policy; repeating it answers AlreadySatisfied."""
-    return await call.relay(created=QuotaPolicyCreated)
+async def create_quota_policy(request: ApiRequest) -> Response:
+    """Create a quota policy. Repeating the request returns AlreadySatisfied."""
+    return await request.relay(created=QuotaPolicyCreated)
 
 
-@plain_route("POST", f"{QUOTA}/limits", "change_quota_limits", body=QuotaLimits, answers=QuotaLimitsChanged)
-async def change_quota_limits(call: Call) -> Response:
-    """Override limits of a quota policy; those that are not named stay."""
-    policy_id, asked = call.path_id("quota_policy_id"), await call.document(QuotaLimits)
-    return call.answer(await call.execute(ChangeQuotaLimitsArgs(quota_policy_id=policy_id, **asdict(asked))))
+@plain_route("POST", f"{QUOTA}/limits", "change_quota_limits", body=QuotaLimits, returns=QuotaLimitsChanged)
+async def change_quota_limits(request: ApiRequest) -> Response:
+    """Override a quota policy's limits. Limits that are not named stay unchanged."""
+    policy_id, limits = request.path_id("quota_policy_id"), await request.document(QuotaLimits)
+    return request.respond(
+        await request.execute(ChangeQuotaLimitsArgs(quota_policy_id=policy_id, **asdict(limits)))
+    )
 
 
 @plain_route(
@@ -148,11 +154,11 @@ async def change_quota_limits(call: Call) -> Response:
     f"{QUOTA}/remove-overrides",
     "remove_quota_overrides",
     body=OverrideRemoval,
-    answers=OverridesRemoved,
+    returns=OverridesRemoved,
 )
-async def remove_quota_overrides(call: Call) -> Response:
-    """Return to the declared limits of a quota policy."""
-    policy_id, asked = call.path_id("quota_policy_id"), await call.document(OverrideRemoval)
-    return call.answer(
-        await call.execute(RemoveQuotaOverridesArgs(quota_policy_id=policy_id, **asdict(asked)))
+async def remove_quota_overrides(request: ApiRequest) -> Response:
+    """Restore a quota policy's declared limits."""
+    policy_id, removal = request.path_id("quota_policy_id"), await request.document(OverrideRemoval)
+    return request.respond(
+        await request.execute(RemoveQuotaOverridesArgs(quota_policy_id=policy_id, **asdict(removal)))
     )

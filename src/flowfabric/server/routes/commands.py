@@ -1,6 +1,6 @@
-"""Every operation over HTTP: one at a time, many at once, and waiting for something to do.
+"""Routes that expose every operation, singly or in batches, and long polls for work and changes.
 
-Bodies are msgpack or JSON with bytes in base64; the answer has the form of the question.
+Bodies are msgpack, or JSON with bytes in base64. The response uses the same format as the request.
 """
 
 from __future__ import annotations
@@ -30,54 +30,59 @@ from flowfabric.server.live.changes import ChangeSource
 from flowfabric.server.live.response import EVENT_STREAM
 from flowfabric.server.permissions import as_principal, roles_for
 from flowfabric.server.problems import Refused, refused
-from flowfabric.server.routes.live import followed
+from flowfabric.server.routes.live import live_response
 from flowfabric.server.routing import DATA_BODY_BYTES, plain_route, route, text, whole_number
 
 if TYPE_CHECKING:
     from collections.abc import Coroutine, Iterable
 
-    from flowfabric.server.request import Call
+    from flowfabric.server.request import ApiRequest
 
 
 R = TypeVar("R")
 
 COMMANDS_MAX: Final = 256
-WAITING: Final = (TailFramesArgs, TailEventsArgs, CancelFlowArgs)
-"""Commands that may wait for something to happen."""
+BLOCKING_COMMANDS: Final = (TailFramesArgs, TailEventsArgs, CancelFlowArgs)
+"""Commands that can block, and are therefore interrupted at shutdown."""
 WAIT_MS_MAX: Final = 30_000
 
 
-class Asked(msgspec.Struct, forbid_unknown_fields=True):
-    """One command of a request with many."""
+class CommandEntry(msgspec.Struct, forbid_unknown_fields=True):
+    """One command in a batch."""
 
     operation: str
     command: msgspec.Raw
     request_id: str | None = None
 
 
-class ManyAsked(msgspec.Struct, forbid_unknown_fields=True):
-    """Commands that are carried out together; each has its own answer."""
+class CommandBatch(msgspec.Struct, forbid_unknown_fields=True):
+    """A batch of commands, each of which gets its own reply."""
 
-    commands: list[Asked]
+    commands: list[CommandEntry]
 
 
-class Told(msgspec.Struct, omit_defaults=True):
-    """One answer: an outcome, or a status with the problem."""
+class CommandReply(msgspec.Struct, omit_defaults=True):
+    """The reply to one command in a batch: an outcome, or an error status with its problem."""
 
     outcome: Any = msgspec.UNSET
     status: int = 200
     problem: dict[str, Any] = {}
 
 
-class ManyTold(msgspec.Struct):
-    """The answers to many commands, in their order."""
+class BatchReply(msgspec.Struct):
+    """The replies to a batch of commands, in request order."""
 
-    answers: list[Told]
+    answers: list[CommandReply]
+
+
+# OpenAPI schemas are named after their classes, and generated clients depend on the released names.
+CommandEntry.__name__, CommandBatch.__name__ = "Asked", "ManyAsked"
+CommandReply.__name__, BatchReply.__name__ = "Told", "ManyTold"
 
 
 @cache
 def operations() -> dict[str, type[Command[Any]]]:
-    """Every operation that can be asked for, by its name."""
+    """Return the command type of every public operation, by operation name."""
     return {
         operation_name(kind): kind
         for _, kind in inspect.getmembers(flowfabric.contracts, inspect.isclass)
@@ -90,57 +95,65 @@ def operations() -> dict[str, type[Command[Any]]]:
     "/v1/commands/{operation}",
     None,
     roles=Role,
-    answers=Any,
+    returns=Any,
     path_operations=operations,
     body_bytes_max=DATA_BODY_BYTES,
 )
-async def execute_command(call: Call) -> Response:
-    """Carry out one operation: the body is its command, the answer its outcome."""
-    kind, form = _permitted(call, call.path("operation")), _form_of(call)
-    command = _command_of(call, kind, await call.raw_body(), form)
-    outcome = await _answer_of(call, call.execute(command), [command])
+async def execute_command(request: ApiRequest) -> Response:
+    """Execute one operation. The body is the command, and the response is its outcome."""
+    kind, form = _permitted_type(request, request.path("operation")), _form_of(request)
+    command = _command_of(request, kind, await request.raw_body(), form)
+    outcome = await _await_outcome(request, request.execute(command), [command])
     return Response(pack(outcome, form), media_type=form)
 
 
 @plain_route(
-    "POST", "/v1/commands", None, roles=Role, body=ManyAsked, answers=ManyTold, body_bytes_max=DATA_BODY_BYTES
+    "POST",
+    "/v1/commands",
+    None,
+    roles=Role,
+    body=CommandBatch,
+    returns=BatchReply,
+    body_bytes_max=DATA_BODY_BYTES,
 )
-async def execute_commands(call: Call) -> Response:
-    """Carry out many operations; each has its own outcome or problem, in the same order."""
-    form = _form_of(call)
-    asked = call.unpacked(await call.raw_body(), ManyAsked, form)
-    if len(asked.commands) > COMMANDS_MAX:
+async def execute_commands(request: ApiRequest) -> Response:
+    """Execute a batch of operations. Each gets its own outcome or error, in request order."""
+    form = _form_of(request)
+    batch = request.unpacked(await request.raw_body(), CommandBatch, form)
+    if len(batch.commands) > COMMANDS_MAX:
         raise errors.InvalidInput(field="commands", rule=f"at most {COMMANDS_MAX} commands")
     commands: dict[int, Command[Any]] = {}
     outcomes: dict[int, Any] = {}
-    for position, one in enumerate(asked.commands):
+    for position, entry in enumerate(batch.commands):
         try:
-            commands[position] = _command_of(call, _permitted(call, one.operation), one.command, form)
+            commands[position] = _command_of(
+                request, _permitted_type(request, entry.operation), entry.command, form
+            )
         except Refused:
             outcomes[position] = errors.InvalidInput(
-                field="operation", value=one.operation[:64], rule="a known operation"
+                field="operation", value=entry.operation[:64], rule="a known operation"
             )
         except errors.FlowFabricError as error:
             outcomes[position] = error
 
-    # The digest keeps the id of each command short, however long that of the request is.
-    digest = call.request_id and hashlib.sha256(call.request_id.encode()).hexdigest()
+    # Hash the request id, so that the derived id of each command has a bounded length.
+    digest = request.request_id and hashlib.sha256(request.request_id.encode()).hexdigest()
     ids = [
-        asked.commands[position].request_id or (digest and f"{digest}/{position}") for position in commands
+        batch.commands[position].request_id or (digest and f"{digest}/{position}") for position in commands
     ]
-    work = call.engine.execute_many(
-        list(commands.values()), request_ids=ids, namespace=call.namespace, actor=call.principal.name
+    work = request.engine.execute_many(
+        list(commands.values()), request_ids=ids, namespace=request.namespace, actor=request.principal.name
     )
-    outcomes.update(zip(commands, await _answer_of(call, work, commands.values()), strict=True))
+    outcomes.update(zip(commands, await _await_outcome(request, work, commands.values()), strict=True))
 
-    answers = []
+    replies = []
     for position, outcome in sorted(outcomes.items()):
-        if isinstance(outcome, Exception):  # never raised: the commands beside it may have been carried out
-            problem = call.report(outcome, "a command", log_known=False)
-            answers.append(Told(status=problem.status, problem=problem.body))
+        if isinstance(outcome, Exception):  # not raised, since other commands in the batch may have run
+            problem = request.report(outcome, "a command", log_known=False)
+            replies.append(CommandReply(status=problem.status, problem=problem.body))
         else:
-            answers.append(Told(await call.masked(commands[position], outcome)))
-    return Response(pack(ManyTold(answers), form), media_type=form)
+            replies.append(CommandReply(await request.masked(commands[position], outcome)))
+    return Response(pack(BatchReply(replies), form), media_type=form)
 
 
 @plain_route(
@@ -148,15 +161,15 @@ async def execute_commands(call: Call) -> Response:
     "/v1/claims",
     "claim_batch",
     body=ClaimBatchArgs,
-    answers=ClaimBatchResult,
+    returns=ClaimBatchResult,
     query={"wait_ms": whole_number("how long to wait for work", 0, WAIT_MS_MAX)},
 )
-async def claim_work(call: Call) -> Response:
-    """Claim up to ``limit`` executions, and wait for some if there are none."""
-    form = _form_of(call)
-    wait_ms = call.query_number("wait_ms", 0, WAIT_MS_MAX)
-    args = call.unpacked(await call.raw_body(), ClaimBatchArgs, form)
-    result = await call.wait_for(_claim(call, args, wait_ms))
+async def claim_work(request: ApiRequest) -> Response:
+    """Claim up to ``limit`` executions, optionally waiting until some are available."""
+    form = _form_of(request)
+    wait_ms = request.query_number("wait_ms", 0, WAIT_MS_MAX)
+    args = request.unpacked(await request.raw_body(), ClaimBatchArgs, form)
+    result = await request.wait_for(_claim(request, args, wait_ms))
     return Response(pack(result, form), media_type=form)
 
 
@@ -171,59 +184,61 @@ async def claim_work(call: Call) -> Response:
         "wait_ms": whole_number("how long to wait for a change", 0, WAIT_MS_MAX),
     },
 )
-async def wait_for_change(call: Call) -> Response:
-    """Wait until anything may have changed. It never says what. Also as text/event-stream."""
-    if EVENT_STREAM in call.request.headers.get("accept", ""):
-        return await followed(call, lambda mark: ChangeSource(call.service.changes, mark))
-    wait_ms = call.query_number("wait_ms", 0, WAIT_MS_MAX)
-    mark = await call.wait_for(call.service.changes.next(call.query("after"), wait_ms))
-    return call.answer({"mark": mark})
+async def wait_for_change(request: ApiRequest) -> Response:
+    """Wait for any change, without learning its content. Also available as text/event-stream."""
+    if EVENT_STREAM in request.http.headers.get("accept", ""):
+        return await live_response(request, lambda mark: ChangeSource(request.service.changes, mark))
+    wait_ms = request.query_number("wait_ms", 0, WAIT_MS_MAX)
+    mark = await request.wait_for(request.service.changes.next(request.query("after"), wait_ms))
+    return request.respond({"mark": mark})
 
 
-async def _answer_of(call: Call, work: Coroutine[Any, Any, R], commands: Iterable[object]) -> R:
-    """What the work answers. A server that ends gives up what waits, and finishes what does not."""
-    if any(isinstance(command, WAITING) for command in commands):
-        return await call.wait_for(work)
+async def _await_outcome(request: ApiRequest, work: Coroutine[Any, Any, R], commands: Iterable[object]) -> R:
+    """Await the commands' outcome. At shutdown, blocking commands are interrupted and others finish."""
+    if any(isinstance(command, BLOCKING_COMMANDS) for command in commands):
+        return await request.wait_for(work)
     return await work
 
 
-async def _claim(call: Call, args: ClaimBatchArgs, wait_ms: int) -> ClaimBatchResult:
+async def _claim(request: ApiRequest, args: ClaimBatchArgs, wait_ms: int) -> ClaimBatchResult:
     loop = asyncio.get_running_loop()
     deadline = loop.time() + wait_ms / 1_000
-    with call.engine.notifier.subscribe(EVENTS) as news:
+    with request.engine.notifier.subscribe(EVENTS) as subscription:
         while True:
-            if await call.request.is_disconnected():  # what it claimed would wait for its lease to lapse
+            if await request.http.is_disconnected():  # a claim would idle until its lease expired
                 return ClaimBatchResult(claims=())
-            result = await call.execute(args)
-            left_ms = (deadline - loop.time()) * 1_000
-            if result.claims or left_ms <= 0:
+            result = await request.execute(args)
+            remaining_ms = (deadline - loop.time()) * 1_000
+            if result.claims or remaining_ms <= 0:
                 return result
-            await news.wait(left_ms)
+            await subscription.wait(remaining_ms)
 
 
-def _form_of(call: Call) -> str:
-    form = call.content_type
+def _form_of(request: ApiRequest) -> str:
+    form = request.content_type
     if form not in (MSGPACK, JSON):
         raise refused(415, f"send Content-Type: {MSGPACK} or {JSON}")
     return form
 
 
-def _command_of(call: Call, kind: type[Command[Any]], data: bytes | msgspec.Raw, form: str) -> Command[Any]:
-    """The command of a body, as whoever asks may have it carried out."""
+def _command_of(
+    request: ApiRequest, kind: type[Command[Any]], data: bytes | msgspec.Raw, form: str
+) -> Command[Any]:
+    """Decode a command, and restrict it to the caller's rights."""
 
     def permit(command: Command[Any]) -> Command[Any]:
-        # A worker acts on the leases that it holds; only an operator acts on those of others.
+        # A worker may act only on its own leases. Acting without a fence requires the operator role.
         if getattr(command, "fence", ...) is None and getattr(command, "source", "") == OPERATOR_OVERRIDE:
-            call.principal.require(frozenset({Role.OPERATOR}))
-        return as_principal(call.principal, command)
+            request.principal.require(frozenset({Role.OPERATOR}))
+        return as_principal(request.principal, command)
 
-    return call.unpacked(data, kind, form, permit)
+    return request.unpacked(data, kind, form, permit)
 
 
-def _permitted(call: Call, operation: str) -> type[Command[Any]]:
-    """The type of an operation's command, if whoever asks may have it carried out."""
+def _permitted_type(request: ApiRequest, operation: str) -> type[Command[Any]]:
+    """Return an operation's command type, raising if it is unknown or the caller lacks a role for it."""
     kind = operations().get(operation)
     if kind is None:
         raise refused(404, f"not found: operation {operation[:64]!r}")
-    call.principal.require(roles_for(operation))
+    request.principal.require(roles_for(operation))
     return kind

@@ -13,11 +13,11 @@ from flowfabric.contracts.limits import PAGE_ROWS_MAX
 from flowfabric.server.routing import CURSOR, plain_route, text, whole_number
 
 if TYPE_CHECKING:
-    from flowfabric.server.request import Call
+    from flowfabric.server.request import ApiRequest
 
 
 class DeclarationList(msgspec.Struct):
-    """Declarations in the order of their kinds, the newest of each kind first."""
+    """A page of handler declarations, sorted by kind and then newest first."""
 
     declarations: list[Declaration]
     next_cursor: str | None
@@ -27,20 +27,20 @@ class DeclarationList(msgspec.Struct):
     "GET",
     "/v1/declarations",
     "list_declarations",
-    answers=DeclarationList,
+    returns=DeclarationList,
     query={
         "kind": text("only the declarations of this kind"),
         "cursor": CURSOR,
         "limit": whole_number("maximum number of kinds", 1, PAGE_ROWS_MAX),
     },
 )
-async def list_declarations(call: Call) -> Response:
+async def list_declarations(request: ApiRequest) -> Response:
     """List the input, result and signal schemas of handlers, with their lanes, capabilities and policies."""
-    asked = ListDeclarationsArgs(
-        namespace=call.own_namespace,
-        kind=call.query("kind"),
-        cursor=call.query("cursor"),
-        limit=call.query_number("limit", 100, PAGE_ROWS_MAX),
+    command = ListDeclarationsArgs(
+        namespace=request.own_namespace,
+        kind=request.query("kind"),
+        cursor=request.query("cursor"),
+        limit=request.query_number("limit", 100, PAGE_ROWS_MAX),
     )
-    page = await call.execute(asked)
-    return call.answer(DeclarationList(list(map(declaration_view, page.declarations)), page.next_cursor))
+    page = await request.execute(command)
+    return request.respond(DeclarationList(list(map(declaration_view, page.declarations)), page.next_cursor))

@@ -1,4 +1,4 @@
-"""Executions: create, look, cancel, signal, replay, and what operators do to leases."""
+"""Routes to create, read, cancel, signal and replay executions, and to manage their leases."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ from flowfabric.server.request import NO_STORE
 from flowfabric.server.routing import EXECUTION_BODY_BYTES, SIGNAL_BODY_BYTES, route, text, whole_number
 
 if TYPE_CHECKING:
-    from flowfabric.server.request import Call
+    from flowfabric.server.request import ApiRequest
 
 EXECUTION = "/v1/executions/{execution_id}"
 
@@ -63,18 +63,20 @@ EXECUTION = "/v1/executions/{execution_id}"
         "limit": whole_number("maximum number of rows, capped at 1000", 0, 10**15),
     },
 )
-async def list_executions(call: Call) -> Response:
+async def list_executions(request: ApiRequest) -> Response:
     """List the ids of one partition's executions."""
-    cursor = call.query("cursor")
+    cursor = request.query("cursor")
     try:
         after = None if cursor is None else parse_any_execution_id(cursor)
     except errors.InvalidInput as error:
         raise refused(400, f"invalid cursor: {error.rule}") from error
-    limit = min(call.query_number("limit", 50), PAGE_ROWS_MAX)
-    page = await call.execute(
-        ListExecutionsArgs(partition=call.query_number("partition", most=U16_MAX), cursor=after, limit=limit)
+    limit = min(request.query_number("limit", 50), PAGE_ROWS_MAX)
+    page = await request.execute(
+        ListExecutionsArgs(
+            partition=request.query_number("partition", maximum=U16_MAX), cursor=after, limit=limit
+        )
     )
-    return call.answer(page)
+    return request.respond(page)
 
 
 @route(
@@ -85,21 +87,21 @@ async def list_executions(call: Call) -> Response:
     creates=True,
     body_bytes_max=EXECUTION_BODY_BYTES,
 )
-async def create_execution(call: Call) -> Response:
-    """Create an execution; repeating it answers Duplicate."""
-    return await call.relay(created=ExecutionCreated)
+async def create_execution(request: ApiRequest) -> Response:
+    """Create an execution. Repeating the request returns Duplicate."""
+    return await request.relay(created=ExecutionCreated)
 
 
 @route("GET", EXECUTION, "read_execution_info", statuses={200: ExecutionInfo})
-async def read_execution(call: Call) -> Response:
+async def read_execution(request: ApiRequest) -> Response:
     """Read one execution."""
-    return call.answer(await _read(call, ReadExecutionInfoArgs, "execution"))
+    return request.respond(await _read(request, ReadExecutionInfoArgs, "execution"))
 
 
 @route("GET", f"{EXECUTION}/state", "read_execution_state", statuses={200: PublicState})
-async def read_state(call: Call) -> Response:
-    """Read the one word that says how an execution stands."""
-    return call.answer(await _read(call, ReadExecutionStateArgs, "execution"))
+async def read_state(request: ApiRequest) -> Response:
+    """Read an execution's public state."""
+    return request.respond(await _read(request, ReadExecutionStateArgs, "execution"))
 
 
 @route(
@@ -108,10 +110,10 @@ async def read_state(call: Call) -> Response:
     "list_pending_waitpoints",
     statuses={200: list[PendingWaitpointInfo]},
 )
-async def list_pending_waitpoints(call: Call) -> Response:
-    """List what an execution waits for; the tokens themselves are not shown."""
-    page = await call.execute(ListPendingWaitpointsArgs(execution_id=call.path_id("execution_id")))
-    return call.answer(page.entries)
+async def list_pending_waitpoints(request: ApiRequest) -> Response:
+    """List an execution's pending waitpoints, without their tokens."""
+    page = await request.execute(ListPendingWaitpointsArgs(execution_id=request.path_id("execution_id")))
+    return request.respond(page.entries)
 
 
 @route(
@@ -120,56 +122,58 @@ async def list_pending_waitpoints(call: Call) -> Response:
     "read_waitpoint_token",
     statuses={200: dict[str, str]},
 )
-async def read_waitpoint_token(call: Call) -> Response:
-    """Fetch the token that answers a waitpoint."""
-    waitpoint_id = call.path_id("waitpoint_id")
-    command = ReadWaitpointTokenArgs(execution_id=call.path_id("execution_id"), waitpoint_id=waitpoint_id)
+async def read_waitpoint_token(request: ApiRequest) -> Response:
+    """Read the token that is needed to signal a waitpoint."""
+    waitpoint_id = request.path_id("waitpoint_id")
+    command = ReadWaitpointTokenArgs(execution_id=request.path_id("execution_id"), waitpoint_id=waitpoint_id)
     with suppress(errors.NotFound):
-        if (token := await call.execute(command)) is not None:
-            return call.answer({"token": token}, headers=NO_STORE)
-    return call.answer(
+        if (token := await request.execute(command)) is not None:
+            return request.respond({"token": token}, headers=NO_STORE)
+    return request.respond(
         {"error": "waitpoint token not found (consumed, expired, or unknown id)"}, 404, NO_STORE
     )
 
 
 @route("GET", f"{EXECUTION}/result", "get_execution_result", statuses={200: bytes})
-async def read_result(call: Call) -> Response:
-    """Read the bytes with which an execution completed."""
-    result = await _read(call, GetExecutionResultArgs, "execution result")
+async def read_result(request: ApiRequest) -> Response:
+    """Read the raw result of a completed execution."""
+    result = await _read(request, GetExecutionResultArgs, "execution result")
     return Response(result, media_type="application/octet-stream")
 
 
 @route("POST", f"{EXECUTION}/cancel", "cancel_execution", body=CancelExecutionArgs)
-async def cancel_execution(call: Call) -> Response:
-    """Cancel an execution; a lease holder sends its fence along."""
-    return await call.relay()
+async def cancel_execution(request: ApiRequest) -> Response:
+    """Cancel an execution. A lease holder must include its fence."""
+    return await request.relay()
 
 
 @route(
     "POST", f"{EXECUTION}/signal", "deliver_signal", body=DeliverSignalArgs, body_bytes_max=SIGNAL_BODY_BYTES
 )
-async def deliver_signal(call: Call) -> Response:
-    """Answer a waitpoint with its token."""
-    return await call.relay()
+async def deliver_signal(request: ApiRequest) -> Response:
+    """Deliver a signal to a waitpoint, using the waitpoint's token."""
+    return await request.relay()
 
 
 @route("PUT", f"{EXECUTION}/priority", "change_priority", body=ChangePriorityArgs)
-async def change_priority(call: Call) -> Response:
-    """Change how urgent an execution is while it waits."""
-    return await call.relay()
+async def change_priority(request: ApiRequest) -> Response:
+    """Change the priority of a waiting execution."""
+    return await request.relay()
 
 
 @route("POST", f"{EXECUTION}/replay", "replay_execution", statuses={200: ExecutionReplayed})
-async def replay_execution(call: Call) -> Response:
-    """Run an ended execution again."""
-    return call.answer(await call.execute(ReplayExecutionArgs(execution_id=call.path_id("execution_id"))))
+async def replay_execution(request: ApiRequest) -> Response:
+    """Replay a finished execution."""
+    return request.respond(
+        await request.execute(ReplayExecutionArgs(execution_id=request.path_id("execution_id")))
+    )
 
 
 @route("POST", f"{EXECUTION}/revoke-lease", "revoke_lease", statuses={200: RevokeLeaseResult})
-async def revoke_lease(call: Call) -> Response:
-    """Take an execution away from the worker that holds it."""
-    command = RevokeLeaseArgs(execution_id=call.path_id("execution_id"), reason="operator_revoke")
-    return call.answer(await call.execute(command))
+async def revoke_lease(request: ApiRequest) -> Response:
+    """Revoke the lease of the worker that is running an execution."""
+    command = RevokeLeaseArgs(execution_id=request.path_id("execution_id"), reason="operator_revoke")
+    return request.respond(await request.execute(command))
 
 
 @route(
@@ -179,12 +183,12 @@ async def revoke_lease(call: Call) -> Response:
     body=IssueReclaimGrantArgs,
     statuses={200: dict[str, Any]},
 )
-async def issue_reclaim_grant(call: Call) -> Response:
-    """Ask for permission to take over an execution whose worker is gone."""
-    body = await call.json()
+async def issue_reclaim_grant(request: ApiRequest) -> Response:
+    """Request a grant to take over an execution from a lost worker."""
+    body = await request.json()
     _require_grant_ttl(body)
-    command = await call.command(IssueReclaimGrantArgs, execution_id=call.path_id("execution_id"))
-    return call.answer(reclaim_grant_to_wire(await call.execute(command)))
+    command = await request.command(IssueReclaimGrantArgs, execution_id=request.path_id("execution_id"))
+    return request.respond(reclaim_grant_to_wire(await request.execute(command)))
 
 
 @route(
@@ -194,21 +198,21 @@ async def issue_reclaim_grant(call: Call) -> Response:
     body=ClaimForWorkerArgs,
     statuses={200: ClaimGrant, 204: None},
 )
-async def claim_for_worker(call: Call) -> Response:
-    """Reserve the most urgent execution of a lane that this worker can run."""
-    worker_id = call.path("worker_id")
+async def claim_for_worker(request: ApiRequest) -> Response:
+    """Request a claim grant for a lane's highest-priority execution that this worker can run."""
+    worker_id = request.path("worker_id")
     length = len(worker_id.encode(errors="replace"))
     if not worker_id.isprintable() or any(map(str.isspace, worker_id)) or length > _WORKER_ID_BYTES:
         raise refused(400, "worker_id must be 1 to 256 bytes without whitespace or control characters")
-    body = await call.json()
+    body = await request.json()
     _require_grant_ttl(body)
-    command = await call.command(
+    command = await request.command(
         ClaimForWorkerArgs, worker_id=worker_id, worker_capabilities=body.get("capabilities", [])
     )
-    outcome = await call.execute(command)
+    outcome = await request.execute(command)
     if not isinstance(outcome, WorkGranted):
         return Response(status_code=204)
-    return call.answer(outcome.grant)
+    return request.respond(outcome.grant)
 
 
 _WORKER_ID_BYTES = 256
@@ -221,10 +225,10 @@ def _require_grant_ttl(body: dict[str, Any]) -> None:
         raise refused(400, f"grant_ttl_ms must be in 1..={_GRANT_TTL_MS_MAX}")
 
 
-async def _read(call: Call, kind: Any, what: str) -> Any:
-    """The outcome of a read about the execution in the path; 404 if there is none."""
-    execution_id = call.path_id("execution_id")
+async def _read(request: ApiRequest, kind: Any, label: str) -> Any:
+    """Execute a read command for the execution in the path, raising a 404 error if it finds nothing."""
+    execution_id = request.path_id("execution_id")
     with suppress(errors.NotFound):
-        if (found := await call.execute(kind(execution_id=execution_id))) is not None:
-            return found
-    raise refused(404, f"{what} not found: {execution_id}")
+        if (outcome := await request.execute(kind(execution_id=execution_id))) is not None:
+            return outcome
+    raise refused(404, f"{label} not found: {execution_id}")

@@ -1,7 +1,7 @@
-"""The page that a waitpoint's link opens, and the two requests that it makes.
+"""The answer page that a waitpoint link opens, and the two requests that the page makes.
 
-Whoever holds the token of a waitpoint may answer it, so these routes ask for no other. The token
-comes in bodies only; opening the page says nothing to anybody and answers nothing.
+A waitpoint's token is enough to answer it, so these routes need no API token. The waitpoint token is sent
+only in request bodies. Opening the page reveals nothing and submits no answer.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from flowfabric.server.routing import PageText, plain_route, route
 from flowfabric.server.verdicts import has_validators, send_answer
 
 if TYPE_CHECKING:
-    from flowfabric.server.request import Call
+    from flowfabric.server.request import ApiRequest
 
 PAGE_HEADERS: Final = {
     "Content-Security-Policy": (
@@ -47,38 +47,39 @@ PAGE_HEADERS: Final = {
     "Cross-Origin-Opener-Policy": "same-origin",
     "X-Frame-Options": "DENY",
 }
-KINDS: Final = {"html": "text/html", "js": "text/javascript", "css": "text/css"}
+MEDIA_TYPES: Final = {"html": "text/html", "js": "text/javascript", "css": "text/css"}
 FILES: Final = {
-    ending: (files("flowfabric.server") / "pages" / f"answer.{ending}").read_bytes() for ending in KINDS
+    extension: (files("flowfabric.server") / "pages" / f"answer.{extension}").read_bytes()
+    for extension in MEDIA_TYPES
 }
 CATEGORY: Final = "human"
-BY_LINK_CHARS: Final = 32
+TOKEN_DIGEST_CHARS: Final = 32
 
 
 class HeldLink(msgspec.Struct):
-    """What the holder of a link presents."""
+    """The credentials contained in a waitpoint link."""
 
     execution_id: str
     waitpoint_id: str
     token: str
     who: str = ""
-    """The person of a personal link."""
+    """For a personal link, the name of the person that it was issued to."""
 
 
 class LinkAnswer(HeldLink, kw_only=True):
-    """An answer: the signal's name, what is chosen, and who says so."""
+    """An answer sent through a link: the signal name, the payload and the person answering."""
 
     name: str
     payload: Any = None
     who: str
     form: dict[str, str] | None = None
-    """Instead of ``payload``: what was typed into the fields of the question."""
+    """The submitted values of the question's form fields, used instead of ``payload``."""
     approved: bool | None = None
-    """With ``form``: the button of an approval."""
+    """Whether the person approved. Used with ``form`` when the question is an approval."""
 
 
 class Question(msgspec.Struct, omit_defaults=True):
-    """What a waitpoint waits for."""
+    """The question that a waitpoint asks, and the answers that it accepts."""
 
     waitpoint_key: str
     required_signal_names: list[str]
@@ -89,134 +90,136 @@ class Question(msgspec.Struct, omit_defaults=True):
     is_approval: bool = False
     is_answered: bool = False
     has_validators: bool = False
-    """Whether the handler may still refuse an answer that fits the fields."""
+    """Whether the handler may reject an answer even though its fields are valid."""
 
 
 class Received(msgspec.Struct):
-    """What became of an answer."""
+    """The outcome of delivering an answer or a signal."""
 
     duplicate: bool
     effect: str | None
 
 
 @route("GET", "/w/", None, ignores_query=True, statuses={200: PageText})
-async def read_answer_page(call: Call) -> Response:
-    """Show the page that answers a waitpoint; it is the same for all of them."""
+async def read_answer_page(request: ApiRequest) -> Response:
+    """Serve the answer page, which is the same for all waitpoints."""
     return _file("html")
 
 
 @route("GET", "/w/answer.js", None, ignores_query=True, statuses={200: PageText})
-async def read_answer_script(call: Call) -> Response:
-    """Fetch the script of that page."""
+async def read_answer_script(request: ApiRequest) -> Response:
+    """Serve the answer page's script."""
     return _file("js")
 
 
 @route("GET", "/w/answer.css", None, ignores_query=True, statuses={200: PageText})
-async def read_answer_style(call: Call) -> Response:
-    """Fetch the style of that page."""
+async def read_answer_style(request: ApiRequest) -> Response:
+    """Serve the answer page's style sheet."""
     return _file("css")
 
 
-# Clients send it all that the link holds, and it changes nothing.
-@plain_route("POST", "/w/question", None, body=HeldLink, answers=Question, ignores_members=True)
-async def read_question(call: Call) -> Response:
-    """Say what an open waitpoint waits for, to whoever holds its token."""
-    held: HeldLink = await _held(call, HeldLink)
-    entry, asked = await _open_waitpoint(call, held)
+# Unknown members are ignored: clients send everything in the link, and this route changes nothing.
+@plain_route("POST", "/w/question", None, body=HeldLink, returns=Question, ignores_members=True)
+async def read_question(request: ApiRequest) -> Response:
+    """Read the question of an open waitpoint, using the waitpoint's token."""
+    link: HeldLink = await _read_link(request, HeldLink)
+    entry, info = await _open_waitpoint(request, link)
     names = list(entry.required_signal_names)
     question = Question(entry.waitpoint_key, names, entry.expires_at)
-    if asked is not None:
-        question.question, question.expires_at = asked.question, asked.deadline
-        question.choices = {label: msgspec.Raw(payload) for label, payload in asked.choices.items()}
-        question.is_approval = asked.quorum > 0
-        question.fields = form_fields(asked.payload_schema, is_approval=question.is_approval)
-        question.has_validators = has_validators(asked.payload_schema)
-        question.is_answered = any(answer.by == held.who for answer in asked.answers)
-    return call.answer(question, headers=NO_STORE)
+    if info is not None:
+        question.question, question.expires_at = info.question, info.deadline
+        question.choices = {label: msgspec.Raw(payload) for label, payload in info.choices.items()}
+        question.is_approval = info.quorum > 0
+        question.fields = form_fields(info.payload_schema, is_approval=question.is_approval)
+        question.has_validators = has_validators(info.payload_schema)
+        question.is_answered = any(answer.by == link.who for answer in info.answers)
+    return request.respond(question, headers=NO_STORE)
 
 
-@plain_route("POST", "/w/answer", None, body=LinkAnswer, answers=Received)
-async def answer_waitpoint(call: Call) -> Response:
-    """Answer a waitpoint with its token, once; who answers is recorded with the signal."""
-    given: LinkAnswer = await _held(call, LinkAnswer)
-    if not given.who.strip():
+@plain_route("POST", "/w/answer", None, body=LinkAnswer, returns=Received)
+async def answer_waitpoint(request: ApiRequest) -> Response:
+    """Answer a waitpoint once, using its token. The person's name is recorded with the signal."""
+    answer: LinkAnswer = await _read_link(request, LinkAnswer)
+    if not answer.who.strip():
         raise errors.InvalidInput(field="who", rule="the name of the person answering")
-    payload, encoding = encode_value(given.payload)
+    payload, encoding = encode_value(answer.payload)
     schema = ""
-    if given.form is not None:
-        _, asked = await _open_waitpoint(call, given)
-        if asked is None:
-            raise _not_valid()
-        schema = asked.payload_schema
-        payload = form_payload(schema, given.form, approved=given.approved)
+    if answer.form is not None:
+        _, question = await _open_waitpoint(request, answer)
+        if question is None:
+            raise _invalid_link()
+        schema = question.payload_schema
+        payload = form_payload(schema, answer.form, approved=answer.approved)
     signal = DeliverSignalArgs(
-        execution_id=given.execution_id,
-        waitpoint_id=given.waitpoint_id,
+        execution_id=answer.execution_id,
+        waitpoint_id=answer.waitpoint_id,
         signal_id=new_signal_id(),
-        signal_name=given.name,
+        signal_name=answer.name,
         signal_category=CATEGORY,
         source_type=LINK_SOURCE,
-        source_identity=given.who,
+        source_identity=answer.who,
         payload=payload,
         payload_encoding=encoding,
-        idempotency_key=f"{LINK_SOURCE}:{hashlib.sha256(given.token.encode()).hexdigest()[:BY_LINK_CHARS]}",
-        waitpoint_token=WaitpointToken(given.token),
+        idempotency_key=f"{LINK_SOURCE}:{hashlib.sha256(answer.token.encode()).hexdigest()[:TOKEN_DIGEST_CHARS]}",
+        waitpoint_token=WaitpointToken(answer.token),
     )
     try:
-        return received(await send_answer(call, signal, schema))
+        return received(await send_answer(request, signal, schema))
     except (errors.NotFound, errors.MissingToken, errors.InvalidToken, errors.TokenExpired) as error:
-        raise _not_valid() from error  # without a good token nobody learns what there is
+        raise _invalid_link() from error  # reveal nothing to a caller without a valid token
 
 
 def received(outcome: DeliverSignalResult) -> Response:
-    """The response that says what became of a signal."""
+    """Return the response that reports the outcome of a signal delivery."""
     effect = None if isinstance(outcome, SignalDuplicate) else outcome.effect
-    told = Received(duplicate=effect is None, effect=effect)
-    return Response(msgspec.json.encode(told), media_type=JSON, headers=NO_STORE)
+    body = Received(duplicate=effect is None, effect=effect)
+    return Response(msgspec.json.encode(body), media_type=JSON, headers=NO_STORE)
 
 
-def _file(ending: str) -> Response:
-    return Response(FILES[ending], media_type=KINDS[ending], headers=PAGE_HEADERS)
+def _file(extension: str) -> Response:
+    return Response(FILES[extension], media_type=MEDIA_TYPES[extension], headers=PAGE_HEADERS)
 
 
-async def _held(call: Call, kind: type[Any]) -> Any:
-    """What the body presents. Only JSON is taken, which no form of another site can send.
+async def _read_link(request: ApiRequest, kind: type[Any]) -> Any:
+    """Decode the link credentials in the body. Only JSON is accepted, which cross-site forms cannot send.
 
     Raises:
-        Refused: it is no JSON, or names nothing that could be a waitpoint.
+        Refused: the body is not JSON, or its ids are malformed.
     """
-    held = await call.document(kind)
+    link = await request.document(kind)
     try:
-        held.execution_id = parse_any_execution_id(held.execution_id)
-        held.waitpoint_id = parse_uuid(held.waitpoint_id, "waitpoint_id")
+        link.execution_id = parse_any_execution_id(link.execution_id)
+        link.waitpoint_id = parse_uuid(link.waitpoint_id, "waitpoint_id")
     except errors.InvalidInput as error:
-        raise _not_valid() from error
-    return held
+        raise _invalid_link() from error
+    return link
 
 
-async def _open_waitpoint(call: Call, held: HeldLink) -> tuple[PendingWaitpointInfo, QuestionInfo | None]:
-    """The waitpoint and its question, if the token opens it. All else looks the same from outside.
+async def _open_waitpoint(
+    request: ApiRequest, link: HeldLink
+) -> tuple[PendingWaitpointInfo, QuestionInfo | None]:
+    """Return a link's waitpoint and question. Every failure raises the same error, so as to leak nothing.
 
     Raises:
-        Refused: there is no such waitpoint, it is closed, or the token is wrong.
+        Refused: the waitpoint does not exist or is closed, or the token is wrong.
     """
-    where: dict[str, Any] = {"execution_id": held.execution_id, "waitpoint_id": held.waitpoint_id}
+    ids: dict[str, Any] = {"execution_id": link.execution_id, "waitpoint_id": link.waitpoint_id}
     try:
-        token = await call.execute_unseen(ReadWaitpointTokenArgs(**where))
-        page = await call.execute(
-            ListPendingWaitpointsArgs(execution_id=held.execution_id, limit=PAGE_ROWS_MAX)
+        token = await request.execute_internal(ReadWaitpointTokenArgs(**ids))
+        page = await request.execute(
+            ListPendingWaitpointsArgs(execution_id=link.execution_id, limit=PAGE_ROWS_MAX)
         )
     except (errors.NotFound, errors.StateRefusal, errors.InvalidInput) as error:
-        raise _not_valid() from error
-    valid = () if token is None else (token.value, personal_token(token.value, held.who))
-    if not any(hmac.compare_digest(one.encode(), held.token.encode()) for one in valid):
-        raise _not_valid()
-    found = [entry for entry in page.entries if entry.waitpoint_id == held.waitpoint_id]
-    asked = next(iter((await call.execute_unseen(ListQuestionsArgs(**where))).questions), None)
-    if not found or (asked is not None and held.who in asked.revoked):
-        raise _not_valid()
-    return found[0], asked
+        raise _invalid_link() from error
+    valid = () if token is None else (token.value, personal_token(token.value, link.who))
+    if not any(hmac.compare_digest(candidate.encode(), link.token.encode()) for candidate in valid):
+        raise _invalid_link()
+    entries = [entry for entry in page.entries if entry.waitpoint_id == link.waitpoint_id]
+    question = next(iter((await request.execute_internal(ListQuestionsArgs(**ids))).questions), None)
+    if not entries or (question is not None and link.who in question.revoked):
+        raise _invalid_link()
+    return entries[0], question
 
 
-def _not_valid() -> Exception:
+def _invalid_link() -> Exception:
     return refused(404, "this link is not valid any more")

@@ -1,4 +1,4 @@
-"""Following what happens, as server-sent events."""
+"""Routes that stream live updates as server-sent events."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from flowfabric.contracts.ids import parse_any_execution_id, parse_uuid
 from flowfabric.server.live.response import LiveResponse
 from flowfabric.server.live.sources import EventSource, ExecutionSource, FlowSource, FrameSource
 from flowfabric.server.routes.streams import attempt_index_of
-from flowfabric.server.routing import Answer, EventText, Parameter, plain_route, text
+from flowfabric.server.routing import Endpoint, EventText, Parameter, plain_route, text
 from flowfabric.util.sse import END
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from flowfabric.server.live.response import Source
-    from flowfabric.server.request import Call
+    from flowfabric.server.request import ApiRequest
 
 FAMILIES = Parameter(
     "comma-separated event families; defaults to all",
@@ -34,11 +34,11 @@ LOG_QUERY = {
     "flow_id": text("only events of this flow and its members"),
     "tag": text("only events of executions that have this tag, as key=value"),
 }
-"""Which events of the log are asked for."""
+"""The query parameters that filter the event log."""
 AFTER = text("where to resume, like Last-Event-ID: start, or the id of the last message received")
 
 
-def _stream(path: str, operation: str, query: dict[str, Parameter]) -> Callable[[Answer], Answer]:
+def _stream(path: str, operation: str, query: dict[str, Parameter]) -> Callable[[Endpoint], Endpoint]:
     statuses = {200: EventText, 204: None}
     return plain_route(
         "GET", f"/v1/live/{path}", operation, statuses=statuses, query=query | {"after": AFTER}
@@ -46,95 +46,97 @@ def _stream(path: str, operation: str, query: dict[str, Parameter]) -> Callable[
 
 
 @_stream("events", "tail_events", LOG_QUERY)
-async def follow_events(call: Call) -> Response:
-    """Follow the log of events, from now on or from a place."""
-    asked = log_asked(call)
-    return await followed(call, lambda place: EventSource(call, replace(asked, after=place or FROM_NOW)))
+async def follow_events(request: ApiRequest) -> Response:
+    """Stream the event log, from now or from a cursor."""
+    command = events_command(request)
+    return await live_response(
+        request, lambda cursor: EventSource(request, replace(command, after=cursor or FROM_NOW))
+    )
 
 
 @_stream("executions/{execution_id}", "tail_events", {"families": FAMILIES})
-async def follow_execution(call: Call) -> Response:
-    """Follow an execution's life: state, progress, notes, steps, events and frames, until it ends."""
-    execution_id, families = call.path_id("execution_id"), families_of(call)
+async def follow_execution(request: ApiRequest) -> Response:
+    """Stream an execution's state, progress, notes, steps, events and frames until it ends."""
+    execution_id, families = request.path_id("execution_id"), families_of(request)
 
-    def from_place(place: str | None) -> Source:
-        return ExecutionSource(call, execution_id, ExecutionPlace.parse(place or FROM_START), families)
+    def source_at(cursor: str | None) -> Source:
+        return ExecutionSource(request, execution_id, ExecutionPlace.parse(cursor or FROM_START), families)
 
-    return await followed(call, from_place)
+    return await live_response(request, source_at)
 
 
 @_stream("executions/{execution_id}/attempts/{attempt_index}", "tail_frames", {})
-async def follow_attempt(call: Call) -> Response:
-    """Follow the frames of one attempt until its stream is closed."""
-    execution_id, attempt_index = call.path_id("execution_id"), attempt_index_of(call)
+async def follow_attempt(request: ApiRequest) -> Response:
+    """Stream one attempt's frames until its stream is closed."""
+    execution_id, attempt_index = request.path_id("execution_id"), attempt_index_of(request)
 
-    def from_place(place: str | None) -> Source:
-        after = BEGINNING if place in (None, FROM_START) else StreamCursor(place)
-        return FrameSource(call, execution_id, attempt_index, after)
+    def source_at(cursor: str | None) -> Source:
+        after = BEGINNING if cursor in (None, FROM_START) else StreamCursor(cursor)
+        return FrameSource(request, execution_id, attempt_index, after)
 
-    return await followed(call, from_place)
+    return await live_response(request, source_at)
 
 
 @_stream("flows/{flow_id}", "tail_events", {"families": FAMILIES})
-async def follow_flow(call: Call) -> Response:
-    """Follow a flow and its members until it has ended, from now on or from a place."""
-    flow_id, families = call.path_id("flow_id"), families_of(call)
+async def follow_flow(request: ApiRequest) -> Response:
+    """Stream the events of a flow and its members, from now or from a cursor, until the flow ends."""
+    flow_id, families = request.path_id("flow_id"), families_of(request)
 
-    def from_place(place: str | None) -> Source:
-        return FlowSource(call, flow_id, TailEventsArgs(families=families, after=place or FROM_NOW))
+    def source_at(cursor: str | None) -> Source:
+        return FlowSource(request, flow_id, TailEventsArgs(families=families, after=cursor or FROM_NOW))
 
-    return await followed(call, from_place)
+    return await live_response(request, source_at)
 
 
-def log_asked(call: Call) -> TailEventsArgs:
-    """Which events of the log the query asks for.
+def events_command(request: ApiRequest) -> TailEventsArgs:
+    """Build the command that reads the event log with the query's filters.
 
     Raises:
-        InvalidInput: an id, a tag or a kind is none.
+        InvalidInput: an id, the tag or an event family is invalid.
     """
-    execution_id, flow_id, tag = call.query("execution_id"), call.query("flow_id"), call.query("tag")
+    execution_id, flow_id, tag = request.query("execution_id"), request.query("flow_id"), request.query("tag")
     key, equals, value = (tag or "").partition("=")
     if tag and not (key and equals):
         raise errors.InvalidInput(field="tag", value=repr(tag[:64]), rule="key=value")
     return TailEventsArgs(
-        families=families_of(call),
+        families=families_of(request),
         execution_id=None if execution_id is None else parse_any_execution_id(execution_id),
         flow_id=None if flow_id is None else parse_uuid(flow_id, "flow_id"),
         tag=None if tag is None else (key, value),
     )
 
 
-def families_of(call: Call) -> frozenset[Family]:
-    """The kinds of events that are asked for.
+def families_of(request: ApiRequest) -> frozenset[Family]:
+    """Return the event families in the query, or all families if it names none.
 
     Raises:
-        InvalidInput: there is no such kind.
+        InvalidInput: a family is unknown.
     """
-    told = call.request.query_params.get("families")
+    names = request.http.query_params.get("families")
     try:
-        return frozenset(Family) if told is None else frozenset(Family(name) for name in told.split(","))
+        return frozenset(Family) if names is None else frozenset(Family(name) for name in names.split(","))
     except ValueError as error:
         raise errors.InvalidInput(
-            field="families", value=repr(told[:64] if told else told), rule=f"of {', '.join(Family)}"
+            field="families", value=repr(names[:64] if names else names), rule=f"of {', '.join(Family)}"
         ) from error
 
 
-async def followed(call: Call, source_from: Callable[[str | None], Source]) -> Response:
-    """The answer that follows a source from the place that was asked for.
+async def live_response(request: ApiRequest, source_from: Callable[[str | None], Source]) -> Response:
+    """Return a response that streams from a source, starting at the client's cursor.
 
-    What is wrong with the request is found before the answer begins.
+    The source is read once first, so that an invalid request fails before the response starts.
 
     Raises:
-        Refused: too many are followed already, or the server is shutting down.
-        FlowFabricError: the source cannot be read from this place.
+        Refused: too many live streams are open, or the server is shutting down.
+        FlowFabricError: the source cannot be read from the cursor.
     """
-    # What a client says that comes back counts more than the address.
-    place = call.request.headers.get("last-event-id") or call.query("after")
-    if place == END:
+    # A reconnecting client's Last-Event-ID takes precedence over the cursor in the URL.
+    cursor = request.http.headers.get("last-event-id") or request.query("after")
+    if cursor == END:
         return Response(status_code=204)
-    source = source_from(place)
-    first = await source.look(0)
-    call.service.require_open()
-    call.service.live_streams.require(call.slot.tenant)
-    call.slot.wait()
-    return LiveResponse(source, first, call)
+    source = source_from(cursor)
+    first = await source.poll(0)
+    request.service.require_open()
+    request.service.live_streams.require(request.slot.tenant)
+    request.slot.wait()
+    return LiveResponse(source, first, request)

@@ -1,7 +1,7 @@
-"""Submitting and waiting in one request, for whoever has nothing but HTTP.
+"""Routes that submit runs and flows and wait for results, for clients that have only plain HTTP.
 
-The server mints ids, partitions and times; a client says what is to be done and with what. Inputs
-and results are plain JSON values where they are JSON, and base64 where they are bytes.
+The server generates ids, partitions and timestamps, so a client sends just the kind and the input. JSON
+inputs and results appear as JSON values, and binary ones as base64.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from flowfabric.server.routing import DATA_BODY_BYTES, plain_route, whole_number
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from flowfabric.server.request import Call
+    from flowfabric.server.request import ApiRequest
 
 WAIT_MS_MAX: Final = 30_000
 RUNS_MAX: Final = 1_000
@@ -44,12 +44,12 @@ WAIT: Final = {"wait_ms": whole_number("how long to wait for the run to end", 0,
 
 
 class RunDocument(msgspec.Struct, forbid_unknown_fields=True):
-    """What is to be done: the kind, the input, and what else there is to say."""
+    """A run to submit: its kind, its input and the submission options."""
 
     kind: str
     input: Any = None
     input_base64: bytes | None = None
-    """Instead of ``input``, for a handler that takes bytes."""
+    """Binary input, used instead of ``input`` for a handler that takes bytes."""
     lane: str | None = None
     priority: int | None = None
     idempotency_key: str | None = None
@@ -64,15 +64,15 @@ class RunDocument(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class RunAnswer(msgspec.Struct):
-    """A run: what was submitted, how it stands, and its result once there is one."""
+    """A run's id and current state, and its result once it has completed."""
 
     execution_id: str
     public_state: str
     duplicate: bool = False
     result: Any = None
-    """Of a run that has completed, if it is JSON."""
+    """The result of a completed run, if the result is JSON."""
     result_base64: bytes | None = None
-    """Instead of it, if it is not."""
+    """The result of a completed run, if the result is not JSON."""
     failure_reason: str = ""
     failure_category: str = ""
     cancellation_reason: str = ""
@@ -83,13 +83,13 @@ class RunAnswer(msgspec.Struct):
 
 
 class ManyRuns(msgspec.Struct, forbid_unknown_fields=True):
-    """Runs to submit together."""
+    """A batch of runs to submit."""
 
     runs: list[RunDocument]
 
 
 class Submitted(msgspec.Struct, omit_defaults=True):
-    """What became of one of many submissions: the run, or a status with the problem."""
+    """The outcome of one submission in a batch: the execution id, or an error status with its problem."""
 
     status: int
     execution_id: str = ""
@@ -98,13 +98,13 @@ class Submitted(msgspec.Struct, omit_defaults=True):
 
 
 class ManySubmitted(msgspec.Struct):
-    """What became of many submissions, in their order."""
+    """The outcomes of a batch of submissions, in request order."""
 
     answers: list[Submitted]
 
 
 class GraphAnswer(msgspec.Struct):
-    """A flow that was submitted, or would have been, with the executions of its members by name."""
+    """A submitted or validated flow, with the execution id of each member by name."""
 
     flow_id: str
     members: dict[str, str]
@@ -113,7 +113,7 @@ class GraphAnswer(msgspec.Struct):
 
 
 class GraphDocument(FlowDocument, forbid_unknown_fields=True, kw_only=True):
-    """A flow to submit as a whole."""
+    """A complete flow to submit in one request."""
 
     idempotency_key: str | None = None
 
@@ -127,20 +127,20 @@ class GraphDocument(FlowDocument, forbid_unknown_fields=True, kw_only=True):
     query=WAIT,
     body_bytes_max=DATA_BODY_BYTES,
 )
-async def submit_run(call: Call) -> Response:
-    """Submit a run, and wait for its end if asked to."""
-    command = await _creation(call, await call.document(RunDocument))
-    _ready_to_wait(call)  # whoever cannot wait is told so before anything is submitted
-    outcome = await call.execute(command)
+async def submit_run(request: ApiRequest) -> Response:
+    """Submit a run, and optionally wait for it to end."""
+    command = await _creation(request, await request.document(RunDocument))
+    _prepare_wait(request)  # reject a request that cannot wait before submitting anything
+    outcome = await request.execute(command)
     duplicate = isinstance(outcome, ExecutionDuplicate)
-    view = await _awaited(call, outcome.execution_id)
-    return call.answer(_answer(view, duplicate=duplicate), 200 if duplicate else 201)
+    view = await _wait_for_run(request, outcome.execution_id)
+    return request.respond(_run_answer(view, duplicate=duplicate), 200 if duplicate else 201)
 
 
-@plain_route("GET", "/v1/runs/{execution_id}", "read_run", answers=RunAnswer, query=WAIT)
-async def read_run(call: Call) -> Response:
-    """Read how a run stands, and wait for its end if asked to."""
-    return call.answer(_answer(await _awaited(call, call.path_id("execution_id"))))
+@plain_route("GET", "/v1/runs/{execution_id}", "read_run", returns=RunAnswer, query=WAIT)
+async def read_run(request: ApiRequest) -> Response:
+    """Read a run's state, and optionally wait for it to end."""
+    return request.respond(_run_answer(await _wait_for_run(request, request.path_id("execution_id"))))
 
 
 @plain_route(
@@ -148,25 +148,29 @@ async def read_run(call: Call) -> Response:
     "/v1/runs/batch",
     "create_execution",
     body=ManyRuns,
-    answers=ManySubmitted,
+    returns=ManySubmitted,
     body_bytes_max=DATA_BODY_BYTES,
 )
-async def submit_runs(call: Call) -> Response:
-    """Submit many runs; each has its own outcome or problem, in the same order."""
-    asked = (await call.document(ManyRuns)).runs
-    if len(asked) > RUNS_MAX:
+async def submit_runs(request: ApiRequest) -> Response:
+    """Submit a batch of runs. Each gets its own outcome or error, in request order."""
+    documents = (await request.document(ManyRuns)).runs
+    if len(documents) > RUNS_MAX:
         raise errors.InvalidInput(field="runs", rule=f"at most {RUNS_MAX} runs")
-    commands = [await _creation(call, document, position) for position, document in enumerate(asked)]
-    outcomes = await call.engine.execute_many(commands, namespace=call.namespace, actor=call.principal.name)
-    answers = []
+    commands = [await _creation(request, document, position) for position, document in enumerate(documents)]
+    outcomes = await request.engine.execute_many(
+        commands, namespace=request.namespace, actor=request.principal.name
+    )
+    replies = []
     for outcome in outcomes:
-        if isinstance(outcome, Exception):  # never raised: the runs beside it may have been submitted
-            problem = call.report(outcome, "a submission", log_known=False)
-            answers.append(Submitted(problem.status, problem=problem.body))
+        if isinstance(
+            outcome, Exception
+        ):  # not raised, since other runs in the batch may have been submitted
+            problem = request.report(outcome, "a submission", log_known=False)
+            replies.append(Submitted(problem.status, problem=problem.body))
         else:
             duplicate = isinstance(outcome, ExecutionDuplicate)
-            answers.append(Submitted(200 if duplicate else 201, outcome.execution_id, duplicate))
-    return call.answer(ManySubmitted(answers))
+            replies.append(Submitted(200 if duplicate else 201, outcome.execution_id, duplicate))
+    return request.respond(ManySubmitted(replies))
 
 
 @plain_route(
@@ -178,118 +182,120 @@ async def submit_runs(call: Call) -> Response:
     query={"validate": whole_number("1: validate the flow without submitting it", 0, 1)},
     body_bytes_max=DATA_BODY_BYTES,
 )
-async def submit_graph(call: Call) -> Response:
-    """Submit a flow as a whole: members by name, and what each comes after."""
-    document = await call.document(GraphDocument)
-    key = _key_of(call, document.idempotency_key)
+async def submit_graph(request: ApiRequest) -> Response:
+    """Submit a complete flow: its named members and their dependencies."""
+    document = await request.document(GraphDocument)
+    key = _idempotency_key(request, document.idempotency_key)
     try:
-        flow = build_flow(document, call.principal.name)
-        submissions = Submissions({}, call.own_namespace)
-        command, ids = await flow.command(call.engine, submissions, key)
+        flow = build_flow(document, request.principal.name)
+        submissions = Submissions({}, request.own_namespace)
+        command, ids = await flow.command(request.engine, submissions, key)
     except errors.FlowFabricError:
         raise
     except (ValueError, TypeError) as error:
         raise errors.InvalidInput(field="body", rule=str(error)[:1_000]) from error
-    if call.query_number("validate", 0, 1):
+    if request.query_number("validate", 0, 1):
         check(command)
-        await _require_fitting_inputs(call, command.executions)
-        return call.answer(GraphAnswer("", dict.fromkeys(ids, "")))
-    outcome = await call.execute(command)
+        await _require_fitting_inputs(request, command.executions)
+        return request.respond(GraphAnswer("", dict.fromkeys(ids, "")))
+    outcome = await request.execute(command)
     duplicate = isinstance(outcome, FlowExists)
     answer = GraphAnswer(outcome.flow_id, ids, duplicate=duplicate)
-    return call.answer(answer, 200 if duplicate else 201)
+    return request.respond(answer, 200 if duplicate else 201)
 
 
-async def _require_fitting_inputs(call: Call, members: Sequence[CreateExecutionArgs]) -> None:
-    """Check inputs as a submission would, without one."""
+async def _require_fitting_inputs(request: ApiRequest, members: Sequence[CreateExecutionArgs]) -> None:
+    """Validate the members' inputs against their handler declarations, without submitting them."""
     in_force: dict[str, list[HandlerDeclaration]] = {}
     for member in members:
         if (kind := member.execution_kind) not in in_force:
-            page = await call.execute_unseen(ListDeclarationsArgs(namespace=member.namespace, kind=kind))
-            in_force[kind] = [one.declaration for one in page.declarations if one.is_served or one.is_current]
+            page = await request.execute_internal(ListDeclarationsArgs(namespace=member.namespace, kind=kind))
+            in_force[kind] = [
+                entry.declaration for entry in page.declarations if entry.is_served or entry.is_current
+            ]
         if in_force[kind]:
             require_fitting_input(in_force[kind], member)
 
 
-def _key_of(call: Call, key: str | None, place: int = 0) -> str | None:
-    """The idempotency key of a submission: its own, or else one that stands for the request.
+def _idempotency_key(request: ApiRequest, key: str | None, position: int = 0) -> str | None:
+    """Return a submission's idempotency key: its own, or else one derived from the request id.
 
-    So a request that is sent again under the same id submits nothing twice, though the ids of runs are
-    new each time. The name of the token is part of it: clients choose their ids without knowing of
-    each other.
+    A retried request therefore submits nothing twice, although it generates new execution ids. The derived
+    key
+    includes the token's name, because different clients may choose the same request id.
     """
-    if key is not None or not call.request_id:
+    if key is not None or not request.request_id:
         return key
-    name = call.principal.name
-    asked = f"{call.route.path}:{len(name)}:{name}{call.request_id}"
-    return f"request:{hashlib.sha256(asked.encode()).hexdigest()}/{place}"
+    name = request.principal.name
+    identity = f"{request.route.path}:{len(name)}:{name}{request.request_id}"
+    return f"request:{hashlib.sha256(identity.encode()).hexdigest()}/{position}"
 
 
-async def _creation(call: Call, document: RunDocument, position: int = 0) -> CreateExecutionArgs:
-    """The command that submits a run."""
+async def _creation(request: ApiRequest, document: RunDocument, position: int = 0) -> CreateExecutionArgs:
+    """Build the command that creates the execution for a run document."""
     if document.input is not None and document.input_base64 is not None:
         raise errors.InvalidInput(field="input", rule="one of input and input_base64")
     command = await submission_of(
-        call,
+        request,
         document,
         document.input if document.input_base64 is None else document.input_base64,
-        idempotency_key=_key_of(call, document.idempotency_key, position),
+        idempotency_key=_idempotency_key(request, document.idempotency_key, position),
         delay=None if document.delay_ms is None else document.delay_ms / 1_000,
         policy=policy_from_builtins(document.policy),
         key_window=None if document.key_window_ms is None else document.key_window_ms / 1_000,
-        creator=call.principal.name,
+        creator=request.principal.name,
     )
     return msgspec.structs.replace(command, execution_deadline_at=document.execution_deadline_at)
 
 
 async def submission_of(
-    call: Call, document: Any, value: Any, **options: Unpack[SubmitOptions]
+    request: ApiRequest, document: Any, value: Any, **options: Unpack[SubmitOptions]
 ) -> CreateExecutionArgs:
-    """The command that submits a value, as the document of a run or of a schedule says."""
+    """Build the command that submits ``value`` with the options in a run or schedule document."""
     for name in ("lane", "priority", "tags", "budgets", "quota", "quota_key"):
         options[name] = getattr(document, name)
-    submissions = Submissions({}, call.own_namespace)
+    submissions = Submissions({}, request.own_namespace)
     try:
-        [command] = await submissions.creations(call.engine, document.kind, [value], options)
+        [command] = await submissions.creations(request.engine, document.kind, [value], options)
     except Unencodable as error:
         raise errors.InvalidInput(field="input", rule=str(error)) from error
     return command
 
 
-async def _awaited(call: Call, execution_id: str) -> RunView:
-    """The run as it stands when it has ended, when the time is over, or when the server ends.
+async def _wait_for_run(request: ApiRequest, execution_id: str) -> RunView:
+    """Wait until a run ends, ``wait_ms`` passes or the server stops, and return the run's current view.
 
-    A submission is answered all the same, also if its token ends: it must not be submitted again.
+    A submission gets its response even if its token becomes invalid, so that the client does not resubmit it.
     """
     loop = asyncio.get_running_loop()
-    deadline = loop.time() + _ready_to_wait(call) / 1_000
-    with call.engine.notifier.subscribe(ended_topic(execution_id)) as changes:
+    deadline = loop.time() + _prepare_wait(request) / 1_000
+    with request.engine.notifier.subscribe(ended_topic(execution_id)) as changes:
         while True:
-            view = await call.execute(ReadRunArgs(execution_id=execution_id))
-            left_ms = (deadline - loop.time()) * 1_000
-            if view.public_state in ENDED or left_ms <= 0 or call.service.closing:
+            view = await request.execute(ReadRunArgs(execution_id=execution_id))
+            remaining_ms = (deadline - loop.time()) * 1_000
+            if view.public_state in ENDED or remaining_ms <= 0 or request.service.closing:
                 return view
             try:
-                await call.wait_for(changes.wait(min(left_ms, SAFETY_POLL_MS)))
+                await request.wait_for(changes.wait(min(remaining_ms, SAFETY_POLL_MS)))
             except Refused:
-                if call.service.closing or call.route.method == "POST":
+                if request.service.closing or request.route.method == "POST":
                     return view
                 raise
 
 
-def _ready_to_wait(call: Call) -> int:
-    """How long to wait, in milliseconds. The request has its place among those that wait then.
+def _prepare_wait(request: ApiRequest) -> int:
+    """Return the query's ``wait_ms``. If it is not zero, move the request's slot to the waiting pool.
 
     Raises:
-        Refused: there is no such place, or the time is none.
+        Refused: ``wait_ms`` is invalid, or no waiting slot is available.
     """
-    wait_ms = call.query_number("wait_ms", 0, WAIT_MS_MAX)
+    wait_ms = request.query_number("wait_ms", 0, WAIT_MS_MAX)
     if wait_ms:
-        call.slot.wait()
+        request.slot.wait()
     return wait_ms
 
 
-def _answer(view: RunView, *, duplicate: bool = False) -> RunAnswer:
+def _run_answer(view: RunView, *, duplicate: bool = False) -> RunAnswer:
     answer = RunAnswer(
         execution_id=view.execution_id,
         public_state=view.public_state,
@@ -305,7 +311,7 @@ def _answer(view: RunView, *, duplicate: bool = False) -> RunAnswer:
     if view.public_state is PublicState.COMPLETED and view.result is not None:
         answer.result_base64 = view.result
         if view.result_encoding in (None, JSON):
-            with suppress(ValueError, msgspec.DecodeError, RecursionError):  # NaN, or another client's bytes
+            with suppress(ValueError, msgspec.DecodeError, RecursionError):  # NaN, or non-JSON bytes
                 answer.result, answer.result_base64 = (
                     msgspec.json.decode(without_class_tags(view.result)),
                     None,

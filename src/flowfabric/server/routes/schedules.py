@@ -1,4 +1,4 @@
-"""Schedules in plain JSON: one route for each verb."""
+"""Plain JSON routes for schedules, one per action."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ from flowfabric.server.routing import (
 )
 
 if TYPE_CHECKING:
-    from flowfabric.server.request import Call
+    from flowfabric.server.request import ApiRequest
 
 
 SCHEDULE: Final = "/v1/schedules/{name}"
@@ -50,12 +50,12 @@ class TimingDocument(ScheduleTiming, forbid_unknown_fields=True):
     """When a schedule runs: ``cron`` with ``tz``, or ``every_ms``."""
 
     def timing(self) -> ScheduleTiming:
-        """The timing alone."""
+        """Return only the timing fields, as a ``ScheduleTiming``."""
         return ScheduleTiming(**{name: getattr(self, name) for name in ScheduleTiming.__struct_fields__})
 
 
 class ScheduleDocument(TimingDocument):
-    """A new schedule: its name, its times, and what it submits."""
+    """A new schedule: its name, its timing and the run that it submits."""
 
     name: Name
     kind: Name
@@ -69,19 +69,19 @@ class ScheduleDocument(TimingDocument):
 
 
 class ScheduleChange(TimingDocument):
-    """Other times for a schedule."""
+    """A new timing for a schedule."""
 
     reason: Text = ""
 
 
 class ScheduleReason(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
-    """Why something is done to a schedule, for the operators' log."""
+    """The reason for an action on a schedule, which is recorded in the operator log."""
 
     reason: Text = ""
 
 
 class BackfillDocument(ScheduleReason):
-    """The span of a backfill: from ``start`` to before ``end``."""
+    """The time range of a backfill, from ``start`` (inclusive) to ``end`` (exclusive)."""
 
     start: TimestampMs
     end: TimestampMs
@@ -91,13 +91,15 @@ class BackfillDocument(ScheduleReason):
     "GET",
     "/v1/schedules",
     "list_schedules",
-    answers=SchedulesPage,
+    returns=SchedulesPage,
     query={"cursor": CURSOR, "limit": whole_number("maximum number of schedules", 1, PAGE_ROWS_MAX)},
 )
-async def list_schedules(call: Call) -> Response:
+async def list_schedules(request: ApiRequest) -> Response:
     """List schedules by name."""
-    limit = call.query_number("limit", 100, PAGE_ROWS_MAX)
-    return call.answer(await call.execute(ListSchedulesArgs(cursor=call.query("cursor"), limit=limit)))
+    limit = request.query_number("limit", 100, PAGE_ROWS_MAX)
+    return request.respond(
+        await request.execute(ListSchedulesArgs(cursor=request.query("cursor"), limit=limit))
+    )
 
 
 @plain_route(
@@ -109,65 +111,71 @@ async def list_schedules(call: Call) -> Response:
     statuses={200: ScheduleUpdated, 201: ScheduleUpdated},
     body_bytes_max=EXECUTION_BODY_BYTES,
 )
-async def create_schedule(call: Call) -> Response:
-    """Create a schedule; the same again changes nothing."""
-    asked, namespace = await call.document(ScheduleDocument), call.own_namespace
-    submission = await submission_of(call, asked, asked.input)
-    outcome = await call.execute(
-        CreateScheduleArgs(namespace=namespace, name=asked.name, timing=asked.timing(), submission=submission)
+async def create_schedule(request: ApiRequest) -> Response:
+    """Create a schedule. Repeating the request changes nothing."""
+    document, namespace = await request.document(ScheduleDocument), request.own_namespace
+    submission = await submission_of(request, document, document.input)
+    outcome = await request.execute(
+        CreateScheduleArgs(
+            namespace=namespace, name=document.name, timing=document.timing(), submission=submission
+        )
     )
-    return call.answer(outcome, 201 if outcome.changed else 200)
+    return request.respond(outcome, 201 if outcome.changed else 200)
 
 
-@plain_route("GET", SCHEDULE, "describe_schedule", answers=ScheduleInfo)
-async def read_schedule(call: Call) -> Response:
-    """Read a schedule: its next times, its last runs, and what was missed or skipped."""
-    return call.answer(await call.execute(DescribeScheduleArgs(**_named(call))))
+@plain_route("GET", SCHEDULE, "describe_schedule", returns=ScheduleInfo)
+async def read_schedule(request: ApiRequest) -> Response:
+    """Read a schedule, with its upcoming times, recent runs and missed or skipped times."""
+    return request.respond(await request.execute(DescribeScheduleArgs(**_schedule_key(request))))
 
 
 @plain_route(
     "DELETE",
     SCHEDULE,
     "delete_schedule",
-    answers=ScheduleUpdated,
+    returns=ScheduleUpdated,
     query={"reason": text("the reason, recorded in the operator log")},
 )
-async def delete_schedule(call: Call) -> Response:
-    """Remove a schedule; what it has submitted goes on."""
-    return call.answer(
-        await call.execute(DeleteScheduleArgs(**_named(call), reason=call.query("reason") or ""))
+async def delete_schedule(request: ApiRequest) -> Response:
+    """Delete a schedule. Runs that it has already submitted continue."""
+    return request.respond(
+        await request.execute(
+            DeleteScheduleArgs(**_schedule_key(request), reason=request.query("reason") or "")
+        )
     )
 
 
-def _named(call: Call) -> dict[str, str]:
-    return {"namespace": call.own_namespace, "name": call.path("name")}
+def _schedule_key(request: ApiRequest) -> dict[str, str]:
+    return {"namespace": request.own_namespace, "name": request.path("name")}
 
 
-def _verb(name: str, kind: Any, body: type[Any], summary: str) -> None:
-    """Register the route of a command whose fields are the schedule's name and those of the body."""
+def _register_action(name: str, kind: Any, body: type[Any], summary: str) -> None:
+    """Register a POST route whose command is built from the schedule's name and the body's fields."""
 
-    async def answer(call: Call) -> Response:
-        given = await call.document(body)
+    async def endpoint(request: ApiRequest) -> Response:
+        document = await request.document(body)
         fields = (
-            {"timing": given.timing(), "reason": given.reason} if body is ScheduleChange else asdict(given)
+            {"timing": document.timing(), "reason": document.reason}
+            if body is ScheduleChange
+            else asdict(document)
         )
-        return call.answer(await call.execute(kind(**_named(call), **fields)))
+        return request.respond(await request.execute(kind(**_schedule_key(request), **fields)))
 
     operation = operation_name(kind)
-    answer.__name__, answer.__doc__ = operation, summary
-    plain_route("POST", f"{SCHEDULE}/{name}", operation, body=body, answers=result_type_of(kind))(answer)
+    endpoint.__name__, endpoint.__doc__ = operation, summary
+    plain_route("POST", f"{SCHEDULE}/{name}", operation, body=body, returns=result_type_of(kind))(endpoint)
 
 
-_verb("pause", PauseScheduleArgs, ScheduleReason, "Pause a schedule until it is resumed.")
-_verb("resume", ResumeScheduleArgs, ScheduleReason, "Resume a paused schedule.")
-_verb("trigger", TriggerScheduleArgs, ScheduleReason, "Submit one run of a schedule now.")
-_verb(
+_register_action("pause", PauseScheduleArgs, ScheduleReason, "Pause a schedule until it is resumed.")
+_register_action("resume", ResumeScheduleArgs, ScheduleReason, "Resume a paused schedule.")
+_register_action("trigger", TriggerScheduleArgs, ScheduleReason, "Submit one run of a schedule now.")
+_register_action(
     "backfill",
     BackfillScheduleArgs,
     BackfillDocument,
     "Run a schedule's past times that have not run, one at a time.",
 )
-_verb("change", ChangeScheduleArgs, ScheduleChange, "Change a schedule's timing from now on.")
-_verb(
+_register_action("change", ChangeScheduleArgs, ScheduleChange, "Change a schedule's timing from now on.")
+_register_action(
     "remove-overrides", RemoveScheduleOverridesArgs, OverrideRemoval, "Restore a schedule's declared timing."
 )

@@ -1,4 +1,4 @@
-"""Attempt streams: read a range of frames, or wait for the next ones."""
+"""Routes that read a range of an attempt's frames, or wait for new frames."""
 
 from __future__ import annotations
 
@@ -10,50 +10,50 @@ from flowfabric.contracts.limits import TAIL_BLOCK_MS_MAX, U32_MAX
 from flowfabric.contracts.streams import ReadFramesArgs, StreamFrames, TailFramesArgs
 from flowfabric.contracts.wire import to_wire
 from flowfabric.server.problems import refused
-from flowfabric.server.request import unreadable, whole
+from flowfabric.server.request import invalid_number, parse_unsigned
 from flowfabric.server.routes.executions import EXECUTION
 from flowfabric.server.routing import route, text, whole_number
 
 if TYPE_CHECKING:
     from starlette.responses import Response
 
-    from flowfabric.server.request import Call
+    from flowfabric.server.request import ApiRequest
 
 STREAM = f"{EXECUTION}/attempts/{{attempt_index}}/stream"
 ROWS_MAX = 1_000
 
 
-def attempt_index_of(call: Call) -> int:
-    """The attempt that the path names.
+def attempt_index_of(request: ApiRequest) -> int:
+    """Return the attempt index in the path.
 
     Raises:
-        Refused: it is no attempt index.
+        Refused: the index is not a valid number.
     """
-    index = whole(call.path("attempt_index"), U32_MAX)
+    index = parse_unsigned(request.path("attempt_index"), U32_MAX)
     if index is None:
-        raise unreadable("attempt index must be a whole number", call.route)
+        raise invalid_number("attempt index must be a whole number", request.route)
     return index
 
 
-def cursor_of(call: Call, name: str, default: str) -> StreamCursor:
-    """A place in a stream that the query names.
+def cursor_of(request: ApiRequest, name: str, default: str) -> StreamCursor:
+    """Return a query parameter as a stream cursor.
 
     Raises:
-        Refused: it is no cursor.
+        Refused: the parameter is not a valid cursor.
     """
     try:
-        return StreamCursor(value=call.query(name) or default)
+        return StreamCursor(value=request.query(name) or default)
     except errors.InvalidInput as error:
         raise refused(400, f"invalid {name}: {error.rule}") from error
 
 
-def rows_of(call: Call, default: int) -> int:
-    """How many frames are wanted.
+def limit_of(request: ApiRequest, default: int) -> int:
+    """Return the ``limit`` query parameter.
 
     Raises:
-        Refused: none, or too many.
+        Refused: the limit is zero or exceeds ``ROWS_MAX``.
     """
-    limit = call.query_number("limit", default)
+    limit = request.query_number("limit", default)
     if not 1 <= limit <= ROWS_MAX:
         raise refused(400, f"limit must be in 1..={ROWS_MAX}")
     return limit
@@ -70,17 +70,17 @@ def rows_of(call: Call, default: int) -> int:
         "limit": whole_number("maximum number of frames", 1, ROWS_MAX),
     },
 )
-async def read_stream(call: Call) -> Response:
-    """Read frames of an attempt."""
+async def read_stream(request: ApiRequest) -> Response:
+    """Read a range of an attempt's frames."""
     command = ReadFramesArgs(
-        execution_id=call.path_id("execution_id"),
-        attempt_index=attempt_index_of(call),
-        from_id=cursor_of(call, "from", "start"),
-        to_id=cursor_of(call, "to", "end"),
-        count_limit=rows_of(call, 100),
+        execution_id=request.path_id("execution_id"),
+        attempt_index=attempt_index_of(request),
+        from_id=cursor_of(request, "from", "start"),
+        to_id=cursor_of(request, "to", "end"),
+        count_limit=limit_of(request, 100),
     )
-    with call.service.stream_permit(call.slot.tenant):
-        return _answer(call, await call.execute(command))
+    with request.service.stream_permit(request.slot.tenant):
+        return _frames_response(request, await request.execute(command))
 
 
 @route(
@@ -94,22 +94,22 @@ async def read_stream(call: Call) -> Response:
         "limit": whole_number("maximum number of frames", 1, ROWS_MAX),
     },
 )
-async def tail_stream(call: Call) -> Response:
+async def tail_stream(request: ApiRequest) -> Response:
     """Wait for the next frames of an attempt."""
-    block_ms = call.query_number("block_ms", 0)
+    block_ms = request.query_number("block_ms", 0)
     if block_ms > TAIL_BLOCK_MS_MAX:
         raise refused(400, f"block_ms must be in 0..={TAIL_BLOCK_MS_MAX}")
     command = TailFramesArgs(
-        execution_id=call.path_id("execution_id"),
-        attempt_index=attempt_index_of(call),
-        after=cursor_of(call, "after", "0-0"),
+        execution_id=request.path_id("execution_id"),
+        attempt_index=attempt_index_of(request),
+        after=cursor_of(request, "after", "0-0"),
         block_ms=block_ms,
-        count_limit=rows_of(call, 50),
+        count_limit=limit_of(request, 50),
     )
-    with call.service.stream_permit(call.slot.tenant):
-        return _answer(call, await call.wait_for(call.execute(command)))
+    with request.service.stream_permit(request.slot.tenant):
+        return _frames_response(request, await request.wait_for(request.execute(command)))
 
 
-def _answer(call: Call, found: StreamFrames) -> Response:
-    """The frames, with how many they are."""
-    return call.answer({**to_wire(found), "count": len(found.frames)})
+def _frames_response(request: ApiRequest, page: StreamFrames) -> Response:
+    """Return a response with the frames and their count."""
+    return request.respond({**to_wire(page), "count": len(page.frames)})

@@ -1,7 +1,7 @@
-"""Looking at everything with plain GET requests, in JSON with base64 or in msgpack.
+"""Read-only GET routes that respond in plain JSON (with bytes in base64) or in msgpack.
 
-Every row is a read of the contracts: what is in the path and in the query are the fields of its
-command, and the answer is its outcome. What is not there is 404.
+Each route executes one read command. The path and query parameters are the command's fields, and the response
+is its outcome. A missing object gives status 404.
 """
 
 from __future__ import annotations
@@ -60,12 +60,12 @@ from flowfabric.contracts.workers import ListWorkersArgs
 from flowfabric.core.registry import result_type_of
 from flowfabric.engine.layers import operation_name
 from flowfabric.server.problems import refused
-from flowfabric.server.routes.live import LOG_QUERY, log_asked
+from flowfabric.server.routes.live import LOG_QUERY, events_command
 from flowfabric.server.routing import CURSOR, PATH_FIELD, Parameter, plain_route, text, whole_number
 
 if TYPE_CHECKING:
     from flowfabric.contracts.base import Command
-    from flowfabric.server.request import Call
+    from flowfabric.server.request import ApiRequest
 
 T = TypeVar("T")
 
@@ -73,7 +73,7 @@ _BEFORE_DOTTED_KEY: Final = re.compile(r",(?=\w+\.[\w.-]+=)")
 _BEFORE_ANY_KEY: Final = re.compile(r",(?=[\w.-]+=)")
 _LISTS: Final = (frozenset, tuple)
 PAGE_ROWS: Final = 100
-_MEANINGS: Final = {
+_DESCRIPTIONS: Final = {
     "cursor": CURSOR.summary,
     "limit": "maximum number of rows",
     "since": "a duration before now, such as 6h, a time in ISO 8601, or milliseconds since 1970",
@@ -81,84 +81,94 @@ _MEANINGS: Final = {
     "reason": "a substring of the reason",
     "families": "comma-separated event families",
 }
-"""What query parameters mean whose names do not say it."""
+"""Descriptions of the query parameters whose names are not self-explanatory."""
 
 
-def answered(call: Call, outcome: Any) -> Response:
-    """The outcome of a read.
+def outcome_response(request: ApiRequest, outcome: Any) -> Response:
+    """Encode an outcome as JSON or msgpack, according to the ``Accept`` header.
 
     Raises:
-        Refused: there is no such thing.
+        Refused: with status 404, if the outcome is None.
     """
     if outcome is None:
         raise refused(404, "not found")
-    form = MSGPACK if MSGPACK in call.request.headers.get("accept", "") else JSON
+    form = MSGPACK if MSGPACK in request.http.headers.get("accept", "") else JSON
     return Response(pack(outcome, form), media_type=form, headers={"Vary": "Accept"})
 
 
 def view(path: str, kind: type[Command[Any]], summary: str, **defaults: Any) -> None:
-    """Register a GET route for a read.
+    """Register a GET route for a read command.
 
     Args:
-        path: where; what is in braces are fields of the command.
-        kind: the command. Its other fields are query parameters, as are those of its filter; the
-            namespace is the caller's.
-        summary: what is seen.
-        defaults: values of fields that the query leaves out, where they are not the command's own.
+        path: the route's path. Its parameters are fields of the command.
+        kind: the command type. Its remaining fields, and the fields of its filter, become query parameters.
+            The namespace is always the caller's.
+        summary: the route's summary in the OpenAPI document.
+        defaults: values for fields that the query omits, overriding the command's own defaults.
     """
     in_path = PATH_FIELD.findall(path)
     hints = get_type_hints(kind, include_extras=True)
-    asked = [field for field in msgspec.structs.fields(kind) if field.name not in {*in_path, "namespace"}]
+    query_fields = [
+        field for field in msgspec.structs.fields(kind) if field.name not in {*in_path, "namespace"}
+    ]
     conditions = get_type_hints(ExecutionFilter, include_extras=True) if "filter" in hints else {}
     if conditions:
         hints |= conditions
-        asked += msgspec.structs.fields(ExecutionFilter)
-        asked = [field for field in asked if field.name not in ("filter", "tags")]
+        query_fields += msgspec.structs.fields(ExecutionFilter)
+        query_fields = [field for field in query_fields if field.name not in ("filter", "tags")]
 
-    async def answer(call: Call) -> Response:
-        query = call.request.query_params
-        texts = {name: call.path_id(name) if name.endswith("_id") else call.path(name) for name in in_path}
-        texts |= {field.name: query[field.name] for field in asked if field.name in query}
-        fields = {name: _read(name, value, hints[name]) for name, value in texts.items()}
+    async def endpoint(request: ApiRequest) -> Response:
+        query = request.http.query_params
+        texts = {
+            name: request.path_id(name) if name.endswith("_id") else request.path(name) for name in in_path
+        }
+        texts |= {field.name: query[field.name] for field in query_fields if field.name in query}
+        fields = {name: _parse_parameter(name, value, hints[name]) for name, value in texts.items()}
         if "namespace" in hints:
-            fields["namespace"] = call.namespace
+            fields["namespace"] = request.namespace
         if conditions:
             fields["filter"] = {name: fields.pop(name) for name in conditions if name in fields}
             fields["filter"]["tags"] = _tags(query.get("tag"))
-        return answered(call, await call.execute(made(kind, defaults | fields)))
+        return outcome_response(request, await request.execute(convert_fields(kind, defaults | fields)))
 
     operation = operation_name(kind)
-    answer.__name__ = f"view_{operation}"
-    answer.__doc__ = summary
+    endpoint.__name__ = f"view_{operation}"
+    endpoint.__doc__ = summary
     schemas, parameters = Schemas(Form.PLAIN), {}
-    for field in asked:
-        meaning = _MEANINGS.get(field.name, field.name.removesuffix("_id").replace("_", " "))
-        parameters[field.name] = Parameter(meaning, _query_schema(schemas, hints[field.name]), field.required)
+    for field in query_fields:
+        description = _DESCRIPTIONS.get(field.name, field.name.removesuffix("_id").replace("_", " "))
+        parameters[field.name] = Parameter(
+            description, _query_schema(schemas, hints[field.name]), field.required
+        )
     if conditions:
         parameters["tag"] = text("comma-separated key=value pairs; if any key has no dot, put it first")
-    plain_route("GET", path, operation, answers=_present(result_type_of(kind)), query=parameters)(answer)
+    plain_route("GET", path, operation, returns=_without_none(result_type_of(kind)), query=parameters)(
+        endpoint
+    )
 
 
-def _tags(given: str | None) -> dict[str, str]:
-    """The tags of a query. A comma belongs to a value unless a key follows it.
+def _tags(parameter: str | None) -> dict[str, str]:
+    """Parse the ``tag`` query parameter. A comma is part of a value unless a key follows it.
 
-    If the first key has a dot, only dotted keys count, so that a value such as ``cn=a,ou=b`` stays whole.
+    If the first key has a dot, only dotted keys are recognised, so a value such as ``cn=a,ou=b`` stays whole.
     """
-    if given is None:
+    if parameter is None:
         return {}
-    separator = _BEFORE_DOTTED_KEY if "." in given.partition("=")[0] else _BEFORE_ANY_KEY
-    pairs = [one.partition("=") for one in separator.split(given)]
+    separator = _BEFORE_DOTTED_KEY if "." in parameter.partition("=")[0] else _BEFORE_ANY_KEY
+    pairs = [pair.partition("=") for pair in separator.split(parameter)]
     tags = {key: value for key, equals, value in pairs if equals}
     if len(tags) < len(pairs):
-        raise errors.InvalidInput(field="tag", value=repr(given)[:64], rule="key=value, and each key once")
+        raise errors.InvalidInput(
+            field="tag", value=repr(parameter)[:64], rule="key=value, and each key once"
+        )
     return tags
 
 
-def made(kind: type[T], fields: dict[str, Any], *, strict: bool = True) -> T:
-    """The command or document with these fields.
+def convert_fields(kind: type[T], fields: dict[str, Any], *, strict: bool = True) -> T:
+    """Convert a dictionary to a command or document of type ``kind``.
 
     Raises:
-        InvalidInput: they do not describe one.
+        InvalidInput: the fields are not valid for that type.
     """
     try:
         return msgspec.convert(fields, kind, strict=strict)
@@ -166,21 +176,21 @@ def made(kind: type[T], fields: dict[str, Any], *, strict: bool = True) -> T:
         raise refusal_of(error) from error
 
 
-def _read(name: str, value: str, hint: Any) -> Any:
-    """The value of a query parameter; the word null is text like any other.
+def _parse_parameter(name: str, value: str, hint: Any) -> Any:
+    """Convert a query parameter to the type ``hint``. The string "null" has no special meaning.
 
     Raises:
-        InvalidInput: it is no such value.
+        InvalidInput: the value is not valid for that type.
     """
-    wanted = _present(hint)
+    value_type = _without_none(hint)
     try:
-        return msgspec.convert(value.split(",") if _is_list(hint) else value, wanted, strict=False)
+        return msgspec.convert(value.split(",") if _is_list(hint) else value, value_type, strict=False)
     except msgspec.ValidationError as error:
         raise errors.InvalidInput(field=name, value=value[:64], rule=str(error)) from error
 
 
-def _present(hint: Any) -> Any:
-    """What a value is when it is there."""
+def _without_none(hint: Any) -> Any:
+    """Return a type hint with ``None`` removed from its union."""
     members = [member for member in get_args(hint) if member is not NoneType]
     return reduce(or_, members) if NoneType in get_args(hint) else hint
 
@@ -191,7 +201,7 @@ def _is_list(hint: Any) -> bool:
 
 
 def _query_schema(schemas: Schemas, hint: Any) -> dict[str, Any]:
-    """The schema of a query parameter: of a scalar, or of several with commas between."""
+    """Return the JSON Schema of a query parameter. A list is described as a comma-separated string."""
     plain = unwrap(hint)[0]
     if _is_list(hint):
         return {"type": "string"}
@@ -248,7 +258,7 @@ view("/v1/view/keys", ListWaitpointHmacKidsArgs, "List the ids of the keys that 
     "GET",
     f"{FLOW}/members/{{execution_id}}/edges",
     "list_edges",
-    answers=EdgeList,
+    returns=EdgeList,
     query={
         "direction": Parameter(
             "in (the default) for incoming edges, out for outgoing edges",
@@ -256,29 +266,29 @@ view("/v1/view/keys", ListWaitpointHmacKidsArgs, "List the ids of the keys that 
         )
     },
 )
-async def view_edges(call: Call) -> Response:
-    """List the edges before or behind a member of a flow."""
-    member, direction = call.path_id("execution_id"), call.query("direction") or "in"
+async def view_edges(request: ApiRequest) -> Response:
+    """List the incoming or outgoing edges of a flow member."""
+    member, direction = request.path_id("execution_id"), request.query("direction") or "in"
     if direction not in ("in", "out"):
         raise errors.InvalidInput(field="direction", value=repr(direction[:64]), rule="in or out")
     side = IncomingEdges(to_node=member) if direction == "in" else OutgoingEdges(from_node=member)
-    asked = ListEdgesArgs(flow_id=call.path_id("flow_id"), direction=side)
-    return answered(call, await call.execute(asked))
+    command = ListEdgesArgs(flow_id=request.path_id("flow_id"), direction=side)
+    return outcome_response(request, await request.execute(command))
 
 
 @plain_route(
     "GET",
     "/v1/view/events",
     "tail_events",
-    answers=EventsPage,
+    returns=EventsPage,
     query={
         **LOG_QUERY,
         "after": text("the next_cursor of the previous page; defaults to the oldest stored event"),
         "limit": whole_number("maximum number of events", 1, PAGE_ROWS_MAX),
     },
 )
-async def view_events(call: Call) -> Response:
-    """Read the log of events from a place on; it ends where next_cursor stays the same."""
-    asked = replace(log_asked(call), limit=call.query_number("limit", PAGE_ROWS, PAGE_ROWS_MAX))
-    after = call.query("after") or FROM_START
-    return answered(call, await call.execute(replace(asked, after=after)))
+async def view_events(request: ApiRequest) -> Response:
+    """Read the event log from a cursor. The end is reached when next_cursor stops changing."""
+    command = replace(events_command(request), limit=request.query_number("limit", PAGE_ROWS, PAGE_ROWS_MAX))
+    after = request.query("after") or FROM_START
+    return outcome_response(request, await request.execute(replace(command, after=after)))

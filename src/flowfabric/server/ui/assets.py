@@ -1,4 +1,4 @@
-"""Styles and scripts. Their addresses contain a hash, so browsers fetch each of them once."""
+"""Static files for the web page. Their URLs contain a content hash, so browsers can cache them forever."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ ASSETS: Final = {
 
 @cache
 def asset_path(name: str) -> str:
-    """The address of this version of a file, below ``/ui/``."""
+    """Return a static file's versioned URL, relative to ``/ui/``."""
     return f"static/{name}?v={hashlib.sha256(_content(name)).hexdigest()[:8]}"
 
 
 async def serve_asset(request: Request) -> Response:
-    """Answer with a file. During a deployment it may be of another release, which must not be cached."""
+    """Serve a static file. A request for another release's hash, as during a deployment, is not cached."""
     name = request.path_params["name"]
     if name not in ASSETS:
         return Response(status_code=404)
@@ -41,7 +41,7 @@ async def serve_asset(request: Request) -> Response:
 
 
 def compressed(request: Request, content: bytes, media_type: str, status: int = 200) -> Response:
-    """An answer in gzip, where the browser takes that."""
+    """Return a response, compressed with gzip if the browser accepts that."""
     headers = {"Vary": "Accept-Encoding"}
     if "gzip" in request.headers.get("accept-encoding", ""):
         content, headers["Content-Encoding"] = gzip.compress(content, 6), "gzip"

@@ -1,4 +1,4 @@
-"""Bulk actions: replaying or cancelling all that a filter means, and what became of it."""
+"""Bulk actions that replay or cancel all executions matching a filter, and their progress page."""
 
 from __future__ import annotations
 
@@ -16,87 +16,93 @@ from flowfabric.contracts.bulk import (
 from flowfabric.contracts.limits import PAGE_ROWS_MAX
 from flowfabric.engine.ids import new_uuid4
 from flowfabric.server.problems import refused
-from flowfabric.server.request import whole
+from flowfabric.server.request import parse_unsigned
 from flowfabric.server.ui.executions import FILTERS, filter_of
 from flowfabric.server.ui.formats import number
-from flowfabric.server.ui.request import Said, Visit
+from flowfabric.server.ui.request import FlashMessage, PageRequest
 from flowfabric.server.ui.routing import JOURNAL, Context, Dialog, action, page
 
 
 @action("replay", "start_bulk", query=(*FILTERS, "as_of"), fields={**JOURNAL, "at_once": ()})
-async def replay_all(visit: Visit) -> Dialog:
-    """Replay what the filter in the address means."""
-    return await _bulk_dialog(visit, BulkAct.REPLAY, "")
+async def replay_all(request: PageRequest) -> Dialog:
+    """Replay all executions that match the filter in the query string."""
+    return await _bulk_dialog(request, BulkAct.REPLAY, "")
 
 
 @action("cancel", "start_bulk", query=(*FILTERS, "as_of"))
-async def cancel_all(visit: Visit) -> Dialog:
-    """Cancel what the filter in the address means."""
+async def cancel_all(request: PageRequest) -> Dialog:
+    """Cancel all executions that match the filter in the query string."""
     return await _bulk_dialog(
-        visit, BulkAct.CANCEL, "Children of these executions are cancelled too. You can replay them later."
+        request, BulkAct.CANCEL, "Children of these executions are cancelled too. You can replay them later."
     )
 
 
-async def _bulk_dialog(visit: Visit, what: BulkAct, text: str) -> Dialog:
-    """The action means what there was when the dialog was shown, however long that stays open."""
-    as_of = visit.query_number("as_of", visit.now)
-    wanted = filter_of(visit).at(as_of)
-    preview = await visit.read(PreviewBulkArgs(act=what, filter=wanted))
-    namespaces = [visit.namespace] if visit.namespace else await visit.namespaces()
+async def _bulk_dialog(request: PageRequest, bulk_act: BulkAct, text: str) -> Dialog:
+    """Build a bulk action's dialog. The action covers only executions that existed when it was opened."""
+    as_of = request.query_number("as_of", request.now)
+    conditions = filter_of(request).at(as_of)
+    preview = await request.read(PreviewBulkArgs(act=bulk_act, filter=conditions))
+    namespaces = [request.namespace] if request.namespace else await request.namespaces()
 
-    async def act(reason: str) -> Said:
+    async def act(reason: str) -> FlashMessage:
         if len(namespaces) != 1:
             raise refused(400, "Choose a namespace first.")
-        typed = visit.form.get("at_once", "all")
-        at_once = whole(typed, PAGE_ROWS_MAX)
-        if at_once is None and typed != "all":
+        submitted = request.form.get("at_once", "all")
+        at_once = parse_unsigned(submitted, PAGE_ROWS_MAX)
+        if at_once is None and submitted != "all":
             raise refused(400, f"The concurrency must be a number up to {PAGE_ROWS_MAX:,}, or all.")
-        started = await visit.execute(
+        started = await request.execute(
             StartBulkArgs(
-                bulk_id=visit.request_id or new_uuid4(),
+                bulk_id=request.request_id or new_uuid4(),
                 namespace=namespaces[0],
-                act=what,
-                filter=wanted,
-                keep_journal=visit.form.get("journal") == "keep",
+                act=bulk_act,
+                filter=conditions,
+                keep_journal=request.form.get("journal") == "keep",
                 at_once=at_once,
                 reason=reason,
                 as_of=as_of,
             )
         )
-        words = f"{number(started.done, 'execution')} {'replayed' if what is BulkAct.REPLAY else 'cancelled'}"
-        words += " so far" if started.state is BulkState.RUNNING else ""
-        words += f", {started.refused:,} refused." if started.refused else "."
-        return Said(words, link=visit.url(f"bulk/{started.bulk_id}"))
+        message = (
+            f"{number(started.done, 'execution')} {'replayed' if bulk_act is BulkAct.REPLAY else 'cancelled'}"
+        )
+        message += " so far" if started.state is BulkState.RUNNING else ""
+        message += f", {started.refused:,} refused." if started.refused else "."
+        return FlashMessage(message, link=request.url(f"bulk/{started.bulk_id}"))
 
     return Dialog(
-        title=f"{what.title()} {number(preview, 'execution')}?",
+        title=f"{bulk_act.title()} {number(preview, 'execution')}?",
         text=text,
-        button=f"{what.title()} {number(preview)}",
+        button=f"{bulk_act.title()} {number(preview)}",
         act=act,
         template="bulk_dialog",
-        context={"what": what, "preview": preview, "choices": namespaces, "target": visit.here(as_of=as_of)},
+        context={
+            "bulk_act": bulk_act,
+            "preview": preview,
+            "choices": namespaces,
+            "target": request.here(as_of=as_of),
+        },
     )
 
 
-async def _progress(visit: Visit) -> BulkView:
-    return await visit.read(DescribeBulkArgs(bulk_id=visit.path_id("bulk_id")))
+async def _progress(request: PageRequest) -> BulkView:
+    return await request.read(DescribeBulkArgs(bulk_id=request.path_id("bulk_id")))
 
 
 @page("bulk/{bulk_id}", "bulk", "describe_bulk", probe=_progress)
-async def bulk(visit: Visit) -> Context:
-    """Read how far a bulk action is, and what it was refused."""
-    found = await _progress(visit)
+async def bulk(request: PageRequest) -> Context:
+    """Show a bulk action's progress and refusals."""
+    progress = await _progress(request)
     return {
-        "bulk": found,
-        "conditions": msgspec.to_builtins(found.filter),
-        "live": {} if found.state is BulkState.RUNNING else None,
+        "bulk": progress,
+        "conditions": msgspec.to_builtins(progress.filter),
+        "live": {} if progress.state is BulkState.RUNNING else None,
     }
 
 
 @action("bulk/{bulk_id}/stop", "stop_bulk")
-async def stop(visit: Visit) -> Dialog:
-    """Stop a bulk action."""
-    found = await _progress(visit)
-    act = visit.act(StopBulkArgs(bulk_id=found.bulk_id), Said("The bulk action is stopped."))
+async def stop(request: PageRequest) -> Dialog:
+    progress = await _progress(request)
+    act = request.act(StopBulkArgs(bulk_id=progress.bulk_id), FlashMessage("The bulk action is stopped."))
     text = "Changes made so far are not undone. The remaining executions are left unchanged."
-    return Dialog(title=f"Stop this bulk {found.act}?", text=text, button="Stop", act=act)
+    return Dialog(title=f"Stop this bulk {progress.act}?", text=text, button="Stop", act=act)

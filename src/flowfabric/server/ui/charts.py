@@ -13,7 +13,7 @@ MINUTE_MS: Final = 60_000
 
 
 class Bars(NamedTuple):
-    """How many ended in each interval, the earliest first."""
+    """The numbers of failed and completed executions in each interval, earliest first."""
 
     failed: list[int]
     completed: list[int]
@@ -21,7 +21,7 @@ class Bars(NamedTuple):
 
 
 def bars_of(series: TallySeries, minutes: int, points: Iterable[TallyPoint]) -> Bars:
-    """Some points of a series as bars, with empty ones where nothing ended."""
+    """Sum tally points into bars of ``minutes`` each, covering the whole time range of ``series``."""
     width_ms = minutes * MINUTE_MS
     first = series.since // width_ms
     count = max(1, series.until // width_ms - first + 1)

@@ -1,4 +1,4 @@
-"""The list of executions. Its filter is in its address, and bulk actions take the same one."""
+"""The execution list. Its filter is in the query string, which bulk actions share."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.ids import parse_any_execution_id
 from flowfabric.contracts.limits import PAGE_ROWS_MAX
 from flowfabric.contracts.reads import ListExecutionSummariesArgs, ListLanesArgs
-from flowfabric.server.routes.views import made
+from flowfabric.server.routes.views import convert_fields
 from flowfabric.server.ui.formats import STATES, total
 from flowfabric.server.ui.lanes import WORKERS
-from flowfabric.server.ui.request import LANES_MAX, Visit
+from flowfabric.server.ui.request import LANES_MAX, PageRequest
 from flowfabric.server.ui.routing import Context, page, route
 
 FILTERS: Final = (
@@ -33,64 +33,70 @@ FILTERS: Final = (
     "open",
 )
 ROWS_COUNTED: Final = 200
-"""Where no index narrows a filter, a count looks at so many executions and says that it is not exact."""
+"""How many executions a count scans when no index narrows the filter. Beyond that it is marked inexact."""
 _FIELDS: Final = {"why": "reason_id", "flow": "flow_id"}
 
 
-def filter_query(visit: Visit) -> dict[str, str]:
-    """The parameters of the address that filter."""
-    return {name: value for name in FILTERS if (value := visit.query(name))}
+def filter_query(request: PageRequest) -> dict[str, str]:
+    """Return the query parameters that belong to the filter."""
+    return {name: value for name in FILTERS if (value := request.query(name))}
 
 
-def filter_of(visit: Visit) -> ExecutionFilter:
-    """The filter in the address.
+def filter_of(request: PageRequest) -> ExecutionFilter:
+    """Parse the execution filter from the query string.
 
     Raises:
-        InvalidInput: a value is not one that its parameter can have.
+        InvalidInput: a parameter has an invalid value.
     """
-    fields: dict[str, Any] = {_FIELDS.get(name, name): value for name, value in filter_query(visit).items()}
+    fields: dict[str, Any] = {_FIELDS.get(name, name): value for name, value in filter_query(request).items()}
     if "tag" in fields:
         key, _, value = fields.pop("tag").partition("=")
         fields["tags"] = {key: value}
     if fields.get("state") == "retrying":
         fields.update(state=None, retrying=True)
-    return made(ExecutionFilter, fields, strict=False)
+    return convert_fields(ExecutionFilter, fields, strict=False)
 
 
 @page("executions", "executions", "list_execution_summaries", query=(*FILTERS, "cursor"))
-async def executions(visit: Visit) -> Context:
-    """Read one page of the list, and how many each state has under the same filter."""
-    wanted, state, cursor = filter_of(visit).at(visit.now), visit.query("state") or "", visit.query("cursor")
-    listed = await visit.read(
-        ListExecutionSummariesArgs(filter=wanted, newest_first=True, with_input=True, cursor=cursor)
+async def executions(request: PageRequest) -> Context:
+    """Show one page of executions, and the count for each state under the same filter."""
+    conditions, state, cursor = (
+        filter_of(request).at(request.now),
+        request.query("state") or "",
+        request.query("cursor"),
     )
-    rows_max = PAGE_ROWS_MAX if wanted.required_tags or wanted.flow_id else ROWS_COUNTED
-    counted = await visit.read(
-        CountStatesArgs(filter=replace(wanted, state=None, retrying=False), by_lane=False, rows_max=rows_max)
+    listed = await request.read(
+        ListExecutionSummariesArgs(filter=conditions, newest_first=True, with_input=True, cursor=cursor)
+    )
+    rows_max = PAGE_ROWS_MAX if conditions.required_tags or conditions.flow_id else ROWS_COUNTED
+    counted = await request.read(
+        CountStatesArgs(
+            filter=replace(conditions, state=None, retrying=False), by_lane=False, rows_max=rows_max
+        )
     )
     counts = {"": total(counted.states.values()), **counted.states, "retrying": counted.retrying}
-    is_whole = cursor is None and listed.next_cursor is None
-    if is_whole or counts[state].count < len(listed.executions):  # the number never contradicts the rows
-        counts[state] = CappedCount(count=len(listed.executions), exact=is_whole)
-    kinds = {kind for worker in (await visit.read(WORKERS)).workers for kind in worker.kinds}
+    is_complete = cursor is None and listed.next_cursor is None
+    if is_complete or counts[state].count < len(listed.executions):  # keep the count consistent with the rows
+        counts[state] = CappedCount(count=len(listed.executions), exact=is_complete)
+    kinds = {kind for worker in (await request.read(WORKERS)).workers for kind in worker.kinds}
     return {
-        "filters": filter_query(visit),
+        "filters": filter_query(request),
         "state": state,
         "listed": listed,
         "counts": {name: counts[name] for name in ("", *STATES)},
         "kinds": sorted(kinds | {row.execution_kind for row in listed.executions}),
-        "lanes": (await visit.read(ListLanesArgs(limit=LANES_MAX))).lanes,
+        "lanes": (await request.read(ListLanesArgs(limit=LANES_MAX))).lanes,
     }
 
 
 @route("GET", "search", "list_execution_summaries", query=(*FILTERS, "q"))
-async def search(visit: Visit) -> Response:
-    """Turn what was typed into an address: an id, a tag such as ``order.id=7``, or words of a reason."""
-    typed, filters = (visit.query("q") or "").strip(), filter_query(visit)
+async def search(request: PageRequest) -> Response:
+    """Redirect a search for an execution id, a tag such as ``order.id=7``, or part of a reason."""
+    term, filters = (request.query("q") or "").strip(), filter_query(request)
     try:
-        return RedirectResponse(visit.execution_url(parse_any_execution_id(typed)), 303)
+        return RedirectResponse(request.execution_url(parse_any_execution_id(term)), 303)
     except errors.InvalidInput:
-        key, equals, _ = typed.partition("=")
-    if typed:
-        filters["tag" if equals and "." in key and " " not in key else "reason"] = typed
-    return RedirectResponse(visit.url("executions", **filters), 303)
+        key, equals, _ = term.partition("=")
+    if term:
+        filters["tag" if equals and "." in key and " " not in key else "reason"] = term
+    return RedirectResponse(request.url("executions", **filters), 303)

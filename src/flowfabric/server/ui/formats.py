@@ -1,4 +1,4 @@
-"""Numbers, times, states and payloads in words. All of it is plain text, which the templates escape."""
+"""Template filters for numbers, times, states and payloads. They return plain text, which Jinja escapes."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _JSON_TOKEN: Final = re.compile(r'("(?:[^"\\]|\\.)*")|[{}\[\]"]|([:,])\s*')
 
 
 class Look(NamedTuple):
-    """How a state is shown: a word, a shape, and a colour only where somebody should look."""
+    """How a state is displayed: a label, an icon, and a colour only if the state needs attention."""
 
     word: str
     shape: str
@@ -48,35 +48,35 @@ STATES: Final = {
     "skipped": Look("skipped", "dash"),
     "completed": Look("completed", "tick"),
 }
-"""In the order in which they deserve attention."""
+"""The display style of each state, most urgent first."""
 
 
 class Counted(Protocol):
-    """A count that may have stopped early."""
+    """A count that may have been capped."""
 
     @property
     def count(self) -> int:
-        """At least so many."""
+        """The number counted, which is a lower bound unless ``exact`` is true."""
 
     @property
     def exact(self) -> bool:
-        """Whether these are all."""
+        """Whether the count is complete."""
 
 
 def look(state: str) -> Look:
-    """How the state of an execution, a flow or a bulk action is shown."""
+    """Return the display style for the state of an execution, a flow or a bulk action."""
     like = {"running": "active", "open": "active", "done": "completed"}.get(state, state)
     return STATES.get(like) or Look(state.replace("_", " "), "dash")
 
 
 def total(counts: Iterable[Counted]) -> CappedCount:
-    """The sum, which is exact if all of its parts are."""
+    """Return the sum of counts, which is exact only if all of them are."""
     parts = list(counts)
     return CappedCount(count=sum(part.count for part in parts), exact=all(part.exact for part in parts))
 
 
 def number(value: int | Counted, noun: str = "") -> str:
-    """A number, and what it counts.
+    """Format a count with thousands separators and an optional pluralised noun.
 
     >>> number(1, "worker"), number(CappedCount(count=10_000, exact=False), "execution")
     ('1 worker', '10,000+ executions')
@@ -86,12 +86,12 @@ def number(value: int | Counted, noun: str = "") -> str:
 
 
 def amounts(spent: dict[str, int]) -> str:
-    """What was spent, in all dimensions."""
+    """Format the amount spent in each dimension, separated by commas."""
     return ", ".join(f"{amount:,} {dimension}" for dimension, amount in spent.items())
 
 
 def duration(length_ms: int) -> str:
-    """A length of time in the largest unit of which it has two.
+    """Format a duration in the largest unit that fits into it at least twice.
 
     >>> duration(90), duration(1_500), duration(90_000), duration(7_300_000)
     ('90 ms', '1.5 s', '90 s', '2 h')
@@ -102,23 +102,23 @@ def duration(length_ms: int) -> str:
 
 
 def relative(at: int, now: int) -> str:
-    """How far an instant is from now. ``page.js`` keeps these words up to date."""
+    """Format a time relative to ``now``. ``page.js`` uses the same wording to keep it up to date."""
     length = _whole_units(abs(at - now))
     return "now" if length == "0 s" else f"in {length}" if at > now else f"{length} ago"
 
 
 def wall_time(at: int, zone: str) -> str:
-    """An instant as a clock in that zone shows it."""
+    """Format a timestamp as local time in the given time zone."""
     return datetime.fromtimestamp(at / 1_000, ZoneInfo(zone)).strftime("%a %d %b %Y, %H:%M:%S %Z")
 
 
 def span(since: str) -> str:
-    """A ``since`` of an address in words."""
+    """Format a ``since`` query parameter, for example as "in the last 6 hours"."""
     return f"in the last {SPANS[since]}" if since in SPANS else f"since {since}"
 
 
 def payload(data: bytes, chars_max: int = PAYLOAD_CHARS_MAX) -> str:
-    """JSON indented, other text as it is, and of other bytes only their number."""
+    """Format a payload: JSON is indented, other text is unchanged, and binary data shows only its size."""
     try:
         text = data.decode()
         if len(text) <= chars_max:
@@ -131,7 +131,7 @@ def payload(data: bytes, chars_max: int = PAYLOAD_CHARS_MAX) -> str:
 
 
 def summary(preview: str | None) -> str:
-    """JSON, which may be cut off anywhere, as one line without its punctuation.
+    """Format possibly truncated JSON as one line without JSON punctuation.
 
     >>> summary('{"order":7,"to":"a, b","note":"cut of')
     'order 7 · to a, b · note cut of'
@@ -152,7 +152,7 @@ def summary(preview: str | None) -> str:
 
 
 def remarks(answer: str) -> str:
-    """What an answer to an approval says besides yes or no."""
+    """Format the fields of an approval's answer, other than ``approved``."""
     fields = msgspec.json.decode(answer, type=dict[str, object])
     return " · ".join(
         f"“{value}”" if name == "comment" else f"{name} {value}"

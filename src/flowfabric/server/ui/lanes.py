@@ -1,4 +1,4 @@
-"""Lanes with their load, workers, schedules, and open work by version."""
+"""The lanes page: lane load, workers, schedules, and unfinished executions by version."""
 
 from __future__ import annotations
 
@@ -15,15 +15,15 @@ from flowfabric.contracts.tallies import ReadTalliesArgs, TallyGrouping
 from flowfabric.contracts.workers import ListWorkersArgs
 from flowfabric.server.problems import refused
 from flowfabric.server.ui.charts import bars_of
-from flowfabric.server.ui.request import LANES_MAX, Said, Visit
+from flowfabric.server.ui.request import LANES_MAX, FlashMessage, PageRequest
 from flowfabric.server.ui.routing import Context, Dialog, action, page
 
 OPEN_WORK: Final = CountStatesArgs(filter=ExecutionFilter(open=True))
 WORKERS: Final = ListWorkersArgs(limit=200)
 BAR_MINUTES: Final = 5
 EXPLAINED_MAX: Final = 8
-"""For so many queues a page asks why they wait."""
-NEEDS_SOMEBODY: Final = frozenset(
+"""The maximum number of queues for which a page looks up the reason that they are waiting."""
+NEEDS_OPERATOR: Final = frozenset(
     {
         WaitingReason.PAUSED_BY_OPERATOR,
         WaitingReason.LANE_NOT_OPEN,
@@ -43,78 +43,88 @@ _CHANGES: Final[dict[str, tuple[str, str, str]]] = {
 }
 
 
-class Standstill(NamedTuple):
-    """Work in a lane that will not go on until somebody does something."""
+class StalledQueue(NamedTuple):
+    """A lane's queue that is stalled until an operator intervenes."""
 
     lane: LaneCounts
     state: PublicState
-    why: Explanation
+    explanation: Explanation
 
 
-async def live_workers(visit: Visit) -> object:
-    """Which workers there are. They come and go without an event."""
-    return [(one.worker_instance_id, one.alive, one.draining) for one in (await visit.read(WORKERS)).workers]
+async def live_workers(request: PageRequest) -> object:
+    """Return the status of each worker. Pages poll this because workers change without an event."""
+    return [
+        (worker.worker_instance_id, worker.alive, worker.draining)
+        for worker in (await request.read(WORKERS)).workers
+    ]
 
 
-async def standstills(visit: Visit) -> list[Standstill]:
-    """Ask why the first execution of each of the oldest queues does not run."""
-    by_age = sorted((await visit.read(OPEN_WORK)).lanes, key=lambda lane: lane.oldest_waiting_since or 0)
+async def stalled_queues(request: PageRequest) -> list[StalledQueue]:
+    """Return the stalled queues among the oldest queues, judging each by its first execution."""
+    by_age = sorted((await request.read(OPEN_WORK)).lanes, key=lambda lane: lane.oldest_waiting_since or 0)
     states = (PublicState.WAITING, PublicState.RATE_LIMITED)
     queues = [(lane, state) for lane in by_age for state in states if lane.states[state].count]
-    found = []
+    stalled = []
     for lane, state in queues[:EXPLAINED_MAX]:
         head = ListExecutionSummariesArgs(lane_id=lane.lane_id, public_state=state, limit=1)
-        for first in (await visit.engine.execute(head, namespace=lane.namespace)).executions:
-            why = await visit.execute(ExplainExecutionArgs(execution_id=first.execution_id))
-            if why is not None and why.code in NEEDS_SOMEBODY:
-                found.append(Standstill(lane, state, why))
-    return found
+        for first in (await request.engine.execute(head, namespace=lane.namespace)).executions:
+            explanation = await request.execute(ExplainExecutionArgs(execution_id=first.execution_id))
+            if explanation is not None and explanation.code in NEEDS_OPERATOR:
+                stalled.append(StalledQueue(lane, state, explanation))
+    return stalled
 
 
 @page("lanes", "lanes", "list_lanes", probe=live_workers, query=("cursor", "versions"))
-async def lanes(visit: Visit) -> Context:
-    """Read where work waits, and who does it. Versions are counted on request, since that loads open work."""
-    listed = await visit.read(ListLanesArgs(limit=LANES_MAX))
-    workers = await visit.read(ListWorkersArgs(limit=WORKERS.limit, count_leases=True))
-    series = await visit.read(ReadTalliesArgs(by=TallyGrouping.LANE, minutes=BAR_MINUTES))
-    loads = {(lane.namespace, lane.lane_id): lane for lane in (await visit.read(OPEN_WORK)).lanes}
-    # Not from the tallies, which still have the failures that were replayed since.
-    failures = await visit.read(CountStatesArgs(filter=ExecutionFilter(state=PublicState.FAILED, since="1h")))
+async def lanes(request: PageRequest) -> Context:
+    """Show lanes, workers and schedules. Versions are counted only on request, as that is expensive."""
+    listed = await request.read(ListLanesArgs(limit=LANES_MAX))
+    workers = await request.read(ListWorkersArgs(limit=WORKERS.limit, count_leases=True))
+    series = await request.read(ReadTalliesArgs(by=TallyGrouping.LANE, minutes=BAR_MINUTES))
+    loads = {(lane.namespace, lane.lane_id): lane for lane in (await request.read(OPEN_WORK)).lanes}
+    # Count failures directly, because the tallies still include failures that have since been replayed.
+    failures = await request.read(
+        CountStatesArgs(filter=ExecutionFilter(state=PublicState.FAILED, since="1h"))
+    )
     failed = {(lane.namespace, lane.lane_id): lane.states["failed"] for lane in failures.lanes}
     advice = {
-        (one.lane.namespace, one.lane.lane_id): one.why.would_change_it for one in await standstills(visit)
+        (stalled.lane.namespace, stalled.lane.lane_id): stalled.explanation.would_change_it
+        for stalled in await stalled_queues(request)
     }
     rows = []
     for lane in listed.details:
         key = (lane.namespace, lane.lane_id)
         serving = [
-            one
-            for one in workers.workers
-            if one.alive and one.namespace == lane.namespace and lane.lane_id in one.lanes
+            worker
+            for worker in workers.workers
+            if worker.alive and worker.namespace == lane.namespace and lane.lane_id in worker.lanes
         ]
         bars = bars_of(
-            series, BAR_MINUTES, (one for one in series.points if (one.namespace, one.lane_id) == key)
+            series, BAR_MINUTES, (point for point in series.points if (point.namespace, point.lane_id) == key)
         )
-        slots = sum(one.concurrency or 0 for one in serving)
+        slots = sum(worker.concurrency or 0 for worker in serving)
         rows.append((lane, loads.get(key), slots, bars, failed.get(key, 0), advice.get(key)))
     return {
         "lanes": sorted(rows, key=lambda row: row[-1] is None),
         "more_lanes": listed.next_cursor is not None,
         "workers": workers,
-        "schedules": await visit.read(ListSchedulesArgs(cursor=visit.query("cursor"), limit=25)),
-        "versions": visit.query("versions") and await visit.read(CountVersionsArgs()),
+        "schedules": await request.read(ListSchedulesArgs(cursor=request.query("cursor"), limit=25)),
+        "versions": request.query("versions") and await request.read(CountVersionsArgs()),
         "live": {"tallies": 1},
     }
 
 
 @action("lanes/set", "set_lane_state", query=("lane", "state"))
-async def set_lane_state(visit: Visit) -> Dialog:
-    """Pause or open a lane. Undo restores the state that it had."""
-    lane = await visit.read(DescribeLaneArgs(namespace=visit.required("ns"), lane_id=visit.required("lane")))
-    state = visit.required("state")
+async def set_lane_state(request: PageRequest) -> Dialog:
+    """Change a lane's state. The undo button restores the previous state."""
+    lane = await request.read(
+        DescribeLaneArgs(namespace=request.required("ns"), lane_id=request.required("lane"))
+    )
+    state = request.required("state")
     if state not in _CHANGES:
         raise refused(400, f"The state of a lane is one of {', '.join(_CHANGES)}.")
     verb, outcome, effect = _CHANGES[state]
     change = SetLaneStateArgs(namespace=lane.namespace, lane_id=lane.lane_id, state=LaneState(state))
-    act = visit.act(change, Said(f"Lane {lane.lane_id} is {outcome}.", undo=visit.here(state=lane.state)))
+    act = request.act(
+        change, FlashMessage(f"Lane {lane.lane_id} is {outcome}.", undo=request.here(state=lane.state))
+    )
     return Dialog(title=f"{verb} lane {lane.lane_id}?", text=effect, button=verb, act=act)

@@ -1,7 +1,7 @@
-"""The stream of a page: it says that the page is out of date, and brings the output of an execution.
+"""A page's live stream, which reports when the page is stale and delivers an execution's output.
 
-A page names the position at which it was rendered, so one that is still current is never fetched again.
-The stream sleeps until a commit wakes it, and compares at most every two seconds.
+A page passes the position at which it was rendered, so a page that is still current is never refetched. The
+stream sleeps until a commit wakes it, and checks for changes at most every two seconds.
 """
 
 from __future__ import annotations
@@ -19,36 +19,36 @@ from flowfabric.contracts.cursors import StreamCursor
 from flowfabric.contracts.events import FROM_NOW, AnyEvent, Family, LeaseChange, LeaseEvent, TailEventsArgs
 from flowfabric.contracts.streams import FRAMES_REMOVED, StreamFrame, TailFramesArgs
 from flowfabric.engine.notifications.topics import EVENTS, execution_topic, journal_topic
-from flowfabric.server.ui.request import Visit
+from flowfabric.server.ui.request import PageRequest
 from flowfabric.util.sse import Message
 
-Probe: TypeAlias = Callable[[Visit], Awaitable[object]]
+Probe: TypeAlias = Callable[[PageRequest], Awaitable[object]]
 
 COMPARE_S: Final = 2.0
 OUTPUT_S: Final = 0.1
 EVENTS_READ: Final = 50
 FRAMES_AT_ONCE: Final = 100
-PIECES: Final = frozenset({"token", "text", "delta", "chunk"})
-"""The types of frames that are pieces of one text."""
+TEXT_FRAME_TYPES: Final = frozenset({"token", "text", "delta", "chunk"})
+"""The frame types whose payloads are fragments of one text, and are joined without separators."""
 
 
 class PageSource:
-    """Sends ``changed``, and ``output`` behind the ``attempt`` and ``frame`` in the address."""
+    """A source of ``changed`` messages, and of ``output`` after the URL's ``attempt`` and ``frame``."""
 
     over = False
 
-    def __init__(self, visit: Visit, probe: Probe | None, position: str) -> None:
+    def __init__(self, request: PageRequest, probe: Probe | None, position: str) -> None:
         if not (position.isascii() and position.isprintable()):
             raise errors.InvalidEventCursor(field="after", rule="the position from a page's live URL")
         self.place = position
-        self._visit = visit
+        self._visit = request
         self._probe = probe
-        self._frame = visit.query("frame") if "execution_id" in visit.request.path_params else None
+        self._frame = request.query("frame") if "execution_id" in request.http.path_params else None
         self._compare_at = 0.0
         self._awaits_tallies = False
 
-    async def look(self, block_ms: int) -> list[Message]:
-        """What has happened; waits up to ``block_ms`` for it."""
+    async def poll(self, block_ms: int) -> list[Message]:
+        """Return the next messages, waiting up to ``block_ms`` if there are none yet."""
         deadline = monotonic() + block_ms / 1_000
         topics = [EVENTS]
         if self._frame is not None:
@@ -66,7 +66,7 @@ class PageSource:
                     break
                 await commits.wait(((deadline if is_due else self._compare_at) - monotonic()) * 1_000)
                 await asyncio.sleep(OUTPUT_S)
-        # Workers write their tallies some seconds after the work, and without an event.
+        # Refresh once more: workers write their tallies a few seconds after the work, without an event.
         messages = [Message("changed", {}, self.place)] if self._awaits_tallies else []
         self._awaits_tallies = False
         return messages
@@ -96,41 +96,43 @@ class PageSource:
         return [Message("output", output_text(frames), self.place)]
 
 
-async def position_of(visit: Visit, probe: Probe | None) -> str:
-    """The end of the log of events, and a digest of what the probe reads."""
-    log = await visit.execute(_events_after(visit, FROM_NOW))
-    probed = None if probe is None else await probe(visit)
+async def position_of(request: PageRequest, probe: Probe | None) -> str:
+    """Return a page's position: the cursor at the end of the event log and a digest of the probe's result."""
+    log = await request.execute(_events_after(request, FROM_NOW))
+    probed = None if probe is None else await probe(request)
     return f"{log.next_cursor}.{hashlib.sha256(msgspec.msgpack.encode(probed)).hexdigest()[:12]}"
 
 
-async def read_frames(visit: Visit, attempt: int, after: str) -> tuple[StreamFrame, ...]:
-    """The next frames of an attempt of the execution in the path."""
-    asked = TailFramesArgs(
-        execution_id=visit.execution_id,
+async def read_frames(request: PageRequest, attempt: int, after: str) -> tuple[StreamFrame, ...]:
+    """Return the next frames of an attempt of the execution in the path."""
+    command = TailFramesArgs(
+        execution_id=request.execution_id,
         attempt_index=attempt,
         after=StreamCursor(after),
         count_limit=FRAMES_AT_ONCE,
     )
-    return (await visit.execute(asked)).frames
+    return (await request.execute(command)).frames
 
 
 def output_text(frames: Iterable[StreamFrame]) -> str:
-    """Frames as people read them: pieces of a text run together, and any other frame has a line."""
+    """Format frames for display: text fragments are concatenated, and other frames get a line each."""
     parts = []
     for frame in frames:
         kind, text = frame.fields.get("frame_type", ""), frame.payload.decode(errors="replace")
         if kind == FRAMES_REMOVED:
             parts.append("[earlier output is no longer kept]\n")
         else:
-            parts.append(text if kind in PIECES else f"{kind}: {text.rstrip()}\n")
+            parts.append(text if kind in TEXT_FRAME_TYPES else f"{kind}: {text.rstrip()}\n")
     return "".join(parts)
 
 
 def is_renewal(event: AnyEvent) -> bool:
-    """Whether an event only says that a worker still holds its lease, which no page shows."""
+    """Return whether an event is a lease renewal, which no page shows."""
     return isinstance(event, LeaseEvent) and event.change is LeaseChange.RENEWED
 
 
-def _events_after(visit: Visit, cursor: str) -> TailEventsArgs:
-    only = visit.execution_id if "execution_id" in visit.request.path_params else None
-    return TailEventsArgs(families=frozenset(Family), after=cursor, execution_id=only, limit=EVENTS_READ)
+def _events_after(request: PageRequest, cursor: str) -> TailEventsArgs:
+    execution_id = request.execution_id if "execution_id" in request.http.path_params else None
+    return TailEventsArgs(
+        families=frozenset(Family), after=cursor, execution_id=execution_id, limit=EVENTS_READ
+    )

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
-from flowfabric.server.ui.request import Said, Visit
+from flowfabric.server.ui.request import FlashMessage, PageRequest
 from flowfabric.server.ui.routing import Dialog
 
 if TYPE_CHECKING:
@@ -16,18 +16,22 @@ if TYPE_CHECKING:
     from flowfabric.contracts.overrides import Override
 
 
-def removal_dialog(visit: Visit, name: str, overrides: Sequence[Override], command: Command[Any]) -> Dialog:
-    """Ask before the override that ``setting=`` names is removed, or all of them if it names none."""
-    setting = visit.query("setting")
+def removal_dialog(
+    request: PageRequest, name: str, overrides: Sequence[Override], command: Command[Any]
+) -> Dialog:
+    """Build the dialog that removes the override named by ``setting=``, or all overrides without it."""
+    setting = request.query("setting")
     effects = [
-        f"The setting {one.setting} changes from {one.value} to {one.declared or 0}."
-        for one in overrides
-        if setting in (None, one.setting)
+        f"The setting {override.setting} changes from {override.value} to {override.declared or 0}."
+        for override in overrides
+        if setting in (None, override.setting)
     ]
     removal = replace(command, settings=(setting,) if setting else ())
     return Dialog(
         title=f"Remove the override of {name}?",
         text=" ".join(effects) or "The override has already been removed.",
         button="Remove the override",
-        act=visit.act(removal, Said(f"{setting or 'Each setting'} of {name} has its declared value again.")),
+        act=request.act(
+            removal, FlashMessage(f"{setting or 'Each setting'} of {name} has its declared value again.")
+        ),
     )

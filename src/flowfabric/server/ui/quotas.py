@@ -1,4 +1,4 @@
-"""Quotas, which the page of budgets lists: changing their limits, and removing overrides."""
+"""The actions that change a quota's limits and remove its overrides. The budgets page lists quotas."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from flowfabric.contracts.quotas import (
     RemoveQuotaOverridesArgs,
 )
 from flowfabric.server.problems import refused
-from flowfabric.server.request import whole
+from flowfabric.server.request import parse_unsigned
 from flowfabric.server.ui.overrides import removal_dialog
-from flowfabric.server.ui.request import Said, Visit
+from flowfabric.server.ui.request import FlashMessage, PageRequest
 from flowfabric.server.ui.routing import Dialog, action
 
 LIMITS: Final = {
@@ -25,20 +25,20 @@ LIMITS: Final = {
 
 
 @action("quotas/{quota_policy_id}/limits", "change_quota_limits", fields=dict.fromkeys(LIMITS, ()))
-async def change_quota_limits(visit: Visit) -> Dialog:
+async def change_quota_limits(request: PageRequest) -> Dialog:
     """Override the limits of a quota."""
-    quota = await _named(visit)
+    quota = await _read_quota(request)
     name = quota.name or quota.quota_policy_id
 
-    async def act(reason: str) -> Said:
-        typed = {field: whole(visit.form.get(field, ""), SAFE_INTEGER_MAX) for field in LIMITS}
+    async def act(reason: str) -> FlashMessage:
+        limits = {field: parse_unsigned(request.form.get(field, ""), SAFE_INTEGER_MAX) for field in LIMITS}
         for field, label in LIMITS.items():
-            if typed[field] is None:
+            if limits[field] is None:
                 raise refused(400, f"{label} must be a whole number.")
-        await visit.execute(
-            ChangeQuotaLimitsArgs(quota_policy_id=quota.quota_policy_id, reason=reason, **typed)
+        await request.execute(
+            ChangeQuotaLimitsArgs(quota_policy_id=quota.quota_policy_id, reason=reason, **limits)
         )
-        return Said(f"Changed the limits of {name}.")
+        return FlashMessage(f"Changed the limits of {name}.")
 
     return Dialog(
         title=f"Change the limits of {name}",
@@ -51,12 +51,12 @@ async def change_quota_limits(visit: Visit) -> Dialog:
 
 
 @action("quotas/{quota_policy_id}/remove-overrides", "remove_quota_overrides", query=("setting",))
-async def remove_quota_overrides(visit: Visit) -> Dialog:
-    """Return to a declared limit."""
-    quota = await _named(visit)
+async def remove_quota_overrides(request: PageRequest) -> Dialog:
+    """Restore a quota's declared limits."""
+    quota = await _read_quota(request)
     command = RemoveQuotaOverridesArgs(quota_policy_id=quota.quota_policy_id)
-    return removal_dialog(visit, quota.name or quota.quota_policy_id, quota.overrides, command)
+    return removal_dialog(request, quota.name or quota.quota_policy_id, quota.overrides, command)
 
 
-async def _named(visit: Visit) -> QuotaPolicyLimits:
-    return await visit.read(ReadQuotaPolicyLimitsArgs(quota_policy_id=visit.path_id("quota_policy_id")))
+async def _read_quota(request: PageRequest) -> QuotaPolicyLimits:
+    return await request.read(ReadQuotaPolicyLimitsArgs(quota_policy_id=request.path_id("quota_policy_id")))

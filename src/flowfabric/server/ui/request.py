@@ -1,4 +1,4 @@
-"""One request of a browser: who asks, the commands that it may run, and the HTML that it gets."""
+"""``PageRequest``: a browser's request, with helpers to run commands, build URLs and render HTML."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from flowfabric.engine.layers import operation_name
 from flowfabric.server.parameters import read_form
 from flowfabric.server.permissions import roles_for
 from flowfabric.server.problems import refused
-from flowfabric.server.request import Call
+from flowfabric.server.request import ApiRequest
 from flowfabric.server.ui import formats
 from flowfabric.server.ui.assets import asset_path, compressed
 
@@ -31,43 +31,43 @@ if TYPE_CHECKING:
 
 R = TypeVar("R")
 
-SAID_COOKIE: Final = "flowfabric_said"
-SAID_S: Final = 10
-SAID_CHARS_MAX: Final = 300
+FLASH_COOKIE: Final = "flowfabric_said"
+FLASH_S: Final = 10
+FLASH_CHARS_MAX: Final = 300
 LANES_MAX: Final = 100
 _OWN_ADDRESS: Final = re.compile(r"(?!/)[\w/:-]*(\?[!-~]*)?", re.ASCII)
 
 
-class Said(msgspec.Struct, frozen=True):
-    """What an action has done. It reaches the next page in a cookie, so no link can make a page say it."""
+class FlashMessage(msgspec.Struct, frozen=True):
+    """The message shown after an action. It travels in a cookie, so a crafted link cannot inject it."""
 
     text: str
     undo: str = ""
-    """The address of the opposite action."""
+    """The URL of the action that undoes this action."""
     link: str = ""
-    """The address at which the outcome can be seen."""
+    """The URL of a page that shows the action's outcome."""
 
 
-class Visit(Call):
-    """A request for a page or an action. Templates know it as ``visit``."""
+class PageRequest(ApiRequest):
+    """A request for a page or an action. Templates receive it as ``request``."""
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
-        self._namespace_named = self.query("ns")
+        self._requested_namespace = self.query("ns")
         self.request_id = None
-        """The id that a form was rendered with, so that sending it twice acts once."""
+        """The id embedded in the submitted form, which makes a double submission idempotent."""
         self.now = 0
-        """The store's clock when the request came."""
+        """The store's clock when the request arrived."""
         self.form: dict[str, str] = {}
         self._reads: dict[str, Any] = {}
 
     @property
     def execution_id(self) -> str:
-        """The execution that the path names."""
+        """The execution id in the path."""
         return self.path_id("execution_id")
 
     def required(self, name: str) -> str:
-        """A query parameter that has to be there."""
+        """Return a required query parameter, raising a 400 error if it is missing."""
         value = self.query(name)
         if value is None:
             raise refused(400, f"This URL is incomplete: {name}= is missing.")
@@ -82,41 +82,43 @@ class Visit(Call):
     # Commands
 
     def may(self, operation: str) -> bool:
-        """Whether the visitor has a role for an operation. It decides which buttons there are."""
+        """Return whether the user has a role for an operation. Templates use this to hide buttons."""
         return self.principal.may(roles_for(operation))
 
     async def execute(self, command: Command[R]) -> R:
-        """Carry out a command, with the roles that it needs over the API."""
+        """Execute a command, requiring the same roles as the HTTP API."""
         self.principal.require(roles_for(operation_name(type(command))))
         return await super().execute(command)
 
     async def read(self, command: Command[R | None]) -> R:
-        """Read something that has to exist. It is read once, so all parts of a page agree on it."""
+        """Execute a read, raising a 404 error for None. It is cached, so that a page is self-consistent."""
         key = repr(command)
         if key not in self._reads:
             self._reads[key] = await self.execute(command)
-        found: R | None = self._reads[key]
-        if found is None:
+        outcome: R | None = self._reads[key]
+        if outcome is None:
             raise refused(
                 404, "This item is in another namespace, was deleted after its retention, or never existed."
             )
-        return found
+        return outcome
 
-    def act(self, command: Command[R], said: Said | Callable[[R], Said]) -> Callable[[str], Awaitable[Said]]:
-        """The usual act of a dialog: carry out a command with the reason given, and say what came of it."""
+    def act(
+        self, command: Command[R], flash: FlashMessage | Callable[[R], FlashMessage]
+    ) -> Callable[[str], Awaitable[FlashMessage]]:
+        """Return a ``Dialog.act`` function that executes ``command`` with the user's reason."""
 
-        async def act(reason: str) -> Said:
+        async def act(reason: str) -> FlashMessage:
             outcome = await self.execute(msgspec.structs.replace(command, reason=reason))
-            return said if isinstance(said, Said) else said(outcome)
+            return flash if isinstance(flash, FlashMessage) else flash(outcome)
 
         return act
 
     def forget_reads(self) -> None:
-        """Let ``read`` ask again. A stream does so each time it compares."""
+        """Clear the cache of ``read``. A live stream does this before each check for changes."""
         self._reads.clear()
 
     async def namespaces(self) -> list[str]:
-        """The namespaces that the visitor can choose from."""
+        """Return the namespaces that the user can choose from."""
         if self.principal.namespace is not None:
             return [self.principal.namespace]
         if not self.may("list_lanes"):
@@ -124,83 +126,85 @@ class Visit(Call):
         lanes = await self.engine.execute(ListLanesArgs(limit=LANES_MAX))
         return sorted({lane.namespace for lane in lanes.details})
 
-    # Addresses
+    # URLs
 
     @property
     def root(self) -> str:
-        """The address of the overview as the browser knows it, which all our addresses begin with."""
+        """The path of the overview as the browser sees it, and the prefix of all page URLs."""
         return f"{self.prefix}/ui/"
 
     def asset(self, name: str) -> str:
-        """The address of a style, a script or a picture."""
+        """Return the URL of a static file."""
         return self.root + asset_path(name)
 
     def url(self, path: str = "", /, **query: object) -> str:
-        """An address below ``/ui/`` that keeps the namespace. Empty parameters are left out."""
-        given = {
+        """Return a URL under ``/ui/`` that keeps the selected namespace. Empty parameters are omitted."""
+        parameters = {
             name: value
             for name, value in {"ns": self.query("ns"), **query}.items()
             if value not in (None, "")
         }
-        return f"{self.root}{quote(path, safe='/:')}{'?' if given else ''}{urlencode(given)}"
+        return f"{self.root}{quote(path, safe='/:')}{'?' if parameters else ''}{urlencode(parameters)}"
 
     def here(self, **changes: object) -> str:
-        """The address of this page, with some parameters changed."""
-        path = self.request.scope["path"].removeprefix(unquote(self.root))
-        return self.url(path, **{**self.request.query_params, **changes})
+        """Return the URL of the current page, with the given query parameters changed."""
+        path = self.http.scope["path"].removeprefix(unquote(self.root))
+        return self.url(path, **{**self.http.query_params, **changes})
 
     def execution_url(self, execution_id: str) -> str:
-        """The address of an execution."""
+        """Return the URL of an execution's page."""
         return self.url(f"executions/{short_execution_id(execution_id)}")
 
     @property
     def back(self) -> str:
-        """Where the visitor came from. It is always one of our pages."""
+        """The URL to return to: the ``back`` parameter if it is one of our pages, or else the overview."""
         back = self.query("back") or ""
         return back if self._is_own(back) else self.url()
 
     def _is_own(self, address: str) -> bool:
         return address.startswith(self.root) and bool(_OWN_ADDRESS.fullmatch(address.removeprefix(self.root)))
 
-    # Answers
+    # Responses
 
     def render(self, template: str, status: int = 200, /, **context: Any) -> Response:
-        """A page. It shows what the action before it has said, unless it is a refresh of another tab."""
-        is_refresh = "flowfabric-refresh" in self.request.headers
-        said = None if is_refresh else self._read_said()
+        """Render a template with the pending flash message. A background refresh does not consume it."""
+        is_refresh = "flowfabric-refresh" in self.http.headers
+        flash = None if is_refresh else self._read_flash()
         html = (
             _templates()
             .get_template(f"{template}.html")
-            .render(visit=self, asset=self.asset, said=said, **context)
+            .render(request=self, asset=self.asset, flash=flash, **context)
         )
-        response = compressed(self.request, html.encode(errors="replace"), "text/html", status)
-        if said is not None:
-            self.set_cookie(response, SAID_COOKIE, "", 0)
+        response = compressed(self.http, html.encode(errors="replace"), "text/html", status)
+        if flash is not None:
+            self.set_cookie(response, FLASH_COOKIE, "", 0)
         return response
 
-    def go_back(self, said: Said) -> Response:
-        """Lead back to the page that an action was started from."""
+    def go_back(self, flash: FlashMessage) -> Response:
+        """Redirect to the page that the action was started from, with a flash message."""
         response = RedirectResponse(self.back, 303)
-        short = msgspec.structs.replace(said, text=said.text[:SAID_CHARS_MAX])
+        short = msgspec.structs.replace(flash, text=flash.text[:FLASH_CHARS_MAX])
         self.set_cookie(
-            response, SAID_COOKIE, base64.urlsafe_b64encode(msgspec.json.encode(short)).decode(), SAID_S
+            response, FLASH_COOKIE, base64.urlsafe_b64encode(msgspec.json.encode(short)).decode(), FLASH_S
         )
         return response
 
     def set_cookie(self, response: Response, name: str, value: str, seconds: int) -> None:
-        """Set a cookie that no script reads and no other site sends. Behind a proxy, ``Origin`` shows TLS."""
-        is_tls = self.request.headers.get("origin", self.request.scope["scheme"]).startswith("https")
+        """Set an HttpOnly, SameSite=Strict cookie. Behind a proxy, TLS is detected from ``Origin``."""
+        is_tls = self.http.headers.get("origin", self.http.scope["scheme"]).startswith("https")
         response.set_cookie(
             name, value, seconds, path=self.root.rstrip("/"), secure=is_tls, httponly=True, samesite="strict"
         )
 
-    def _read_said(self) -> Said | None:
+    def _read_flash(self) -> FlashMessage | None:
         try:
-            cookie = base64.urlsafe_b64decode(self.request.cookies.get(SAID_COOKIE, ""))
-            said = msgspec.json.decode(cookie, type=Said)
+            cookie = base64.urlsafe_b64decode(self.http.cookies.get(FLASH_COOKIE, ""))
+            flash = msgspec.json.decode(cookie, type=FlashMessage)
         except (ValueError, msgspec.DecodeError):
             return None
-        return said if all(self._is_own(address) for address in (said.undo, said.link) if address) else None
+        return (
+            flash if all(self._is_own(address) for address in (flash.undo, flash.link) if address) else None
+        )
 
 
 @cache

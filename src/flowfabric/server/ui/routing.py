@@ -1,4 +1,4 @@
-"""The table of the web page's routes, and its two usual kinds of rows: live pages, and actions."""
+"""The web page's route table, and decorators for its two common kinds of route: pages and actions."""
 
 from __future__ import annotations
 
@@ -12,33 +12,33 @@ from flowfabric import errors
 from flowfabric.contracts.counts import CappedCount, ListFailureReasonsArgs
 from flowfabric.contracts.questions import ListQuestionsArgs
 from flowfabric.server.problems import Refused
-from flowfabric.server.routes.live import followed
+from flowfabric.server.routes.live import live_response
 from flowfabric.server.routing import BODY_BYTES, Route, route_roles, text
 from flowfabric.server.ui.formats import total
 from flowfabric.server.ui.live import PageSource, Probe, position_of
-from flowfabric.server.ui.request import Said, Visit
+from flowfabric.server.ui.request import FlashMessage, PageRequest
 
 Context: TypeAlias = dict[str, Any]
-View: TypeAlias = Callable[[Visit], Awaitable[Response]]
-Page: TypeAlias = Callable[[Visit], Awaitable[Context]]
-Action: TypeAlias = Callable[[Visit], Awaitable["Dialog"]]
+View: TypeAlias = Callable[[PageRequest], Awaitable[Response]]
+Page: TypeAlias = Callable[[PageRequest], Awaitable[Context]]
+Action: TypeAlias = Callable[[PageRequest], Awaitable["Dialog"]]
 Fields: TypeAlias = Mapping[str, tuple[str, ...]]
 
 ROUTES: Final[list[Route]] = []
 JOURNAL: Final = {"journal": ("keep", "clear")}
-"""The field of the dialogs that replay."""
+"""The form field of the replay dialogs, which chooses whether to keep the journal."""
 RECENT: Final = "1h"
-"""How far the overview, and the number beside its name, look back at first."""
+"""The default time range of the overview and of its failure count in the navigation bar."""
 
 
 class Dialog(msgspec.Struct, frozen=True, kw_only=True):
-    """What an action asks before it acts, and what it does then."""
+    """An action's confirmation dialog, and the function to run once the user confirms."""
 
     title: str
     text: str = ""
     button: str
-    act: Callable[[str], Awaitable[Said]]
-    """Carries it out, given the reason for the operators' log."""
+    act: Callable[[str], Awaitable[FlashMessage]]
+    """Performs the action, given the reason for the operator log."""
     template: str = "dialog"
     context: Context = {}
 
@@ -52,9 +52,9 @@ def route(
     fields: Fields | None = None,
     ignores_query: bool = False,
 ) -> Callable[[View], View]:
-    """Register a route below ``/ui/`` for those who may carry out an operation; None opens it to all.
+    """Register a route under ``/ui/`` with the roles of ``operation``. With None, it needs no sign-in.
 
-    It takes only the parameters ``ns``, ``back`` and those in ``query``, and only these form ``fields``.
+    The route accepts only the query parameters ``ns``, ``back`` and ``query``, and only the form ``fields``.
     """
 
     def register(view: View) -> View:
@@ -64,7 +64,7 @@ def route(
                 path=f"/ui/{path}",
                 roles=route_roles(operation),
                 operation=operation,
-                answer=view,
+                endpoint=view,
                 body_bytes_max=BODY_BYTES,
                 query={name: text(name) for name in ("ns", "back", *query)},
                 fields=dict(fields or {}),
@@ -79,32 +79,32 @@ def route(
 def page(
     path: str, template: str, operation: str, *, probe: Probe | None = None, query: tuple[str, ...] = ()
 ) -> Callable[[Page], Page]:
-    """Register a page, and below ``/ui/live/`` the stream that says when it is out of date.
+    """Register a page, and a stream under ``/ui/live/`` that reports when the page is out of date.
 
     Args:
-        path: where it is.
-        template: what renders the context that the decorated function returns.
-        operation: its main read, which decides who may see it.
-        probe: reads what the page shows that can change without an event.
-        query: the parameters that it reads.
+        path: the page's path under ``/ui/``.
+        template: the template that renders the context returned by the decorated function.
+        operation: the page's main read operation, which determines the roles that may view it.
+        probe: a function that reads the page's data that can change without an event.
+        query: the query parameters that the page accepts.
     """
 
     def register(read: Page) -> Page:
         @route("GET", path, operation, query=query)
-        async def show(visit: Visit) -> Response:
-            # Taken first, so that what changes while the page is read is not missed.
-            position = await position_of(visit, probe) if visit.may("tail_events") else None
-            context = await read(visit)
-            more = context.pop("live", {})  # None where nothing more will happen
-            if position is not None and more is not None:
-                context["live"] = visit.url(
-                    f"live/{path.format(**visit.request.path_params)}", after=position, **more
+        async def show(request: PageRequest) -> Response:
+            # Take the position first, so that changes made while the page is being read are not missed.
+            position = await position_of(request, probe) if request.may("tail_events") else None
+            context = await read(request)
+            live_query = context.pop("live", {})  # None if the page can no longer change
+            if position is not None and live_query is not None:
+                context["live"] = request.url(
+                    f"live/{path.format(**request.http.path_params)}", after=position, **live_query
                 )
-            return visit.render(template, **await _navigation(visit), **context)
+            return request.render(template, **await _navigation(request), **context)
 
         @route("GET", f"live/{path}", "tail_events", query=(*query, "after", "tallies"))
-        async def follow(visit: Visit) -> Response:
-            return await followed(visit, lambda position: PageSource(visit, probe, position or ""))
+        async def follow(request: PageRequest) -> Response:
+            return await live_response(request, lambda position: PageSource(request, probe, position or ""))
 
         return read
 
@@ -114,45 +114,45 @@ def page(
 def action(
     path: str, operation: str, *, query: tuple[str, ...] = (), fields: Fields | None = None
 ) -> Callable[[Action], Action]:
-    """Register an action: GET shows its dialog, which asks for a reason, and POST carries it out.
+    """Register an action: GET shows a dialog that asks for a reason, and POST performs the action.
 
-    ``query`` names the parameters that it reads, and ``fields`` what its form has besides the reason.
+    ``query`` lists the accepted query parameters, and ``fields`` the form's fields other than the reason.
     """
 
     def register(describe: Action) -> Action:
         @route("GET", path, operation, query=query)
-        async def ask(visit: Visit) -> Response:
-            dialog = await describe(visit)
-            return visit.render(dialog.template, dialog=dialog, **dialog.context)
+        async def ask(request: PageRequest) -> Response:
+            dialog = await describe(request)
+            return request.render(dialog.template, dialog=dialog, **dialog.context)
 
         @route("POST", path, operation, query=query, fields={"request": (), "reason": (), **(fields or {})})
-        async def act(visit: Visit) -> Response:
-            dialog = await describe(visit)
+        async def act(request: PageRequest) -> Response:
+            dialog = await describe(request)
             status, problem = 400, "Give a reason. It is recorded in the operator log."
             try:
-                if reason := visit.form.get("reason", "").strip():
-                    return visit.go_back(await dialog.act(reason))
+                if reason := request.form.get("reason", "").strip():
+                    return request.go_back(await dialog.act(reason))
             except (errors.FlowFabricError, Refused) as error:
-                status, problem = describe_error(visit, error)
-            return visit.render(dialog.template, status, dialog=dialog, problem=problem, **dialog.context)
+                status, problem = describe_error(request, error)
+            return request.render(dialog.template, status, dialog=dialog, problem=problem, **dialog.context)
 
         return describe
 
     return register
 
 
-def describe_error(visit: Visit, error: Exception) -> tuple[int, str]:
-    """The status and the sentence for an error. What a store says about itself goes only to the log."""
-    problem = visit.report(error, f"{visit.route.method} {visit.route.path}")
-    otherwise = str(error) if isinstance(error, Refused) else "See the server's log for details."
-    return problem.status, problem.body.get("message", otherwise)
+def describe_error(request: PageRequest, error: Exception) -> tuple[int, str]:
+    """Return the status and message to show for an error. A store's own error text is only logged."""
+    problem = request.report(error, f"{request.route.method} {request.route.path}")
+    fallback = str(error) if isinstance(error, Refused) else "See the server's log for details."
+    return problem.status, problem.body.get("message", fallback)
 
 
-async def _navigation(visit: Visit) -> Context:
+async def _navigation(request: PageRequest) -> Context:
     badges = {}
-    if visit.may("list_failure_reasons"):
-        badges["Overview"] = total(await visit.read(ListFailureReasonsArgs(since=RECENT)))
-    if visit.may("list_questions"):
-        inbox = await visit.read(ListQuestionsArgs())
+    if request.may("list_failure_reasons"):
+        badges["Overview"] = total(await request.read(ListFailureReasonsArgs(since=RECENT)))
+    if request.may("list_questions"):
+        inbox = await request.read(ListQuestionsArgs())
         badges["Inbox"] = CappedCount(count=len(inbox.questions), exact=inbox.next_cursor is None)
-    return {"badges": badges, "namespaces": await visit.namespaces()}
+    return {"badges": badges, "namespaces": await request.namespaces()}

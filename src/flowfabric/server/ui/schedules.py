@@ -1,4 +1,4 @@
-"""One schedule: its next times, its last runs, and what it has left out."""
+"""The schedule page, with upcoming times, recent runs, and missed or skipped times, and its actions."""
 
 from __future__ import annotations
 
@@ -12,54 +12,54 @@ from flowfabric.contracts.schedules import (
     TriggerScheduleArgs,
 )
 from flowfabric.server.ui.overrides import removal_dialog
-from flowfabric.server.ui.request import Said, Visit
+from flowfabric.server.ui.request import FlashMessage, PageRequest
 from flowfabric.server.ui.routing import Context, Dialog, action, page
 
 
 @page("schedule", "schedule", "describe_schedule", query=("name",))
-async def schedule(visit: Visit) -> Context:
-    """Read a schedule, and what became of its runs."""
-    found = await _named(visit)
+async def schedule(request: PageRequest) -> Context:
+    """Show a schedule and the states of its recent runs."""
+    info = await _read_schedule(request)
     runs = [
-        (run, await visit.execute(ReadExecutionStateArgs(execution_id=run.execution_id)))
-        for run in found.runs
+        (run, await request.execute(ReadExecutionStateArgs(execution_id=run.execution_id)))
+        for run in info.runs
     ]
-    return {"schedule": found, "runs": runs}
+    return {"schedule": info, "runs": runs}
 
 
 @action("schedule/trigger", "trigger_schedule", query=("name",))
-async def trigger(visit: Visit) -> Dialog:
-    """Run a schedule once, now."""
-    found = await _named(visit)
-    command = TriggerScheduleArgs(namespace=found.namespace, name=found.name)
-    done = f"{found.execution_kind} was submitted."
-    act = visit.act(command, lambda run: Said(done, link=visit.execution_url(run.execution_id)))
+async def trigger(request: PageRequest) -> Dialog:
+    """Submit one extra run of a schedule immediately."""
+    info = await _read_schedule(request)
+    command = TriggerScheduleArgs(namespace=info.namespace, name=info.name)
+    message = f"{info.execution_kind} was submitted."
+    act = request.act(
+        command, lambda run: FlashMessage(message, link=request.execution_url(run.execution_id))
+    )
     text = "This submits one extra run, even if the previous run has not ended. The schedule is unchanged."
-    return Dialog(title=f"Run {found.name} now?", text=text, button="Run now", act=act)
+    return Dialog(title=f"Run {info.name} now?", text=text, button="Run now", act=act)
 
 
 @action("schedule/pause", "pause_schedule", query=("name",))
-async def pause(visit: Visit) -> Dialog:
-    """Pause a schedule."""
-    found = await _named(visit)
-    said = Said(
-        f"{found.name} is paused.", undo=visit.url("schedule/resume", name=found.name, back=visit.back)
+async def pause(request: PageRequest) -> Dialog:
+    info = await _read_schedule(request)
+    flash = FlashMessage(
+        f"{info.name} is paused.", undo=request.url("schedule/resume", name=info.name, back=request.back)
     )
-    act = visit.act(PauseScheduleArgs(namespace=found.namespace, name=found.name), said)
+    act = request.act(PauseScheduleArgs(namespace=info.namespace, name=info.name), flash)
     text = "Runs that fall due during the pause are not caught up afterwards."
-    return Dialog(title=f"Pause {found.name}?", text=text, button="Pause", act=act)
+    return Dialog(title=f"Pause {info.name}?", text=text, button="Pause", act=act)
 
 
 @action("schedule/resume", "resume_schedule", query=("name",))
-async def resume(visit: Visit) -> Dialog:
-    """End the pause of a schedule."""
-    found = await _named(visit)
-    said = Said(
-        f"{found.name} is resumed.", undo=visit.url("schedule/pause", name=found.name, back=visit.back)
+async def resume(request: PageRequest) -> Dialog:
+    info = await _read_schedule(request)
+    flash = FlashMessage(
+        f"{info.name} is resumed.", undo=request.url("schedule/pause", name=info.name, back=request.back)
     )
-    act = visit.act(ResumeScheduleArgs(namespace=found.namespace, name=found.name), said)
+    act = request.act(ResumeScheduleArgs(namespace=info.namespace, name=info.name), flash)
     return Dialog(
-        title=f"Resume {found.name}?",
+        title=f"Resume {info.name}?",
         text="Runs resume at the next scheduled time.",
         button="Resume",
         act=act,
@@ -67,12 +67,14 @@ async def resume(visit: Visit) -> Dialog:
 
 
 @action("schedule/remove-overrides", "remove_schedule_overrides", query=("name", "setting"))
-async def remove_schedule_overrides(visit: Visit) -> Dialog:
-    """Return to a declared setting."""
-    found = await _named(visit)
-    command = RemoveScheduleOverridesArgs(namespace=found.namespace, name=found.name)
-    return removal_dialog(visit, found.name, found.overrides, command)
+async def remove_schedule_overrides(request: PageRequest) -> Dialog:
+    """Restore a schedule's declared settings."""
+    info = await _read_schedule(request)
+    command = RemoveScheduleOverridesArgs(namespace=info.namespace, name=info.name)
+    return removal_dialog(request, info.name, info.overrides, command)
 
 
-async def _named(visit: Visit) -> ScheduleInfo:
-    return await visit.read(DescribeScheduleArgs(namespace=visit.required("ns"), name=visit.required("name")))
+async def _read_schedule(request: PageRequest) -> ScheduleInfo:
+    return await request.read(
+        DescribeScheduleArgs(namespace=request.required("ns"), name=request.required("name"))
+    )

@@ -1,7 +1,7 @@
-"""Sessions: a signed cookie that stands for an API token for twelve hours.
+"""Web sessions: a signed cookie that stands in for an API token for twelve hours.
 
-The cookie does not contain the token. It is signed with the store's key and covers the token's digest,
-so every server of a store accepts it, and removing the token ends it, with its open streams.
+The cookie does not contain the token. Its signature is made with the store's key and covers the token's
+digest, so all servers of a store accept it, and removing the token ends the session and its open streams.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _SESSION: Final = re.compile(r"([0-9]{1,16})\.([0-9a-f]{64})")
 
 
 async def open_session(service: Service, token: str) -> str | None:
-    """The cookie for whoever has this token; None if the token is unknown or has expired."""
+    """Return a session cookie value for a token, or None if the token is unknown or has expired."""
     ring, now = await _load_keys(service)
     digest = hashlib.sha256(token.encode()).hexdigest()
     for entry in service.tokens.valid(now):
@@ -37,7 +37,7 @@ async def open_session(service: Service, token: str) -> str | None:
 
 
 async def grant_of(service: Service, request: Request) -> Grant | None:
-    """The token behind the request's session; None if nobody is signed in."""
+    """Return the grant for the request's session cookie, or None if there is no valid session."""
     session = _SESSION.fullmatch(request.cookies.get(SESSION_COOKIE, ""))
     if session is None:
         return None

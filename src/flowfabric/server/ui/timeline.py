@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from flowfabric.contracts.history import AttemptInfo
 
 RESULT_CHARS_MAX: Final = 4_000
-_ABOUT_A_PLACE: Final = re.compile(r"(.+)\[(\d+)\] ([a-z ]+)")
+_AUXILIARY_ENTRY: Final = re.compile(r"(.+)\[(\d+)\] ([a-z ]+)")
 
 
 class Bar(msgspec.Struct, kw_only=True):
@@ -32,27 +32,27 @@ class Bar(msgspec.Struct, kw_only=True):
     start: int
     end: int
     branch: str = ""
-    """The branch or step that it is in."""
-    place: str = ""
-    """What the costs of a step are listed under."""
+    """The branch or step that contains this bar's entry."""
+    journal_key: str = ""
+    """The step's journal key, under which its costs are listed."""
     detail: str = ""
     tone: str = ""
     is_wait: bool = False
     left: float = 0
     width: float = 0
-    """In percent of the axis."""
+    """The bar's width as a percentage of the axis. ``left`` uses the same unit."""
 
 
 def timeline(
     entries: Sequence[JournalEntry], attempts: Sequence[AttemptInfo], now: int, current: Bar | None
 ) -> list[tuple[AttemptInfo | None, list[Bar]]]:
-    """The bars of each attempt. What is older than all of them comes first, without an attempt.
+    """Return the bars grouped by attempt. Entries older than all attempts come first, with attempt None.
 
     Args:
-        entries: some of the journal, in the order in which it was recorded.
-        attempts: the latest ones.
-        now: the present, or the end of the execution.
-        current: what goes on now. It begins where the last bar ends, at the earliest.
+        entries: a slice of the journal, in recorded order.
+        attempts: the most recent attempts.
+        now: the current time, or the time at which the execution ended.
+        current: a bar for the activity in progress. It starts no earlier than the end of the last bar.
     """
     groups: list[tuple[AttemptInfo | None, list[Bar]]] = [
         (None, []),
@@ -61,10 +61,10 @@ def timeline(
     starts = [attempt.started_at for attempt in attempts]
     for entry in entries:
         attempt, bars = groups[bisect_left(starts, entry.recorded_at + 1)]
-        # Only steps know when they began. The rest began when the bar before it in its branch ended.
-        before = (bar.end for bar in reversed(bars) if entry.name.startswith(bar.branch))
-        begun = next(before, entry.recorded_at if attempt is None else attempt.started_at)
-        bars += _bars_of(entry, min(begun, entry.recorded_at), now)
+        # Only steps record a start time. Other entries start where the previous bar in their branch ended.
+        previous_ends = (bar.end for bar in reversed(bars) if entry.name.startswith(bar.branch))
+        start = next(previous_ends, entry.recorded_at if attempt is None else attempt.started_at)
+        bars += _bars_of(entry, min(start, entry.recorded_at), now)
     for attempt, (_, bars) in zip(attempts, groups[1:], strict=True):
         is_lost = attempt.attempt_state is AttemptLifecycle.INTERRUPTED_RECLAIMED
         if attempt.ended_at is not None and (attempt.failure_reason or is_lost):
@@ -85,11 +85,11 @@ def timeline(
         if current.start < current.end or current.tone or not last:
             last.append(current)
     lay_out([bar for _, bars in groups for bar in bars])
-    return [(attempt, _in_lanes(bars)) for attempt, bars in groups if attempt or bars]
+    return [(attempt, _group_by_branch(bars)) for attempt, bars in groups if attempt or bars]
 
 
 def lay_out(bars: Sequence[Bar]) -> None:
-    """Place bars on an axis of which the times without any work take a third at most."""
+    """Set each bar's position and width, compressing idle time to at most a third of the axis."""
     instants = sorted({instant for bar in bars for instant in (bar.start, bar.end)})
     begun = Counter(bar.start for bar in bars if not bar.is_wait)
     begun.subtract(bar.end for bar in bars if not bar.is_wait)
@@ -101,46 +101,46 @@ def lay_out(bars: Sequence[Bar]) -> None:
     idle = sum(min(length, room) for length, is_work in spans if not is_work)
     widths = [length if is_work else min(length, room) * room / max(room, idle) for length, is_work in spans]
     offsets = dict(zip(instants, accumulate(widths, initial=0.0), strict=False))
-    scale = 99 / (sum(widths) or 1)  # one percent is the least that a bar takes
+    scale = 99 / (sum(widths) or 1)  # leave room for the minimum bar width of 1 %
     for bar in bars:
         bar.left = round(offsets[bar.start] * scale, 1)
         bar.width = max(1, round((offsets[bar.end] - offsets[bar.start]) * scale, 1))
 
 
-def _in_lanes(bars: list[Bar]) -> list[Bar]:
-    """The bars of each branch together, where the first of them was."""
+def _group_by_branch(bars: list[Bar]) -> list[Bar]:
+    """Group the bars of each branch together, at the position of the branch's first bar."""
     lanes: dict[object, list[Bar]] = {}
     for index, bar in enumerate(bars):
         lanes.setdefault(bar.branch or index, []).append(bar)
     return [bar for lane in lanes.values() for bar in lane]
 
 
-def _bars_of(entry: JournalEntry, begun: int, now: int) -> list[Bar]:
-    """What an entry shows. Most of what the journal notes about a place is bookkeeping, and shows nothing."""
+def _bars_of(entry: JournalEntry, default_start: int, now: int) -> list[Bar]:
+    """Return the bars for a journal entry. Most auxiliary entries are bookkeeping and produce none."""
     branch, _, name = entry.name.rpartition(" > ")
-    place = f"{entry.name}[{entry.ordinal}]"
+    journal_key = f"{entry.name}[{entry.ordinal}]"
     bar = Bar(
-        key=place,
-        place=place,
+        key=journal_key,
+        journal_key=journal_key,
         name=name,
         branch=branch,
-        start=entry.started_at or begun,
+        start=entry.started_at or default_start,
         end=entry.recorded_at,
     )
-    about = _ABOUT_A_PLACE.fullmatch(name)
-    match about and about[3]:
-        case "try" if about and entry.failed_try is not None:
+    auxiliary = _AUXILIARY_ENTRY.fullmatch(name)
+    match auxiliary and auxiliary[3]:
+        case "try" if auxiliary and entry.failed_try is not None:
             bar.name, bar.detail, bar.tone = (
-                f"{about[1]}, try {entry.failed_try.number}",
+                f"{auxiliary[1]}, try {entry.failed_try.number}",
                 entry.failed_try.error,
                 "bad",
             )
-        case "failed" if about:
-            bar.name, bar.detail, bar.tone = f"{about[1]} failed", _result(entry), "bad"
-        case "result" if about:
-            bar.name, bar.detail, bar.is_wait = f"result of {about[1]}", _result(entry), True
-        case "done" if about:
-            bar.name = f"{about[1]} done"
+        case "failed" if auxiliary:
+            bar.name, bar.detail, bar.tone = f"{auxiliary[1]} failed", _result(entry), "bad"
+        case "result" if auxiliary:
+            bar.name, bar.detail, bar.is_wait = f"result of {auxiliary[1]}", _result(entry), True
+        case "done" if auxiliary:
+            bar.name = f"{auxiliary[1]} done"
         case "begun anew" | "children cancelled" | "closed" | "not remembered" | "process" | "timeout":
             return []
         case "waits again" | "waitpoints":
@@ -153,8 +153,9 @@ def _bars_of(entry: JournalEntry, begun: int, now: int) -> list[Bar]:
         case _ if entry.kind is JournalKind.WAIT:
             bar.name, bar.is_wait = f"waited for {name}{', timed out' if entry.timed_out else ''}", True
             answers = (
-                f"{one.source_identity or one.signal_name}: {payload(one.payload or b'', RESULT_CHARS_MAX)}"
-                for one in entry.signals
+                f"{signal.source_identity or signal.signal_name}: "
+                + payload(signal.payload or b"", RESULT_CHARS_MAX)
+                for signal in entry.signals
             )
             bar.detail = "\n".join(answers)
         case _:
@@ -165,6 +166,6 @@ def _bars_of(entry: JournalEntry, begun: int, now: int) -> list[Bar]:
 def _result(entry: JournalEntry) -> str:
     try:
         data, _ = msgspec.msgpack.decode(entry.value or b"", type=tuple[bytes, str])
-    except (msgspec.DecodeError, UnicodeDecodeError):  # workers in other languages record what they like
+    except (msgspec.DecodeError, UnicodeDecodeError):  # workers in other languages may record any bytes
         data = entry.value or b""
     return "" if data == b"null" else payload(data, RESULT_CHARS_MAX)

@@ -1,4 +1,4 @@
-// Lays out the boxes of a flow, which are a plain list without this script.
+// Lays out a flow's graph. Without this script, its boxes are shown as a plain list.
 function draw() {
   const canvas = document.querySelector("#graph");
   if (!canvas) return;
@@ -18,7 +18,7 @@ function draw() {
   const curve = (a, b) => (down ? `C${a.x} ${b.y} ${b.x} ${a.y}` : `C${b.x} ${a.y} ${a.x} ${b.y}`) + ` ${b.x} ${b.y}`;
   const lines = graph.edges().map((edge) => {
     const from = graph.node(edge.v);
-    // Every other point is in a layer that the line crosses between boxes.
+    // Every second point lies in a layer that the edge crosses between two boxes.
     const crossed = graph.edge(edge).points.slice(1, -1).filter((_, index) => index % 2);
     const between = crossed.flatMap((point) => [-1, 1].map((sign) => side({ ...from, ...point }, sign)));
     const points = [side(from, 1), ...between, side(graph.node(edge.w), -1)];

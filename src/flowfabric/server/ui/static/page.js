@@ -1,19 +1,19 @@
-// Pages work without this script. It adds live updates, dialogs, undo and keys.
-const REFRESH_MS = 2000, UNDO_MS = 5000, SAID_MS = 10000;
+// Adds live updates, dialogs, undo and keyboard shortcuts. All pages also work without this script.
+const REFRESH_MS = 2000, UNDO_MS = 5000, FLASH_MS = 10000;
 const FIELDS = "input:not([type=checkbox]), textarea";
 const one = (selector, root = document) => root.querySelector(selector);
 const all = (selector, root = document) => [...root.querySelectorAll(selector)];
 const dialog = one("dialog");
-const edited = new WeakSet(); // forms with something unsent in them
+const edited = new WeakSet(); // forms with unsent input
 const answers = new Map(); // form -> the answer that can still be undone
-let latest, asking = 0, pressing = false, stream, refreshTimer, saidTimer;
+let latest, activeRequests = 0, pressing = false, stream, refreshTimer, flashTimer;
 let shown = location.pathname + location.search, refreshedAt = 0, clockOffset = 0;
 
-// The only way in which a page changes. A newer request wins, but a POST is never aborted.
+// Fetches a page and merges it into the document. A newer request aborts an older one, except for a POST.
 async function show(address, { body, form, refresh } = {}) {
   latest?.abort();
   const { signal } = (latest = new AbortController());
-  if (!refresh) asking++;
+  if (!refresh) activeRequests++;
   try {
     const headers = refresh ? { "FlowFabric-Refresh": "1" } : {};
     const response = await fetch(address, body ? { method: "POST", body, keepalive: true } : { signal, headers });
@@ -29,30 +29,30 @@ async function show(address, { body, form, refresh } = {}) {
       if (!refresh && url.pathname + url.search !== location.pathname + location.search) history.pushState(null, "", url);
       merge(page);
     }
-    if (body) say(...one("#said", page).childNodes);
+    if (body) showFlash(...one("#flash", page).childNodes);
   } catch {
     refreshSoon();
     if (signal.aborted && !body) return;
     listen(null, "no connection");
-    const words = "The server did not respond. It is safe to try again.";
-    if (!refresh) dialog.open ? one("[role=alert]", dialog).replaceChildren(words) : say(words);
+    const message = "The server did not respond. It is safe to try again.";
+    if (!refresh) dialog.open ? one("[role=alert]", dialog).replaceChildren(message) : showFlash(message);
   } finally {
-    if (!refresh) asking--;
+    if (!refresh) activeRequests--;
   }
 }
 
 function merge(page) {
   const live = one("#main", page).dataset.live;
   const subject = (address) => address?.replace(/(after|frame)=[^&]*/g, "");
-  const goesOn = stream && subject(live) === subject(one("#main").dataset.live);
+  const keepsStream = stream && subject(live) === subject(one("#main").dataset.live);
   const callbacks = {
-    beforeNodeMorphed: (node) => !edited.has(node) && !(goesOn && node.id === "output"),
+    beforeNodeMorphed: (node) => !edited.has(node) && !(keepsStream && node.id === "output"),
     beforeAttributeUpdated: (name) => name !== "open" && name !== "style",
   };
   for (const id of ["#nav", "#main"]) Idiomorph.morph(one(id), one(id, page), { callbacks });
   document.title = page.title;
   shown = location.pathname + location.search;
-  if (!goesOn) listen(live);
+  if (!keepsStream) listen(live);
   decorate();
 }
 
@@ -62,36 +62,36 @@ function openDialog(main) {
   one("[autofocus]", dialog)?.focus();
 }
 
-function say(...words) {
-  const said = one("#said");
-  said.replaceChildren(...words);
-  one("button", said)?.focus();
-  clearTimeout(saidTimer);
-  saidTimer = setTimeout(() => said.replaceChildren(), SAID_MS);
+function showFlash(...nodes) {
+  const flash = one("#flash");
+  flash.replaceChildren(...nodes);
+  one("button", flash)?.focus();
+  clearTimeout(flashTimer);
+  flashTimer = setTimeout(() => flash.replaceChildren(), FLASH_MS);
 }
 
 // Live updates
 
 const isBusy = () =>
-  asking || pressing || answers.size || dialog.open || !getSelection().isCollapsed || document.activeElement.matches(FIELDS);
+  activeRequests || pressing || answers.size || dialog.open || !getSelection().isCollapsed || document.activeElement.matches(FIELDS);
 
 function refreshSoon() {
   refreshTimer ??= setTimeout(async () => {
     refreshTimer = null;
     if (document.hidden) return;
     if (isBusy() || refreshedAt === null || Date.now() < refreshedAt + REFRESH_MS) return refreshSoon();
-    refreshedAt = null; // under way: a slow server gets no second one
+    refreshedAt = null; // marks a refresh in progress, so that a slow server gets one at a time
     await show(location.href, { refresh: true });
     refreshedAt = Date.now();
   }, 100);
 }
 
-function listen(address, otherwise = "") {
-  const tell = (word) => (one("#connection").textContent = one("#connection").dataset.state = word);
+function listen(address, idleStatus = "") {
+  const setStatus = (status) => (one("#connection").textContent = one("#connection").dataset.state = status);
   stream?.close();
   stream = address && !document.hidden ? new EventSource(address) : null;
-  if (!stream) return tell(address ? "paused" : otherwise);
-  stream.onopen = () => tell("live");
+  if (!stream) return setStatus(address ? "paused" : idleStatus);
+  stream.onopen = () => setStatus("live");
   stream.onerror = () => {
     listen(null, "no connection");
     refreshSoon();
@@ -104,7 +104,7 @@ function listen(address, otherwise = "") {
   });
 }
 
-// Times age without asking the server. The words are those of formats.relative.
+// Updates relative times without a request. The wording matches formats.relative().
 function ageTimes() {
   for (const time of all("time[data-at]")) {
     const ahead = (time.dataset.at - Date.now() - clockOffset) / 1000, seconds = Math.abs(ahead);
@@ -206,7 +206,7 @@ for (const name of ["pointerdown", "pointerup", "pointercancel", "contextmenu"])
 }
 
 setInterval(() => document.hidden || isBusy() || ageTimes(), 5000);
-say(...one("#said").childNodes);
+showFlash(...one("#flash").childNodes);
 listen(one("#main").dataset.live);
 decorate();
 for (const tab of all(".tabs [aria-current]")) tab.parentNode.scrollLeft = tab.offsetLeft - innerWidth / 3;
