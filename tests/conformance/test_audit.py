@@ -43,7 +43,7 @@ from flowfabric.testing import Bed
 from flowfabric.testing.conformance.scenarios import frame
 from flowfabric.testing.conformance.situations import (
     SITUATION_STEPS,
-    Place,
+    Target,
     bring,
     seed_key,
     signal,
@@ -602,7 +602,7 @@ async def test_an_operator_may_resume_one_suspension_after_another(bed):
         await bed.execute(ResumeExecutionArgs(execution_id=execution_id, trigger_type=ResumeTrigger.OPERATOR))
         claim = await bed.claim(execution_id)
         assert (await audit(bed.engine)).violations == (), turn
-        await bed.execute(suspension(bed, Place(execution_id=execution_id, claim=claim)))
+        await bed.execute(suspension(bed, Target(execution_id=execution_id, claim=claim)))
 
 
 @pytest.mark.scenario("RECLAIM-013")

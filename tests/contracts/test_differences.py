@@ -19,7 +19,7 @@ from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing.conformance.budgets import budget_creation
 from flowfabric.testing.conformance.flows import graph
 from flowfabric.testing.conformance.quotas import blocking, new_quota
-from flowfabric.testing.conformance.situations import KEY, SECRET_HEX, Place, seed_key, signal, suspension
+from flowfabric.testing.conformance.situations import KEY, SECRET_HEX, Target, seed_key, signal, suspension
 from flowfabric.testing.harness import Bed
 from tests.project.tree import ROOT
 
@@ -43,7 +43,7 @@ async def bed():
 
 async def running(bed):
     claim = await bed.start()
-    return Place(execution_id=claim.execution_id, claim=claim)
+    return Target(execution_id=claim.execution_id, claim=claim)
 
 
 async def pending(bed):

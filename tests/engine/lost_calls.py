@@ -22,7 +22,7 @@ from flowfabric.testing.clock import ClockedStore
 from flowfabric.testing.conformance.situations import (
     KID,
     SECRET_HEX,
-    Place,
+    Target,
     suspension,
 )
 from flowfabric.testing.faults import disturbed
@@ -127,7 +127,7 @@ async def with_key(caller):
 
 async def suspended(caller, claim, **fields):
     """Suspend what was claimed. Returns the place with its token."""
-    place = Place(execution_id=claim.execution_id, claim=claim)
+    place = Target(execution_id=claim.execution_id, claim=claim)
     details = (await caller.ask(suspension(caller.bed, place, **fields))).details
     place.waitpoint_id, place.token = details.waitpoint_id, details.waitpoint_token
     return place

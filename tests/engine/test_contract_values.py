@@ -10,7 +10,7 @@ from flowfabric.engine.operations import route_blockers
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing.conformance.flows import graph
 from flowfabric.testing.conformance.route_blockers import NEEDED, ROUTE_CHECK_MS, blocked
-from flowfabric.testing.conformance.situations import Place, seed_key, suspension
+from flowfabric.testing.conformance.situations import Target, seed_key, suspension
 from flowfabric.testing.conformance.workers import registering
 from flowfabric.testing.harness import LANE, Bed
 
@@ -28,7 +28,7 @@ async def bed():
 
 async def suspended(bed, **fields):
     claim = await bed.start()
-    await bed.execute(suspension(bed, Place(execution_id=claim.execution_id, claim=claim), **fields))
+    await bed.execute(suspension(bed, Target(execution_id=claim.execution_id, claim=claim), **fields))
     return claim.execution_id
 
 
@@ -69,7 +69,7 @@ async def test_known_reasons_are_members_of_their_enumerations_after_decoding(be
     reason, requester = c.SuspensionReasonCode.WAITING_FOR_APPROVAL, c.SuspensionRequester.POLICY
     claim = await bed.start()
     execution_id = claim.execution_id
-    command = suspension(bed, Place(execution_id, claim), reason_code=reason, requested_by=requester)
+    command = suspension(bed, Target(execution_id, claim), reason_code=reason, requested_by=requester)
     decoded = unpack(pack(command, MSGPACK), c.SuspendExecutionArgs, MSGPACK)
     assert decoded.reason_code is reason
     assert decoded.requested_by is requester

@@ -63,7 +63,7 @@ from flowfabric.testing.conformance.situations import (
     KEY,
     POLICY,
     RETRY_DELAY_MS,
-    Place,
+    Target,
     signal,
     suspension,
 )
@@ -124,7 +124,7 @@ async def waiting_in_vain(caller):
 async def a_signal_that_comes_early(caller):
     await with_key(caller)
     claim = await started(caller)
-    place = Place(execution_id=claim.execution_id, claim=claim)
+    place = Target(execution_id=claim.execution_id, claim=claim)
     pending = await caller.ask(
         CreatePendingWaitpointArgs(
             **owned(claim),
@@ -152,7 +152,7 @@ async def signals_by_name_before_and_during_the_wait(caller):
     claim = await started(caller)
     sent = {"execution_id": claim.execution_id, "signal_name": "paid"}
     await caller.ask(SendSignalArgs(**sent, signal_id=caller.bed.new_id(), idempotency_key="payment 1"))
-    place = Place(execution_id=claim.execution_id, claim=claim)
+    place = Target(execution_id=claim.execution_id, claim=claim)
     condition = Single(waitpoint_key=KEY, matcher=ByName(name="paid"))
     await caller.ask(suspension(caller.bed, place, resume_condition=condition))
     await suspended(caller, claim, resume_condition=condition)

@@ -26,7 +26,7 @@ from flowfabric.stores.valkey import upgrade
 from flowfabric.stores.valkey.client import Client
 from flowfabric.stores.valkey.keys import Shards, row_member
 from flowfabric.testing.clock import ManualClock
-from flowfabric.testing.conformance.situations import Place, seed_key, suspension
+from flowfabric.testing.conformance.situations import Target, seed_key, suspension
 from flowfabric.testing.dump import all_records, dump
 from flowfabric.testing.harness import TTL_MS, Bed
 from tests import postgres, valkey
@@ -69,7 +69,7 @@ async def model():
         timeout = TimeoutPolicy(attempt_timeout_ms=TTL_MS // 2)
         await bed.claim(await submit(policy=ExecutionPolicy(timeout_policy=timeout)))
         waiting = await bed.claim(await submit())
-        await bed.execute(suspension(bed, Place(waiting.execution_id, waiting), timeout_at=now + TTL_MS))
+        await bed.execute(suspension(bed, Target(waiting.execution_id, waiting), timeout_at=now + TTL_MS))
         await bed.fail(await bed.claim(await submit()))
         await bed.complete(await bed.claim(half_removed := await submit()))
         lapsed = [await bed.claim(await submit(), lease_ttl_ms=1_000) for _ in range(3)]

@@ -31,7 +31,7 @@ from flowfabric.testing import Bed
 from flowfabric.testing.clock import ClockedStore
 from flowfabric.testing.conformance.situations import (
     SITUATION_STEPS,
-    Place,
+    Target,
     bring,
     plant,
     seed_key,
@@ -92,7 +92,7 @@ async def suspend(bed, timeout_ms=None, *, namespace=NAMESPACE, partition=7, **f
 
 async def suspend_again(bed, claim, timeout_ms=None, *, namespace=NAMESPACE, **fields):
     timeout_at = None if timeout_ms is None else bed.clock.now_ms + timeout_ms
-    place = Place(execution_id=claim.execution_id, claim=claim)
+    place = Target(execution_id=claim.execution_id, claim=claim)
     await bed.execute(suspension(bed, place, timeout_at=timeout_at, **fields), namespace=namespace)
     return claim.execution_id
 

@@ -14,7 +14,7 @@ from flowfabric.engine.operations import workers
 from flowfabric.errors import InvalidInput
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing import Bed, RecordingStore
-from flowfabric.testing.conformance.workers import marking_dead, on_record, registering
+from flowfabric.testing.conformance.workers import marking_dead, registered_ids, registering
 from flowfabric.testing.harness import NAMESPACE
 
 DEATHS = next(duty for duty in DUTIES if duty.index == indexes.DUE_WORKER_DEATH)
@@ -79,9 +79,9 @@ async def test_a_caller_without_a_namespace_lists_the_workers_of_all(bed):
     async with Bed(MemoryStore(), namespace=None) as everywhere:
         await everywhere.execute(registering("a"))
         await everywhere.execute(registering("a", namespace="other"))
-        assert await on_record(everywhere) == ["a", "a"]
-        assert await on_record(everywhere, namespace="other") == ["a"]
-    assert await on_record(bed) == ["a"]
+        assert await registered_ids(everywhere) == ["a", "a"]
+        assert await registered_ids(everywhere, namespace="other") == ["a"]
+    assert await registered_ids(bed) == ["a"]
 
 
 async def test_a_cursor_that_no_list_has_returned_is_refused(bed):

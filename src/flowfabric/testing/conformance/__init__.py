@@ -1,13 +1,13 @@
-"""The suite that every store has to pass.
+"""The conformance suite that every store must pass.
 
-A store's author subclasses ``StoreConformance`` and says how a store is made::
+To test a store, subclass ``StoreConformance`` and implement ``make_store``::
 
     class TestMyStore(StoreConformance):
         def make_store(self, path):
             return MyStore(path / "work.db")
 
-The suite needs pytest and pytest-asyncio. It drives the store by a clock of its own, compares what
-is stored with what the memory store holds after the same commands, and audits after every test.
+The suite needs pytest and pytest-asyncio. It drives the store with a manual clock, compares the stored data
+with the memory store's after the same commands, and checks the invariants after every test.
 """
 
 import pytest
@@ -27,7 +27,7 @@ from flowfabric.testing.conformance.model import ModelConformance  # noqa: E402
 from flowfabric.testing.conformance.outbox import FlowNewsConformance  # noqa: E402
 from flowfabric.testing.conformance.overrides import OverrideConformance  # noqa: E402
 from flowfabric.testing.conformance.protocol import ProtocolConformance  # noqa: E402
-from flowfabric.testing.conformance.quotas import AdmissionConformance  # noqa: E402 - rewritten first
+from flowfabric.testing.conformance.quotas import AdmissionConformance  # noqa: E402 - see above
 from flowfabric.testing.conformance.retention import RetentionConformance  # noqa: E402
 from flowfabric.testing.conformance.route_blockers import RouteBlockerConformance  # noqa: E402
 from flowfabric.testing.conformance.scenarios import ScenarioConformance  # noqa: E402
@@ -83,4 +83,4 @@ class StoreConformance(
     DeclarationConformance,
     ModelConformance,
 ):
-    """Everything a store has to pass."""
+    """All conformance tests. Subclass this and implement ``make_store`` to test a store."""

@@ -1,4 +1,4 @@
-"""How the suite gets its stores."""
+"""The base class and fixtures that create stores for the conformance suite."""
 
 from __future__ import annotations
 
@@ -20,24 +20,27 @@ if TYPE_CHECKING:
 
 @pytest.mark.asyncio
 class StoreSuite(ABC):
-    """Base of all parts of the suite."""
+    """The base class of all conformance test classes."""
 
     @abstractmethod
     def make_store(self, path: Path) -> ClockedStore:
-        """A store that is not open yet; what it keeps lives below ``path``, an empty folder."""
+        """Return a new, unopened store that keeps its files under the empty directory ``path``."""
 
     def make_bed(self, store: ClockedStore, **options: Any) -> Bed:
-        """An engine over a store; one that is reached in another way overrides this."""
+        """Return a test harness for the store.
+
+        Override this to reach the store another way, such as over HTTP.
+        """
         return Bed(store, **options)
 
     @pytest.fixture
     def clock(self) -> ManualClock:
-        """The clock of the test's stores."""
+        """Provide the manual clock that drives the test's stores."""
         return ManualClock()
 
     @pytest_asyncio.fixture
     async def store(self, tmp_path: Path, clock: ManualClock) -> AsyncIterator[ClockedStore]:
-        """An open store."""
+        """Provide an open store, and close it after the test."""
         store = self.make_store(tmp_path)
         clock.attach(store)
         await store.open()
@@ -46,7 +49,7 @@ class StoreSuite(ABC):
 
     @pytest_asyncio.fixture
     async def bed(self, tmp_path: Path, clock: ManualClock) -> AsyncIterator[Bed]:
-        """An engine over a store; after the test, every invariant holds."""
+        """Provide a test harness over a new store, and check all invariants after the test."""
         async with self.make_bed(self.make_store(tmp_path), clock=clock) as bed:
             yield bed
             await bed.check()

@@ -1,4 +1,4 @@
-"""Budgets on every store: limits, reports, periods, and what becomes of the work attached to them."""
+"""Tests for budgets: limits, usage reports, periods, and their effect on attached executions."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ PAUSE, CANCEL = OnHardLimit.PAUSE, OnHardLimit.CANCEL
 
 
 def budget_creation(*, hard: int = 0, soft: int = 0, name: str = NAME, **fields: Any) -> CreateBudgetArgs:
-    """The arguments that create a budget of tokens; any of them can be given."""
+    """Build the command that creates a budget with a ``tokens`` dimension. ``fields`` override defaults."""
     defaults: dict[str, Any] = {
         "budget_id": budget_id_of(NAMESPACE, name),
         "name": name,
@@ -80,14 +80,14 @@ async def new_budget(bed: Bed, **fields: Any) -> BudgetId:
 
 
 async def spend(bed: Bed, budget_id: BudgetId, tokens: int, key: str | None = None) -> Any:
-    """Report tokens outside of any execution."""
+    """Report token usage that belongs to no execution."""
     return await bed.execute(
         ReportUsageAdminArgs(budget_id=budget_id, dimensions=("tokens",), deltas=(tokens,), dedup_key=key)
     )
 
 
 def reporting(budget_id: BudgetId, claim: ClaimedWork, tokens: int, **fields: Any) -> ReportUsageArgs:
-    """The arguments with which the holder of a lease reports tokens."""
+    """Build the command with which a lease holder reports token usage."""
     return ReportUsageArgs(
         budget_id=budget_id,
         execution_id=claim.execution_id,
@@ -99,12 +99,12 @@ def reporting(budget_id: BudgetId, claim: ClaimedWork, tokens: int, **fields: An
 
 
 async def status(bed: Bed, budget_id: BudgetId) -> BudgetStatus:
-    """The budget as operators see it."""
+    """Return a budget's status."""
     return await bed.execute(GetBudgetStatusArgs(budget_id=budget_id))
 
 
 async def tokens_used(bed: Bed, budget_id: BudgetId) -> int:
-    """How many tokens count in the current period."""
+    """Return a budget's token usage in the current period."""
     return (await status(bed, budget_id)).usage.get("tokens", 0)
 
 
@@ -114,8 +114,8 @@ async def attached(bed: Bed, *budget_ids: BudgetId, **fields: Any) -> ExecutionI
 
 
 async def claim_work(bed: Bed, limit: int = 10, **fields: Any) -> tuple[ClaimedWork, ...]:
-    """What a worker gets when it asks for work."""
-    asking = ClaimBatchArgs(
+    """Claim up to ``limit`` executions as the test worker, and return the claims."""
+    command = ClaimBatchArgs(
         lanes=(LANE,),
         worker_id=WORKER,
         worker_instance_id=INSTANCE,
@@ -124,21 +124,21 @@ async def claim_work(bed: Bed, limit: int = 10, **fields: Any) -> tuple[ClaimedW
         limit=limit,
         **fields,
     )
-    return (await bed.execute(asking)).claims
+    return (await bed.execute(command)).claims
 
 
 async def claim_some(bed: Bed, limit: int = 10, **fields: Any) -> list[ExecutionId]:
-    """The ids of what a worker gets when it asks for work."""
+    """Claim up to ``limit`` executions as the test worker, and return their ids."""
     return [claim.execution_id for claim in await claim_work(bed, limit, **fields)]
 
 
 async def sweep_duty(bed: Bed, name: str) -> int:
-    """Do one duty once."""
+    """Run one sweep of the named duty."""
     return await sweep(bed.engine, next(duty for duty in DUTIES if duty.name == name))
 
 
 class BudgetConformance(StoreSuite):
-    """Budgets."""
+    """Conformance tests for budgets."""
 
     # Creating
 
@@ -170,8 +170,8 @@ class BudgetConformance(StoreSuite):
 
     async def test_a_budget_of_another_namespace_does_not_exist(self, bed: Bed) -> None:
         budget_id = await new_budget(bed)
-        asking = GetBudgetStatusArgs(budget_id=budget_id)
-        assert isinstance(await bed.refused(asking, namespace="other"), errors.BudgetNotFound)
+        command = GetBudgetStatusArgs(budget_id=budget_id)
+        assert isinstance(await bed.refused(command, namespace="other"), errors.BudgetNotFound)
 
     @pytest.mark.parametrize(
         "command",
@@ -265,9 +265,9 @@ class BudgetConformance(StoreSuite):
         budget_id = await new_budget(bed, hard=100)
         await spend(bed, budget_id, 40)
         assert isinstance(await spend(bed, budget_id, 61), UsageHardBreach)
-        found = await status(bed, budget_id)
-        assert (found.usage, found.breach_count) == ({"tokens": 40}, 1)
-        assert (found.last_breach_at, found.last_breach_dim) == (bed.clock.now_ms, "tokens")
+        budget = await status(bed, budget_id)
+        assert (budget.usage, budget.breach_count) == ({"tokens": 40}, 1)
+        assert (budget.last_breach_at, budget.last_breach_dim) == (bed.clock.now_ms, "tokens")
 
     async def test_a_dimension_that_is_reported_twice_is_summed_first(self, bed: Bed) -> None:
         budget_id = await new_budget(bed, hard=100)
@@ -313,7 +313,7 @@ class BudgetConformance(StoreSuite):
     async def test_a_repeated_report_of_what_was_spent_is_told_the_breach_until_there_is_headroom(
         self, bed: Bed
     ) -> None:
-        """Who has died before the answer came must not go on spending."""
+        """A worker that crashed before it learnt of the breach must not continue spending."""
         budget_id = await new_budget(bed, hard=100)
         claim = await bed.start()
         spent = reporting(budget_id, claim, 101, already_spent=True, dedup_key="a")
@@ -398,7 +398,7 @@ class BudgetConformance(StoreSuite):
 
     @pytest.mark.parametrize("kind", ["worker", "admin", "system", "release"])
     async def test_a_request_that_is_sent_again_acts_once(self, bed: Bed, kind: str) -> None:
-        """Although others have reported since, so that its answer is not the latest any more."""
+        """This holds even after later reports, when the request's outcome is no longer the latest one."""
         budget_id = await new_budget(bed)
         claim = await bed.start()
         execution_id = claim.execution_id
@@ -415,21 +415,23 @@ class BudgetConformance(StoreSuite):
         assert await tokens_used(bed, budget_id) == (1 if kind == "release" else 111)
 
     async def test_a_budget_has_a_bounded_number_of_dimensions(self, bed: Bed) -> None:
-        """A name that is made anew for each report would make all that follow slower and slower."""
+        """Without a bound, a new dimension name in every report would slow down all later reports."""
         budget_id = await new_budget(bed)
 
-        def some(first: int) -> dict[str, Any]:
+        def dimensions_from(first: int) -> dict[str, Any]:
             names = tuple(f"request-{number}" for number in range(first, first + DIMENSIONS_MAX))
             return {"budget_id": budget_id, "dimensions": names}
 
         ones = (1,) * DIMENSIONS_MAX
-        await bed.execute(ReportUsageAdminArgs(**some(0), deltas=ones))
-        refusal = await bed.refused(ReportUsageAdminArgs(**some(1), deltas=ones))
+        await bed.execute(ReportUsageAdminArgs(**dimensions_from(0), deltas=ones))
+        refusal = await bed.refused(ReportUsageAdminArgs(**dimensions_from(1), deltas=ones))
         assert refusal.details["field"] == "dimensions"
-        refusal = await bed.refused(ChangeBudgetLimitsArgs(**some(0), hard_limits=ones, soft_limits=ones))
+        refusal = await bed.refused(
+            ChangeBudgetLimitsArgs(**dimensions_from(0), hard_limits=ones, soft_limits=ones)
+        )
         assert refusal.details["field"] == "dimensions"
         await bed.execute(ResetBudgetArgs(budget_id=budget_id))
-        await bed.execute(ReportUsageAdminArgs(**some(1), deltas=ones))
+        await bed.execute(ReportUsageAdminArgs(**dimensions_from(1), deltas=ones))
 
     # Releasing and resetting
 
@@ -463,8 +465,8 @@ class BudgetConformance(StoreSuite):
         await spend(bed, budget_id, 5)
         bed.clock.now_ms += 2 * HOUR_MS + 1_234
         await bed.settle()
-        found = await status(bed, budget_id)
-        assert (found.usage, found.next_reset_at) == ({}, created_at + 3 * HOUR_MS)
+        budget = await status(bed, budget_id)
+        assert (budget.usage, budget.next_reset_at) == ({}, created_at + 3 * HOUR_MS)
 
     async def test_a_reset_by_hand_leaves_the_schedule_as_it_is(self, bed: Bed) -> None:
         budget_id = await new_budget(bed, reset_interval_ms=HOUR_MS)
@@ -477,8 +479,8 @@ class BudgetConformance(StoreSuite):
         budget_id = await new_budget(bed, hard=1)
         await spend(bed, budget_id, 2)
         await bed.execute(ResetBudgetArgs(budget_id=budget_id))
-        found = await status(bed, budget_id)
-        assert (found.breach_count, found.last_breach_at, found.last_breach_dim) == (1, None, None)
+        budget = await status(bed, budget_id)
+        assert (budget.breach_count, budget.last_breach_at, budget.last_breach_dim) == (1, None, None)
 
     async def test_the_ledgers_of_past_periods_are_removed(self, bed: Bed) -> None:
         budget_id = await new_budget(bed)
@@ -486,8 +488,8 @@ class BudgetConformance(StoreSuite):
         await bed.engine.execute_many(creations)
         await bed.engine.execute_many(
             [
-                RecordSpendArgs(budget_id=budget_id, execution_id=found.execution_id, deltas={"tokens": 1})
-                for found in creations
+                RecordSpendArgs(budget_id=budget_id, execution_id=creation.execution_id, deltas={"tokens": 1})
+                for creation in creations
             ]
         )
         await bed.execute(ResetBudgetArgs(budget_id=budget_id))
@@ -501,15 +503,15 @@ class BudgetConformance(StoreSuite):
         await spend(bed, budget_id, 7)
         gone = [await bed.start() for _ in range(3)]
         stays = await bed.start()
-        for place, claim in enumerate([*gone, stays]):
+        for exponent, claim in enumerate([*gone, stays]):
             await bed.execute(
                 RecordSpendArgs(
-                    budget_id=budget_id, execution_id=claim.execution_id, deltas={"tokens": 10**place}
+                    budget_id=budget_id, execution_id=claim.execution_id, deltas={"tokens": 10**exponent}
                 )
             )
         for claim in gone:
             await bed.complete(claim)
-        for _ in range(2):  # one for the retention of the executions, one until ledgers are looked at
+        for _ in range(2):  # one day for the executions' retention, one until ledgers are pruned
             await bed.advance(DAY_MS)
         prefix = f"budget_ledger/{budget_identity(budget_id)}/"
         assert len(await bed.store.list_keys(prefix)) == 3
@@ -523,8 +525,8 @@ class BudgetConformance(StoreSuite):
     async def test_counters_that_are_right_are_left_alone(self, bed: Bed) -> None:
         budget_id = await new_budget(bed)
         await spend(bed, budget_id, 5)
-        found = await bed.unchanging(ReconcileBudgetCountersArgs(budget_id=budget_id))
-        assert (found.action, found.usage) == ("consistent", {"tokens": 5})
+        outcome = await bed.unchanging(ReconcileBudgetCountersArgs(budget_id=budget_id))
+        assert (outcome.action, outcome.usage) == ("consistent", {"tokens": 5})
 
     # Admission
 
@@ -628,7 +630,7 @@ class BudgetConformance(StoreSuite):
         budget_id = await new_budget(bed, hard=1)
         execution_id = await attached(bed, budget_id)
         await spend(bed, budget_id, 1)
-        asking = IssueClaimGrantArgs(
+        command = IssueClaimGrantArgs(
             execution_id=execution_id,
             lane_id=LANE,
             worker_id=WORKER,
@@ -637,10 +639,10 @@ class BudgetConformance(StoreSuite):
             grant_ttl_ms=TTL_MS,
         )
         with pytest.raises(errors.BudgetExceeded):
-            await bed.execute(asking)
+            await bed.execute(command)
         assert await bed.situation(execution_id) is Situation.BLOCKED
 
-    # What a breach does
+    # Effects of a breach
 
     async def test_denying_leaves_the_others_alone(self, bed: Bed) -> None:
         budget_id = await new_budget(bed, hard=100)

@@ -1,7 +1,6 @@
-"""Every command that is about one execution, as each kind of caller would send it.
+"""Builders for every single-execution command, as each kind of caller would send it.
 
-The arguments are filled in by the names of the fields, so a new command takes part without a word
-here, unless it has a field that no other has.
+Arguments are filled in by field name, so a new command is covered automatically unless it has a new field.
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from flowfabric.contracts.base import Command
-    from flowfabric.testing.conformance.situations import Place
+    from flowfabric.testing.conformance.situations import Target
     from flowfabric.testing.harness import Bed
 
 CommandType: TypeAlias = "type[Command[Any]]"
@@ -57,7 +56,7 @@ VARIANTS: Final[dict[str, tuple[str, dict[str, Any]]]] = {
     "fail_execution": ("FailExecutionArgs", {"failure_category": "error"}),
     "fail_execution_for_good": ("FailExecutionArgs", {"failure_category": "permanent"}),
 }
-"""Commands that appear under other names than their own, with what distinguishes them."""
+"""Command variants that are tested under their own names, with the field values that distinguish them."""
 
 
 _fields_of: Final = cache(msgspec.structs.fields)
@@ -65,29 +64,29 @@ _fields_of: Final = cache(msgspec.structs.fields)
 
 @cache
 def command_types() -> dict[str, tuple[CommandType, dict[str, Any]]]:
-    """Every command about one execution, by the name under which it is tested."""
-    known = {found.__name__: found for found in (*RULES, *OPERATIONS)}
+    """Return the type and fixed fields of every single-execution command, by its name in the table."""
+    known = {command_type.__name__: command_type for command_type in (*RULES, *OPERATIONS)}
     renamed = {type_name for type_name, _ in VARIANTS.values()}
     named: dict[str, tuple[CommandType, dict[str, Any]]] = {
-        operation_name(found): (found, {})
-        for name, found in known.items()
-        if "execution_id" in found.__struct_fields__ and name not in renamed
+        operation_name(command_type): (command_type, {})
+        for name, command_type in known.items()
+        if "execution_id" in command_type.__struct_fields__ and name not in renamed
     }
     named |= {name: (known[type_name], fields) for name, (type_name, fields) in VARIANTS.items()}
     return {name: named[name] for name in sorted(named) if name not in NOT_ABOUT_ONE}
 
 
 NOT_ABOUT_ONE: Final = frozenset({"reserve_idempotency_key", "tail_events"})
-"""Commands that name an execution and are about something else."""
+"""Commands that have an ``execution_id`` field but do not act on that execution."""
 
 
-def callers_of(command_type: CommandType, place: Place) -> Iterator[str]:
-    """Who may send a command about this place."""
+def callers_of(command_type: CommandType, target: Target) -> Iterator[str]:
+    """Yield the kinds of caller that can send this command for the target."""
     fields = {field.name: field for field in _fields_of(command_type)}
     if "fence" in fields or "lease_epoch" in fields:
-        if place.claim is not None:
+        if target.claim is not None:
             yield HOLDER
-        if place.earlier is not None:
+        if target.earlier is not None:
             yield FORMER_HOLDER
         yield STRANGER
         if not fields.get("fence", fields.get("lease_epoch")).required:  # type: ignore[union-attr]
@@ -102,27 +101,27 @@ def callers_of(command_type: CommandType, place: Place) -> Iterator[str]:
 
 
 async def build(
-    bed: Bed, command_type: CommandType, place: Place, caller: str, fixed: dict[str, Any]
+    bed: Bed, command_type: CommandType, target: Target, caller: str, fixed: dict[str, Any]
 ) -> Command[Any]:
-    """The command as this caller would send it about this place."""
-    record = await bed.execution(place.execution_id)
-    values = {**_values(bed, place, record, caller), **_fence_values(bed, command_type, place, caller)}
-    values |= _OWN_VALUES.get(operation_name(command_type), {}) | fixed
+    """Build the command that ``caller`` would send for the target."""
+    record = await bed.execution(target.execution_id)
+    values = {**_values(bed, target, record, caller), **_fence_values(bed, command_type, target, caller)}
+    values |= _VALUES_BY_OPERATION.get(operation_name(command_type), {}) | fixed
     names = command_type.__struct_fields__
     if "flow_id" in names:
-        values["flow_id"] = await _flow_beside(bed, place)
+        values["flow_id"] = await _flow_in_same_partition(bed, target)
     if "budget_id" in names:
         await bed.execute(_BUDGET)
     if "quota_policy_id" in names:
         await bed.execute(_QUOTA_POLICY)
     fields = _fields_of(command_type)
-    wanted = {field.name for field in fields if field.required} | values.keys() & _GIVEN_ANYWAY
+    wanted = {field.name for field in fields if field.required} | values.keys() & _FILLED_OPTIONAL_FIELDS
     return command_type(**{field.name: values[field.name] for field in fields if field.name in wanted})
 
 
-async def _flow_beside(bed: Bed, place: Place) -> FlowId:
-    """A new flow in the partition of the place's execution."""
-    flow_id = bed.new_flow_id(partition_of(place.execution_id))
+async def _flow_in_same_partition(bed: Bed, target: Target) -> FlowId:
+    """Create a flow in the same partition as the target's execution."""
+    flow_id = bed.new_flow_id(partition_of(target.execution_id))
     await bed.execute(CreateFlowArgs(flow_id=flow_id, flow_kind="dag", namespace=NAMESPACE))
     return flow_id
 
@@ -150,21 +149,21 @@ _QUOTA_POLICY: Final = CreateQuotaPolicyArgs(
     max_concurrent=0,
 )
 
-_GIVEN_ANYWAY: Final = frozenset(
+_FILLED_OPTIONAL_FIELDS: Final = frozenset(
     {*FENCE_PARTS, "execution_id", "fence", "source", "current_attempt_index", "waits"}
 )
-"""Optional fields that a caller fills in all the same."""
+"""Optional fields that the builder fills in as well."""
 
 
 def branch_wait(bed: Bed, name: str) -> BranchWait:
-    """A branch that waits for any signal, under a name of its own."""
+    """Build a branch that waits for any signal on a waitpoint with the given name."""
     waitpoint = FreshWaitpoint(waitpoint_id=bed.new_id(), waitpoint_key=name)
     return BranchWait(
         name=name, ordinal=0, waitpoints=(waitpoint,), resume_condition=Single(waitpoint_key=name)
     )
 
 
-_OWN_VALUES: Final[dict[str, dict[str, Any]]] = {
+_VALUES_BY_OPERATION: Final[dict[str, dict[str, Any]]] = {
     "set_execution_tag": {"value": "text"},
     "record_step": {"value": b"value"},
     "request_approval": {"journal_name": "approval"},
@@ -176,12 +175,12 @@ _OWN_VALUES: Final[dict[str, dict[str, Any]]] = {
 }
 
 
-def _values(bed: Bed, place: Place, record: Execution, caller: str) -> dict[str, Any]:
-    """What the fields of commands are filled with, by name."""
+def _values(bed: Bed, target: Target, record: Execution, caller: str) -> dict[str, Any]:
+    """Return the value to use for each command field, by field name."""
     attempt_index = max(record.attempt_count - 1, 0)
     other = caller == OTHER_WORKER
     return {
-        "execution_id": place.execution_id,
+        "execution_id": target.execution_id,
         "namespace": NAMESPACE,
         "lane_id": LANE,
         "execution_kind": KIND,
@@ -210,9 +209,9 @@ def _values(bed: Bed, place: Place, record: Execution, caller: str) -> dict[str,
         "name": "step",
         "ordinal": 0,
         "frame_type": "text",
-        "waitpoint_id": place.waitpoint_id or bed.new_id(),
+        "waitpoint_id": target.waitpoint_id or bed.new_id(),
         "waitpoint_key": "wpk:other",
-        "waitpoint_token": place.token or WaitpointToken(f"{KID}:{'0' * 64}"),
+        "waitpoint_token": target.token or WaitpointToken(f"{KID}:{'0' * 64}"),
         "signal_id": bed.new_id(),
         "signal_name": "go",
         "signal_category": "",
@@ -224,16 +223,16 @@ def _values(bed: Bed, place: Place, record: Execution, caller: str) -> dict[str,
         "resume_condition": Single(waitpoint_key=KEY),
         "waits": (branch_wait(bed, KEY),),
         "group": 0,
-        "ended_id": place.execution_id,
+        "ended_id": target.execution_id,
         "generation": record.replay_count,
         "size": 1,
-        "children": (bed.creation(execution_id=place.execution_id),),
+        "children": (bed.creation(execution_id=target.execution_id),),
         "reservation_id": "reservation",
         "amounts": {"tokens": 1},
         "spent": {"tokens": 1},
         "dedup_key": "key",
         "step": "step",
-        "fork_id": f"{Partition(index=partition_of(place.execution_id)).key}:{bed.new_id()}",
+        "fork_id": f"{Partition(index=partition_of(target.execution_id)).key}:{bed.new_id()}",
         "budget_id": BUDGET_ID,
         "quota_policy_id": QUOTA_POLICY_ID,
         "dimensions": ("tokens",),
@@ -242,33 +241,33 @@ def _values(bed: Bed, place: Place, record: Execution, caller: str) -> dict[str,
         "blocking_reason": "waiting_for_budget",
         "reason_code": "waiting_for_capable_worker",
         "reason_detail": "because",
-        "partition": Partition(index=partition_of(place.execution_id)),
+        "partition": Partition(index=partition_of(target.execution_id)),
     }
 
 
-def _fence_values(bed: Bed, command_type: CommandType, place: Place, caller: str) -> dict[str, Any]:
-    """The lease that a caller believes to hold; for a claim, the one that it asks for."""
+def _fence_values(bed: Bed, command_type: CommandType, target: Target, caller: str) -> dict[str, Any]:
+    """Return the fence fields that a caller sends: its supposed lease, or new ids for a claim."""
     names = command_type.__struct_fields__
     minted = LeaseFence(
         lease_id=bed.new_id(),
-        lease_epoch=0 if place.claim is None else place.claim.lease_epoch,
+        lease_epoch=0 if target.claim is None else target.claim.lease_epoch,
         attempt_id=bed.new_id(),
     )
     if caller in (WORKER_CALLER, OTHER_WORKER):
         return {"lease_id": minted.lease_id, "attempt_id": minted.attempt_id}
     source = "operator_override" if caller == OPERATOR else "lease_holder"
-    fence = fence_of(place, caller, minted)
+    fence = fence_of(target, caller, minted)
     values: dict[str, Any] = {} if "frame_type" in names else {"source": source}
     if fence is None:
         return values
     return values | {"fence": fence, **{name: getattr(fence, name) for name in FENCE_PARTS}}
 
 
-def fence_of(place: Place, caller: str, made_up: LeaseFence) -> LeaseFence | None:
-    """The fence that a caller sends along."""
+def fence_of(target: Target, caller: str, made_up: LeaseFence) -> LeaseFence | None:
+    """Return the fence that a caller sends, or None if it sends no fence."""
     if caller == HOLDER:
-        return place.held.fence
+        return target.held.fence
     if caller == FORMER_HOLDER:
-        assert place.earlier is not None
-        return place.earlier.fence
+        assert target.earlier is not None
+        return target.earlier.fence
     return made_up if caller == STRANGER else None

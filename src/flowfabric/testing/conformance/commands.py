@@ -1,7 +1,7 @@
-"""Every command in every situation by every caller: the same answers and the same stored records.
+"""Tests that send every command, in every situation and as every caller, and compare the results.
 
-What is expected stands in a table (``expectations.py``). The memory store is the reference: a store
-passes if it gives the answers of the table and holds what the memory store holds afterwards.
+The memory store is the reference. A store passes if its results match the expectations table
+(``expectations.py``) and its stored data afterwards equals the memory store's.
 """
 
 from __future__ import annotations
@@ -35,19 +35,19 @@ _reference: dict[str, tuple[Table, Dump]] = {}
 
 
 async def reference(situation: str) -> tuple[Table, Dump]:
-    """What the memory store answers and holds. Computed once."""
+    """Return the memory store's results and stored data for a situation. They are cached."""
     if situation not in _reference:
         _reference[situation] = await answers_of(MemoryStore(), situation)
     return _reference[situation]
 
 
 class CommandConformance(StoreSuite):
-    """The table of commands, situations and callers."""
+    """Conformance tests against the expectations table."""
 
     @pytest.mark.parametrize("situation", SITUATION_STEPS)
     async def test_every_command_answers_as_the_table_says(self, tmp_path: Path, situation: str) -> None:
-        """Also: refusals and reads commit nothing, and a repeated request changes nothing."""
-        answers, held = await answers_of(self.make_store(tmp_path), situation, self.make_bed)
+        """Also checks that refusals and reads commit nothing, and that a repeated request changes nothing."""
+        answers, stored = await answers_of(self.make_store(tmp_path), situation, self.make_bed)
         wrong = {
             cell: f"{word}, not {expected_word(cell)}"
             for cell, word in answers.items()
@@ -55,26 +55,27 @@ class CommandConformance(StoreSuite):
         }
         assert not wrong
         _, expected = await reference(situation)
-        assert not differences(held, expected)
+        assert not differences(stored, expected)
 
 
 async def check_table_is_current() -> None:
-    """The table says what the commands answer, and nothing about cells that there are not."""
+    """Assert that ``expectations.toml`` equals the table regenerated from the memory store."""
     table: Table = {}
     for situation in SITUATION_STEPS:
-        found, _ = await reference(situation)
-        table |= found
-    assert render(table) == table_text(), "print the table anew and read the difference"
+        cells, _ = await reference(situation)
+        table |= cells
+    assert render(table) == table_text(), "regenerate the table and review the diff"
 
 
 def check_table_is_complete() -> None:
-    """Every situation has a way to it, and every command about one execution has its row."""
+    """Assert that every situation has setup steps, and that the table covers every single-execution rule."""
     assert {situation_named(name) for name in SITUATION_STEPS} == set(Situation)
     names = {name for name, (_, fixed) in command_types().items() if not fixed}
     about_one = {
-        operation_name(found)
-        for found in RULES
-        if "execution_id" in found.__struct_fields__ and operation_name(found) not in NOT_ABOUT_ONE
+        operation_name(command_type)
+        for command_type in RULES
+        if "execution_id" in command_type.__struct_fields__
+        and operation_name(command_type) not in NOT_ABOUT_ONE
     }
     variants = {"expire_execution", "fail_execution"}
     assert about_one - variants <= names

@@ -1,4 +1,4 @@
-"""Declarations on every store: which one a submission by name gets, and which inputs it may have."""
+"""Tests for handler declarations: which version a submission by name gets, and which inputs it accepts."""
 
 from __future__ import annotations
 
@@ -24,25 +24,25 @@ NUMBER, TEXT = '{"type":"integer"}', '{"type":"string"}'
 
 
 def publishing(instance: str = INSTANCE, **fields: Any) -> PublishDeclarationArgs:
-    """The command by which a worker publishes a declaration; any of its fields can be given."""
+    """Build the command that publishes a handler declaration with the given fields."""
     declaration = HandlerDeclaration(**{"kind": KIND, **fields})
     return PublishDeclarationArgs(namespace=NAMESPACE, worker_instance_id=instance, declaration=declaration)
 
 
 def withdrawing(instance: str = INSTANCE) -> WithdrawDeclarationArgs:
-    """The command by which a worker stops serving the kind."""
+    """Build the command with which a worker withdraws its declaration of the test kind."""
     return WithdrawDeclarationArgs(namespace=NAMESPACE, worker_instance_id=instance, kind=KIND)
 
 
 def by_name(bed: Bed, payload: bytes, **fields: Any) -> CreateExecutionArgs:
-    """A submission that leaves everything to the declaration."""
+    """Build a submission that takes all of its options from the handler declaration."""
     return bed.creation(
         input_payload=payload, payload_encoding="json", declared_parts=tuple(DeclaredPart), **fields
     )
 
 
 async def lane_for(bed: Bed, payload: bytes) -> str:
-    """The lane in which a submission by name lands."""
+    """Submit by name, and return the lane that the execution was put in."""
     return (await bed.execution((await bed.execute(by_name(bed, payload))).execution_id)).lane_id
 
 
@@ -76,9 +76,13 @@ class DeclarationConformance(StoreSuite):
         await bed.execute(publishing("new", input_schema=TEXT, lane_id="second"))
         await bed.execute(publishing("restarted", input_schema=NUMBER, lane_id="first"))
         assert [await lane_for(bed, payload) for payload in (b"1", b'"a"')] == ["second", "second"]
-        await bed.execute_many([withdrawing(one) for one in ("old", "restarted", "new")])
-        [left] = (await bed.execute(ListDeclarationsArgs(namespace=NAMESPACE))).declarations
-        assert (left.declaration.lane_id, left.is_served, left.is_current) == ("second", False, True)
+        await bed.execute_many([withdrawing(instance) for instance in ("old", "restarted", "new")])
+        [remaining] = (await bed.execute(ListDeclarationsArgs(namespace=NAMESPACE))).declarations
+        assert (remaining.declaration.lane_id, remaining.is_served, remaining.is_current) == (
+            "second",
+            False,
+            True,
+        )
 
     async def test_a_cached_declaration_is_never_applied_after_a_deployment(self, bed: Bed) -> None:
         await lane_for(bed, b"1")  # the absence of a declaration is cached, too
@@ -100,7 +104,7 @@ class DeclarationConformance(StoreSuite):
         await bed.execute_many([publishing(kind=kind, input_schema=NUMBER) for kind in reversed(kinds)])
         first = await bed.execute(ListDeclarationsArgs(namespace=NAMESPACE, limit=2))
         last = await bed.execute(ListDeclarationsArgs(namespace=NAMESPACE, cursor=first.next_cursor))
-        assert [one.declaration.kind for one in first.declarations + last.declarations] == kinds
+        assert [entry.declaration.kind for entry in first.declarations + last.declarations] == kinds
         assert last.next_cursor is None
         foreign = await bed.execute(ListDeclarationsArgs(namespace=NAMESPACE), namespace="other")
         assert not foreign.declarations

@@ -1,4 +1,4 @@
-"""Feeds on every store: what subscribers get, from where, in which order, and what they are refused."""
+"""Tests for event feeds: delivery, ordering, filters and cursors."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from flowfabric.contracts.suspensions import CreatePendingWaitpointArgs
 from flowfabric.engine.notifications.topics import feed_topic
 from flowfabric.engine.operations.cursors import format_event_cursor
 from flowfabric.testing.conformance.base import StoreSuite
-from flowfabric.testing.conformance.situations import Place, bring, seed_key, signal
+from flowfabric.testing.conformance.situations import Target, bring, seed_key, signal
 from flowfabric.testing.harness import NAMESPACE, TTL_MS, Bed
 
 if TYPE_CHECKING:
@@ -40,25 +40,25 @@ if TYPE_CHECKING:
 
 COMPLETIONS = frozenset({Family.COMPLETION})
 MEDIA, NEWS = {"team.name": "media"}, {"team.name": "news"}
-IN_TIME = 10
-"""Seconds after which a test that should have been woken fails."""
+TIMEOUT_S = 10
+"""The timeout, in seconds, for a subscriber that should have been woken."""
 
 
-async def taken(feed: AsyncIterator[Any], count: int) -> list[Any]:
-    """The next events of a feed, which must come without anybody waiting for long."""
-    async with asyncio.timeout(IN_TIME):
+async def next_events(feed: AsyncIterator[Any], count: int) -> list[Any]:
+    """Return the next ``count`` events of a feed, failing if they do not arrive promptly."""
+    async with asyncio.timeout(TIMEOUT_S):
         return [await anext(feed) for _ in range(count)]
 
 
 async def ids_of(feed: AsyncIterator[Any], count: int) -> list[str]:
-    """The executions of the next events."""
-    return [event.execution_id for event in await taken(feed, count)]
+    """Return the execution ids of a feed's next ``count`` events."""
+    return [event.execution_id for event in await next_events(feed, count)]
 
 
-async def kept(
+async def stored_events(
     bed: Bed, *families: str, after: str = FROM_START, namespace: str | None = None, **fields: Any
 ) -> list[Any]:
-    """The events behind a place that are there already."""
+    """Return the stored events after a cursor, without waiting for new ones."""
     chosen = frozenset(map(Family, families)) or frozenset(Family)
     args = TailEventsArgs(families=chosen, after=after, limit=1_000, **fields)
     return list((await bed.execute(args, namespace=namespace)).events)
@@ -71,8 +71,8 @@ async def ended(bed: Bed, **fields: Any) -> str:
     return claim.execution_id
 
 
-async def pending_place(bed: Bed) -> Place:
-    """An execution with a waitpoint that no suspension uses yet."""
+async def pending_target(bed: Bed) -> Target:
+    """Create a running execution with a pending waitpoint that no suspension uses yet."""
     claim = await bed.start()
     created = await bed.execute(
         CreatePendingWaitpointArgs(
@@ -86,7 +86,7 @@ async def pending_place(bed: Bed) -> Place:
             expires_in_ms=60_000,
         )
     )
-    return Place(
+    return Target(
         execution_id=claim.execution_id,
         waitpoint_id=created.waitpoint_id,
         token=created.waitpoint_token,
@@ -94,27 +94,30 @@ async def pending_place(bed: Bed) -> Place:
 
 
 def tail(after: str = FROM_START, **fields: Any) -> Command[EventsPage]:
-    """The arguments that read completions."""
+    """Build the command that reads completion events after a cursor."""
     return TailEventsArgs(**{"families": COMPLETIONS, "after": after, **fields})
 
 
 class FeedConformance(StoreSuite):
-    """Feeds."""
+    """Conformance tests for event feeds."""
 
     @pytest.mark.scenario("SUB-001")
     async def test_two_subscribers_both_get_every_end_and_leaving_leaves_nothing_behind(
         self, bed: Bed
     ) -> None:
         tasks = asyncio.all_tasks()
-        async with bed.engine.subscribe_completion() as one, bed.engine.subscribe_completion() as other:
+        async with (
+            bed.engine.subscribe_completion() as first_feed,
+            bed.engine.subscribe_completion() as second_feed,
+        ):
             first = await ended(bed)
-            for feed in (one, other):
-                [event] = await taken(feed, 1)
+            for feed in (first_feed, second_feed):
+                [event] = await next_events(feed, 1)
                 assert (event.execution_id, event.outcome) == (first, TerminalOutcome.SUCCESS)
         second = await ended(bed)
-        await bed.store.last_event()  # what a store still carries to its log is there by then
+        await bed.store.last_event()  # waits for events that the store is still relaying to its log
         assert asyncio.all_tasks() <= tasks
-        async with bed.engine.subscribe_completion(after=one.cursor) as again:
+        async with bed.engine.subscribe_completion(after=first_feed.cursor) as again:
             assert await ids_of(again, 1) == [second]
 
     async def test_a_subscriber_is_woken_by_what_it_waits_for(self, bed: Bed) -> None:
@@ -122,13 +125,13 @@ class FeedConformance(StoreSuite):
             waiting = asyncio.ensure_future(anext(feed))
             await asyncio.sleep(0)
             execution_id = await ended(bed)
-            async with asyncio.timeout(IN_TIME):
+            async with asyncio.timeout(TIMEOUT_S):
                 assert (await waiting).execution_id == execution_id
 
     async def test_every_way_to_end_has_its_word(self, bed: Bed) -> None:
         for situation in ("completed", "failed", "cancelled", "expired", "skipped"):
             await bring(bed, situation, 1)
-        outcomes = {event.outcome for event in await kept(bed, "completion")}
+        outcomes = {event.outcome for event in await stored_events(bed, "completion")}
         assert outcomes == set(TerminalOutcome) - {TerminalOutcome.NONE}
 
     @pytest.mark.scenario("SUB-002")
@@ -140,16 +143,16 @@ class FeedConformance(StoreSuite):
         await bed.execute(foreign, namespace="other")
         await bed.execute(bed.claiming(foreign.execution_id), namespace="other")
         for family in ("completion", "lease", "tag"):
-            found = await kept(bed, family, tag=("team.name", "media"))
-            assert {event.execution_id for event in found} == {ours}
-        found = await kept(bed, namespace="other")
-        assert {event.execution_id for event in found} == {foreign.execution_id}
+            events = await stored_events(bed, family, tag=("team.name", "media"))
+            assert {event.execution_id for event in events} == {ours}
+        events = await stored_events(bed, namespace="other")
+        assert {event.execution_id for event in events} == {foreign.execution_id}
 
     async def test_one_execution_can_be_followed(self, bed: Bed) -> None:
         await ended(bed)
         followed = await ended(bed)
-        found = await kept(bed, execution_id=followed)
-        assert {event.execution_id for event in found} == {followed}
+        events = await stored_events(bed, execution_id=followed)
+        assert {event.execution_id for event in events} == {followed}
 
     @pytest.mark.scenario("SUB-003")
     async def test_a_burst_after_one_wake_up_comes_whole_and_in_order(self, bed: Bed) -> None:
@@ -162,17 +165,17 @@ class FeedConformance(StoreSuite):
     async def test_a_cursor_goes_on_behind_its_event_and_none_begins_now(self, bed: Bed) -> None:
         await ended(bed)
         async with bed.engine.subscribe_completion() as feed:
-            made = [await ended(bed) for _ in range(3)]
-            _, second, _ = await taken(feed, 3)
+            ids = [await ended(bed) for _ in range(3)]
+            _, second, _ = await next_events(feed, 3)
         resumed = bed.engine.subscribe_completion(after=second.cursor)
-        assert await ids_of(resumed, 1) == made[2:]
+        assert await ids_of(resumed, 1) == ids[2:]
 
     @pytest.mark.scenario("SUB-005")
     async def test_a_slow_subscriber_misses_nothing(self, bed: Bed) -> None:
         async with bed.engine.subscribe_completion() as feed:
-            made = [await ended(bed) for _ in range(130)]
-            events = await taken(feed, len(made))
-        assert [event.execution_id for event in events] == made
+            ids = [await ended(bed) for _ in range(130)]
+            events = await next_events(feed, len(ids))
+        assert [event.execution_id for event in events] == ids
         cursors = [event.cursor for event in events]
         assert sorted(set(cursors)) == cursors
 
@@ -183,7 +186,7 @@ class FeedConformance(StoreSuite):
             await bed.execute(RevokeLeaseArgs(execution_id=claim.execution_id, reason="moved"))
             again = await bed.claim(claim.execution_id, worker_instance_id="worker-2")
             await bed.complete(again)
-            events = await taken(feed, 5)
+            events = await next_events(feed, 5)
         assert [(event.change, event.lease_epoch, event.worker_instance_id) for event in events] == [
             (LeaseChange.ACQUIRED, 1, "worker-1"),
             (LeaseChange.RENEWED, 1, "worker-1"),
@@ -198,11 +201,11 @@ class FeedConformance(StoreSuite):
     async def test_signals_say_what_they_did_and_a_repeated_one_did_nothing(self, bed: Bed) -> None:
         await seed_key(bed)
         [waiting] = await bring(bed, "suspended", 1)
-        for place in (await pending_place(bed), waiting):
-            sent = signal(bed, place)
+        for target in (await pending_target(bed), waiting):
+            sent = signal(bed, target)
             await bed.execute(sent)
             await bed.unchanging(sent)
-        events = await kept(bed, "signal")
+        events = await stored_events(bed, "signal")
         assert [(type(event), event.effect) for event in events] == [
             (SignalEvent, SignalResult.BUFFERED),
             (SignalEvent, SignalResult.SATISFIED),
@@ -212,7 +215,7 @@ class FeedConformance(StoreSuite):
         async with bed.engine.subscribe_instance_tags() as feed:
             execution_id = await bed.create(tags=MEDIA)
             await bed.execute(SetExecutionTagArgs(execution_id=execution_id, key="a.b", value="c"))
-            first, second = await taken(feed, 2)
+            first, second = await next_events(feed, 2)
         assert isinstance(first, TagEvent)
         assert (first.change, first.changed) == (TagChange.ATTACHED, MEDIA)
         assert (second.changed, second.tags) == ({"a.b": "c"}, {**MEDIA, "a.b": "c"})
@@ -232,7 +235,7 @@ class FeedConformance(StoreSuite):
 
     @pytest.mark.scenario("SUB-010")
     async def test_a_subscriber_is_not_woken_for_others(self, bed: Bed) -> None:
-        """Neither those of another namespace nor those of another family cost it a look."""
+        """Events of another namespace or another family do not wake the subscriber."""
         with bed.engine.notifier.subscribe(feed_topic(Family.COMPLETION, NAMESPACE)) as ours:
             await bed.execute(bed.creation(namespace="other"), namespace="other")
             claim = await bed.start()
@@ -246,14 +249,14 @@ class FeedConformance(StoreSuite):
             assert await ids_of(punctual, 1) == [first]
             await bed.store.trim_events(await bed.store.last_event())
             with pytest.raises(errors.EventsTrimmed):
-                await taken(late, 1)
+                await next_events(late, 1)
             second = await ended(bed)
             assert await ids_of(punctual, 1) == [second]
         oldest = bed.engine.subscribe_completion(after=FROM_START)
         assert await ids_of(oldest, 1) == [second]
 
     async def test_a_quiet_feed_does_not_fall_behind(self, bed: Bed) -> None:
-        """Its cursor moves on with the log, so that trimming what is not in the feed does no harm."""
+        """An idle feed's cursor advances with the log, so trimming unrelated events cannot invalidate it."""
         page = await bed.execute(tail())
         await bed.create()
         moved = await bed.execute(tail(page.next_cursor))
@@ -263,17 +266,17 @@ class FeedConformance(StoreSuite):
 
     async def test_the_history_of_an_execution_comes_in_pages(self, bed: Bed) -> None:
         execution_id = await ended(bed, tags=MEDIA)
-        whole = await bed.execute(ListEventsArgs(execution_id=execution_id))
-        assert (whole.next_cursor, whole.trimmed) == (None, False)
-        found: list[Any] = []
+        history = await bed.execute(ListEventsArgs(execution_id=execution_id))
+        assert (history.next_cursor, history.trimmed) == (None, False)
+        events: list[Any] = []
         cursor: str | None = None
-        for _ in whole.events:
+        for _ in history.events:
             page = await bed.execute(ListEventsArgs(execution_id=execution_id, limit=1, cursor=cursor))
-            found += page.events
+            events += page.events
             cursor = page.next_cursor
         assert cursor is None
-        assert tuple(found) == whole.events
-        assert isinstance(found[-1], CompletionEvent)
+        assert tuple(events) == history.events
+        assert isinstance(events[-1], CompletionEvent)
 
     async def test_a_history_says_that_its_beginning_is_gone(self, bed: Bed) -> None:
         claim = await bed.start()

@@ -1,12 +1,12 @@
-"""What every command answers in every situation to every caller, as a table.
+"""The expectations table: the expected result of every command, in every situation, for every caller.
 
-The table is data, in ``expectations.toml`` beside this module: a section per command, a line per
-situation that differs from the section's first line. A single word is the answer to everyone;
-otherwise each caller that differs has a word. A word is the outcome's name, with what it says in
-parentheses, or the code of the error.
+The table is stored in ``expectations.toml``. It has one section per command, with an ``otherwise`` line and a
+line for each situation that differs from it. A line holds either one result for all callers, or a result for
+each caller that differs. A result is the outcome's class name, with a detail in parentheses, or an error
+code.
 
-``python -m flowfabric.testing.conformance`` prints the table as the memory store
-answers. Its output replaces the file only after someone has read the difference.
+``python -m flowfabric.testing.conformance`` regenerates the table from the memory store. Review the diff
+before replacing the file with that output.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, Final
 from flowfabric import errors
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing.conformance.callers import build, callers_of, command_types
-from flowfabric.testing.conformance.situations import SITUATION_STEPS, Place, bring, seed_key
+from flowfabric.testing.conformance.situations import SITUATION_STEPS, Target, bring, seed_key
 from flowfabric.testing.harness import Bed
 from flowfabric.testing.stores import RecordingStore
 
@@ -33,13 +33,13 @@ if TYPE_CHECKING:
     from flowfabric.testing.dump import Dump
 
 Cell = tuple[str, str, str]
-"""Command, situation, caller."""
+"""A key of the expectations table: the names of a command, a situation and a caller."""
 Table = dict[Cell, str]
 
 OTHERWISE: Final = "otherwise"
 
 READS: Final = ("read_", "get_", "list_", "describe_", "explain_", "resolve_execution_", "observe_", "tail_")
-"""How the names of commands begin that never change anything."""
+"""The name prefixes of read-only commands."""
 
 _DETAILS: Final = (
     "code",
@@ -51,7 +51,7 @@ _DETAILS: Final = (
     "resumed",
     "status",
 )
-"""The fields of outcomes that say what happened; the first that an outcome has is shown."""
+"""The outcome fields that can supply the detail in parentheses. The first field present is used."""
 
 
 @cache
@@ -60,12 +60,12 @@ def _rows() -> dict[str, dict[str, dict[str, str] | str]]:
 
 
 def table_text() -> str:
-    """The file that is kept with the package."""
+    """Return the contents of the packaged ``expectations.toml``."""
     return (files("flowfabric.testing.conformance") / "expectations.toml").read_text("utf-8")
 
 
 def expected_word(cell: Cell) -> str | None:
-    """What the table says about one cell; None if it says nothing."""
+    """Return the expected result for a cell, or None if the table has no entry for it."""
     command, situation, caller = cell
     rows = _rows().get(command, {})
     for row in (rows.get(situation), rows.get(OTHERWISE)):
@@ -76,9 +76,11 @@ def expected_word(cell: Cell) -> str | None:
 
 
 def render(table: Table) -> str:
-    """The table as TOML. What is most common for a caller is said once, under ``otherwise``."""
-    lines = ["# What each command answers: the outcome, or the code of the refusal.", ""]
-    sections: dict[str, dict[str, dict[str, str]]] = defaultdict(lambda: {one: {} for one in SITUATION_STEPS})
+    """Render the table as TOML. Each caller's most common result is written once, under ``otherwise``."""
+    lines = ["# The expected result of each command: the outcome, or the error code of the refusal.", ""]
+    sections: dict[str, dict[str, dict[str, str]]] = defaultdict(
+        lambda: {name: {} for name in SITUATION_STEPS}
+    )
     for (command, situation, caller), word in table.items():
         sections[command][situation][caller] = word
     for command in sorted(sections):
@@ -110,24 +112,25 @@ def _line(situation: str, words: dict[str, str], callers: list[str]) -> str:
 async def answers_of(
     store: ClockedStore, situation: str, make_bed: Callable[[ClockedStore], Bed] = Bed
 ) -> tuple[Table, Dump]:
-    """Send every command as every caller in one situation, each to an execution of its own.
+    """Send every command as every caller in one situation, each to its own execution.
 
-    Makes sure on the way that a refusal and a read commit nothing, and that a repeated request
-    gets the same answer and commits nothing.
+    Also asserts that refusals and reads commit nothing, and that a repeated request returns the same outcome
+    and
+    commits nothing.
     """
     recording = RecordingStore(store)
     async with make_bed(recording) as bed:
         await seed_key(bed)
         cells = _cells(situation, *await bring(bed, situation, 1))
-        places = await bring(bed, situation, len(cells))
+        targets = await bring(bed, situation, len(cells))
         table: Table = {}
-        for cell, place in zip(cells, places, strict=True):
-            table[cell] = await _answer(bed, recording, cell, place)
+        for cell, target in zip(cells, targets, strict=True):
+            table[cell] = await _answer(bed, recording, cell, target)
         await bed.check()
         return table, await bed.dump()
 
 
-def _cells(situation: str, sample: Place) -> list[Cell]:
+def _cells(situation: str, sample: Target) -> list[Cell]:
     return [
         (name, situation, caller)
         for name, (command_type, _) in command_types().items()
@@ -135,10 +138,10 @@ def _cells(situation: str, sample: Place) -> list[Cell]:
     ]
 
 
-async def _answer(bed: Bed, store: RecordingStore, cell: Cell, place: Place) -> str:
+async def _answer(bed: Bed, store: RecordingStore, cell: Cell, target: Target) -> str:
     name, _, caller = cell
     command_type, fixed = command_types()[name]
-    command = await build(bed, command_type, place, caller, fixed)
+    command = await build(bed, command_type, target, caller, fixed)
     request_id = "/".join(cell)
     commits = len(store.commits)
     try:
@@ -161,7 +164,7 @@ async def _repeat(
 
 
 def word_of(answer: Any) -> str:
-    """An answer in one word."""
+    """Return an outcome's short form as used in the table, such as ``Name(detail)``."""
     if answer is None:
         return "none"
     if isinstance(answer, StrEnum):
@@ -172,9 +175,9 @@ def word_of(answer: Any) -> str:
 
 
 async def table_of_memory() -> Table:
-    """The whole table, as the memory store answers."""
+    """Compute the whole expectations table from the memory store."""
     table: Table = {}
     for situation in SITUATION_STEPS:
-        found, _ = await answers_of(MemoryStore(), situation)
-        table |= found
+        cells, _ = await answers_of(MemoryStore(), situation)
+        table |= cells
     return table

@@ -1,4 +1,4 @@
-"""A stale fence is refused and nothing changed: every fenced command, every part of the fence."""
+"""Fencing tests: every fenced command rejects a fence with any wrong part, and changes nothing."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ FENCED: Final = tuple(
     for name, (command_type, _) in command_types().items()
     if {"fence", "lease_epoch"} & set(command_type.__struct_fields__) and name != "report_stop"
 )
-"""A stop is reported under a lease that is over, so its fence only names that lease."""
+"""The fenced commands. ``report_stop`` is excluded: its fence only identifies a lease that has ended."""
 STALE: Final = (errors.StaleLease, errors.StaleOwnerCannotAppend)
 
 WRONG_PARTS: Final = ("older_epoch", "newer_epoch", "other_lease", "other_attempt")
 
 
 def with_wrong_part(bed: Bed, command: Command[Any], part: str) -> Command[Any]:
-    """The command of the holder, with one part of its fence changed."""
+    """Return the lease holder's command with one part of its fence made wrong."""
     source: Any = getattr(command, "fence", None) or command
     values: dict[str, dict[str, Any]] = {
         "older_epoch": {"lease_epoch": source.lease_epoch - 1},
@@ -43,14 +43,14 @@ def with_wrong_part(bed: Bed, command: Command[Any], part: str) -> Command[Any]:
 
 
 class FenceConformance(StoreSuite):
-    """Every fenced command, with each part of the fence wrong on its own."""
+    """Conformance tests for every fenced command, with stale fences and expired leases."""
 
     @pytest.mark.parametrize("name", FENCED)
     async def test_a_fence_with_one_wrong_part_is_refused(self, bed: Bed, name: str) -> None:
         command_type, fixed = command_types()[name]
         await seed_key(bed)
-        [place] = await bring(bed, "running", 1)
-        command = await build(bed, command_type, place, HOLDER, fixed)
+        [target] = await bring(bed, "running", 1)
+        command = await build(bed, command_type, target, HOLDER, fixed)
         async with bed.nothing_changed():
             for part in WRONG_PARTS:
                 with pytest.raises(STALE):
@@ -59,7 +59,7 @@ class FenceConformance(StoreSuite):
                 if field.name in FENCE_PARTS and not field.required:
                     with pytest.raises(errors.PartialFenceTriple):
                         await bed.execute(msgspec.structs.replace(command, **{field.name: None}))
-        assert await bed.execute(command) is not None  # the holder itself is let in
+        assert await bed.execute(command) is not None  # the real holder is accepted
 
     @pytest.mark.parametrize("name", FENCED)
     async def test_a_lease_that_has_run_out_counts_until_somebody_else_has_one(
@@ -67,8 +67,8 @@ class FenceConformance(StoreSuite):
     ) -> None:
         command_type, fixed = command_types()[name]
         await seed_key(bed)
-        places = await bring(bed, "lease_expired", 2)
-        late, too_late = [await build(bed, command_type, place, HOLDER, fixed) for place in places]
+        targets = await bring(bed, "lease_expired", 2)
+        late, too_late = [await build(bed, command_type, target, HOLDER, fixed) for target in targets]
         assert await bed.execute(late) is not None
-        await bed.claim(places[1].execution_id)
+        await bed.claim(targets[1].execution_id)
         assert isinstance(await bed.refused(too_late), STALE)

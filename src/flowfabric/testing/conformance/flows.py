@@ -1,4 +1,4 @@
-"""Flows on every store: members, edges, joins, skipping, cancelling, by the scenarios' numbers."""
+"""Tests for flows: members, edges, joins, skipping, replay and cancellation."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ from flowfabric.core.events import Family
 from flowfabric.core.records import EdgeGroup, Message
 from flowfabric.core.rules.flows.joins import STAGED_GRACE_MS
 from flowfabric.testing.conformance.base import StoreSuite
-from flowfabric.testing.conformance.situations import Place, seed_key, suspension
+from flowfabric.testing.conformance.situations import Target, seed_key, suspension
 from flowfabric.testing.harness import NAMESPACE, Bed
 
 if TYPE_CHECKING:
@@ -79,12 +79,12 @@ if TYPE_CHECKING:
 COMPLETED, SKIPPED = PublicState.COMPLETED, PublicState.SKIPPED
 WAITING, WAITING_CHILDREN = PublicState.WAITING, PublicState.WAITING_CHILDREN
 LET_RUN = OnSatisfied.LET_RUN
-MEMBERS_OWED = {"due_message", "due_member_cancel"}
-"""The indexes of the cancellations that a flow has yet to deliver to its members."""
+PENDING_CANCEL_INDEXES = {"due_message", "due_member_cancel"}
+"""The indexes that hold a flow's undelivered member cancellations."""
 
 
 class Graph:
-    """One flow under test, with members by name."""
+    """A flow under test, whose members are addressed by one-letter names."""
 
     def __init__(self, bed: Bed) -> None:
         self.bed = bed
@@ -93,7 +93,7 @@ class Graph:
         self.edges: dict[str, EdgeId] = {}
 
     async def open(self, names: str) -> Graph:
-        """Create the flow with members of these names, one letter each."""
+        """Create the flow, with one member for each letter in ``names``."""
         await self.bed.execute(self.creation())
         for name in names:
             self.ids[name] = await self.bed.create()
@@ -110,7 +110,7 @@ class Graph:
         return AddExecutionToFlowArgs(flow_id=self.flow_id, execution_id=self.ids[name])
 
     def staging(self, pair: str, **fields: Any) -> StageDependencyEdgeArgs:
-        """The arguments that stage the edge between two members, such as ``ab``."""
+        """Build the command that stages an edge. ``ab`` denotes the edge from member a to member b."""
         defaults: dict[str, Any] = {
             "flow_id": self.flow_id,
             "edge_id": self.edges.setdefault(pair, self.bed.new_id()),
@@ -144,7 +144,7 @@ class Graph:
         seal: bool = True,
         passing: bool = False,
     ) -> AddEdgesArgs:
-        """The arguments that add edges such as ``ab bc`` at once."""
+        """Build the command that adds several edges at once, written as in ``ab bc``."""
         return AddEdgesArgs(
             flow_id=self.flow_id,
             edges=tuple(
@@ -164,13 +164,15 @@ class Graph:
         )
 
     def submission(self, pairs: str, **fields: Any) -> SubmitFlowArgs:
-        """The arguments that submit the whole flow, with the members that these edges name."""
+        """Build the command that submits a whole flow, with these edges and the members they name."""
         self.ids = {name: self.bed.new_execution_id() for name in sorted(set(pairs.replace(" ", "")))}
         return SubmitFlowArgs(
             flow_id=self.flow_id,
             flow_kind="dag",
             namespace=NAMESPACE,
-            executions=tuple(self.bed.creation(execution_id=one, **fields) for one in self.ids.values()),
+            executions=tuple(
+                self.bed.creation(execution_id=member_id, **fields) for member_id in self.ids.values()
+            ),
             edges=self.adding_edges(pairs).edges,
         )
 
@@ -180,9 +182,9 @@ class Graph:
         return await self.bed.execute(self.adding_edges(pairs, policies, **options))
 
     async def snapshot(self) -> FlowSnapshot:
-        found = await self.bed.execute(DescribeFlowArgs(flow_id=self.flow_id))
-        assert found is not None
-        return found
+        snapshot = await self.bed.execute(DescribeFlowArgs(flow_id=self.flow_id))
+        assert snapshot is not None
+        return snapshot
 
     async def flow_state(self) -> str:
         return (await self.snapshot()).public_flow_state
@@ -192,7 +194,7 @@ class Graph:
         return next(group for group in groups if group.downstream_execution_id == self.ids[name])
 
     async def states(self) -> dict[str, PublicState]:
-        return {name: await self.bed.state(found) for name, found in self.ids.items()}
+        return {name: await self.bed.state(member_id) for name, member_id in self.ids.items()}
 
     async def run(self, *names: str, result: bytes | None = None) -> None:
         for name in names:
@@ -215,17 +217,17 @@ class Graph:
 
 
 def type_name(value: object) -> str:
-    """The name of a value's class, for the ids of tests."""
+    """Return the name of a value's class, for use as a pytest parameter id."""
     return type(value).__name__
 
 
 async def graph(bed: Bed, names: str = "") -> Graph:
-    """An open flow with members of these names, one letter each."""
+    """Create an unsealed flow, with one member for each letter in ``names``."""
     return await Graph(bed).open(names)
 
 
 class MemberScenarios(StoreSuite):
-    """Flows and their members."""
+    """Tests for creating flows and adding members."""
 
     @pytest.mark.scenario("FLOW-008")
     async def test_members_raise_count_and_revision(self, bed: Bed) -> None:
@@ -275,37 +277,37 @@ class MemberScenarios(StoreSuite):
         flow = await graph(bed, "abcde")
         await flow.connect("ae be")
         await flow.run("a")
-        found: list[FlowMemberInfo] = []
+        members: list[FlowMemberInfo] = []
         cursor = None
         for _ in range(3):
             page = await bed.execute(ListFlowMembersArgs(flow_id=flow.flow_id, cursor=cursor, limit=2))
             assert page is not None
-            found += page.members
+            members += page.members
             cursor = page.next_cursor
         assert cursor is None
-        assert [member.execution_id for member in found] == list(flow.ids.values())
-        assert [member.position for member in found] == list(range(5))
-        assert found[0].public_state is COMPLETED
-        assert [member.join is None for member in found] == [True, True, True, True, False]
-        assert found[4].join == await flow.group("e")
+        assert [member.execution_id for member in members] == list(flow.ids.values())
+        assert [member.position for member in members] == list(range(5))
+        assert members[0].public_state is COMPLETED
+        assert [member.join is None for member in members] == [True, True, True, True, False]
+        assert members[4].join == await flow.group("e")
 
     async def test_an_unknown_flow_has_no_members_and_an_empty_one_an_empty_page(self, bed: Bed) -> None:
         assert await bed.execute(ListFlowMembersArgs(flow_id=bed.new_id())) is None
         flow = await graph(bed)
-        ask = ListFlowMembersArgs(flow_id=flow.flow_id)
-        page = await bed.execute(ask)
+        command = ListFlowMembersArgs(flow_id=flow.flow_id)
+        page = await bed.execute(command)
         assert page is not None
         assert (page.members, page.next_cursor) == ((), None)
-        assert await bed.execute(ask, namespace="other") is None
+        assert await bed.execute(command, namespace="other") is None
 
     @pytest.mark.scenario("LIST-004")
     async def test_flows_are_listed_by_partition_in_pages(self, bed: Bed) -> None:
         flows = sorted([(await graph(bed)).flow_id for _ in range(3)])
         first = await bed.execute(ListFlowsArgs(partition=7, limit=2))
-        assert [found.flow_id for found in first.flows] == flows[:2]
-        assert {found.status for found in first.flows} == {FlowStatus.ACTIVE}
+        assert [summary.flow_id for summary in first.flows] == flows[:2]
+        assert {summary.status for summary in first.flows} == {FlowStatus.ACTIVE}
         rest = await bed.execute(ListFlowsArgs(partition=7, cursor=first.next_cursor, limit=2))
-        assert ([found.flow_id for found in rest.flows], rest.next_cursor) == (flows[2:], None)
+        assert ([summary.flow_id for summary in rest.flows], rest.next_cursor) == (flows[2:], None)
         assert not (await bed.execute(ListFlowsArgs(partition=8))).flows
 
     @pytest.mark.scenario("TAG-003")
@@ -402,7 +404,7 @@ class MemberScenarios(StoreSuite):
 
 
 class EdgeScenarios(StoreSuite):
-    """Building a graph."""
+    """Tests for adding edges and join policies to a flow."""
 
     @pytest.mark.scenario("FLOW-016")
     async def test_edges_are_staged_at_a_known_revision_and_applied(self, bed: Bed) -> None:
@@ -450,7 +452,7 @@ class EdgeScenarios(StoreSuite):
     async def test_a_flow_may_be_joined_when_quick_workers_are_done_with_it(
         self, bed: Bed, policy: EdgeDependencyPolicy
     ) -> None:
-        """Nothing is left to wait for, whether the upstreams have succeeded or not."""
+        """A member that has already ended stays ended, whether or not its late upstreams succeeded."""
         flow = await graph(bed, "abcd")
         await flow.run("a", "b", "d")
         await flow.fail("c")
@@ -539,7 +541,7 @@ class EdgeScenarios(StoreSuite):
 
 
 class SubmitScenarios(StoreSuite):
-    """Whole flows in one step."""
+    """Tests for submitting a whole flow with one command."""
 
     async def test_no_member_can_be_claimed_before_its_edges_are_there(self, bed: Bed) -> None:
         flow = Graph(bed)
@@ -587,7 +589,7 @@ class SubmitScenarios(StoreSuite):
 
 
 class JoinScenarios(StoreSuite):
-    """What the end of a member does to those that depend on it."""
+    """Tests for how the end of a member affects its downstream members."""
 
     @pytest.mark.scenario("FLOW-001")
     async def test_a_chain_runs_in_order(self, bed: Bed) -> None:
@@ -595,7 +597,7 @@ class JoinScenarios(StoreSuite):
         await flow.connect("ab bc")
         for name in "abc":
             states = await flow.states()
-            later = [found for other, found in states.items() if other > name]
+            later = [state for other, state in states.items() if other > name]
             assert (states[name], set(later) - {WAITING_CHILDREN}) == (WAITING, set())
             await flow.run(name)
         assert set((await flow.states()).values()) == {COMPLETED}
@@ -749,8 +751,8 @@ class JoinScenarios(StoreSuite):
         await seed_key(bed)
         flow = await graph(bed, "abc")
         claims = {name: await bed.claim(flow.ids[name]) for name in "bc"}
-        place = Place(execution_id=flow.ids["c"], claim=claims["c"])
-        await bed.execute(suspension(bed, place))
+        target = Target(execution_id=flow.ids["c"], claim=claims["c"])
+        await bed.execute(suspension(bed, target))
         await flow.connect("ab ac")
         await flow.fail("a")
         assert [await bed.state(flow.ids[name]) for name in "bc"] == [SKIPPED, SKIPPED]
@@ -792,7 +794,7 @@ class JoinScenarios(StoreSuite):
         flow = await graph(bed, "ab")
         await flow.connect("ab")
         claim = await bed.claim(flow.ids["a"])
-        bed.forget()  # a store that knows what is behind a member carries its end on by itself
+        bed.forget()  # otherwise a store that has the member's edges cached propagates its end by itself
         with bed.nothing_delivered():
             await bed.complete(claim)
         assert await bed.state(flow.ids["b"]) is WAITING_CHILDREN
@@ -837,7 +839,7 @@ class JoinScenarios(StoreSuite):
 
 
 class ReplayScenarios(StoreSuite):
-    """Members that run again."""
+    """Tests for replaying flow members."""
 
     async def test_a_skipped_member_needs_its_upstream_replayed_first(self, bed: Bed) -> None:
         flow = await graph(bed, "ab")
@@ -888,7 +890,7 @@ class ReplayScenarios(StoreSuite):
 
 
 class FlowCancelScenarios(StoreSuite):
-    """Cancelling a flow."""
+    """Tests for cancelling a flow."""
 
     @pytest.mark.scenario("FLOW-011")
     async def test_an_empty_flow_is_cancelled_and_takes_no_member(self, bed: Bed) -> None:
@@ -928,14 +930,14 @@ class FlowCancelScenarios(StoreSuite):
         flow = await graph(bed, "ab")
         with bed.nothing_delivered():
             await bed.execute(flow.cancelling())
-        held = await bed.dump()
-        assert [row[0] for row in held["rows"] if row[0] in MEMBERS_OWED] == ["due_message"]
+        stored = await bed.dump()
+        assert [row[0] for row in stored["rows"] if row[0] in PENDING_CANCEL_INDEXES] == ["due_message"]
         refusal = await bed.refused(bed.claiming(flow.ids["a"]))
         assert isinstance(refusal, errors.ExecutionNotEligible)
         await bed.settle()
         assert set((await flow.states()).values()) == {PublicState.CANCELLED}
-        held = await bed.dump()
-        assert not [row for row in held["rows"] if row[0] in MEMBERS_OWED]
+        stored = await bed.dump()
+        assert not [row for row in stored["rows"] if row[0] in PENDING_CANCEL_INDEXES]
 
     async def test_cancelling_again_tells_what_is_stored(self, bed: Bed) -> None:
         flow = await graph(bed, "a")
@@ -973,12 +975,12 @@ class FlowCancelScenarios(StoreSuite):
         flow = await graph(bed, "abc")
         await flow.connect("ab bc")
         await flow.run("a", "b", "c")
-        held = await bed.dump()
-        assert not [key for key in held["records"] if key.startswith(f"{Message.KIND}/")]
+        stored = await bed.dump()
+        assert not [key for key in stored["records"] if key.startswith(f"{Message.KIND}/")]
 
 
 def join_of(needed: int, of: int) -> EdgeDependencyPolicy:
-    """The policy of a join for which so many of its upstreams have to succeed."""
+    """Return the join policy that requires ``needed`` successes out of ``of`` upstreams."""
     if needed == of:
         return AllOfEdges()
     if needed == 1:
@@ -989,10 +991,10 @@ def join_of(needed: int, of: int) -> EdgeDependencyPolicy:
 def ends_by_joins(
     upstreams: dict[str, list[str]], needed: dict[str, int], failing: set[str]
 ) -> dict[str, PublicState]:
-    """How the members end, worked out from the meaning of joins alone."""
+    """Compute each member's expected final state from the definition of joins, without the engine."""
     ends: dict[str, PublicState] = {}
-    for name, found in upstreams.items():
-        if sum(ends[one] is COMPLETED for one in found) < needed.get(name, 0):
+    for name, parents in upstreams.items():
+        if sum(ends[parent] is COMPLETED for parent in parents) < needed.get(name, 0):
             ends[name] = SKIPPED
         else:
             ends[name] = PublicState.FAILED if name in failing else COMPLETED
@@ -1000,25 +1002,25 @@ def ends_by_joins(
 
 
 class GraphScenarios(StoreSuite):
-    """Graphs drawn by chance end as the plain meaning of their joins says."""
+    """Tests that the members of random graphs end in the states that their joins imply."""
 
     NAMES = "abcdefghijkl"
 
     @pytest.mark.parametrize("seed", range(8))
     async def test_every_member_ends_as_its_join_says(self, bed: Bed, seed: int) -> None:
-        chance = random.Random(seed)
+        rng = random.Random(seed)
         upstreams = {
-            name: chance.sample(self.NAMES[:place], min(place, chance.randint(0, 4)))
-            for place, name in enumerate(self.NAMES)
+            name: rng.sample(self.NAMES[:index], min(index, rng.randint(0, 4)))
+            for index, name in enumerate(self.NAMES)
         }
-        needed = {name: chance.randint(1, len(found)) for name, found in upstreams.items() if found}
-        failing = {name for name in self.NAMES if chance.random() < 0.25}
+        needed = {name: rng.randint(1, len(parents)) for name, parents in upstreams.items() if parents}
+        failing = {name for name in self.NAMES if rng.random() < 0.25}
         flow = await graph(bed, self.NAMES)
-        pairs = [f"{one}{name}" for name, found in upstreams.items() for one in found]
+        pairs = [f"{parent}{name}" for name, parents in upstreams.items() for parent in parents]
         policies = {name: join_of(count, len(upstreams[name])) for name, count in needed.items()}
         await flow.connect(" ".join(pairs), policies)
         while ready := [name for name, state in (await flow.states()).items() if state is WAITING]:
-            name = chance.choice(ready)
+            name = rng.choice(ready)
             await (flow.fail if name in failing else flow.run)(name)
         assert await flow.states() == ends_by_joins(upstreams, needed, failing)
 
@@ -1032,4 +1034,4 @@ class FlowConformance(
     FlowCancelScenarios,
     GraphScenarios,
 ):
-    """All scenarios of flows."""
+    """All conformance tests for flows."""

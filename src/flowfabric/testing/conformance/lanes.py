@@ -1,4 +1,4 @@
-"""Lanes: what their states let through, who gets what of them, and that none waits for ever."""
+"""Tests for lanes: their states, fairness between them, and the absence of starvation."""
 
 from __future__ import annotations
 
@@ -41,12 +41,12 @@ HOUR_MS = 3_600_000
 
 
 def set_state(state: LaneState, lane_id: str = LANE, namespace: str = NAMESPACE) -> SetLaneStateArgs:
-    """An operator's word about a lane."""
+    """Build the command that sets a lane's state."""
     return SetLaneStateArgs(namespace=namespace, lane_id=lane_id, state=state)
 
 
 class OpenStore(StoreAround):
-    """A store that another engine has opened and will close, and watches."""
+    """A wrapper for sharing a store with a second engine. The first engine opens, watches and closes it."""
 
     async def open(self) -> Durability:
         return Durability(level="D0", store="memory", settings={})
@@ -59,7 +59,7 @@ class OpenStore(StoreAround):
 
 
 async def claim_some(engine: Bed | Engine, limit: int = 1, **fields: Any) -> list[ExecutionId]:
-    """What a worker gets that asks for so much."""
+    """Claim up to ``limit`` executions as the test worker, and return their ids."""
     defaults: dict[str, Any] = {
         "lanes": (LANE,),
         "worker_id": WORKER,
@@ -71,13 +71,13 @@ async def claim_some(engine: Bed | Engine, limit: int = 1, **fields: Any) -> lis
 
 
 async def summaries(bed: Bed, state: PublicState) -> set[str]:
-    """The executions that are listed in a state."""
+    """Return the ids of the executions that are listed with the given state."""
     page = await bed.execute(ListExecutionSummariesArgs(public_state=state))
     return {entry.execution_id for entry in page.executions}
 
 
 class LaneStates(StoreSuite):
-    """Pausing, draining and disabling a lane."""
+    """Tests for pausing, draining and disabling a lane."""
 
     async def test_nothing_is_claimed_from_a_paused_lane_until_it_is_active_again(self, bed: Bed) -> None:
         waiting = await bed.create()
@@ -103,7 +103,7 @@ class LaneStates(StoreSuite):
         assert await claim_some(bed) == [waiting]
 
     async def test_a_pause_in_one_engine_holds_in_the_next_claim_of_another(self, bed: Bed) -> None:
-        # The other engine has met the lane while it was active and remembers it so.
+        # The other engine caches the lane while it is still active.
         waiting = [await bed.create() for _ in range(3)]
         async with Engine(OpenStore(bed.store), namespace=NAMESPACE) as other:
             assert await claim_some(other) == waiting[:1]
@@ -126,7 +126,7 @@ class LaneStates(StoreSuite):
             return sum([len(await claim_some(bed)) for _ in range(10)])
 
         *claimed, _ = await asyncio.gather(work(), work(), work(), bed.execute(set_state(LaneState.PAUSED)))
-        names = [found.event.name for found in await bed.store.read_events(0, limit=1_000)]
+        names = [stored.event.name for stored in await bed.store.read_events(0, limit=1_000)]
         assert "acquired" not in names[names.index("lane_state_set") :]
         assert names.count("acquired") == sum(claimed) < 30
         assert await claim_some(bed, 40) == []
@@ -150,10 +150,10 @@ class LaneStates(StoreSuite):
         assert await summaries(bed, PublicState.WAITING) == {waiting, delayed}
         assert await summaries(bed, PublicState.DELAYED) == {elsewhere}
         for execution_id in (waiting, delayed):
-            found = await bed.execute(ReadStateVectorArgs(execution_id=execution_id))
-            assert found is not None
-            assert found.state_vector.eligibility_state is EligibilityState.BLOCKED_BY_LANE_STATE
-            assert found.state_vector.public_state is PublicState.WAITING
+            outcome = await bed.execute(ReadStateVectorArgs(execution_id=execution_id))
+            assert outcome is not None
+            assert outcome.state_vector.eligibility_state is EligibilityState.BLOCKED_BY_LANE_STATE
+            assert outcome.state_vector.public_state is PublicState.WAITING
         scan = ScanEligibleArgs(lane_id=LANE, limit=10)
         assert (await bed.execute(scan)).executions == ()
         await bed.execute(set_state(LaneState.ACTIVE))
@@ -162,9 +162,9 @@ class LaneStates(StoreSuite):
     async def test_what_waits_in_a_paused_lane_is_explained_by_the_lane(self, bed: Bed) -> None:
         delayed = await bed.create(delay_until=bed.clock.now_ms + HOUR_MS)
         await bed.execute(set_state(LaneState.PAUSED))
-        found = await bed.execute(ExplainExecutionArgs(execution_id=delayed))
-        assert found is not None
-        assert found.code is WaitingReason.LANE_NOT_OPEN
+        explanation = await bed.execute(ExplainExecutionArgs(execution_id=delayed))
+        assert explanation is not None
+        assert explanation.code is WaitingReason.LANE_NOT_OPEN
 
     async def test_lanes_are_listed_with_their_states(self, bed: Bed) -> None:
         for lane_id in ("b", "a", "a b"):
@@ -188,42 +188,44 @@ class LaneStates(StoreSuite):
         names = [f"lane-{number}" for number in range(7)]
         for name in names:
             await bed.create(lane_id=name)
-        found: list[str] = []
+        listed: list[str] = []
         cursor = None
         while True:
             page = await bed.execute(ListLanesArgs(cursor=cursor, limit=3))
-            found += page.lanes
+            listed += page.lanes
             assert [lane.lane_id for lane in page.details] == list(page.lanes)
             cursor = page.next_cursor
             if cursor is None:
                 break
-        assert found == names
+        assert listed == names
 
     async def test_a_lane_is_described_whether_or_not_anybody_has_set_it(self, bed: Bed) -> None:
         args = DescribeLaneArgs(namespace=NAMESPACE, lane_id=LANE)
         assert (await bed.unchanging(args)).state is LaneState.ACTIVE
         await bed.execute(set_state(LaneState.DRAINING), actor="ops")
-        found = await bed.unchanging(args)
-        assert (found.state, found.changed_by) == (LaneState.DRAINING, "ops")
+        lane = await bed.unchanging(args)
+        assert (lane.state, lane.changed_by) == (LaneState.DRAINING, "ops")
 
 
 class LaneShares(StoreSuite):
-    """Who gets which work."""
+    """Tests for which executions a worker gets, and in which order."""
 
     async def test_a_long_queue_does_not_keep_another_lane_waiting(self, bed: Bed) -> None:
         for _ in range(20):
             await bed.create(lane_id="busy", priority=100)
         quiet = await bed.create(lane_id="quiet")
-        claimed = [found for _ in range(4) for found in await claim_some(bed, lanes=("busy", "quiet"))]
+        claimed = [
+            claimed_id for _ in range(4) for claimed_id in await claim_some(bed, lanes=("busy", "quiet"))
+        ]
         assert quiet in claimed
 
     @pytest.mark.scenario("CAP-006")
     async def test_a_workers_capabilities_are_compared_as_it_names_them(self, bed: Bed) -> None:
         names = ("GPU", "gpu", "gpu-2", "gpu+x", "\u00fc")
-        made = {}
+        ids = {}
         for name in names:
             needs = RoutingRequirements(required_capabilities=(name,))
-            made[name] = await bed.create(policy=ExecutionPolicy(routing_requirements=needs))
+            ids[name] = await bed.create(policy=ExecutionPolicy(routing_requirements=needs))
         for name in names:
             own = frozenset({name})
             args = ClaimForWorkerArgs(
@@ -235,11 +237,11 @@ class LaneShares(StoreSuite):
             )
             granted = await bed.execute(args)
             assert isinstance(granted, WorkGranted)
-            assert granted.grant.execution_id == made[name]
+            assert granted.grant.execution_id == ids[name]
             assert isinstance(await bed.execute(args), NoWork)
         bed.clock.advance(1_000)
         assert set(await claim_some(bed, 9, worker_capabilities=frozenset(names[1:]))) == {
-            made[name] for name in names[1:]
+            ids[name] for name in names[1:]
         }
 
     async def test_waiting_makes_up_for_a_low_priority(self, bed: Bed) -> None:
@@ -263,9 +265,9 @@ class LaneShares(StoreSuite):
 
     async def test_an_engine_without_a_namespace_serves_all_of_them(self, tmp_path: Path) -> None:
         async with Bed(self.make_store(tmp_path), namespace=None) as bed:
-            made = {name: await bed.create(namespace=name) for name in ("a", "a!", "b")}
+            ids = {name: await bed.create(namespace=name) for name in ("a", "a!", "b")}
             await bed.execute(set_state(LaneState.PAUSED, namespace="b"))
-            assert set(await claim_some(bed, 9)) == {made["a"], made["a!"]}
+            assert set(await claim_some(bed, 9)) == {ids["a"], ids["a!"]}
             page = await bed.execute(ListLanesArgs())
             assert page.lanes == (LANE,)
             assert {(lane.namespace, lane.state) for lane in page.details} == {
@@ -287,7 +289,7 @@ class LaneShares(StoreSuite):
             assert bed.store.index_reads <= 3
 
     async def test_a_worker_gets_only_kinds_that_it_has_handlers_for(self, tmp_path: Path) -> None:
-        """Two services share a lane. A long queue of one costs the other's claims nothing."""
+        """When two services share a lane, one service's long queue does not slow down the other's claims."""
         async with Bed(RecordingStore(self.make_store(tmp_path))) as bed:
             assert isinstance(bed.store, RecordingStore)
             theirs = [await bed.create(execution_kind=f"their-{number % 50:02}") for number in range(100)]
@@ -298,10 +300,10 @@ class LaneShares(StoreSuite):
             assert await claim_some(bed, 3, kinds=frozenset({"their-07", "their-08"})) == [
                 theirs[number] for number in (7, 8, 57)
             ]
-            assert await claim_some(bed, 2) == theirs[:2], "who names no kinds gets everything, in order"
+            assert await claim_some(bed, 2) == theirs[:2], "a worker without kinds gets all kinds, in order"
 
     async def test_work_that_names_its_kind_nowhere_is_looked_at_once(self, tmp_path: Path) -> None:
-        """As older programs create it."""
+        """Older releases create executions whose required capabilities do not include their kind."""
         async with Bed(RecordingStore(self.make_store(tmp_path))) as bed:
             assert isinstance(bed.store, RecordingStore)
             theirs = [await bed.create(execution_kind="their") for _ in range(20)]
@@ -336,7 +338,7 @@ class LaneShares(StoreSuite):
 
 
 class LaneConformance(LaneStates, LaneShares):
-    """Everything about lanes."""
+    """All conformance tests for lanes."""
 
 
 def _forget_kind(work: Work, execution: Execution) -> None:

@@ -1,4 +1,4 @@
-"""Random programs: the store does what the memory store does, whatever comes after whatever."""
+"""Model-based tests: for random command sequences, a store must behave like the memory store."""
 
 from __future__ import annotations
 
@@ -16,22 +16,24 @@ if TYPE_CHECKING:
 PIECES: Final = 8
 STEPS: Final = 250
 STEPS_MAX: Final = 1_500
-"""How long a piece goes on if something it has to send was not accepted yet."""
+"""The step limit for a piece that keeps running because one of its commands has not been accepted yet."""
 
 
 class ModelConformance(StoreSuite):
-    """Some two thousand steps, in pieces that can run side by side."""
+    """About two thousand random steps, split into pieces that can run in parallel."""
 
     @pytest.mark.slow
     @pytest.mark.parametrize("piece", range(PIECES))
     async def test_random_programs_leave_what_they_leave_in_the_model(
         self, tmp_path: Path, piece: int
     ) -> None:
-        """Each piece has its share of the commands, of each of which one is accepted."""
+        """Each piece covers a share of the command types, and each type must be accepted once."""
         share = sorted(command_kinds())[piece::PIECES]
-        seen = Coverage()
-        while seen.steps < STEPS or (seen.missing_kinds().intersection(share) and seen.steps < STEPS_MAX):
+        coverage = Coverage()
+        while coverage.steps < STEPS or (
+            coverage.missing_kinds().intersection(share) and coverage.steps < STEPS_MAX
+        ):
             await run_model(
-                self.make_store, tmp_path, seed=f"piece {piece}", steps=STEPS, coverage=seen, wanted=share
+                self.make_store, tmp_path, seed=f"piece {piece}", steps=STEPS, coverage=coverage, wanted=share
             )
-        assert not seen.missing_kinds().intersection(share)
+        assert not coverage.missing_kinds().intersection(share)

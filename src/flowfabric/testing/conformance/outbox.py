@@ -1,4 +1,4 @@
-"""Flows whose outbox messages come late, twice, or in the middle of building them."""
+"""Tests for flows whose outbox messages arrive late, twice, or while the flow is still being built."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ SKIPPED = PublicState.SKIPPED
 
 
 async def replay(flow: Graph, name: str) -> None:
-    """Let an ended member run again."""
+    """Replay the named member of a flow."""
     await flow.bed.execute(ReplayExecutionArgs(execution_id=flow.ids[name]))
 
 
 class FlowEndScenarios(StoreSuite):
-    """Which failures are the failure of a flow."""
+    """Tests for which member failures make the whole flow fail."""
 
     async def test_a_failure_that_its_joins_tolerate_is_none_of_the_flow(self, bed: Bed) -> None:
         flow = await graph(bed, "abc")
@@ -61,7 +61,7 @@ class FlowEndScenarios(StoreSuite):
 
 
 class StagingScenarios(StoreSuite):
-    """Upstreams that end, and members that run, while their edges are being put in."""
+    """Tests for members that run or end while their edges are still being staged."""
 
     async def test_an_upstream_that_ends_between_two_stagings_decides_nothing_yet(self, bed: Bed) -> None:
         flow = await graph(bed, "abc")
@@ -116,7 +116,7 @@ class StagingScenarios(StoreSuite):
 
 
 class LateNewsScenarios(StoreSuite):
-    """Replays beside joins that are open, and joins that let go of members late."""
+    """Tests for replays and joins whose outbox messages are delivered late."""
 
     async def test_a_join_waits_for_a_lost_upstream_that_runs_again(self, bed: Bed) -> None:
         flow = await graph(bed, "abcd")
@@ -181,4 +181,4 @@ class LateNewsScenarios(StoreSuite):
 
 
 class FlowNewsConformance(FlowEndScenarios, StagingScenarios, LateNewsScenarios):
-    """All scenarios of the outbox messages of flows."""
+    """All conformance tests for the outbox messages of flows."""

@@ -1,4 +1,4 @@
-"""Declared values and overrides of budgets, quota policies and schedules."""
+"""Tests for the declared values and overrides of budgets, quota policies and schedules."""
 
 from __future__ import annotations
 
@@ -46,14 +46,14 @@ QUOTA_ID = quota_policy_id_of(NAMESPACE, POLICY_NAME)
 
 
 def limiting(hard: int, soft: int = 0) -> ChangeBudgetLimitsArgs:
-    """The command that overrides the limits of tokens."""
+    """Build the command that overrides the test budget's limits for the ``tokens`` dimension."""
     return ChangeBudgetLimitsArgs(
         budget_id=BUDGET_ID, dimensions=("tokens",), hard_limits=(hard,), soft_limits=(soft,)
     )
 
 
 async def admit(bed: Bed, key: str | None = None) -> Any:
-    """Ask for the admission of a new execution."""
+    """Create an execution, and request its admission under the test quota policy."""
     execution_id = await bed.create()
     return await bed.execute(
         CheckAdmissionArgs(quota_policy_id=QUOTA_ID, execution_id=execution_id, quota_key=key)
@@ -73,16 +73,16 @@ class OverrideConformance(StoreSuite):
         assert isinstance(await bed.refused(budget_creation(hard=20, soft=5)), errors.BudgetConflict)
 
         await bed.execute(DeclareBudgetArgs(budget=budget_creation(hard=12, soft=6, reset_interval_ms=9_000)))
-        found = await status(bed, BUDGET_ID)
-        assert (found.hard_limits, found.soft_limits) == ({"tokens": 20}, {"tokens": 6})
-        assert (found.usage, found.next_reset_at) == ({"tokens": 15}, bed.clock.now_ms + 9_000)
-        assert [(one.setting, one.value, one.declared) for one in found.overrides] == [
+        budget = await status(bed, BUDGET_ID)
+        assert (budget.hard_limits, budget.soft_limits) == ({"tokens": 20}, {"tokens": 6})
+        assert (budget.usage, budget.next_reset_at) == ({"tokens": 15}, bed.clock.now_ms + 9_000)
+        assert [(override.setting, override.value, override.declared) for override in budget.overrides] == [
             ("hard.tokens", 20, 12)
         ]
 
         removal = RemoveBudgetOverridesArgs(budget_id=BUDGET_ID)
         removed = await bed.execute(removal, request_id="once")
-        assert removed.removed == found.overrides
+        assert removed.removed == budget.overrides
         assert (await status(bed, BUDGET_ID)).closed_at is not None
         await bed.execute(limiting(30, 6))
         assert await bed.unchanging(removal, request_id="once") == removed
@@ -96,7 +96,7 @@ class OverrideConformance(StoreSuite):
     @pytest.mark.parametrize("key", [None, "acme"])
     async def test_a_changed_rate_counts_the_admissions_before_it(self, bed: Bed, key: str | None) -> None:
         await bed.execute(DeclareQuotaPolicyArgs(quota=quota_creation(rate=2)))
-        for pause_ms in (WINDOW_MS, 1_000, 1_000):  # the ring has wrapped
+        for pause_ms in (WINDOW_MS, 1_000, 1_000):  # the window's ring buffer wraps around
             assert await admit(bed, key) == AdmissionGranted()
             bed.clock.advance(pause_ms)
         await bed.execute(ChangeQuotaLimitsArgs(quota_policy_id=QUOTA_ID, max_requests_per_window=3))

@@ -1,4 +1,4 @@
-"""What a store promises by its protocol, whatever the engine does with it."""
+"""Tests of the store protocol itself, which call the store directly without an engine."""
 
 from __future__ import annotations
 
@@ -27,39 +27,39 @@ ALL_BYTES = bytes(range(256))
 
 
 def execution_id(number: int, partition: int = 7) -> str:
-    """An execution id that says which it is."""
+    """Return a deterministic execution id that contains ``number``."""
     return f"{{fp:{partition}}}:00000000-0000-4000-8000-{number:012x}"
 
 
 def payload(number: int = 1, data: bytes = b"data") -> Payload:
-    """A large record."""
+    """Build a ``Payload``, as an example of a large record."""
     return Payload(execution_id=execution_id(number), data=data)
 
 
 def stream(number: int = 1) -> StreamMeta:
-    """A small record."""
+    """Build a ``StreamMeta``, as an example of a small record."""
     return StreamMeta(execution_id=execution_id(number), attempt_index=0, created_at=1)
 
 
 def event(
     number: int = 1, family: Family = Family.EXECUTION, name: str = "created", namespace: str = "tenant"
 ) -> Event:
-    """An event."""
+    """Build an event for the execution with the given number."""
     return Event(family=family, name=name, namespace=namespace, execution_id=execution_id(number), at_ms=1)
 
 
 def frames(*positions: tuple[int, int], stream: str = STREAM, data: bytes = b"frame") -> list[Frame]:
-    """Frames at some places of a stream."""
+    """Build frames at the given ``(milliseconds, sequence)`` positions of a stream."""
     return [Frame(stream, ms, seq, data) for ms, seq in positions]
 
 
 async def version_of(store: ClockedStore, key: str) -> int:
-    """The version of a record; 0 if there is none."""
+    """Return a record's version, or 0 if it does not exist."""
     return (await store.load([key])).rows[0][1]
 
 
 async def loaded(store: ClockedStore, key: str) -> Record | None:
-    """A record, or None."""
+    """Load a record, or return None if it does not exist."""
     return (await store.load([key])).rows[0][2]
 
 
@@ -73,12 +73,12 @@ async def write(
     remove: Iterable[str] = (),
     **parts: list[Any],
 ) -> None:
-    """Commit records, resting on the versions they have now unless others are given."""
+    """Commit records, expecting their current versions unless ``versions`` is given."""
     changes = [
         Change(key, await version_of(store, key) if versions is None else versions[key], record)
         for key, record in [*((record.key, record) for record in records), *((key, None) for key in remove)]
     ]
-    first, *others = _by_place(store, changes) or [[]]
+    first, *others = _by_shard(store, changes) or [[]]
     commit = Commit(
         now=await store.now(),
         changes=first,
@@ -94,21 +94,21 @@ async def write(
         await write(store, *(change.record for change in other if change.record is not None))
 
 
-def _by_place(store: ClockedStore, changes: list[Change]) -> list[list[Change]]:
-    """A commit changes the records of one place only."""
-    places: dict[int, list[Change]] = {}
+def _by_shard(store: ClockedStore, changes: list[Change]) -> list[list[Change]]:
+    """Group changes by shard, since one commit may write to only one shard."""
+    shards: dict[int, list[Change]] = {}
     for change in changes:
-        places.setdefault(store.place_of(change.key), []).append(change)
-    return list(places.values())
+        shards.setdefault(store.place_of(change.key), []).append(change)
+    return list(shards.values())
 
 
 def rows_of(*pairs: tuple[int, str], scope: str = "scope", index: str = INDEX) -> list[IndexRow]:
-    """Index rows of one scope."""
+    """Build index rows in one scope from ``(sort, member)`` pairs."""
     return [(index, scope, sort, member) for sort, member in pairs]
 
 
 class RecordPromises(StoreSuite):
-    """Records, their versions, and conflicts."""
+    """Tests for writing, loading and versioning records."""
 
     async def test_a_record_that_does_not_exist_has_version_0(self, store: ClockedStore) -> None:
         [row] = (await store.load([payload().key])).rows
@@ -120,8 +120,8 @@ class RecordPromises(StoreSuite):
 
     async def test_a_record_comes_back_as_it_was_written(self, store: ClockedStore) -> None:
         await write(store, payload(), stream())
-        found = {key: record for key, _, record in (await store.load([payload().key, stream().key])).rows}
-        assert found == {payload().key: payload(), stream().key: stream()}
+        records = {key: record for key, _, record in (await store.load([payload().key, stream().key])).rows}
+        assert records == {payload().key: payload(), stream().key: stream()}
 
     async def test_changing_what_was_loaded_changes_nothing_stored(self, store: ClockedStore) -> None:
         await write(store, stream())
@@ -142,19 +142,19 @@ class RecordPromises(StoreSuite):
         assert [row[1:] for row in (await store.load([payload().key, stream().key])).rows] == [(0, None)] * 2
 
     async def test_a_version_never_comes_back(self, store: ClockedStore) -> None:
-        """Not even when the record is removed and created again."""
-        seen = []
+        """A version is not reused even if the record is deleted and created again."""
+        versions = []
         for _ in range(3):
             await write(store, stream())
-            seen.append(await version_of(store, stream().key))
+            versions.append(await version_of(store, stream().key))
             await write(store, stream())
-            seen.append(await version_of(store, stream().key))
+            versions.append(await version_of(store, stream().key))
             await write(store, remove=[stream().key])
-        assert len(set(seen)) == len(seen)
-        assert 0 not in seen
+        assert len(set(versions)) == len(versions)
+        assert 0 not in versions
 
     async def test_a_later_commit_in_a_partition_writes_a_higher_version(self, store: ClockedStore) -> None:
-        """A fork tells by it in which order the entries of a journal were recorded."""
+        """Forks rely on this to recover the order in which journal entries were recorded."""
         await write(store, stream(2))
         await write(store, stream(1))
         assert await version_of(store, stream(2).key) < await version_of(store, stream(1).key)
@@ -186,13 +186,13 @@ class RecordPromises(StoreSuite):
     async def test_a_thousand_records_are_one_commit(self, store: ClockedStore) -> None:
         records = [stream(number) for number in range(1_000)]
         await write(store, *records)
-        found = (await store.load([record.key for record in records])).rows
-        assert all(record is not None for _, _, record in found)
-        assert len({version for _, version, _ in found}) == 1 or all(version for _, version, _ in found)
+        rows = (await store.load([record.key for record in records])).rows
+        assert all(record is not None for _, _, record in rows)
+        assert len({version for _, version, _ in rows}) == 1 or all(version for _, version, _ in rows)
 
 
 class ConflictPromises(StoreSuite):
-    """All or nothing."""
+    """Tests for version conflicts and the atomicity of commits."""
 
     async def test_a_stale_version_is_refused_by_name(self, store: ClockedStore) -> None:
         await write(store, stream(1), stream(2))
@@ -270,7 +270,7 @@ class ConflictPromises(StoreSuite):
         with pytest.raises(Conflict):
             await write(store, stream(), versions={stream().key: 0}, events=[event()])
         await write(store, stream(), events=[event()])
-        assert [found.sequence for found in await store.read_events(0)] == [1, 2]
+        assert [stored.sequence for stored in await store.read_events(0)] == [1, 2]
 
     async def test_of_many_at_once_exactly_one_wins(self, store: ClockedStore) -> None:
         await write(store, stream())
@@ -284,11 +284,11 @@ class ConflictPromises(StoreSuite):
 
     async def test_commits_that_share_nothing_all_succeed_at_once(self, store: ClockedStore) -> None:
         await asyncio.gather(*(write(store, stream(number), events=[event(number)]) for number in range(20)))
-        assert [found.sequence for found in await store.read_events(0)] == list(range(1, 21))
+        assert [stored.sequence for stored in await store.read_events(0)] == list(range(1, 21))
 
 
 class IndexPromises(StoreSuite):
-    """Index rows: order, pages, scopes."""
+    """Tests for the ordering, paging and scoping of index rows."""
 
     async def fill(self, store: ClockedStore) -> None:
         pairs = [(2, "a"), (1, "b"), (2, "b"), (1, "a"), (3, "é"), (3, "z"), (3, "A")]
@@ -400,17 +400,17 @@ class IndexPromises(StoreSuite):
 
 
 class KeyPromises(StoreSuite):
-    """Listing keys."""
+    """Tests for listing record keys."""
 
     async def test_keys_of_one_kind_come_in_key_order_and_in_pages(self, store: ClockedStore) -> None:
         ids = [execution_id(number, partition) for number, partition in ((3, 1), (1, 9), (2, 10), (4, 1))]
-        await write(store, *(Payload(execution_id=found, data=b"") for found in ids), stream(8))
-        expected = sorted((key_for(Payload, found) for found in ids), key=key_order)
-        found, after = [], None
+        await write(store, *(Payload(execution_id=identity, data=b"") for identity in ids), stream(8))
+        expected = sorted((key_for(Payload, identity) for identity in ids), key=key_order)
+        keys, after = [], None
         while page := await store.list_keys("payload/", after=after, limit=3):
-            found += page
+            keys += page
             after = page[-1]
-        assert found == expected
+        assert keys == expected
 
     async def test_a_prefix_narrows_to_partition_and_execution(self, store: ClockedStore) -> None:
         await write(store, *(Payload(execution_id=execution_id(n, n % 2), data=b"") for n in range(4)))
@@ -435,7 +435,7 @@ class KeyPromises(StoreSuite):
 
 
 class FramePromises(StoreSuite):
-    """Frames of streams."""
+    """Tests for appending, reading and trimming stream frames."""
 
     async def test_frames_come_in_order_with_every_byte(self, store: ClockedStore) -> None:
         await write(store, appends=frames((1, 0), (1, 1), (5, 0), data=ALL_BYTES))
@@ -485,14 +485,18 @@ class FramePromises(StoreSuite):
 
 
 class EventPromises(StoreSuite):
-    """The log."""
+    """Tests for the event log."""
 
     async def test_events_are_numbered_in_commit_order_without_gaps(self, store: ClockedStore) -> None:
         await write(store, events=[event(1), event(2)])
         await write(store, stream())
         await write(store, events=[event(3)])
-        found = await store.read_events(0)
-        assert [(one.sequence, one.event) for one in found] == [(1, event(1)), (2, event(2)), (3, event(3))]
+        log = await store.read_events(0)
+        assert [(entry.sequence, entry.event) for entry in log] == [
+            (1, event(1)),
+            (2, event(2)),
+            (3, event(3)),
+        ]
         assert await store.last_event() == 3
 
     async def test_an_empty_log_ends_at_0(self, store: ClockedStore) -> None:
@@ -506,20 +510,20 @@ class EventPromises(StoreSuite):
 
     async def test_pages_of_the_log_follow_each_other(self, store: ClockedStore) -> None:
         await write(store, events=[event(number) for number in range(1, 8)])
-        assert [one.sequence for one in await store.read_events(2, limit=3)] == [3, 4, 5]
+        assert [entry.sequence for entry in await store.read_events(2, limit=3)] == [3, 4, 5]
         assert await store.read_events(7) == []
 
     async def test_a_feed_is_a_filter_over_the_log(self, store: ClockedStore) -> None:
         families = [Family.LEASE, Family.SIGNAL, Family.LEASE, Family.COMPLETION]
         await write(store, events=[event(number % 2, family) for number, family in enumerate(families)])
         by_family = await store.read_events(0, families=frozenset({Family.LEASE, Family.COMPLETION}))
-        assert [one.sequence for one in by_family] == [1, 3, 4]
+        assert [entry.sequence for entry in by_family] == [1, 3, 4]
         of_one = await store.read_events(0, execution_id=execution_id(1))
-        assert [one.sequence for one in of_one] == [2, 4]
+        assert [entry.sequence for entry in of_one] == [2, 4]
         both = await store.read_events(
             0, families=frozenset({Family.LEASE}), execution_id=execution_id(0), limit=1
         )
-        assert [one.sequence for one in both] == [1]
+        assert [entry.sequence for entry in both] == [1]
 
     async def test_the_data_of_an_event_survives(self, store: ClockedStore) -> None:
         written = Event(
@@ -540,7 +544,7 @@ class EventPromises(StoreSuite):
             await write(store, events=[event(1, family, namespace=namespace) for family in families])
 
         async def read(**filters: Any) -> list[int]:
-            return [one.sequence for one in await store.read_events(0, **filters)]
+            return [entry.sequence for entry in await store.read_events(0, **filters)]
 
         assert await read(namespace="other") == [5, 6, 7, 8]
         assert await read(namespace="other", limit=2) == [5, 6]
@@ -555,8 +559,8 @@ class EventPromises(StoreSuite):
     async def test_a_trimmed_log_begins_behind_what_is_gone(self, store: ClockedStore) -> None:
         await write(store, events=[event(number) for number in range(1, 6)])
         await store.trim_events(3)
-        assert [one.sequence for one in await store.read_events(0)] == [4, 5]
-        assert [one.sequence for one in await store.read_events(0, namespace="tenant")] == [4, 5]
+        assert [entry.sequence for entry in await store.read_events(0)] == [4, 5]
+        assert [entry.sequence for entry in await store.read_events(0, namespace="tenant")] == [4, 5]
         assert await store.read_events(0, execution_id=execution_id(1)) == []
         assert (await store.trimmed_events(), await store.last_event()) == (3, 5)
 
@@ -568,25 +572,25 @@ class EventPromises(StoreSuite):
             await store.trim_events(upto)
             assert (await store.trimmed_events(), await store.last_event()) == (2, 2)
         await write(store, events=[event(3)])
-        assert [one.sequence for one in await store.read_events(0)] == [3]
+        assert [entry.sequence for entry in await store.read_events(0)] == [3]
 
     async def test_a_spared_family_outlives_the_trimming_of_the_log(self, store: ClockedStore) -> None:
-        acts = frozenset({Family.OPERATOR})
+        operator_events = frozenset({Family.OPERATOR})
         families = [Family.EXECUTION, Family.OPERATOR, Family.LEASE, Family.OPERATOR, Family.EXECUTION]
         await write(store, events=[event(1, family) for family in families])
 
         async def read(after: int = 0, **filters: Any) -> list[int]:
-            return [one.sequence for one in await store.read_events(after, **filters)]
+            return [entry.sequence for entry in await store.read_events(after, **filters)]
 
-        await store.trim_events(4, sparing=acts)
+        await store.trim_events(4, sparing=operator_events)
         assert (await store.trimmed_events(), await store.last_event()) == (4, 5)
         assert await read(4) == [5]
         narrower: list[dict[str, Any]] = [{}, {"namespace": "tenant"}, {"execution_id": execution_id(1)}]
         for filters in narrower:
-            assert await read(families=acts, **filters) == [2, 4]
-            assert await read(2, families=acts, **filters) == [4]
+            assert await read(families=operator_events, **filters) == [2, 4]
+            assert await read(2, families=operator_events, **filters) == [4]
         assert await read(execution_id=execution_id(1)) == [2, 4, 5]
-        await store.trim_events(5, sparing=acts)
+        await store.trim_events(5, sparing=operator_events)
         assert await read() == [2, 4]
         for _ in range(2):
             await store.forget_events(Family.OPERATOR, 3)
@@ -600,7 +604,7 @@ class EventPromises(StoreSuite):
 
 
 class ClockPromises(StoreSuite):
-    """The store's clock."""
+    """Tests for the store's clock."""
 
     async def test_the_clock_moves_on(self, store: ClockedStore, clock: ManualClock) -> None:
         before = await store.now()
@@ -609,7 +613,7 @@ class ClockPromises(StoreSuite):
         assert (await store.load([])).now == before + 1
 
     async def test_a_small_step_back_is_papered_over(self, store: ClockedStore, clock: ManualClock) -> None:
-        """Otherwise an event could precede its cause."""
+        """If the clock could go backwards, an event could be timestamped before its cause."""
         await write(store, stream())
         before = await store.now()
         clock.now_ms -= 59_000
@@ -618,7 +622,7 @@ class ClockPromises(StoreSuite):
         assert await store.now() == before + 1
 
     async def test_a_large_step_back_is_believed(self, store: ClockedStore, clock: ManualClock) -> None:
-        """Otherwise one spike forward would freeze every expiry."""
+        """If large corrections were ignored, one forward spike of the clock would freeze every expiry."""
         clock.advance(3_600_000)
         await write(store, stream())
         clock.now_ms -= 3_600_000
@@ -632,7 +636,7 @@ class ClockPromises(StoreSuite):
 
 
 class OpeningPromises(StoreSuite):
-    """Opening and closing."""
+    """Tests for opening and closing a store."""
 
     async def test_the_durability_is_attested(self, tmp_path: Path) -> None:
         store = self.make_store(tmp_path)
@@ -650,7 +654,7 @@ class OpeningPromises(StoreSuite):
         await store.close()
 
     async def test_what_was_committed_survives_closing(self, tmp_path: Path, clock: ManualClock) -> None:
-        """On every level but D0, which promises nothing."""
+        """This applies to every durability level except D0, which guarantees nothing."""
         store = self.make_store(tmp_path)
         clock.attach(store)
         durability = await store.open()
@@ -678,4 +682,4 @@ class ProtocolConformance(
     ClockPromises,
     OpeningPromises,
 ):
-    """All promises of the store protocol."""
+    """All conformance tests for the store protocol."""

@@ -1,4 +1,4 @@
-"""Quota policies, blocking and pausing on every store."""
+"""Tests for quota policies, and for blocking and pausing executions."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ WINDOW_MS: Final = 60_000
 
 
 def quota_creation(*, rate: int = 0, cap: int = 0, **fields: Any) -> CreateQuotaPolicyArgs:
-    """The arguments that create a quota policy; any of them can be given."""
+    """Build the command that creates a quota policy. ``fields`` override the defaults."""
     defaults: dict[str, Any] = {
         "quota_policy_id": quota_policy_id_of(NAMESPACE, POLICY_NAME),
         "name": POLICY_NAME,
@@ -88,22 +88,22 @@ async def limited(bed: Bed, **fields: Any) -> ExecutionId:
 
 
 async def ask(bed: Bed, quota_policy_id: QuotaPolicyId, execution_id: ExecutionId | None = None) -> Any:
-    """Ask for an admission, without an id for an execution that nobody else asks for."""
-    asking = execution_id or await bed.create()
-    return await bed.execute(CheckAdmissionArgs(quota_policy_id=quota_policy_id, execution_id=asking))
+    """Request admission for an execution, creating a new execution if no id is given."""
+    admitted_id = execution_id or await bed.create()
+    return await bed.execute(CheckAdmissionArgs(quota_policy_id=quota_policy_id, execution_id=admitted_id))
 
 
 async def active(bed: Bed) -> int:
-    """How many the quota policy counts as active."""
-    found = await bed.execute(
+    """Return the number of active admissions under the test quota policy."""
+    limits = await bed.execute(
         ReadQuotaPolicyLimitsArgs(quota_policy_id=quota_policy_id_of(NAMESPACE, POLICY_NAME))
     )
-    assert found is not None
-    return found.active
+    assert limits is not None
+    return limits.active
 
 
-def asking_for_work() -> ClaimForWorkerArgs:
-    """What a worker sends that wants a grant."""
+def grant_request() -> ClaimForWorkerArgs:
+    """Build the command with which the test worker requests a claim grant."""
     return ClaimForWorkerArgs(
         lane_id=LANE,
         worker_id=WORKER,
@@ -114,7 +114,7 @@ def asking_for_work() -> ClaimForWorkerArgs:
 
 
 class AdmissionConformance(StoreSuite):
-    """Quota policies, and work that is held back."""
+    """Conformance tests for quota policies, and for blocked and paused executions."""
 
     # Quota policies
 
@@ -134,8 +134,8 @@ class AdmissionConformance(StoreSuite):
     @pytest.mark.scenario("QUOTA-008")
     async def test_the_limits_of_a_policy(self, bed: Bed) -> None:
         quota_policy_id = await new_quota(bed, rate=3, cap=5)
-        found = await bed.execute(ReadQuotaPolicyLimitsArgs(quota_policy_id=quota_policy_id))
-        assert found == QuotaPolicyLimits(
+        limits = await bed.execute(ReadQuotaPolicyLimitsArgs(quota_policy_id=quota_policy_id))
+        assert limits == QuotaPolicyLimits(
             quota_policy_id=quota_policy_id,
             name=POLICY_NAME,
             window_seconds=WINDOW_S,
@@ -145,7 +145,7 @@ class AdmissionConformance(StoreSuite):
             namespace=NAMESPACE,
             created_at=bed.clock.now_ms,
         )
-        assert not found.unlimited
+        assert not limits.unlimited
 
     @pytest.mark.scenario("QUOTA-008")
     async def test_an_unknown_policy_has_no_limits(self, bed: Bed) -> None:
@@ -158,15 +158,15 @@ class AdmissionConformance(StoreSuite):
         assert refusal.field == "window_seconds"
 
     async def test_an_unknown_policy_admits_nobody(self, bed: Bed) -> None:
-        asking = CheckAdmissionArgs(quota_policy_id=bed.new_id(), execution_id=await bed.create())
-        assert isinstance(await bed.refused(asking), errors.QuotaPolicyNotFound)
+        command = CheckAdmissionArgs(quota_policy_id=bed.new_id(), execution_id=await bed.create())
+        assert isinstance(await bed.refused(command), errors.QuotaPolicyNotFound)
 
     async def test_whoever_asks_with_other_limits_is_refused(self, bed: Bed) -> None:
         quota_policy_id = await new_quota(bed, cap=2)
-        asking = CheckAdmissionArgs(
+        command = CheckAdmissionArgs(
             quota_policy_id=quota_policy_id, execution_id=await bed.create(), concurrency_cap=9
         )
-        assert isinstance(await bed.refused(asking), errors.InvalidQuotaSpec)
+        assert isinstance(await bed.refused(command), errors.InvalidQuotaSpec)
 
     # Admissions
 
@@ -203,11 +203,11 @@ class AdmissionConformance(StoreSuite):
         for _ in range(2):
             creations = [bed.creation() for _ in range(rate + 1)]
             await bed.engine.execute_many(creations)
-            asking = [
+            commands = [
                 CheckAdmissionArgs(quota_policy_id=quota_policy_id, execution_id=creation.execution_id)
                 for creation in creations
             ]
-            answers = await bed.engine.execute_many(asking)
+            answers = await bed.engine.execute_many(commands)
             assert answers == [AdmissionGranted()] * rate + [AdmissionRateExceeded(retry_after_ms=WINDOW_MS)]
             bed.clock.now_ms += WINDOW_MS
         sizes = [
@@ -223,18 +223,18 @@ class AdmissionConformance(StoreSuite):
         assert await ask(bed, quota_policy_id, execution_id) == AlreadyAdmitted()
 
     async def test_whoever_asks_too_late_takes_no_place(self, bed: Bed) -> None:
-        """Two workers find the same execution; the one that loses asks when the other has done it."""
+        """Two workers find the same execution, and the slower worker requests admission too late."""
         quota_policy_id = await new_quota(bed, cap=1)
         execution_id = await limited(bed)
-        asking = CheckAdmissionArgs(quota_policy_id=quota_policy_id, execution_id=execution_id)
+        command = CheckAdmissionArgs(quota_policy_id=quota_policy_id, execution_id=execution_id)
         [claim] = await claim_work(bed)
-        assert await bed.unchanging(asking) == AlreadyAdmitted()
+        assert await bed.unchanging(command) == AlreadyAdmitted()
         await bed.delay(claim, 1_000)
-        assert isinstance(await bed.refused(asking), errors.ExecutionNotEligible)
+        assert isinstance(await bed.refused(command), errors.ExecutionNotEligible)
         await bed.advance(1_000)
         [claim] = await claim_work(bed)
         await bed.complete(claim)
-        assert isinstance(await bed.refused(asking), errors.ExecutionNotEligible)
+        assert isinstance(await bed.refused(command), errors.ExecutionNotEligible)
         assert await active(bed) == 0
 
     async def test_an_admission_that_no_claim_uses_is_taken_back(self, bed: Bed) -> None:
@@ -254,7 +254,7 @@ class AdmissionConformance(StoreSuite):
         assert admission.settle_at is None
 
     async def test_an_admission_of_another_policy_is_taken_back(self, bed: Bed) -> None:
-        """The end of a lease is told to the policy of the execution only."""
+        """The end of a lease is reported only to the execution's own quota policy."""
         await new_quota(bed)
         other = await bed.execute(quota_creation(quota_policy_id=bed.new_id(), name="", cap=1))
         await limited(bed)
@@ -262,15 +262,15 @@ class AdmissionConformance(StoreSuite):
         await ask(bed, other.quota_policy_id, claim.execution_id)
         await bed.renew(claim, 4 * ADMISSION_GRACE_MS)
         await bed.advance(2 * ADMISSION_GRACE_MS)
-        found = await bed.execute(ReadQuotaPolicyLimitsArgs(quota_policy_id=other.quota_policy_id))
-        assert found is not None
-        assert found.active == 0
+        limits = await bed.execute(ReadQuotaPolicyLimitsArgs(quota_policy_id=other.quota_policy_id))
+        assert limits is not None
+        assert limits.active == 0
 
     async def test_counters_of_a_policy_that_are_right_are_left_alone(self, bed: Bed) -> None:
         quota_policy_id = await new_quota(bed)
         await ask(bed, quota_policy_id)
-        found = await bed.unchanging(ReconcileQuotaCountersArgs(quota_policy_id=quota_policy_id))
-        assert (found.action, found.active) == ("consistent", 1)
+        outcome = await bed.unchanging(ReconcileQuotaCountersArgs(quota_policy_id=quota_policy_id))
+        assert (outcome.action, outcome.active) == ("consistent", 1)
 
     # Claims
 
@@ -386,9 +386,9 @@ class AdmissionConformance(StoreSuite):
     async def test_a_grant_takes_an_admission_that_the_claim_uses(self, bed: Bed) -> None:
         await new_quota(bed, cap=1)
         execution_id, other = await limited(bed), await limited(bed)
-        assert isinstance(await bed.execute(asking_for_work()), WorkGranted)
+        assert isinstance(await bed.execute(grant_request()), WorkGranted)
         assert await active(bed) == 1
-        assert isinstance(await bed.execute(asking_for_work()), NoWork)
+        assert isinstance(await bed.execute(grant_request()), NoWork)
         assert await bed.situation(other) is Situation.BLOCKED
         await bed.execute(
             ClaimExecutionArgs(
@@ -438,7 +438,7 @@ class AdmissionConformance(StoreSuite):
         assert await claim_some(bed, policies=policies) == ids[:1]
         assert await bed.situation(ids[1]) is Situation.BLOCKED
 
-    # Blocking by hand
+    # Manual blocking
 
     @pytest.mark.scenario("BUDGET-014")
     async def test_work_is_blocked_for_a_budget_and_let_go_again(self, bed: Bed) -> None:
@@ -491,12 +491,12 @@ class AdmissionConformance(StoreSuite):
             assert isinstance(refusal, errors.InvalidBlockingReason)
 
     async def test_blocking_and_letting_go_leave_dependencies_as_they_are(self, bed: Bed) -> None:
-        [place] = await bring(bed, "blocked_dependencies", 1)
-        await bed.execute(blocking(place.execution_id, "waiting_for_budget"))
-        await bed.execute(UnblockExecutionArgs(execution_id=place.execution_id))
-        kinds = [blocker.kind for blocker in (await bed.execution(place.execution_id)).blockers]
+        [target] = await bring(bed, "blocked_dependencies", 1)
+        await bed.execute(blocking(target.execution_id, "waiting_for_budget"))
+        await bed.execute(UnblockExecutionArgs(execution_id=target.execution_id))
+        kinds = [blocker.kind for blocker in (await bed.execution(target.execution_id)).blockers]
         assert kinds == [BlockerKind.DEPENDENCIES]
-        refusal = await bed.refused(UnblockExecutionArgs(execution_id=place.execution_id))
+        refusal = await bed.refused(UnblockExecutionArgs(execution_id=target.execution_id))
         assert isinstance(refusal, errors.ExecutionNotEligible)
 
     async def test_a_route_that_is_missing_blocks(self, bed: Bed) -> None:
@@ -553,12 +553,12 @@ class AdmissionConformance(StoreSuite):
 
 
 def blocking(execution_id: ExecutionId, reason: str) -> BlockExecutionArgs:
-    """The arguments that block an execution."""
+    """Build the command that blocks an execution."""
     return BlockExecutionArgs(execution_id=execution_id, blocking_reason=reason, blocking_detail="by hand")
 
 
 def route_blocking(execution_id: ExecutionId) -> BlockRouteArgs:
-    """The arguments that block an execution for lack of a worker."""
+    """Build the command that blocks an execution because no worker can run it."""
     return BlockRouteArgs(
         execution_id=execution_id,
         lane_id=LANE,

@@ -1,4 +1,4 @@
-"""Retention on every store: what goes, when, and that nothing of it is left."""
+"""Tests for retention: which data is deleted, when, and that no trace of it remains."""
 
 from __future__ import annotations
 
@@ -48,28 +48,28 @@ async def ended(bed: Bed, **fields: Any) -> str:
 
 
 async def ended_flow(bed: Bed, names: str = "abc") -> Graph:
-    """A sealed flow whose members, each behind the one before, have all succeeded."""
+    """Create a sealed flow whose members form a chain, and complete all of them."""
     graph = await Graph(bed).open(names)
-    pairs = " ".join(names[place : place + 2] for place in range(len(names) - 1))
+    pairs = " ".join(names[index : index + 2] for index in range(len(names) - 1))
     await bed.execute(graph.adding_edges(pairs))
     for name in names:
         await bed.complete(await bed.claim(graph.ids[name]))
     return graph
 
 
-async def holds(bed: Bed) -> dict[str, Any]:
-    """What the store holds, but for the log."""
-    return {part: held for part, held in (await bed.dump()).items() if part != "events"}
+async def contents(bed: Bed) -> dict[str, Any]:
+    """Return a dump of the store without the event log."""
+    return {part: data for part, data in (await bed.dump()).items() if part != "events"}
 
 
 async def retire(bed: Bed, milliseconds: int = DAY_MS) -> None:
-    """Let the retention of everything that has ended pass."""
+    """Advance the clock past the retention period, and check the invariants."""
     await bed.advance(milliseconds)
     await bed.check()
 
 
 class StoppingStore(StoreAround):
-    """Loses every commit once it has made so many."""
+    """A store wrapper that raises ``StoreUnreachable`` once ``commits_left`` commits have been made."""
 
     def __init__(self, inner: ClockedStore) -> None:
         super().__init__(inner)
@@ -83,11 +83,11 @@ class StoppingStore(StoreAround):
 
 
 class RetentionConformance(StoreSuite):
-    """Retention."""
+    """Conformance tests for retention."""
 
     @pytest.fixture
     def small_steps(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        """Let removing take many steps."""
+        """Shrink the deletion batch sizes, so that deleting one execution takes many commits."""
         monkeypatch.setattr(rules, "FRAMES_PER_STEP", SMALL_STEP)
         monkeypatch.setattr(engine, "RECORDS_PER_STEP", SMALL_STEP)
 
@@ -97,8 +97,8 @@ class RetentionConformance(StoreSuite):
         for situation in ENDED:
             await bring(bed, situation, 2)
         await bed.create(idempotency_key="key", policy=ExecutionPolicy(dedup_window_ms=1_000))
-        [place] = await bring(bed, "suspended", 1)
-        await bed.execute(signal(bed, place, idempotency_key="once"))
+        [target] = await bring(bed, "suspended", 1)
+        await bed.execute(signal(bed, target, idempotency_key="once"))
         for execution_id in [row[3] for row in (await bed.dump())["rows"] if row[0] == "eligible"]:
             claim = await bed.claim(execution_id)
             await bed.execute(frame(claim))
@@ -106,17 +106,19 @@ class RetentionConformance(StoreSuite):
         streams = await all_streams(bed)
         await retire(bed, 2 * DAY_MS)
         after = await bed.dump()
-        acts = [stored for stored in after["events"] if stored["event"]["family"] == Family.OPERATOR]
-        assert after == {**before, "events": acts}
+        operator_events = [
+            stored for stored in after["events"] if stored["event"]["family"] == Family.OPERATOR
+        ]
+        assert after == {**before, "events": operator_events}
         assert [await bed.store.read_frames(key) for key in streams] == [[]] * len(streams)
 
     async def test_what_has_not_ended_stays_for_ever(self, bed: Bed) -> None:
         await seed_key(bed)
         waiting = [name for name in SITUATION_STEPS if name in ("blocked", "suspended", "eligible")]
-        places = [(await bring(bed, name, 1))[0] for name in waiting]
+        targets = [(await bring(bed, name, 1))[0] for name in waiting]
         await bed.advance(30 * DAY_MS)
-        for place in places:
-            assert await bed.execute(DescribeExecutionArgs(execution_id=place.execution_id))
+        for target in targets:
+            assert await bed.execute(DescribeExecutionArgs(execution_id=target.execution_id))
 
     async def test_the_retention_counts_from_the_end_and_is_kept_to_the_millisecond(self, bed: Bed) -> None:
         claim = await bed.start()
@@ -171,34 +173,34 @@ class RetentionConformance(StoreSuite):
         assert await bed.create(idempotency_key="key", policy=policy) != first
 
     async def test_what_failed_may_be_kept_for_longer_than_the_rest(self, bed: Bed) -> None:
-        """Its flow, too; and it is moved to its date, so that later passes change nothing."""
-        places = {name: (await bring(bed, name, 1))[0].execution_id for name in ENDED}
+        """A failed flow is kept longer too. Both are rescheduled once, so later passes change nothing."""
+        ids = {name: (await bring(bed, name, 1))[0].execution_id for name in ENDED}
         graph = await Graph(bed).open("ab")
         await bed.execute(graph.adding_edges("ab"))
         await bed.fail(await bed.claim(graph.ids["a"]))
-        places["flow"] = graph.ids["b"]
+        ids["flow"] = graph.ids["b"]
         await bed.settle()
 
-        async def left(pause_ms: int) -> list[str]:
+        async def remaining(pause_ms: int) -> list[str]:
             bed.clock.advance(pause_ms)
             trim = TrimRetentionArgs(failed_retention_ms=30 * DAY_MS)
             [answer] = await bed.engine.execute_unrestricted([trim])
             assert isinstance(answer, RetentionTrimmed)
-            return [name for name, execution_id in places.items() if await bed.find(Execution, execution_id)]
+            return [name for name, execution_id in ids.items() if await bed.find(Execution, execution_id)]
 
-        assert await left(DAY_MS) == ["failed", "expired", "flow"]
-        before = await holds(bed)
-        assert await left(28 * DAY_MS) == ["failed", "expired", "flow"]
-        assert await holds(bed) == before
-        assert await left(DAY_MS) == []
+        assert await remaining(DAY_MS) == ["failed", "expired", "flow"]
+        before = await contents(bed)
+        assert await remaining(28 * DAY_MS) == ["failed", "expired", "flow"]
+        assert await contents(bed) == before
+        assert await remaining(DAY_MS) == []
 
     async def test_a_flow_goes_with_its_members_and_its_graph(self, bed: Bed) -> None:
-        before = await holds(bed)
+        before = await contents(bed)
         graph = await ended_flow(bed)
         await bed.advance(DAY_MS - 1)
         assert await bed.execute(DescribeFlowArgs(flow_id=graph.flow_id))
         await retire(bed, 1)
-        assert await holds(bed) == before
+        assert await contents(bed) == before
 
     async def test_members_of_a_flow_submitted_without_a_seal_stay(self, bed: Bed) -> None:
         graph = Graph(bed)
@@ -209,7 +211,7 @@ class RetentionConformance(StoreSuite):
         assert all([await bed.find(Execution, execution_id) for execution_id in graph.ids.values()])
 
     async def test_a_created_flow_goes_after_thirty_idle_days(self, bed: Bed) -> None:
-        before = await holds(bed)
+        before = await contents(bed)
         graph, _empty = await Graph(bed).open("a"), await Graph(bed).open("")
         await graph.run("a")
         await bed.advance(20 * DAY_MS)
@@ -219,10 +221,10 @@ class RetentionConformance(StoreSuite):
         await bed.advance(30 * DAY_MS - 1)
         assert await bed.find(Execution, graph.ids["a"])
         await retire(bed, 1)
-        assert await holds(bed) == before
+        assert await contents(bed) == before
 
     async def test_an_idle_flow_that_is_sealed_or_cancelled_has_the_usual_retention(self, bed: Bed) -> None:
-        before = await holds(bed)
+        before = await contents(bed)
         sealed, cancelled = await Graph(bed).open("a"), await Graph(bed).open("a")
         await sealed.run("a")
         await cancelled.run("a")
@@ -230,10 +232,10 @@ class RetentionConformance(StoreSuite):
         await sealed.connect("")
         await bed.execute(cancelled.cancelling())
         await retire(bed)
-        assert await holds(bed) == before
+        assert await contents(bed) == before
 
     async def test_a_flow_waits_for_the_member_it_spared(self, bed: Bed) -> None:
-        before = await holds(bed)
+        before = await contents(bed)
         graph = await Graph(bed).open("ab")
         spared = await bed.claim(graph.ids["a"])
         policy = FlowCancellationPolicy.CANCEL_PENDING
@@ -244,14 +246,14 @@ class RetentionConformance(StoreSuite):
         assert await bed.find(Execution, graph.ids["b"])
         await bed.complete(spared)
         await retire(bed, 2 * DAY_MS)
-        assert await holds(bed) == before
+        assert await contents(bed) == before
 
     async def test_a_removal_that_is_stopped_anywhere_is_finished_later(
         self, tmp_path: Path, clock: ManualClock, small_steps: None
     ) -> None:
         store = StoppingStore(self.make_store(tmp_path))
         async with Bed(store, clock=clock) as bed:
-            before = await holds(bed)
+            before = await contents(bed)
             for stop in range(COMMITS_MAX):
                 await large_execution(bed)
                 await ended_flow(bed, "ab")
@@ -261,7 +263,7 @@ class RetentionConformance(StoreSuite):
                 stopped, store.commits_left = store.commits_left < 0, COMMITS_MAX * COMMITS_MAX
                 await bed.check()
                 await bed.settle()
-                assert await holds(bed) == before
+                assert await contents(bed) == before
                 if not stopped:
                     return
         raise AssertionError(f"more than {COMMITS_MAX} commits")
@@ -275,8 +277,8 @@ class RetentionConformance(StoreSuite):
         ids = [*due[:3], running, *due[3:]]
         trims = [TrimExecutionArgs(execution_id=execution_id, retention_ms=0) for execution_id in ids]
         answers = await engine.trim_executions(bed.engine, trims)
-        assert [answer.executions for answer in answers] == [one != running for one in ids]
-        assert [key for one in ids for key in await bed.store.list_owned(one)] == kept
+        assert [answer.executions for answer in answers] == [trimmed_id != running for trimmed_id in ids]
+        assert [key for trimmed_id in ids for key in await bed.store.list_owned(trimmed_id)] == kept
 
     async def test_removing_is_done_in_small_commits(
         self, tmp_path: Path, clock: ManualClock, small_steps: None
@@ -309,12 +311,12 @@ class RetentionConformance(StoreSuite):
         assert await bed.create(execution_id=execution_id) == execution_id
 
     async def test_two_who_trim_at_once_do_no_harm(self, bed: Bed) -> None:
-        before = await holds(bed)
+        before = await contents(bed)
         for _ in range(30):
             await ended(bed)
         bed.clock.advance(DAY_MS)
         await asyncio.gather(bed.settle(), bed.settle())
-        assert await holds(bed) == before
+        assert await contents(bed) == before
 
     async def test_the_tags_of_what_goes_are_cleared(self, bed: Bed) -> None:
         tags = {"team.name": "media"}
@@ -333,7 +335,10 @@ class RetentionConformance(StoreSuite):
         young = await ended(bed)
         logged = await bed.store.last_event()
         passes = [await trimmed(bed, limit=3) for _ in range(2)]
-        assert [(one.executions, one.flows, one.more) for one in passes] == [(3, 0, True), (2, 1, False)]
+        assert [(outcome.executions, outcome.flows, outcome.more) for outcome in passes] == [
+            (3, 0, True),
+            (2, 1, False),
+        ]
         assert 0 < passes[0].events < logged
         assert await bed.find(Execution, young)
 
@@ -343,13 +348,13 @@ class RetentionConformance(StoreSuite):
 
 
 async def trimmed(bed: Bed, **fields: Any) -> Any:
-    """What one pass with a short retention removed."""
+    """Run one retention pass with a short retention period, and return its outcome."""
     [answer] = await bed.engine.execute_unrestricted([TrimRetentionArgs(retention_ms=1_000, **fields)])
     return answer
 
 
 async def large_execution(bed: Bed) -> str:
-    """An execution with more attempts and more frames than go in one small step."""
+    """Create a finished execution that is too large to delete in one small step."""
     claim = await bed.start()
     for _ in range(ATTEMPTS):
         for _ in range(SMALL_STEP + 1):
@@ -362,7 +367,7 @@ async def large_execution(bed: Bed) -> str:
 
 
 async def all_streams(bed: Bed) -> list[str]:
-    """The keys of all streams."""
+    """Return the keys of all streams."""
     records = (await bed.dump())["records"]
-    found = [key.partition("/")[2] for key in records if key.startswith(StreamMeta.KIND + "/")]
-    return [f"{identity}/{part}" for identity in found for part in PARTS]
+    identities = [key.partition("/")[2] for key in records if key.startswith(StreamMeta.KIND + "/")]
+    return [f"{identity}/{part}" for identity in identities for part in PARTS]

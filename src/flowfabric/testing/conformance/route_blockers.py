@@ -1,4 +1,4 @@
-"""Route blockers on every store: blocked work continues once a capable worker is registered."""
+"""Tests for route blockers: a blocked execution continues once a capable worker registers."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ async def blocked(bed: Bed, **fields: Any) -> str:
 
 
 class RouteBlockerConformance(StoreSuite):
-    """Work that ``block_route`` has blocked."""
+    """Conformance tests for executions blocked by ``block_route``."""
 
     async def test_only_a_worker_that_can_run_the_work_unblocks_it(self, bed: Bed) -> None:
         execution_id = await blocked(bed)

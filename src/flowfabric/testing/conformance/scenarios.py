@@ -1,4 +1,4 @@
-"""Acceptance scenarios that every store has to play through, by their numbers."""
+"""Acceptance scenarios that every store must pass, marked with their scenario ids."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ from flowfabric.testing.conformance.callers import (
     build,
     command_types,
 )
-from flowfabric.testing.conformance.situations import KEY, POLICY, Place, bring, seed_key, signal, suspension
+from flowfabric.testing.conformance.situations import KEY, POLICY, Target, bring, seed_key, signal, suspension
 from flowfabric.testing.harness import INSTANCE, LANE, NAMESPACE, TTL_MS, WORKER, Bed
 from flowfabric.testing.stores import RecordingStore
 
@@ -81,13 +81,13 @@ if TYPE_CHECKING:
 FOREVER = 9_999_999_999_999
 
 _DETAILS = ("message", "reason", "action", "status")
-"""The fields in which an outcome says that there was nothing to do."""
+"""The outcome fields that can report that a command found nothing to act on."""
 _DONE_ALREADY = ("ExecutionAlreadyTerminal", "CancelMemberAcknowledged", "NothingToRelease", "UsageSettled")
-"""Outcomes that say so by their names."""
+"""The outcome types that by themselves mean that a command had nothing to do."""
 
 
 def batch(**fields: Any) -> ClaimBatchArgs:
-    """A worker that asks for work."""
+    """Build the command with which the test worker claims a batch of executions."""
     defaults: dict[str, Any] = {
         "lanes": (LANE,),
         "worker_id": WORKER,
@@ -99,7 +99,7 @@ def batch(**fields: Any) -> ClaimBatchArgs:
 
 
 def frame(claim: ClaimedWork, payload: bytes = b"frame") -> AppendFrameArgs:
-    """One frame of the attempt's stream."""
+    """Build the command that appends a frame to a claimed attempt's stream."""
     return AppendFrameArgs(
         execution_id=claim.execution_id,
         attempt_index=claim.attempt_index,
@@ -111,20 +111,20 @@ def frame(claim: ClaimedWork, payload: bytes = b"frame") -> AppendFrameArgs:
     )
 
 
-async def told_after(bed: Bed, claim: ClaimedWork, after: str) -> StreamFrames:
-    """What a reader who has seen the stream up to there gets next."""
+async def frames_after(bed: Bed, claim: ClaimedWork, after: str) -> StreamFrames:
+    """Return the first attempt's frames after a cursor."""
     return await bed.execute(
         TailFramesArgs(execution_id=claim.execution_id, attempt_index=0, after=StreamCursor(after))
     )
 
 
 def payloads(page: StreamFrames) -> list[bytes]:
-    """What the frames of a page hold."""
-    return [one.payload for one in page.frames]
+    """Return the payloads of a page's frames."""
+    return [entry.payload for entry in page.frames]
 
 
 class LifecycleScenarios(StoreSuite):
-    """From creation to the end."""
+    """Tests for an execution's lifecycle, from creation to its end."""
 
     @pytest.mark.scenario("LIFE-001")
     async def test_the_whole_way_word_by_word(self, bed: Bed) -> None:
@@ -184,10 +184,10 @@ class LifecycleScenarios(StoreSuite):
                 caller = STRANGER if fenced else WORKER_CALLER if "worker_id" in fields else ANYONE
                 command = await build(bed, command_type, known, caller, fixed)
                 commits = len(store.commits)
-                await self.ask_about_nothing(bed, command)
+                await self.assert_unknown_id_is_ignored(bed, command)
                 assert len(store.commits) == commits
 
-    async def ask_about_nothing(self, bed: Bed, command: Any) -> None:
+    async def assert_unknown_id_is_ignored(self, bed: Bed, command: Any) -> None:
         unknown = type(command)(
             **{
                 name: bed.new_execution_id() if name == "execution_id" else getattr(command, name)
@@ -240,12 +240,15 @@ class LifecycleScenarios(StoreSuite):
         claim = await bed.start()
         bed.clock.advance(1_000)
         await bed.renew(claim)
-        seen = await bed.execute(DescribeExecutionArgs(execution_id=claim.execution_id))
-        assert seen is not None
-        assert seen.current_attempt is not None
-        assert seen.current_lease is not None
-        assert (seen.current_attempt.attempt_id, seen.current_attempt.attempt_index) == (claim.attempt_id, 0)
-        lease = seen.current_lease
+        snapshot = await bed.execute(DescribeExecutionArgs(execution_id=claim.execution_id))
+        assert snapshot is not None
+        assert snapshot.current_attempt is not None
+        assert snapshot.current_lease is not None
+        assert (snapshot.current_attempt.attempt_id, snapshot.current_attempt.attempt_index) == (
+            claim.attempt_id,
+            0,
+        )
+        lease = snapshot.current_lease
         assert (lease.lease_id, lease.lease_epoch, lease.worker_instance_id) == (claim.lease_id, 1, INSTANCE)
         assert (lease.expires_at, lease.last_heartbeat_at) == (bed.clock.now_ms + TTL_MS, bed.clock.now_ms)
 
@@ -278,17 +281,17 @@ class LifecycleScenarios(StoreSuite):
         claim = await bed.start(policy=policy)
         for number in range(4):
             await bed.execute(frame(claim, b"%d" % number))
-        page = await told_after(bed, claim, "0-0")
+        page = await frames_after(bed, claim, "0-0")
         assert payloads(page) == [b'{"removed":1}', b"1", b"2", b"3"]
         assert (page.frames[0].fields["frame_type"], page.frames[0].fields["source"]) == (
             FRAMES_REMOVED,
             "engine",
         )
-        assert payloads(await told_after(bed, claim, page.frames[0].id)) == payloads(page)
-        assert payloads(await told_after(bed, claim, page.frames[1].id)) == [b"2", b"3"]
+        assert payloads(await frames_after(bed, claim, page.frames[0].id)) == payloads(page)
+        assert payloads(await frames_after(bed, claim, page.frames[1].id)) == [b"2", b"3"]
         for number in range(4, 8):
             await bed.execute(frame(claim, b"%d" % number))
-        too_slow = await told_after(bed, claim, page.frames[-1].id)
+        too_slow = await frames_after(bed, claim, page.frames[-1].id)
         assert payloads(too_slow) == [b'{"removed":5}', b"5", b"6", b"7"]
 
     async def test_tags_come_back_in_the_order_of_their_keys(self, bed: Bed) -> None:
@@ -305,14 +308,14 @@ class LifecycleScenarios(StoreSuite):
 
 
 class LeaseScenarios(StoreSuite):
-    """Losing and regaining work."""
+    """Tests for claims, leases and reclaims."""
 
     @pytest.mark.scenario("RECLAIM-015")
     async def test_work_of_a_worker_that_is_gone_is_claimed_by_another(self, bed: Bed) -> None:
         lost = await bed.start()
         await bed.advance(TTL_MS)
-        found = await bed.execute(batch(worker_instance_id="worker-2"))
-        [claim] = found.claims
+        result = await bed.execute(batch(worker_instance_id="worker-2"))
+        [claim] = result.claims
         assert (claim.execution_id, claim.attempt_index, claim.lease_epoch) == (lost.execution_id, 1, 2)
         assert (claim.attempt_type, claim.resumed) == ("reclaim", False)
         await bed.complete(claim)
@@ -322,8 +325,8 @@ class LeaseScenarios(StoreSuite):
         lost = await bed.start()
         await bed.advance(TTL_MS)
         await bed.claim(lost.execution_id, worker_instance_id="worker-2")
-        held = (await bed.dump())["rows"]
-        owners = {scope.rpartition("\x1f")[2] for index, scope, _, _ in held if index == "worker_leases"}
+        rows = (await bed.dump())["rows"]
+        owners = {scope.rpartition("\x1f")[2] for index, scope, _, _ in rows if index == "worker_leases"}
         assert owners == {"worker-2"}
 
     @pytest.mark.scenario("RECLAIM-011")
@@ -344,8 +347,8 @@ class LeaseScenarios(StoreSuite):
         await bed.claim(claim.execution_id, worker_instance_id="worker-2")
         events = await bed.store.read_events(0, families=frozenset({Family.LEASE}))
         assert [
-            (one.event.name, one.event.data["lease_epoch"], one.event.data["worker_instance_id"])
-            for one in events
+            (stored.event.name, stored.event.data["lease_epoch"], stored.event.data["worker_instance_id"])
+            for stored in events
         ] == [
             ("acquired", 1, "worker-1"),
             ("renewed", 1, "worker-1"),
@@ -355,22 +358,24 @@ class LeaseScenarios(StoreSuite):
 
     @pytest.mark.scenario("SCHED-001")
     async def test_the_most_urgent_work_comes_first_then_the_oldest(self, bed: Bed) -> None:
-        wanted = {}
+        priorities = {}
         for priority in (10, 1_000, 100, 1_000):
-            wanted[await bed.create(priority=priority)] = priority
+            priorities[await bed.create(priority=priority)] = priority
             bed.clock.advance(1)
-        found = []
+        claimed = []
         while claims := (await bed.execute(batch(limit=1))).claims:
-            found.append(claims[0].execution_id)
-        assert [wanted[execution_id] for execution_id in found] == [1_000, 1_000, 100, 10]
-        assert found[:2] == [execution_id for execution_id, priority in wanted.items() if priority == 1_000]
+            claimed.append(claims[0].execution_id)
+        assert [priorities[execution_id] for execution_id in claimed] == [1_000, 1_000, 100, 10]
+        assert claimed[:2] == [
+            execution_id for execution_id, priority in priorities.items() if priority == 1_000
+        ]
 
     @pytest.mark.scenario("SCHED-002")
     async def test_a_grant_is_turned_into_a_claim(self, bed: Bed) -> None:
-        [place] = await bring(bed, "eligible_granted", 1)
+        [target] = await bring(bed, "eligible_granted", 1)
         assert (await bed.execute(batch())).claims == ()
         command_type, fixed = command_types()["claim_execution"]
-        claimed = await bed.execute(await build(bed, command_type, place, WORKER_CALLER, fixed))
+        claimed = await bed.execute(await build(bed, command_type, target, WORKER_CALLER, fixed))
         assert claimed.lease_epoch == 1
 
     @pytest.mark.scenario("SCHED-003")
@@ -404,7 +409,7 @@ class LeaseScenarios(StoreSuite):
         assert claim.execution_id == demanding
 
     async def test_the_longest_list_of_capabilities_stands_in_nobodys_way(self, bed: Bed) -> None:
-        lists = [[f"asset:{place}:{random.getrandbits(200):050x}" for place in range(65)] for _ in range(2)]
+        lists = [[f"asset:{number}:{random.getrandbits(200):050x}" for number in range(65)] for _ in range(2)]
         policies = [
             ExecutionPolicy(routing_requirements=RoutingRequirements(required_capabilities=tuple(names)))
             for names in lists
@@ -440,7 +445,7 @@ class LeaseScenarios(StoreSuite):
 
 
 class WaitingScenarios(StoreSuite):
-    """Delays, suspensions and signals."""
+    """Tests for delays, suspensions and signals."""
 
     @pytest.mark.scenario("RETRY-001")
     async def test_a_failure_is_retried_after_its_delay(self, bed: Bed) -> None:
@@ -480,30 +485,30 @@ class WaitingScenarios(StoreSuite):
 
     @pytest.mark.scenario("TIME-006")
     async def test_an_attempt_that_takes_too_long_uses_a_retry(self, bed: Bed) -> None:
-        [place] = await bring(bed, "running_timed_out", 1)
+        [target] = await bring(bed, "running_timed_out", 1)
         await bed.settle()
-        assert await bed.state(place.execution_id) is PublicState.DELAYED
-        assert (await bed.execution(place.execution_id)).retry_count == 1
+        assert await bed.state(target.execution_id) is PublicState.DELAYED
+        assert (await bed.execution(target.execution_id)).retry_count == 1
 
-    async def suspended(self, bed: Bed, **fields: Any) -> Place:
+    async def suspended(self, bed: Bed, **fields: Any) -> Target:
         await seed_key(bed)
         claim = await bed.start()
-        place = Place(execution_id=claim.execution_id, claim=claim)
-        outcome = await bed.execute(suspension(bed, place, **fields))
-        place.waitpoint_id, place.token = outcome.details.waitpoint_id, outcome.details.waitpoint_token
-        return place
+        target = Target(execution_id=claim.execution_id, claim=claim)
+        outcome = await bed.execute(suspension(bed, target, **fields))
+        target.waitpoint_id, target.token = outcome.details.waitpoint_id, outcome.details.waitpoint_token
+        return target
 
     @pytest.mark.scenario("SUSP-001")
     async def test_a_signal_resumes_the_same_attempt(self, bed: Bed) -> None:
-        place = await self.suspended(bed)
-        assert await bed.state(place.execution_id) is PublicState.SUSPENDED
-        await bed.execute(signal(bed, place, payload=b"\x00\xff"))
+        target = await self.suspended(bed)
+        assert await bed.state(target.execution_id) is PublicState.SUSPENDED
+        await bed.execute(signal(bed, target, payload=b"\x00\xff"))
         [again] = (await bed.execute(batch())).claims
-        assert (again.attempt_index, again.attempt_id, again.lease_epoch) == (0, place.held.attempt_id, 2)
+        assert (again.attempt_index, again.attempt_id, again.lease_epoch) == (0, target.held.attempt_id, 2)
         observed = await bed.execute(
-            ObserveSignalsArgs(execution_id=place.execution_id, fence=again.fence, attempt_index=0)
+            ObserveSignalsArgs(execution_id=target.execution_id, fence=again.fence, attempt_index=0)
         )
-        assert [one.payload for one in observed.signals] == [b"\x00\xff"]
+        assert [received.payload for received in observed.signals] == [b"\x00\xff"]
 
     async def test_a_signal_that_is_sent_by_name_before_the_wait_is_there_for_it(self, bed: Bed) -> None:
         await seed_key(bed)
@@ -518,27 +523,27 @@ class WaitingScenarios(StoreSuite):
             )
             assert isinstance(await bed.execute(sent), SignalAccepted)
         [claim] = (await bed.execute(batch())).claims
-        place = Place(execution_id=execution_id, claim=claim)
+        target = Target(execution_id=execution_id, claim=claim)
         condition = Single(waitpoint_key=KEY, matcher=ByName(name="paid"))
         for payload in (b"first", b"second"):
-            outcome = await bed.execute(suspension(bed, place, resume_condition=condition))
+            outcome = await bed.execute(suspension(bed, target, resume_condition=condition))
             assert isinstance(outcome, SuspendAlreadySatisfied)
             observed = await bed.execute(ObserveSignalsArgs(execution_id=execution_id, attempt_index=0))
-            assert [one.payload for one in observed.signals] == [payload]
+            assert [received.payload for received in observed.signals] == [payload]
         await bed.execute(CancelExecutionArgs(execution_id=execution_id, reason="enough"))
         assert isinstance(await bed.execute(sent), SignalDuplicate)
 
     async def test_each_of_several_waits_can_be_answered_first(self, bed: Bed) -> None:
         await seed_key(bed)
         claim = await bed.start()
-        left = {name: branch_wait(bed, name) for name in ("legal", "finance")}
+        pending = {name: branch_wait(bed, name) for name in ("legal", "finance")}
         for name in ("finance", "legal"):
             command = SuspendBranchesArgs(
                 execution_id=claim.execution_id,
                 fence=claim.fence,
                 attempt_index=0,
                 suspension_id=bed.new_id(),
-                waits=tuple(left.values()),
+                waits=tuple(pending.values()),
             )
             assert isinstance(await bed.execute(command), BranchesSuspended)
             await bed.execute(
@@ -548,29 +553,29 @@ class WaitingScenarios(StoreSuite):
             outcome = await bed.execute(msgspec.structs.replace(command, fence=claim.fence))
             assert isinstance(outcome, BranchesAnswered)
             assert [entry.name for entry in outcome.entries] == [name]
-            del left[name]
+            del pending[name]
 
     @pytest.mark.scenario("SUSP-002")
     async def test_a_wait_without_an_answer_fails(self, bed: Bed) -> None:
-        place = await self.suspended(bed, timeout_at=bed.clock.now_ms + 1_000)
+        target = await self.suspended(bed, timeout_at=bed.clock.now_ms + 1_000)
         await bed.advance(1_000)
-        assert await bed.state(place.execution_id) is PublicState.FAILED
+        assert await bed.state(target.execution_id) is PublicState.FAILED
 
     @pytest.mark.scenario("SUSP-003")
     async def test_a_wait_without_an_answer_may_go_on(self, bed: Bed) -> None:
         behavior = TimeoutBehavior.AUTO_RESUME_WITH_TIMEOUT_SIGNAL
-        place = await self.suspended(bed, timeout_at=bed.clock.now_ms + 1_000, timeout_behavior=behavior)
+        target = await self.suspended(bed, timeout_at=bed.clock.now_ms + 1_000, timeout_behavior=behavior)
         await bed.advance(1_000)
-        assert await bed.state(place.execution_id) is PublicState.WAITING
+        assert await bed.state(target.execution_id) is PublicState.WAITING
 
     @pytest.mark.scenario("SUSP-016")
     async def test_a_condition_of_two_needs_both(self, bed: Bed) -> None:
         names = ("alpha", "beta")
         members = tuple(Single(waitpoint_key=KEY, matcher=ByName(name=name)) for name in names)
-        place = await self.suspended(bed, resume_condition=Composite(body=AllOf(members=members)))
+        target = await self.suspended(bed, resume_condition=Composite(body=AllOf(members=members)))
         effects = []
         for name in ("alpha", "alpha", "beta"):
-            answer = await bed.execute(signal(bed, place, signal_name=name))
+            answer = await bed.execute(signal(bed, target, signal_name=name))
             assert isinstance(answer, SignalAccepted)
             effects.append(str(answer.effect))
         assert effects == [
@@ -581,23 +586,23 @@ class WaitingScenarios(StoreSuite):
 
     @pytest.mark.scenario("HMAC-020")
     async def test_a_token_outlives_the_rotation_of_its_key_for_the_grace(self, bed: Bed) -> None:
-        place = await self.suspended(bed)
+        target = await self.suspended(bed)
         rotation = RotateWaitpointHmacSecretArgs(new_kid="k2", new_secret_hex="cd" * 32, grace_ms=1_000)
         await bed.execute(rotation)
         bed.clock.advance(999)
-        assert isinstance(await bed.execute(signal(bed, place)), SignalAccepted)
-        again = await bed.claim(place.execution_id)
-        later = Place(execution_id=place.execution_id, claim=again)
+        assert isinstance(await bed.execute(signal(bed, target)), SignalAccepted)
+        again = await bed.claim(target.execution_id)
+        later = Target(execution_id=target.execution_id, claim=again)
         outcome = await bed.execute(suspension(bed, later))
         assert outcome.details.waitpoint_token.kid == "k2"
 
     @pytest.mark.scenario("HMAC-006")
     async def test_past_the_grace_a_token_is_worthless(self, bed: Bed) -> None:
-        place = await self.suspended(bed)
+        target = await self.suspended(bed)
         rotation = RotateWaitpointHmacSecretArgs(new_kid="k2", new_secret_hex="cd" * 32, grace_ms=1_000)
         await bed.execute(rotation)
         bed.clock.advance(1_000)
-        assert isinstance(await bed.refused(signal(bed, place)), errors.TokenExpired)
+        assert isinstance(await bed.refused(signal(bed, target)), errors.TokenExpired)
 
     @pytest.mark.scenario("LIST-005")
     async def test_suspended_work_is_listed_by_its_deadline(self, bed: Bed) -> None:
@@ -614,7 +619,7 @@ class WaitingScenarios(StoreSuite):
 
 
 class RecordScenarios(StoreSuite):
-    """Streams, journals, tags, replays, lists and events."""
+    """Tests for streams, journals, tags, replays, lists and events."""
 
     @pytest.mark.scenario("STREAM-001")
     async def test_frames_can_be_read_while_the_work_runs_and_afterwards(self, bed: Bed) -> None:
@@ -624,7 +629,7 @@ class RecordScenarios(StoreSuite):
         assert (first.frame_count, second.frame_count) == (1, 2)
         await bed.complete(claim)
         page = await bed.execute(ReadFramesArgs(execution_id=claim.execution_id, attempt_index=0))
-        assert [one.payload for one in page.frames] == [b"frame", bytes(range(256))]
+        assert [entry.payload for entry in page.frames] == [b"frame", bytes(range(256))]
         assert page.closed_reason == "attempt_success"
 
     async def test_a_replay_runs_in_a_new_attempt_with_an_empty_journal(self, bed: Bed) -> None:
@@ -663,14 +668,14 @@ class RecordScenarios(StoreSuite):
         for _ in range(7):
             created.append(await bed.create())
             bed.clock.advance(1)
-        found, cursor = [], None
+        listed, cursor = [], None
         while True:
             page = await bed.execute(ListExecutionSummariesArgs(limit=3, cursor=cursor))
-            found += [one.execution_id for one in page.executions]
+            listed += [summary.execution_id for summary in page.executions]
             cursor = page.next_cursor
             if cursor is None:
                 break
-        assert found == created[::-1]
+        assert listed == created[::-1]
 
     @pytest.mark.scenario("SUB-009")
     async def test_the_log_and_the_wake_up_agree(self, bed: Bed) -> None:
@@ -680,7 +685,7 @@ class RecordScenarios(StoreSuite):
             await bed.complete(claim)
             assert await changes.wait(0)
         completions = await bed.store.read_events(before, families=frozenset({Family.COMPLETION}))
-        assert [(one.event.execution_id, one.event.name) for one in completions] == [
+        assert [(stored.event.execution_id, stored.event.name) for stored in completions] == [
             (claim.execution_id, "success")
         ]
 
@@ -692,14 +697,14 @@ class RecordScenarios(StoreSuite):
 
 
 class IsolationScenarios(StoreSuite):
-    """Namespaces."""
+    """Tests for the isolation of namespaces."""
 
     async def test_to_another_namespace_nothing_exists(self, tmp_path: Path, clock: ManualClock) -> None:
-        """Every command, pairwise: the same answer as for an id that was never made."""
+        """Every command on another namespace's execution gives the same result as on a nonexistent id."""
         store = RecordingStore(self.make_store(tmp_path))
         async with self.make_bed(store, clock=clock) as bed:
             await seed_key(bed)
-            [place] = await bring(bed, "suspended", 1)
+            [target] = await bring(bed, "suspended", 1)
             for name, (command_type, fixed) in command_types().items():
                 if name == "create_execution":
                     continue
@@ -710,19 +715,19 @@ class IsolationScenarios(StoreSuite):
                     caller = STRANGER
                 elif "worker_id" in fields:
                     caller = WORKER_CALLER
-                command = await build(bed, command_type, place, caller, fixed)
-                await self.compare_with_nothing(bed, store, command)
+                command = await build(bed, command_type, target, caller, fixed)
+                await self.compare_with_unknown_id(bed, store, command)
 
-    async def compare_with_nothing(self, bed: Bed, store: RecordingStore, command: Any) -> None:
+    async def compare_with_unknown_id(self, bed: Bed, store: RecordingStore, command: Any) -> None:
         values = {name: getattr(command, name) for name in command.__struct_fields__}
-        nothing = type(command)(**{**values, "execution_id": bed.new_execution_id()})
+        nonexistent = type(command)(**{**values, "execution_id": bed.new_execution_id()})
         commits = len(store.commits)
-        answers = [await self.answer(bed, asked, asked.execution_id) for asked in (command, nothing)]
+        answers = [await self.answer(bed, sent, sent.execution_id) for sent in (command, nonexistent)]
         assert answers[0] == answers[1], type(command).__name__
         assert len(store.commits) == commits
 
     async def answer(self, bed: Bed, command: Any, execution_id: str) -> str:
-        """The answer from the other namespace, without the id that it was about."""
+        """Return a command's result in the other namespace, with the execution id masked."""
         try:
             answer: Any = await bed.execute(command, namespace="other")
         except errors.FlowFabricError as refusal:
@@ -736,9 +741,9 @@ class IsolationScenarios(StoreSuite):
             listed = await bed.execute(ListExecutionsArgs(), namespace=namespace)
             assert listed.executions == (own,)
             shown = await bed.execute(ListExecutionSummariesArgs(), namespace=namespace)
-            assert [one.execution_id for one in shown.executions] == [own]
+            assert [summary.execution_id for summary in shown.executions] == [own]
             claimed = await bed.execute(batch(), namespace=namespace)
-            assert [one.execution_id for one in claimed.claims] == [own]
+            assert [claim.execution_id for claim in claimed.claims] == [own]
 
     async def test_one_idempotency_key_is_free_in_every_namespace(self, bed: Bed) -> None:
         first = await bed.create(idempotency_key="once")
@@ -750,4 +755,4 @@ class IsolationScenarios(StoreSuite):
 class ScenarioConformance(
     LifecycleScenarios, LeaseScenarios, WaitingScenarios, RecordScenarios, IsolationScenarios
 ):
-    """All acceptance scenarios that a store could differ in."""
+    """All acceptance scenarios whose results could differ between stores."""

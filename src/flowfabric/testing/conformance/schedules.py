@@ -1,4 +1,4 @@
-"""Schedules: one execution for each time, whoever ticks."""
+"""Tests for schedules: each scheduled time submits one execution, however many engines tick."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ NAMED = {"namespace": NAMESPACE, "name": "sweep"}
 
 
 def scheduling(bed: Bed, name: str = "sweep", **timing: Any) -> CreateScheduleArgs:
-    """The command for a schedule that runs every ten seconds."""
+    """Build the command that creates a schedule with a period of ten seconds."""
     return CreateScheduleArgs(
         namespace=NAMESPACE,
         name=name,
@@ -36,15 +36,15 @@ def scheduling(bed: Bed, name: str = "sweep", **timing: Any) -> CreateScheduleAr
 
 
 class ScheduleConformance(StoreSuite):
-    """What schedules need of a store."""
+    """Conformance tests for schedules."""
 
     async def test_of_engines_that_tick_at_once_one_submits(self, bed: Bed) -> None:
         await bed.execute(scheduling(bed, overlap=Overlap.ALLOW))
         tick = TickScheduleArgs(schedule_identity=schedule_identity(**NAMED))
-        async with Engine(OpenStore(bed.store)) as one, Engine(OpenStore(bed.store)) as other:
+        async with Engine(OpenStore(bed.store)) as first, Engine(OpenStore(bed.store)) as other:
             for count in range(1, 6):
                 bed.clock.advance(PERIOD_MS)
-                answers = await asyncio.gather(one.execute(tick), other.execute(tick))
+                answers = await asyncio.gather(first.execute(tick), other.execute(tick))
                 assert sum(answer.changed for answer in answers) == 1
                 assert await bed.store.count_index(CREATED, NAMESPACE) == count
 
@@ -69,5 +69,5 @@ class ScheduleConformance(StoreSuite):
         await bed.execute_many([scheduling(bed, name) for name in reversed(names)])
         first = await bed.execute(ListSchedulesArgs(limit=2))
         last = await bed.execute(ListSchedulesArgs(cursor=first.next_cursor))
-        assert [one.name for one in first.schedules + last.schedules] == names
+        assert [schedule.name for schedule in first.schedules + last.schedules] == names
         assert last.next_cursor is None

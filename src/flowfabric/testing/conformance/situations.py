@@ -1,7 +1,7 @@
-"""Executions in every situation there is, each brought there by the commands that lead to it.
+"""Setup steps that bring executions into every situation by sending the commands that lead there.
 
-A few situations have variants that matter to some command: due but not acted upon yet, kept for a
-worker, waiting for the same attempt or for another one.
+Some situations have variants that matter to particular commands: due but not yet processed, granted to a
+worker, or waiting to continue the same attempt rather than to start a new one.
 """
 
 from __future__ import annotations
@@ -63,25 +63,25 @@ TIMED_POLICY: Final = msgspec.structs.replace(
 GRACE_MS: Final = 5_000
 
 
-class Place(msgspec.Struct):
-    """One execution, and what those who had to do with it remember."""
+class Target(msgspec.Struct):
+    """An execution under test, with the claims and the waitpoint token that its callers hold."""
 
     execution_id: ExecutionId
     claim: ClaimedWork | None = None
     """The latest claim."""
     earlier: ClaimedWork | None = None
-    """The claim before it, whose holder still believes in it."""
+    """The previous claim, whose holder still assumes that it is valid."""
     waitpoint_id: WaitpointId | None = None
     token: WaitpointToken | None = None
 
     @property
     def held(self) -> ClaimedWork:
-        """The latest claim, of a place that has one."""
+        """The latest claim, which must exist."""
         assert self.claim is not None
         return self.claim
 
 
-Step: TypeAlias = Callable[["Bed", list[Place]], Awaitable[None]]
+Step: TypeAlias = Callable[["Bed", list[Target]], Awaitable[None]]
 
 
 async def seed_key(bed: Bed) -> None:
@@ -89,15 +89,15 @@ async def seed_key(bed: Bed) -> None:
     await bed.execute(SeedWaitpointHmacSecretArgs(kid=KID, secret_hex=SECRET_HEX))
 
 
-async def bring(bed: Bed, name: str, count: int) -> list[Place]:
-    """So many executions in the situation of this name."""
-    places = [Place(execution_id=bed.new_execution_id()) for _ in range(count)]
+async def bring(bed: Bed, name: str, count: int) -> list[Target]:
+    """Create ``count`` executions and bring them into the named situation."""
+    targets = [Target(execution_id=bed.new_execution_id()) for _ in range(count)]
     for step in SITUATION_STEPS[name]:
-        await step(bed, places)
-    return places
+        await step(bed, targets)
+    return targets
 
 
-async def _all(bed: Bed, commands: list[Any]) -> list[Any]:
+async def _execute_all(bed: Bed, commands: list[Any]) -> list[Any]:
     answers = await bed.execute_many(commands)
     refused = [answer for answer in answers if isinstance(answer, Exception)]
     assert not refused, refused[0]
@@ -105,70 +105,72 @@ async def _all(bed: Bed, commands: list[Any]) -> list[Any]:
 
 
 def _created(policy: ExecutionPolicy = POLICY, **fields: Any) -> Step:
-    async def create(bed: Bed, places: list[Place]) -> None:
-        for_all = {"policy": policy, **{name: found(bed) for name, found in fields.items()}}
-        await _all(bed, [bed.creation(execution_id=place.execution_id, **for_all) for place in places])
+    async def create(bed: Bed, targets: list[Target]) -> None:
+        for_all = {"policy": policy, **{name: make_value(bed) for name, make_value in fields.items()}}
+        await _execute_all(
+            bed, [bed.creation(execution_id=target.execution_id, **for_all) for target in targets]
+        )
 
     return create
 
 
-async def _claimed(bed: Bed, places: list[Place]) -> None:
-    answers = await _all(bed, [bed.claiming(place.execution_id) for place in places])
-    for place, answer in zip(places, answers, strict=True):
-        place.earlier, place.claim = place.claim, answer.work
+async def _claimed(bed: Bed, targets: list[Target]) -> None:
+    answers = await _execute_all(bed, [bed.claiming(target.execution_id) for target in targets])
+    for target, answer in zip(targets, answers, strict=True):
+        target.earlier, target.claim = target.claim, answer.work
 
 
 def _after(milliseconds: int) -> Step:
-    async def wait(bed: Bed, places: list[Place]) -> None:
+    async def wait(bed: Bed, targets: list[Target]) -> None:
         bed.clock.advance(milliseconds)
 
     return wait
 
 
-def _each(make: Callable[[Place], Any]) -> Step:
-    async def run(bed: Bed, places: list[Place]) -> None:
-        await _all(bed, [make(place) for place in places])
+def _each(make: Callable[[Target], Any]) -> Step:
+    async def run(bed: Bed, targets: list[Target]) -> None:
+        await _execute_all(bed, [make(target) for target in targets])
 
     return run
 
 
-def _each_at(make: Callable[[Bed, Place], Any]) -> Step:
-    async def run(bed: Bed, places: list[Place]) -> None:
-        await _all(bed, [make(bed, place) for place in places])
+def _each_at(make: Callable[[Bed, Target], Any]) -> Step:
+    async def run(bed: Bed, targets: list[Target]) -> None:
+        await _execute_all(bed, [make(bed, target) for target in targets])
 
     return run
 
 
-_lapse = _each(lambda place: MarkLeaseExpiredArgs(execution_id=place.execution_id))
-_lapse_with_grace = _each(
-    lambda place: ExpireLeaseArgs(execution_id=place.execution_id, reclaim_grace_ms=GRACE_MS)
+_expire_lease = _each(lambda target: MarkLeaseExpiredArgs(execution_id=target.execution_id))
+_expire_lease_with_grace = _each(
+    lambda target: ExpireLeaseArgs(execution_id=target.execution_id, reclaim_grace_ms=GRACE_MS)
 )
-_promote = _each(lambda place: PromoteDelayedArgs(execution_id=place.execution_id))
-_revoke = _each(lambda place: RevokeLeaseArgs(execution_id=place.execution_id, reason="moved"))
+_promote = _each(lambda target: PromoteDelayedArgs(execution_id=target.execution_id))
+_revoke = _each(lambda target: RevokeLeaseArgs(execution_id=target.execution_id, reason="moved"))
 _complete = _each(
-    lambda place: CompleteExecutionArgs(
-        execution_id=place.execution_id,
-        fence=place.held.fence,
-        attempt_index=place.held.attempt_index,
+    lambda target: CompleteExecutionArgs(
+        execution_id=target.execution_id,
+        fence=target.held.fence,
+        attempt_index=target.held.attempt_index,
         result_payload=b"result",
     )
 )
-_cancel = _each(lambda place: CancelExecutionArgs(execution_id=place.execution_id, reason="unwanted"))
+_cancel = _each(lambda target: CancelExecutionArgs(execution_id=target.execution_id, reason="unwanted"))
 _expire = _each(
-    lambda place: ExpireExecutionArgs(
-        execution_id=place.execution_id, expire_reason=ExpireReason.EXECUTION_DEADLINE
+    lambda target: ExpireExecutionArgs(
+        execution_id=target.execution_id, expire_reason=ExpireReason.EXECUTION_DEADLINE
     )
 )
 
 
-def signal(bed: Bed, place: Place, **fields: Any) -> DeliverSignalArgs:
-    """The arguments that send a signal to the place's waitpoint."""
-    assert place.waitpoint_id is not None
-    assert place.token is not None
+def signal(bed: Bed, target: Target, **fields: Any) -> DeliverSignalArgs:
+    """Build the command that delivers a signal to the target's waitpoint."""
+    assert target.waitpoint_id is not None
+    assert target.token is not None
     defaults: dict[str, Any] = {
-        "execution_id": place.execution_id,
-        "waitpoint_id": place.waitpoint_id,
-        "waitpoint_token": place.token,
+        "execution_id": target.execution_id,
+        "waitpoint_id": target.waitpoint_id,
+        "waitpoint_token": target.token,
         "signal_id": bed.new_id(),
         "signal_name": "go",
         "signal_category": "",
@@ -183,10 +185,10 @@ _signal = _each_at(signal)
 
 def _fail(category: str) -> Step:
     return _each(
-        lambda place: FailExecutionArgs(
-            execution_id=place.execution_id,
-            fence=place.held.fence,
-            attempt_index=place.held.attempt_index,
+        lambda target: FailExecutionArgs(
+            execution_id=target.execution_id,
+            fence=target.held.fence,
+            attempt_index=target.held.attempt_index,
             failure_reason="it broke",
             failure_category=category,
         )
@@ -195,64 +197,64 @@ def _fail(category: str) -> Step:
 
 def _delay(milliseconds: int) -> Step:
     return _each_at(
-        lambda bed, place: DelayExecutionArgs(
-            execution_id=place.execution_id,
-            fence=place.held.fence,
-            attempt_index=place.held.attempt_index,
+        lambda bed, target: DelayExecutionArgs(
+            execution_id=target.execution_id,
+            fence=target.held.fence,
+            attempt_index=target.held.attempt_index,
             delay_until=bed.clock.now_ms + milliseconds,
         )
     )
 
 
-async def _grant(bed: Bed, places: list[Place]) -> None:
-    await _all(
+async def _grant(bed: Bed, targets: list[Target]) -> None:
+    await _execute_all(
         bed,
         [
             IssueClaimGrantArgs(
-                execution_id=place.execution_id,
+                execution_id=target.execution_id,
                 lane_id=LANE,
                 worker_id=WORKER,
                 worker_instance_id=INSTANCE,
                 grant_ttl_ms=TTL_MS,
             )
-            for place in places
+            for target in targets
         ],
     )
 
 
-async def _grant_reclaim(bed: Bed, places: list[Place]) -> None:
-    await _all(
+async def _grant_reclaim(bed: Bed, targets: list[Target]) -> None:
+    await _execute_all(
         bed,
         [
             IssueReclaimGrantArgs(
-                execution_id=place.execution_id,
+                execution_id=target.execution_id,
                 lane_id=LANE,
                 worker_id=WORKER,
                 worker_instance_id=INSTANCE,
                 grant_ttl_ms=TTL_MS,
             )
-            for place in places
+            for target in targets
         ],
     )
 
 
 def _suspend(timeout_ms: int | None = None) -> Step:
-    async def suspend(bed: Bed, places: list[Place]) -> None:
+    async def suspend(bed: Bed, targets: list[Target]) -> None:
         timeout_at = None if timeout_ms is None else bed.clock.now_ms + timeout_ms
-        commands = [suspension(bed, place, timeout_at=timeout_at) for place in places]
-        for place, answer in zip(places, await _all(bed, commands), strict=True):
-            place.waitpoint_id, place.token = answer.details.waitpoint_id, answer.details.waitpoint_token
+        commands = [suspension(bed, target, timeout_at=timeout_at) for target in targets]
+        for target, answer in zip(targets, await _execute_all(bed, commands), strict=True):
+            target.waitpoint_id, target.token = answer.details.waitpoint_id, answer.details.waitpoint_token
 
     return suspend
 
 
-def suspension(bed: Bed, place: Place, **fields: Any) -> SuspendExecutionArgs:
-    """The arguments that suspend a claimed execution on one waitpoint."""
+def suspension(bed: Bed, target: Target, **fields: Any) -> SuspendExecutionArgs:
+    """Build the command that suspends a claimed execution on one waitpoint."""
     waitpoint = FreshWaitpoint(waitpoint_id=bed.new_id(), waitpoint_key=KEY)
     defaults: dict[str, Any] = {
-        "execution_id": place.execution_id,
-        "fence": place.held.fence,
-        "attempt_index": place.held.attempt_index,
+        "execution_id": target.execution_id,
+        "fence": target.held.fence,
+        "attempt_index": target.held.attempt_index,
         "suspension_id": bed.new_id(),
         "waitpoints": (waitpoint,),
         "resume_condition": Single(waitpoint_key=KEY),
@@ -261,7 +263,7 @@ def suspension(bed: Bed, place: Place, **fields: Any) -> SuspendExecutionArgs:
 
 
 async def plant(bed: Bed, execution_id: str, change: Callable[[Work, Execution], None]) -> None:
-    """Change an execution past all commands, for what no command leads to."""
+    """Edit an execution directly in the store, to set up a state that no command produces."""
     loaded = await bed.store.load([f"{Execution.KIND}/{execution_id}"])
     working_set = WorkingSet()
     working_set.put_loaded(loaded.now, loaded.rows)
@@ -273,41 +275,45 @@ async def plant(bed: Bed, execution_id: str, change: Callable[[Work, Execution],
 
 
 def _planted(change: Callable[[Work, Execution], None]) -> Step:
-    async def run(bed: Bed, places: list[Place]) -> None:
-        for place in places:
-            await plant(bed, place.execution_id, change)
+    async def run(bed: Bed, targets: list[Target]) -> None:
+        for target in targets:
+            await plant(bed, target.execution_id, change)
 
     return run
 
 
 def block(work: Work, execution: Execution) -> None:
-    """Let an operator hold the execution back."""
+    """Add an operator's blocker to the execution."""
     blocker = Blocker(kind=BlockerKind.OPERATOR, reason=BlockingReason.PAUSED_BY_OPERATOR, detail="paused")
     add_blocker(execution, blocker)
 
 
 def skip(work: Work, execution: Execution) -> None:
-    """Let the execution end because what it depends on cannot succeed."""
+    """End the execution as skipped, as if one of its dependencies had failed."""
     end_execution(work, execution, TerminalOutcome.SKIPPED, release_reason="skipped")
 
 
-async def _depend(bed: Bed, places: list[Place]) -> None:
-    """Let each execution wait for another one of its flow."""
-    for place in places:
-        partition = partition_of(place.execution_id)
+async def _depend(bed: Bed, targets: list[Target]) -> None:
+    """Put each execution in a new flow, where it depends on another member."""
+    for target in targets:
+        partition = partition_of(target.execution_id)
         flow_id = bed.new_flow_id(partition)
         upstream = bed.creation(execution_id=bed.new_execution_id(partition))
-        await _all(bed, [CreateFlowArgs(flow_id=flow_id, flow_kind="dag", namespace=NAMESPACE), upstream])
-        members = (upstream.execution_id, place.execution_id)
-        await _all(bed, [AddExecutionToFlowArgs(flow_id=flow_id, execution_id=member) for member in members])
+        await _execute_all(
+            bed, [CreateFlowArgs(flow_id=flow_id, flow_kind="dag", namespace=NAMESPACE), upstream]
+        )
+        members = (upstream.execution_id, target.execution_id)
+        await _execute_all(
+            bed, [AddExecutionToFlowArgs(flow_id=flow_id, execution_id=member) for member in members]
+        )
         edge = NewEdge(
             edge_id=bed.new_id(), upstream_execution_id=members[0], downstream_execution_id=members[1]
         )
-        await _all(bed, [AddEdgesArgs(flow_id=flow_id, edges=(edge,), seal=True)])
+        await _execute_all(bed, [AddEdgesArgs(flow_id=flow_id, edges=(edge,), seal=True)])
 
 
-_twice_claimed: Final = (_created(), _claimed, _after(TTL_MS), _lapse, _claimed)
-"""A worker has lost the execution to another one, and does not know it."""
+_twice_claimed: Final = (_created(), _claimed, _after(TTL_MS), _expire_lease, _claimed)
+"""The steps for an execution that was reclaimed after its first lease expired, leaving a stale holder."""
 
 SITUATION_STEPS: Final[dict[str, tuple[Step, ...]]] = {
     "eligible": (_created(),),
@@ -328,10 +334,15 @@ SITUATION_STEPS: Final[dict[str, tuple[Step, ...]]] = {
     "running": _twice_claimed,
     "running_timed_out": (_created(TIMED_POLICY), *_twice_claimed[1:], _after(ATTEMPT_TIMEOUT_MS)),
     "running_overdue": (*_twice_claimed, _after(TTL_MS)),
-    "lease_expired": (*_twice_claimed, _after(TTL_MS), _lapse),
-    "lease_expired_granted": (*_twice_claimed, _after(TTL_MS), _lapse, _grant_reclaim),
-    "lease_expired_in_grace": (*_twice_claimed, _after(TTL_MS), _lapse_with_grace),
-    "lease_expired_after_grace": (*_twice_claimed, _after(TTL_MS), _lapse_with_grace, _after(GRACE_MS)),
+    "lease_expired": (*_twice_claimed, _after(TTL_MS), _expire_lease),
+    "lease_expired_granted": (*_twice_claimed, _after(TTL_MS), _expire_lease, _grant_reclaim),
+    "lease_expired_in_grace": (*_twice_claimed, _after(TTL_MS), _expire_lease_with_grace),
+    "lease_expired_after_grace": (
+        *_twice_claimed,
+        _after(TTL_MS),
+        _expire_lease_with_grace,
+        _after(GRACE_MS),
+    ),
     "lease_revoked": (*_twice_claimed, _revoke),
     "suspended": (*_twice_claimed, _suspend()),
     "suspended_due": (*_twice_claimed, _suspend(DELAY_MS), _after(DELAY_MS)),
@@ -347,10 +358,10 @@ SITUATION_STEPS: Final[dict[str, tuple[Step, ...]]] = {
     ),
     "skipped": (_created(), _planted(skip)),
 }
-"""How to get to each situation, and to the variants whose names begin with it."""
+"""The setup steps for each situation. A variant's name starts with the name of its situation."""
 
 
 def situation_named(name: str) -> Situation:
-    """The situation of which a name is a variant."""
+    """Return the situation that a name in ``SITUATION_STEPS`` denotes or is a variant of."""
     matching = [situation for situation in Situation if name == situation or name.startswith(f"{situation}_")]
     return max(matching, key=len)

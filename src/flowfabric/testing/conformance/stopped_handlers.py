@@ -1,4 +1,4 @@
-"""The place in a quota of a handler that has lost its lease and has not stopped."""
+"""Tests for the quota slot of a handler that has lost its lease but is still running."""
 
 from __future__ import annotations
 
@@ -20,25 +20,25 @@ CLAIMING: Final = ClaimBatchArgs(
 )
 
 
-async def running(bed: Bed, *, places: int) -> ClaimedWork:
-    """An execution that runs under a new quota with so many places."""
-    await new_quota(bed, cap=places)
+async def running(bed: Bed, *, slots: int) -> ClaimedWork:
+    """Create a quota with the given number of slots, and claim an execution under it."""
+    await new_quota(bed, cap=slots)
     await limited(bed)
     return (await bed.execute(CLAIMING)).claims[0]
 
 
 def report(claim: ClaimedWork, *, has_stopped: bool) -> ReportStopArgs:
-    """What the holder of a claim says about its code."""
+    """Build the command with which a claim's holder reports whether its handler has stopped."""
     return ReportStopArgs(execution_id=claim.execution_id, fence=claim.fence, has_stopped=has_stopped)
 
 
 class StoppingConformance(StoreSuite):
-    """What a place that outlasts its lease needs of a store."""
+    """Conformance tests for quota slots that outlast their lease."""
 
     async def test_a_place_is_kept_for_as_long_as_its_worker_reports(self, bed: Bed) -> None:
-        claim = await running(bed, places=1)
+        claim = await running(bed, slots=1)
         await bed.execute(CancelExecutionArgs(execution_id=claim.execution_id, reason="unwanted"))
-        for _ in range(2):  # past the instant at which an admission that nobody uses is taken back
+        for _ in range(2):  # go past the time at which an unused admission is released
             await bed.advance(TTL_MS - 1)
             await bed.execute(report(claim, has_stopped=False))
         await bed.engine.execute_unrestricted([TrimRetentionArgs(retention_ms=0)])
@@ -49,7 +49,7 @@ class StoppingConformance(StoreSuite):
         await bed.unchanging(report(claim, has_stopped=False))
 
     async def test_a_reclaim_beside_code_that_runs_on_takes_a_second_place(self, bed: Bed) -> None:
-        first = await running(bed, places=2)
+        first = await running(bed, slots=2)
         await bed.execute(RevokeLeaseArgs(execution_id=first.execution_id, reason="stuck"))
         [second] = (await bed.execute(CLAIMING)).claims
         assert await active(bed) == 2
@@ -60,7 +60,7 @@ class StoppingConformance(StoreSuite):
         assert await active(bed) == 0
 
     async def test_a_revoked_lease_hands_its_place_on_once_its_code_has_stopped(self, bed: Bed) -> None:
-        first = await running(bed, places=1)
+        first = await running(bed, slots=1)
         await bed.execute(RevokeLeaseArgs(execution_id=first.execution_id, reason="stuck"))
         assert not (await bed.execute(CLAIMING)).claims
         await bed.execute(report(first, has_stopped=True))

@@ -1,4 +1,4 @@
-"""Waiting for the end of an execution in another partition: no wake-up and no result is lost."""
+"""Tests for waiting on an execution in another partition: no wake-up or result may be lost."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 
 def waiting_for(bed: Bed, claim: ClaimedWork, *executions: str, **fields: Any) -> SuspendBranchesArgs:
-    """The command with which the holder of a claim waits for the end of any of these executions."""
+    """Build the command that suspends a claimed execution until any of ``executions`` ends."""
     return SuspendBranchesArgs(
         execution_id=claim.execution_id,
         fence=claim.fence,
@@ -37,30 +37,32 @@ def waiting_for(bed: Bed, claim: ClaimedWork, *executions: str, **fields: Any) -
 
 
 async def waiter_of(bed: Bed, *executions: str, partition: int = 200, **fields: Any) -> str:
-    """A new execution that waits for these."""
+    """Create an execution that is suspended until any of ``executions`` ends."""
     claim = await bed.start(execution_id=bed.new_execution_id(partition))
     assert await bed.execute(waiting_for(bed, claim, *executions, **fields)) == BranchesSuspended()
     return claim.execution_id
 
 
 class WaiterConformance(StoreSuite):
-    """What waiters need of a store."""
+    """Conformance tests for executions that wait for other executions."""
 
     async def test_an_end_wakes_its_waiters_in_all_partitions(
         self, bed: Bed, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         monkeypatch.setattr(waiters, "PAGE", 2)
         awaited, other = await bed.start(), await bed.create()
-        ids = [await waiter_of(bed, other, awaited.execution_id, partition=60 * one) for one in range(5)]
-        assert {await bed.situation(one) for one in ids} == {Situation.BLOCKED}
+        ids = [
+            await waiter_of(bed, other, awaited.execution_id, partition=60 * number) for number in range(5)
+        ]
+        assert {await bed.situation(waiter) for waiter in ids} == {Situation.BLOCKED}
         explained = await bed.execute(ExplainExecutionArgs(execution_id=ids[0]))
         assert explained is not None
         assert explained.code is WaitingReason.EXECUTIONS_OPEN
         assert awaited.execution_id in explained.sentence
         await bed.complete(awaited)
-        assert [await bed.situation(one) for one in ids].count(Situation.ELIGIBLE) == waiters.PAGE
+        assert [await bed.situation(waiter) for waiter in ids].count(Situation.ELIGIBLE) == waiters.PAGE
         await bed.settle()
-        assert {await bed.situation(one) for one in ids} == {Situation.ELIGIBLE}
+        assert {await bed.situation(waiter) for waiter in ids} == {Situation.ELIGIBLE}
         again = waiting_for(bed, await bed.claim(ids[0]), other, awaited.execution_id)
         assert await bed.unchanging(again) == BranchesAnswered(executions=(awaited.execution_id,))
 
@@ -96,11 +98,11 @@ class WaiterConformance(StoreSuite):
         await bed.execute(graph.adding_edges(""))
         awaited = [await bed.create(), graph.ids["a"]]
         waiter = await waiter_of(bed, *awaited)
-        for one in awaited:
-            await bed.complete(await bed.claim(one))
+        for awaited_id in awaited:
+            await bed.complete(await bed.claim(awaited_id))
         await bed.advance(3 * DAY_MS)
         claim = await bed.claim(waiter)
-        assert all([await bed.find(Execution, one) for one in awaited])
+        assert all([await bed.find(Execution, awaited_id) for awaited_id in awaited])
         await bed.complete(claim)
         await bed.advance(2 * DAY_MS)
-        assert not any([await bed.find(Execution, one) for one in awaited])
+        assert not any([await bed.find(Execution, awaited_id) for awaited_id in awaited])

@@ -1,4 +1,4 @@
-"""The worker registry on every store: who is on record, and what a death does to leases."""
+"""Tests for the worker registry, and for the effect of a worker's death on its leases."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ OTHER = "other"
 
 
 def registering(instance: str = INSTANCE, **fields: Any) -> RegisterWorkerArgs:
-    """The arguments that register a worker; any of them can be given."""
+    """Build the command that registers a worker. ``fields`` override the defaults."""
     defaults: dict[str, Any] = {
         "worker_id": WORKER,
         "worker_instance_id": instance,
@@ -39,29 +39,29 @@ def registering(instance: str = INSTANCE, **fields: Any) -> RegisterWorkerArgs:
 
 
 def heartbeat(instance: str = INSTANCE) -> HeartbeatWorkerArgs:
-    """The arguments of a heartbeat."""
+    """Build the command for a worker's heartbeat."""
     return HeartbeatWorkerArgs(worker_instance_id=instance, namespace=NAMESPACE)
 
 
 def marking_dead(instance: str = INSTANCE, reason: str = "gone") -> MarkWorkerDeadArgs:
-    """The arguments that mark a worker as dead."""
+    """Build the command that marks a worker as dead."""
     return MarkWorkerDeadArgs(worker_instance_id=instance, namespace=NAMESPACE, reason=reason)
 
 
-async def on_record(bed: Bed, **fields: Any) -> list[str]:
-    """The instance ids of all workers, page by page."""
-    found: list[str] = []
+async def registered_ids(bed: Bed, **fields: Any) -> list[str]:
+    """Return the instance ids of all registered workers, reading every page."""
+    instance_ids: list[str] = []
     cursor = None
     while True:
         page = await bed.execute(ListWorkersArgs(**{"cursor": cursor, "limit": 2, **fields}))
-        found += [worker.worker_instance_id for worker in page.workers]
+        instance_ids += [worker.worker_instance_id for worker in page.workers]
         cursor = page.next_cursor
         if cursor is None:
-            return found
+            return instance_ids
 
 
 class WorkerConformance(StoreSuite):
-    """Workers on record."""
+    """Conformance tests for the worker registry."""
 
     async def test_a_worker_is_on_record_with_all_it_said(self, bed: Bed) -> None:
         now = bed.clock.now_ms
@@ -80,8 +80,8 @@ class WorkerConformance(StoreSuite):
         bed.clock.advance(5)
         again = await bed.execute(registering(lanes=("c",)))
         assert again == WorkerRefreshed(next_expiry_ms=bed.clock.now_ms + TTL_MS)
-        assert await on_record(bed, lane_id="a") == []
-        assert await on_record(bed, lane_id="c") == [INSTANCE]
+        assert await registered_ids(bed, lane_id="a") == []
+        assert await registered_ids(bed, lane_id="c") == [INSTANCE]
 
     async def test_an_instance_id_of_another_worker_is_refused(self, bed: Bed) -> None:
         await bed.execute(registering())
@@ -108,7 +108,7 @@ class WorkerConformance(StoreSuite):
         leaving = DeregisterWorkerArgs(worker_instance_id=INSTANCE, namespace=NAMESPACE)
         assert await bed.execute(leaving) == WorkerDeregistered()
         assert await bed.execute(leaving) == WorkerNotRegistered()
-        assert await on_record(bed) == []
+        assert await registered_ids(bed) == []
         await bed.renew(claim)
 
     async def test_a_list_is_paged_in_the_order_of_registration(self, bed: Bed) -> None:
@@ -116,9 +116,9 @@ class WorkerConformance(StoreSuite):
         for name in names:
             await bed.execute(registering(name))
             bed.clock.advance(1)
-        assert await on_record(bed) == names
+        assert await registered_ids(bed) == names
         await bed.execute(heartbeat("e"))
-        assert await on_record(bed) == names
+        assert await registered_ids(bed) == names
 
     async def test_another_namespace_sees_and_touches_nothing(self, bed: Bed) -> None:
         await bed.execute(registering())
@@ -131,8 +131,8 @@ class WorkerConformance(StoreSuite):
     async def test_a_draining_worker_is_on_record_and_claims_from_no_lane(self, bed: Bed) -> None:
         await bed.execute(registering())
         await bed.execute(registering(draining=True))
-        assert await on_record(bed) == [INSTANCE]
-        assert await on_record(bed, lane_id=LANE) == []
+        assert await registered_ids(bed) == [INSTANCE]
+        assert await registered_ids(bed, lane_id=LANE) == []
 
     async def test_what_a_worker_runs_is_counted(self, bed: Bed) -> None:
         await bed.execute(registering())
@@ -143,7 +143,7 @@ class WorkerConformance(StoreSuite):
 
 
 class DeathConformance(StoreSuite):
-    """What the death of a worker does."""
+    """Conformance tests for workers that are marked as dead or miss their heartbeats."""
 
     async def test_the_work_of_a_dead_worker_is_reclaimed_at_once(self, bed: Bed) -> None:
         await bed.execute(registering())
@@ -154,7 +154,7 @@ class DeathConformance(StoreSuite):
             for claim in claims
         ]
         assert [claim.attempt_index for claim in again] == [1, 1, 1]
-        assert await on_record(bed) == []
+        assert await registered_ids(bed) == []
         assert await bed.store.index_scopes(indexes.DUE_WORKER_DEATH, "") == []
 
     async def test_a_worker_marked_as_dead_that_lives_changes_nothing(self, bed: Bed) -> None:
@@ -209,7 +209,7 @@ class DeathConformance(StoreSuite):
         await bed.execute(registering(ttl_ms=1_000))
         claim = await bed.start()
         await bed.advance(1_000)
-        assert await on_record(bed) == []
+        assert await registered_ids(bed) == []
         assert await bed.situation(claim.execution_id) is Situation.LEASE_REVOKED
 
     async def test_a_worker_that_is_heard_of_stays_on_record(self, bed: Bed) -> None:
@@ -217,16 +217,16 @@ class DeathConformance(StoreSuite):
         for _ in range(5):
             await bed.advance(500)
             await bed.execute(heartbeat())
-        assert await on_record(bed) == [INSTANCE]
+        assert await registered_ids(bed) == [INSTANCE]
 
     async def test_silence_takes_no_lease_that_was_renewed_in_the_meantime(self, bed: Bed) -> None:
-        """Whose heartbeats fail while its leases are renewed is alive, and goes on working."""
+        """A worker that renews its leases is alive even if its heartbeats fail, and keeps those leases."""
         await bed.execute(registering(ttl_ms=1_000))
         claim = await bed.start()
         await bed.advance(600)
         await bed.renew(claim)
         await bed.advance(400)
-        assert await on_record(bed) == []
+        assert await registered_ids(bed) == []
         await bed.complete(claim)
 
     async def test_a_death_reaches_no_lease_that_was_granted_after_it(self, bed: Bed) -> None:
@@ -252,6 +252,6 @@ class DeathConformance(StoreSuite):
         await bed.execute(registering("new-1", **new))
         assert [await bed.situation(claim.execution_id) for claim in claims] == [
             Situation.ELIGIBLE,  # held back by another release
-            Situation.ELIGIBLE,  # the old release may try what the new one has held back
-            Situation.BLOCKED,  # the new one has no handler for it
+            Situation.ELIGIBLE,  # held back by the new release, so the old release may try it
+            Situation.BLOCKED,  # the new release has no handler for this kind
         ]
