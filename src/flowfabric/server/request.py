@@ -430,7 +430,7 @@ def _decoded(data: bytes) -> Any:
 def _require_unambiguous(data: bytes, decoded: Any) -> None:
     """Reject JSON that other parsers may read differently: huge integers and repeated member names."""
     if b"0" * (_INTEGER_DIGITS_MAX + 1) in data.translate(_DIGITS_AS_ZEROS):
-        with suppress(ValueError, RecursionError):  # the real decoder reports malformed JSON
+        with suppress(ValueError, RecursionError):  # the caller reports malformed JSON itself
             _NUMBERS.decode(data.decode())
     if (name := repeated_member(data, decoded)) is not None:
         raise refused(400, "invalid JSON: Bad Request", detail=f"the name {name[:64]!r} appears twice")

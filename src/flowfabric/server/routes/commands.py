@@ -205,7 +205,7 @@ async def _claim(request: ApiRequest, args: ClaimBatchArgs, wait_ms: int) -> Cla
     deadline = loop.time() + wait_ms / 1_000
     with request.engine.notifier.subscribe(EVENTS) as subscription:
         while True:
-            if await request.http.is_disconnected():  # a claim would idle until its lease expired
+            if await request.http.is_disconnected():  # claimed work would idle until its lease expired
                 return ClaimBatchResult(claims=())
             result = await request.execute(args)
             remaining_ms = (deadline - loop.time()) * 1_000

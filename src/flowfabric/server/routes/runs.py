@@ -311,7 +311,7 @@ def _run_answer(view: RunView, *, duplicate: bool = False) -> RunAnswer:
     if view.public_state is PublicState.COMPLETED and view.result is not None:
         answer.result_base64 = view.result
         if view.result_encoding in (None, JSON):
-            with suppress(ValueError, msgspec.DecodeError, RecursionError):  # NaN, or non-JSON bytes
+            with suppress(ValueError, msgspec.DecodeError, RecursionError):  # result has NaN or is not JSON
                 answer.result, answer.result_base64 = (
                     msgspec.json.decode(without_class_tags(view.result)),
                     None,

@@ -98,7 +98,7 @@ def duration(length_ms: int) -> str:
     """
     if length_ms < 1_000:  # noqa: PLR2004 - a second
         return f"{max(0, length_ms)} ms"
-    return f"{length_ms / 1_000:.1f} s" if length_ms < 10_000 else _whole_units(length_ms)  # noqa: PLR2004 - ten
+    return f"{length_ms / 1_000:.1f} s" if length_ms < 10_000 else _whole_units(length_ms)  # noqa: PLR2004 - 10 s
 
 
 def relative(at: int, now: int) -> str:

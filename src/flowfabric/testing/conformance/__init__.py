@@ -27,7 +27,7 @@ from flowfabric.testing.conformance.model import ModelConformance  # noqa: E402
 from flowfabric.testing.conformance.outbox import FlowNewsConformance  # noqa: E402
 from flowfabric.testing.conformance.overrides import OverrideConformance  # noqa: E402
 from flowfabric.testing.conformance.protocol import ProtocolConformance  # noqa: E402
-from flowfabric.testing.conformance.quotas import AdmissionConformance  # noqa: E402 - see above
+from flowfabric.testing.conformance.quotas import AdmissionConformance  # noqa: E402
 from flowfabric.testing.conformance.retention import RetentionConformance  # noqa: E402
 from flowfabric.testing.conformance.route_blockers import RouteBlockerConformance  # noqa: E402
 from flowfabric.testing.conformance.scenarios import ScenarioConformance  # noqa: E402

@@ -59,7 +59,7 @@ class FenceConformance(StoreSuite):
                 if field.name in FENCE_PARTS and not field.required:
                     with pytest.raises(errors.PartialFenceTriple):
                         await bed.execute(msgspec.structs.replace(command, **{field.name: None}))
-        assert await bed.execute(command) is not None  # the real holder is accepted
+        assert await bed.execute(command) is not None  # the unmodified fence is accepted
 
     @pytest.mark.parametrize("name", FENCED)
     async def test_a_lease_that_has_run_out_counts_until_somebody_else_has_one(

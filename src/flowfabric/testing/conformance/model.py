@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 PIECES: Final = 8
 STEPS: Final = 250
 STEPS_MAX: Final = 1_500
-"""The step limit for a piece that keeps running because one of its commands has not been accepted yet."""
+"""The step limit for a test that runs past ``STEPS`` because a command type has not been accepted yet."""
 
 
 class ModelConformance(StoreSuite):
