@@ -1,9 +1,9 @@
-"""What a route is: one row with everything that the access middleware, the documents and the tests need."""
+"""The route table, which drives the access middleware, the generated documentation and the tests."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
@@ -12,6 +12,7 @@ import msgspec
 from flowfabric.contracts.schema import Form
 from flowfabric.core.registry import result_type_of
 from flowfabric.server.auth import Role
+from flowfabric.server.permissions import roles_for
 
 if TYPE_CHECKING:
     from starlette.responses import Response
@@ -23,24 +24,24 @@ SIGNAL_BODY_BYTES: Final = 256 * KIB
 EXECUTION_BODY_BYTES: Final = 1_024 * KIB
 DATA_BODY_BYTES: Final = 4_096 * KIB
 
-Answer: TypeAlias = "Callable[[Any], Awaitable[Response]]"
-"""It is given a ``Call``, which knows its route."""
+Endpoint: TypeAlias = "Callable[[Any], Awaitable[Response]]"
+"""A route's function. It takes an ``ApiRequest`` (or a ``PageRequest``) and returns the response."""
 
 
 class PlainText:
-    """Stands for an answer that is plain text."""
+    """Marks a plain-text response in ``Route.statuses``."""
 
 
 class PageText:
-    """Stands for an answer that is a part of a web page."""
+    """Marks an HTML, JavaScript or CSS response in ``Route.statuses``."""
 
 
 class EventText:
-    """Stands for an answer that is a stream of server-sent events."""
+    """Marks a stream of server-sent events in ``Route.statuses``."""
 
 
 class Parameter(msgspec.Struct, frozen=True):
-    """A query parameter: what it means, its schema, and whether it has to be there."""
+    """The description and JSON Schema of a query parameter or header."""
 
     summary: str
     schema: dict[str, Any]
@@ -48,82 +49,96 @@ class Parameter(msgspec.Struct, frozen=True):
 
 
 class Route(msgspec.Struct, frozen=True, kw_only=True, dict=True):
-    """A method and a path, the role it needs, and the function that answers.
+    """An HTTP method and path, with the roles that may use it and the function that handles it.
 
-    One of ``roles`` is needed; there are none for the few routes that are open to everybody.
+    A token needs any one of ``roles``. A route with no roles requires no token.
     """
 
     method: str
     path: str
     roles: frozenset[Role]
-    answer: Answer
+    endpoint: Endpoint
+    operation: str | None = None
+    """The main operation that the route executes, from which ``roles`` is derived."""
     summary: str = ""
     body: Any = None
-    """The type that the body describes; the fields that are in the path need not be in the body."""
+    """The type of the request body. Fields that appear in the path may be omitted from the body."""
     statuses: dict[int, Any] = {}
-    """What a success answers with, by status; None for an empty body."""
+    """The response type for each success status, or None for an empty body."""
     query: dict[str, Parameter] = {}
     form: Form = Form.PUBLIC
-    """How body and answer are written."""
-    operations: Callable[[], dict[str, Any]] | None = None
-    """The commands of a route that names an operation in its path."""
+    """The JSON format of the request and response bodies."""
+    path_operations: Callable[[], dict[str, Any]] | None = None
+    """For a path with an ``{operation}`` parameter: returns the command types by operation name."""
     body_bytes_max: int = 0
     fields: dict[str, tuple[str, ...]] = {}
-    """The fields of a page's form, each with its choices if it has any. ``limit.*`` stands for a family."""
+    """The fields of a web page form, each with its allowed values, if restricted.
+
+    ``limit.*`` matches a prefix.
+    """
     is_probe: bool = False
-    """Whether it answers under any host name and to any origin, as health checks need. It tells no data."""
+    """Whether host and origin checks are skipped, as health checks require. A probe must expose no data."""
     ignores_query: bool = False
-    """Whether any query is let through: it selects nothing, and mail programs and probes append their own."""
+    """Whether any query string is accepted and ignored, since mail clients and probes append their own."""
     ignores_members: bool = False
-    """Whether a plain JSON body may have unknown members. In the public form it always may."""
+    """Whether a plain-form JSON body may have unknown members. A public-form body always may."""
 
     @cached_property
     def is_page(self) -> bool:
-        """Whether it belongs to the web page, which has sessions and forms instead of tokens and JSON."""
+        """Whether the route belongs to the web page, which uses sessions and forms, not tokens and JSON."""
         return self.path.startswith("/ui/")
 
     @cached_property
     def template(self) -> str:
-        """The path as clients know it, with short names for what varies."""
-        return PATH_FIELD.sub(lambda found: f"{{{_SHORT.get(found[1], found[1])}}}", self.path)
+        """The path as documented for clients, with shortened parameter names such as ``{id}``."""
+        return PATH_FIELD.sub(lambda match: f"{{{_SHORT_NAMES.get(match[1], match[1])}}}", self.path)
 
 
 PATH_FIELD: Final = re.compile(r"\{(\w+)\}")
-_SHORT: Final = {"execution_id": "id", "flow_id": "id", "budget_id": "id", "attempt_index": "idx"}
+_SHORT_NAMES: Final = {"execution_id": "id", "flow_id": "id", "budget_id": "id", "attempt_index": "idx"}
 
 
 ROUTES: Final[list[Route]] = []
 
 
-def whole_number(summary: str, least: int, most: int, *, required: bool = False) -> Parameter:
-    """A query parameter that is a whole number."""
-    return Parameter(summary, {"type": "integer", "minimum": least, "maximum": most}, required=required)
+def whole_number(summary: str, minimum: int, maximum: int, *, required: bool = False) -> Parameter:
+    """Describe an integer query parameter."""
+    return Parameter(summary, {"type": "integer", "minimum": minimum, "maximum": maximum}, required=required)
 
 
 def text(summary: str) -> Parameter:
-    """A query parameter that is any text."""
+    """Describe a string query parameter."""
     return Parameter(summary, {"type": "string"})
 
 
-CURSOR: Final = text("the next_cursor of the page before")
+CURSOR: Final = text("the next_cursor of the previous page")
 
 
 def route(
     method: str,
     path: str,
-    *roles: Role,
+    operation: str | None,
+    *,
+    roles: Iterable[Role] | None = None,
     body_bytes_max: int | None = None,
     creates: bool = False,
     **fields: Any,
-) -> Callable[[Answer], Answer]:
-    """Register the decorated coroutine function as the answer of a route.
+) -> Callable[[Endpoint], Endpoint]:
+    """Register the decorated coroutine function as a route. Its docstring's first line is the summary.
 
-    One of the roles is needed; without any the route is open to everybody. The first line of the
-    function's docstring is the route's summary. Without ``statuses`` it answers with the outcome of
-    the command in its body: with 200, or 201 if it ``creates`` something.
+    Args:
+        method: the HTTP method.
+        path: the path, with path parameters in braces.
+        operation: the main operation that the route executes. The permissions table gives its roles.
+            With None and no ``roles``, the route needs no token.
+        roles: a subset of the operation's roles, or the roles of a route that has no operation.
+        body_bytes_max: the size limit of the body. Defaults to ``BODY_BYTES`` for POST, PUT and PATCH.
+        creates: whether the route may respond with 201 as well as 200. Ignored if ``statuses`` is given.
+        fields: other fields of ``Route``. ``statuses`` defaults to the result type of the ``body`` command.
     """
+    allowed = route_roles(operation, roles)
 
-    def register(answer: Answer) -> Answer:
+    def register(endpoint: Endpoint) -> Endpoint:
         default = BODY_BYTES if method in ("POST", "PUT", "PATCH") else 0
         if "statuses" not in fields:
             fields["statuses"] = dict.fromkeys(
@@ -133,20 +148,33 @@ def route(
             Route(
                 method=method,
                 path=path,
-                roles=frozenset(roles),
-                answer=answer,
-                summary=(answer.__doc__ or "").strip().partition("\n")[0],
+                roles=allowed,
+                operation=operation,
+                endpoint=endpoint,
+                summary=(endpoint.__doc__ or "").strip().partition("\n")[0],
                 body_bytes_max=default if body_bytes_max is None else body_bytes_max,
                 **fields,
             )
         )
-        return answer
+        return endpoint
 
     return register
 
 
+def route_roles(operation: str | None, roles: Iterable[Role] | None = None) -> frozenset[Role]:
+    """Return the roles that may use a route: its operation's roles, unless ``roles`` narrows them."""
+    if operation is None:
+        return frozenset(roles or ())
+    permitted = roles_for(operation)
+    allowed = permitted if roles is None else frozenset(roles)
+    # An empty set would open the route to requests without a token.
+    if not allowed or not allowed <= permitted:
+        raise ValueError(f"A route for {operation} may only allow some of: {', '.join(sorted(permitted))}.")
+    return allowed
+
+
 def plain_route(
-    method: str, path: str, *roles: Role, answers: Any = None, **fields: Any
-) -> Callable[[Answer], Answer]:
-    """Register a route that speaks plain JSON, with bytes in base64. It ``answers`` a type with 200."""
-    return route(method, path, *roles, **{"form": Form.PLAIN, "statuses": {200: answers}, **fields})
+    method: str, path: str, operation: str | None, *, returns: Any = None, **fields: Any
+) -> Callable[[Endpoint], Endpoint]:
+    """Register a route that uses plain JSON, with bytes in base64. ``returns`` is its 200 response type."""
+    return route(method, path, operation, **{"form": Form.PLAIN, "statuses": {200: returns}, **fields})
