@@ -47,7 +47,7 @@ from flowfabric.util.arguments import milliseconds, require
 if TYPE_CHECKING:
     from flowfabric.client.transactions import AsyncConnection, PlainConnection, SyncTransaction, Transaction
     from flowfabric.contracts.events import AnyEvent, Family
-    from flowfabric.engine.duties import Scanners
+    from flowfabric.engine.duties import DutyRunner
     from flowfabric.engine.interface import AnyEngine
     from flowfabric.engine.layers import Layer
     from flowfabric.engine.operations.events import Feed, FeedOptions
@@ -194,10 +194,10 @@ class FlowFabric(HandlerRegistry):
 
         return self._store is not None or is_in_memory(self.url)
 
-    def _scanners_of(self, engine: AnyEngine) -> Scanners | None:
-        from flowfabric.client.connect import scanners_of
+    def _scanners_of(self, engine: AnyEngine) -> DutyRunner | None:
+        from flowfabric.client.connect import duties_of
 
-        return scanners_of(
+        return duties_of(
             engine,
             reclaim_grace_ms=self._reclaim_grace_ms,
             retention_ms=self._retention_ms,

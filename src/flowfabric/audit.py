@@ -19,7 +19,7 @@ from flowfabric import errors
 from flowfabric.core import invariants as checks
 from flowfabric.core.indexes import WAITPOINTS, IndexRow, index_rows
 from flowfabric.core.inline_graphs import derive
-from flowfabric.core.invariants import Finding, Held, HeldFlow, Violation, latest_life
+from flowfabric.core.invariants import ExecutionRecords, Finding, FlowRecords, Violation, latest_life
 from flowfabric.core.records import (
     RECORD_TYPES,
     Admission,
@@ -279,13 +279,13 @@ class _Auditor:
 
     # Loading all data of one execution or flow
 
-    async def _load_execution_data(self, execution: Execution) -> Held:
+    async def _load_execution_data(self, execution: Execution) -> ExecutionRecords:
         own = execution.execution_id
         events = latest_life([stored.event async for stored in scan.all_events(self.store, own)])
         suspension_id = execution.suspension_id or execution.resumed_suspension_id
         waitpoints = [checks.owner_key(row) async for row in scan.rows_of(self.store, [(WAITPOINTS, own)])]
         signals = await self._keys_of(Signal, own)
-        return Held(
+        return ExecutionRecords(
             execution=execution,
             payload=await self._find(Payload, own),
             has_result=await self._find(ExecutionResult, f"{own}/{execution.replay_count}") is not None,
@@ -300,7 +300,7 @@ class _Auditor:
             ),
         )
 
-    async def _load_flow_data(self, flow: Flow) -> HeldFlow:
+    async def _load_flow_data(self, flow: Flow) -> FlowRecords:
         progress = await self._find(FlowProgress, flow.identity)
 
         def derived(record_type: type[Any]) -> dict[str, Any]:
@@ -310,7 +310,7 @@ class _Auditor:
         members = list(map((derived(FlowMember) | await self._by_id(FlowMember, identities)).get, identities))
         ids = [member.execution_id for member in members if member is not None]
         edges = [*derived(Edge).values(), *await self._all(Edge, flow.identity)]
-        return HeldFlow(
+        return FlowRecords(
             flow=flow,
             progress=progress,
             members=tuple(members),

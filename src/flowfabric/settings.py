@@ -477,7 +477,7 @@ DUTIES: Final = tuple(
 
 EVERYTHING: Final = (*COMMON, *SERVER, *WORKER, *DUTIES)
 
-MUST_SAY: Final = frozenset(
+MUST_NOT_BE_EMPTY: Final = frozenset(
     {"FF_CONFIG", *(setting.variable for setting in EVERYTHING if setting.rejects_empty)}
 )
 """The environment variables that must not be empty if they are set."""
@@ -579,10 +579,10 @@ def variable(name: str) -> str | None:
     """Return an environment variable without surrounding whitespace, or None if it is unset or blank.
 
     Raises:
-        InvalidInput: the variable is blank, and is listed in ``MUST_SAY``.
+        InvalidInput: the variable is blank, and is listed in ``MUST_NOT_BE_EMPTY``.
     """
     text = os.environ.get(name)
-    if text is not None and not text.strip() and name in MUST_SAY:
+    if text is not None and not text.strip() and name in MUST_NOT_BE_EMPTY:
         raise empty_setting_error(name)
     return None if text is None else text.strip() or None
 

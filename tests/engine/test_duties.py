@@ -11,7 +11,7 @@ from flowfabric.contracts.limits import DAY_MS
 from flowfabric.contracts.policy import ExecutionPolicy, TimeoutPolicy
 from flowfabric.core import indexes
 from flowfabric.core.indexes import NAMES, RETENTION
-from flowfabric.engine.duties import Scanners
+from flowfabric.engine.duties import DutyRunner
 from flowfabric.engine.duties.loop import sweep
 from flowfabric.engine.duties.table import DUTIES, PAGE, Duty, with_intervals
 from flowfabric.engine.engine import Engine
@@ -50,7 +50,7 @@ def test_every_duty_pauses_between_its_sweeps():
 
 @pytest.mark.scenario("BOOT-007")
 async def test_scanners_that_are_stopped_at_once_leave_nothing_behind(bed):
-    scanners = Scanners(bed.engine)
+    scanners = DutyRunner(bed.engine)
     await scanners.stop()
     scanners.start()
     await scanners.stop()
@@ -159,7 +159,7 @@ async def until(condition):
 async def test_with_all_scanners_running_a_delay_ends_in_time():
     async with Bed(MemoryStore()) as bed:
         bed.store.clock = MemoryStore().clock  # the host's
-        scanners = Scanners(bed.engine)
+        scanners = DutyRunner(bed.engine)
         scanners.start()
         scanners.start()
         execution_id = await bed.create(delay_until=await bed.store.now() + 50)
@@ -179,7 +179,7 @@ async def test_with_all_scanners_running_a_delay_ends_in_time():
 async def test_with_all_scanners_running_a_lost_lease_is_marked():
     async with Bed(MemoryStore()) as bed:
         bed.store.clock = MemoryStore().clock
-        scanners = Scanners(bed.engine)
+        scanners = DutyRunner(bed.engine)
         scanners.start()
         execution_id = await bed.create()
         await bed.claim(execution_id, lease_ttl_ms=50)
@@ -208,7 +208,7 @@ async def test_scanners_go_on_after_the_store_has_failed(monkeypatch, fault):
             return await reads(*args, **options)
 
         monkeypatch.setattr(store.inner, "read_index", read_index)
-        scanners = Scanners(engine, [PROMOTER])
+        scanners = DutyRunner(engine, [PROMOTER])
         scanners.start()
 
         async def swept():
@@ -224,7 +224,7 @@ async def test_what_becomes_due_during_a_sweep_is_swept_at_once(bed):
         await bed.create(delay_until=bed.clock.now_ms + delay_ms)
     bed.clock.advance(1)
     bed.engine.commit_listeners.append(lambda _: bed.clock.advance(20))
-    scanners, changes = Scanners(bed.engine, [PROMOTER]), AsyncMock()
+    scanners, changes = DutyRunner(bed.engine, [PROMOTER]), AsyncMock()
     await scanners._sweep_and_wait(PROMOTER, changes)
     assert changes.wait.call_args.args[0] == 1
     await scanners._sweep_and_wait(PROMOTER, changes)

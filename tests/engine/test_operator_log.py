@@ -83,7 +83,7 @@ from flowfabric.engine.layers import operation_name
 from flowfabric.engine.operations.retention import trim_log
 from flowfabric.errors import EventsTrimmed, ExecutionNotActive
 from flowfabric.server.auth import Role
-from flowfabric.server.permissions import NEEDED
+from flowfabric.server.permissions import OPERATION_ROLES
 from tests.engine.lost_calls import STORES
 from tests.engine.stage import Stage
 
@@ -506,7 +506,7 @@ async def entries(engine: Engine) -> list[HistoryEvent]:
 
 
 def test_whatever_operators_may_do_is_an_act_or_is_known_to_be_none() -> None:
-    theirs = {name for name, roles in NEEDED.items() if roles & {Role.OPERATOR, Role.ADMIN}}
+    theirs = {name for name, roles in OPERATION_ROLES.items() if roles & {Role.OPERATOR, Role.ADMIN}}
     assert theirs <= ACTS.keys() | NO_ACTS.keys()
     assert not ACTS.keys() & NO_ACTS.keys()
 

@@ -9,8 +9,8 @@ import pytest
 from flowfabric.engine.engine import Engine
 from flowfabric.errors import InvalidInput
 from flowfabric.server import Role, ServerOptions, Service, entry_for, make_app, new_token, read_tokens
-from flowfabric.server.auth import GIVES, Tokens
-from flowfabric.server.permissions import NEEDED, roles_for
+from flowfabric.server.auth import IMPLIED_ROLES, Tokens
+from flowfabric.server.permissions import OPERATION_ROLES, roles_for
 from flowfabric.server.routes import ROUTES, Route
 from flowfabric.server.routes.commands import operations
 from flowfabric.stores.memory import MemoryStore
@@ -91,11 +91,13 @@ async def test_a_route_answers_exactly_the_roles_that_give_what_it_needs(
     answer = await client.request(route.method, concrete(route), headers=bearer(TOKENS[role]))
     refused = answer.status_code == 403
     needed = roles_for("server_time") if "{operation}" in route.path else route.roles
-    assert refused == (needed.isdisjoint(GIVES[role]) or route.path == "/v1/view/keys")  # for all namespaces
+    assert refused == (
+        needed.isdisjoint(IMPLIED_ROLES[role]) or route.path == "/v1/view/keys"
+    )  # for all namespaces
 
 
 def test_every_operation_has_been_given_to_somebody() -> None:
-    assert set(NEEDED) == set(operations())
+    assert set(OPERATION_ROLES) == set(operations())
 
 
 def test_an_operation_that_is_not_named_is_for_admins_only() -> None:

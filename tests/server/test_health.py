@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from openapi_spec_validator import OpenAPIV31SpecValidator
 
 from flowfabric import errors
-from flowfabric.engine.duties import Scanners
+from flowfabric.engine.duties import DutyRunner
 from flowfabric.engine.engine import Engine
 from flowfabric.server import ServerOptions, Service, make_app, readiness
 from flowfabric.stores.base import Durability
@@ -80,7 +80,7 @@ async def test_a_server_whose_store_keeps_less_than_it_did_is_not_ready() -> Non
 
 async def test_a_server_whose_duties_have_stalled_is_not_ready(monkeypatch: pytest.MonkeyPatch) -> None:
     async with Engine(MemoryStore()) as engine:
-        scanners = Scanners(engine)
+        scanners = DutyRunner(engine)
         scanners.start()
         service = Service(engine, ServerOptions(), scanners=scanners)
         assert (await asked(service, "/readyz")).status_code == 200

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 
 from flowfabric.client.connect import seed_signing_key
 from flowfabric.client.sync.portal import Portal
-from flowfabric.engine.duties import Scanners
+from flowfabric.engine.duties import DutyRunner
 from flowfabric.engine.engine import Engine
 from flowfabric.server.runner import Server, make_server
 from flowfabric.server.settings import read_settings
@@ -24,7 +24,7 @@ def served_from_a_thread(**environment: str) -> Iterator[str]:
     """The address of a server over a store in memory."""
     portal, port = Portal(), free_port()
     engine = Engine(MemoryStore())
-    scanners = Scanners(engine)
+    scanners = DutyRunner(engine)
 
     async def begin() -> Server:
         await engine.start()

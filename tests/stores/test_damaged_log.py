@@ -5,7 +5,7 @@ import pytest
 from flowfabric import errors
 from flowfabric.contracts.blocking import PauseExecutionArgs
 from flowfabric.contracts.limits import DAY_MS, OPERATOR_LOG_RETENTION_MS
-from flowfabric.core.events import SPARED
+from flowfabric.core.events import UNTRIMMED_FAMILIES
 from flowfabric.engine.operations.retention import trim_log
 from flowfabric.stores.log import Rewrite
 from flowfabric.testing import Bed
@@ -56,7 +56,7 @@ async def test_a_damaged_entry_of_the_operator_log_is_not_hidden_before_its_time
     await trim_log(bed.engine, DAY_MS)
     assert await bed.store.trimmed_events() == await bed.store.last_event()
     with pytest.raises(errors.StoreCorrupt):
-        await bed.store.read_events(0, families=SPARED)
+        await bed.store.read_events(0, families=UNTRIMMED_FAMILIES)
 
     bed.clock.advance(OPERATOR_LOG_RETENTION_MS)
     await trim_log(bed.engine, DAY_MS)

@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from flowfabric import errors
-from flowfabric.core.events import SPARED, Family
+from flowfabric.core.events import UNTRIMMED_FAMILIES, Family
 from flowfabric.stores import log
 from flowfabric.stores.keys import stored_name
 from flowfabric.stores.memory import MemoryStore
@@ -28,7 +28,7 @@ FAMILIES = [Family.EXECUTION, Family.LEASE, Family.OPERATOR]
 FILTERS = [
     {},
     {"namespace": "a"},
-    {"families": SPARED},
+    {"families": UNTRIMMED_FAMILIES},
     {"families": frozenset(FAMILIES[:2]), "namespace": "b"},
     {"execution_id": execution_id(1), "namespace": "a"},
 ]
@@ -107,7 +107,7 @@ async def test_a_converted_log_goes_on_like_a_list_of_events(make, tmp_path, mon
             upto = chance.randrange(await model.last_event())
             for one in (store, model):
                 await write(one, events=events)
-                await one.trim_events(upto, sparing=SPARED)
+                await one.trim_events(upto, sparing=UNTRIMMED_FAMILIES)
                 await one.forget_events(Family.OPERATOR, upto // 2)
             for filters in FILTERS:
                 asked = {

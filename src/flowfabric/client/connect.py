@@ -10,7 +10,7 @@ import secrets
 from typing import TYPE_CHECKING, Final
 
 from flowfabric.contracts.keyring import ListWaitpointHmacKidsArgs, SeedWaitpointHmacSecretArgs
-from flowfabric.engine.duties import Scanners
+from flowfabric.engine.duties import DutyRunner
 from flowfabric.engine.duties.table import duties
 from flowfabric.engine.engine import Engine
 from flowfabric.errors import StoreUnusable
@@ -91,13 +91,13 @@ async def seed_signing_key(engine: AnyEngine) -> None:
         await engine.execute(SeedWaitpointHmacSecretArgs(kid=FIRST_KID, secret_hex=secret))
 
 
-def scanners_of(
+def duties_of(
     engine: AnyEngine, *, reclaim_grace_ms: int, retention_ms: int | None, failed_retention_ms: int
-) -> Scanners | None:
+) -> DutyRunner | None:
     """Return an engine's unstarted background duties, or None for a server, which runs its own duties."""
     if not isinstance(engine, Engine):
         return None
     configured = duties(
         reclaim_grace_ms=reclaim_grace_ms, retention_ms=retention_ms, failed_retention_ms=failed_retention_ms
     )
-    return Scanners(engine, configured)
+    return DutyRunner(engine, configured)

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
 
     from flowfabric.contracts.base import Command
-    from flowfabric.engine.duties import Scanners
+    from flowfabric.engine.duties import DutyRunner
     from flowfabric.engine.interface import AnyEngine
     from flowfabric.engine.layers import BatchOptions, CallOptions
 
@@ -42,7 +42,7 @@ class LoopState:
         """The lock that is held while the engine starts or stops."""
         self.users = 0
         self.engine: AnyEngine | None = None
-        self.scanners: Scanners | None = None
+        self.duties: DutyRunner | None = None
 
 
 class Engines:
@@ -52,7 +52,7 @@ class Engines:
 
     Args:
         make_engine: a function that creates and starts an engine.
-        make_scanners: a function that returns an engine's unstarted duties, or None if a server runs them.
+        make_duties: a function that returns an engine's unstarted duties, or None if a server runs them.
         is_shared: a function that returns whether all event loops must share one engine, because opening
             the store again would create a separate store.
         on_start: a function that runs after an engine has started, and before its duties start.
@@ -64,14 +64,14 @@ class Engines:
     def __init__(
         self,
         make_engine: Callable[[], Awaitable[AnyEngine]],
-        make_scanners: Callable[[AnyEngine], Scanners | None],
+        make_duties: Callable[[AnyEngine], DutyRunner | None],
         is_shared: Callable[[], bool],
         on_start: Callable[[], Awaitable[None]],
     ) -> None:
         self.simulated: AnyEngine | None = None
         self._on_start = on_start
         self._make_engine = make_engine
-        self._make_scanners = make_scanners
+        self._make_duties = make_duties
         self._is_shared = is_shared
         self._started: dict[asyncio.AbstractEventLoop, LoopState] = {}
 
@@ -124,10 +124,10 @@ class Engines:
                 state.users -= 1
                 raise
             assert state.engine is not None
-            if scanners and state.scanners is None:
-                state.scanners = self._make_scanners(state.engine)
-                if state.scanners is not None:
-                    state.scanners.start()
+            if scanners and state.duties is None:
+                state.duties = self._make_duties(state.engine)
+                if state.duties is not None:
+                    state.duties.start()
 
     async def _open(self, state: LoopState) -> None:
         engine = state.engine = await self._make_engine()
@@ -162,10 +162,10 @@ class Engines:
             if state.users or state.engine is None:
                 return
             engine, state.engine = state.engine, None
-            scanners, state.scanners = state.scanners, None
+            duties, state.duties = state.duties, None
             try:
-                if scanners is not None:
-                    await scanners.stop()
+                if duties is not None:
+                    await duties.stop()
             finally:
                 await engine.stop()
 

@@ -22,8 +22,7 @@ from flowfabric.contracts.executions import (
 )
 from flowfabric.contracts.limits import SAFE_INTEGER_MAX, TAGS_MAX
 from flowfabric.contracts.policy import ExecutionPolicy
-from flowfabric.core.policies import EARLY as EARLY  # noqa: PLC0414 - re-exported from its former module
-from flowfabric.core.policies import with_early_parts
+from flowfabric.core.policies import SUBMISSION_TIME_FIELDS, with_early_parts
 from flowfabric.engine.ids import StickyIds, execution_id_of
 from flowfabric.engine.outages import may_pass
 from flowfabric.errors import FlowFabricError, InvalidInput
@@ -45,6 +44,9 @@ if TYPE_CHECKING:
 
 _STORED: Final = "execution_ids"
 """The error detail in which a journalled ``submit_many`` lists each input's execution id, or ``""``."""
+
+EARLY: Final = SUBMISSION_TIME_FIELDS
+"""The former name of ``SUBMISSION_TIME_FIELDS``, kept for existing programs."""
 
 _ids = StickyIds()
 

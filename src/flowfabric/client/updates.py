@@ -64,7 +64,7 @@ class Updates:
         self._namespace = namespace
         self._find = find
         self._after = after or FROM_START
-        self._place = ExecutionPlace.parse(FROM_START if after == END else self._after)
+        self._position = ExecutionCursor.parse(FROM_START if after == END else self._after)
         self._updates = self._read_updates()
 
     def __aiter__(self) -> Self:
@@ -89,7 +89,7 @@ class Updates:
                 async for message in messages:
                     if message is None and time.monotonic() - sent_at < HEARTBEAT_S:
                         continue
-                    cursor, sent_at = message.place if message else cursor, time.monotonic()
+                    cursor, sent_at = message.cursor if message else cursor, time.monotonic()
                     yield (encoded([message]) if message else heartbeat(cursor)).decode()
         except errors.NotFound as error:
             yield encoded([Message("error", {"code": error.code, "message": error.message}, cursor)]).decode()
@@ -98,19 +98,19 @@ class Updates:
         async with aclosing(self._read_messages()) as messages:
             async for message in messages:
                 if message is not None:
-                    yield Update(message.name, _content_of(message), message.place)
+                    yield Update(message.name, _content_of(message), message.cursor)
 
     async def _read_messages(self) -> AsyncGenerator[Message | None, None]:
         """Yield every message, and None whenever the reader has caught up."""
         if self._after == END:
             return
         execution_id = await self._find()
-        source = RunSource(self._execute, execution_id, self._place)
+        source = RunSource(self._execute, execution_id, self._position)
         # A new reader starts each attempt at its oldest retained frame. For any other reader, removed frames
         # are a gap, and raise an error.
         is_new_reader, current_attempt = self._after == FROM_START, None
         with self._engine().notifier.subscribe(execution_topic(execution_id)) as changes:
-            while not source.over:
+            while not source.is_finished:
                 messages = await source.read()
                 for message in messages:
                     if message.name == "frame" and message.content["fields"]["mode"] == "durable":
@@ -165,10 +165,10 @@ def _payload_of(fields: dict[str, str]) -> Any:
 _CURSOR: Final = re.compile(r"([0-9a-f]*|start)\.(\d{1,9})\.(\d{1,18}-\d{1,18})(?:\.(\d{1,18}))?")
 
 
-class ExecutionPlace(msgspec.Struct):
+class ExecutionCursor(msgspec.Struct):
     """A cursor into an execution's history: positions in the event log, an attempt's frames, and the journal.
 
-    >>> str(ExecutionPlace.parse("0200.1.1700-0"))
+    >>> str(ExecutionCursor.parse("0200.1.1700-0"))
     '0200.1.1700-0'
     """
 
@@ -178,7 +178,7 @@ class ExecutionPlace(msgspec.Struct):
     steps_since: int = 0
 
     @classmethod
-    def parse(cls, text: str) -> ExecutionPlace:
+    def parse(cls, text: str) -> ExecutionCursor:
         """Parse a cursor that a client has sent back.
 
         Raises:
@@ -208,23 +208,23 @@ class Execute(Protocol):
 class RunSource:
     """A reader of an execution's updates.
 
-    ``over`` is set once it has ended and all its frames have been read.
+    ``is_finished`` is set once it has ended and all its frames have been read.
     """
 
-    def __init__(self, execute: Execute, execution_id: str, place: ExecutionPlace) -> None:
+    def __init__(self, execute: Execute, execution_id: str, position: ExecutionCursor) -> None:
         self._execute = execute
         self._execution_id = execution_id
-        self._place = place
+        self._position = position
         self._state: Any = None
         self._progress: Any = None
         self._notes: dict[str, Any] = {}
         self._notes_version = (0, 0)
-        self.over = False
+        self.is_finished = False
 
     @property
-    def place(self) -> str:
+    def cursor(self) -> str:
         """The cursor from which to resume after all messages read so far."""
-        return str(self._place)
+        return str(self._position)
 
     async def read(self) -> list[Message]:
         """Return the next messages, without waiting.
@@ -240,14 +240,14 @@ class RunSource:
         messages = list(history)
         state, progress = _state_of(view), _progress_of(view)
         if notes:
-            messages.append(Message("note", notes, self.place))
+            messages.append(Message("note", notes, self.cursor))
         if progress != self._progress and progress is not None:
-            messages.append(Message("progress", progress, self.place))
+            messages.append(Message("progress", progress, self.cursor))
         if state != self._state:
-            messages.append(Message("state", state, self.place))
+            messages.append(Message("state", state, self.cursor))
         self._state, self._progress = state, progress
         if view.completed_at is not None and not history:
-            self.over = True
+            self.is_finished = True
             messages.append(Message("ended", state, END))
         return messages
 
@@ -266,7 +266,7 @@ class RunSource:
 
     async def _history(self, view: RunView) -> list[Message]:
         """Return the next frames, moving to the next attempt when the current attempt's stream is closed."""
-        position = self._place
+        position = self._position
         while True:
             page = await self._execute(
                 TailFramesArgs(
@@ -282,7 +282,7 @@ class RunSource:
         messages = []
         for frame in page.frames:
             position.frames = frame.id
-            messages.append(frame_message(frame, position.attempt_index, self.place))
+            messages.append(frame_message(frame, position.attempt_index, self.cursor))
         return messages
 
 

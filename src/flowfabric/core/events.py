@@ -12,9 +12,9 @@ import msgspec
 
 from flowfabric.contracts.events import Family
 
-__all__ = ["SPARED", "Event", "Family", "StoredEvent"]
+__all__ = ["UNTRIMMED_FAMILIES", "Event", "Family", "StoredEvent"]
 
-SPARED: Final = frozenset({Family.OPERATOR})
+UNTRIMMED_FAMILIES: Final = frozenset({Family.OPERATOR})
 """The event families that ordinary log trimming skips, because they have their own longer retention.
 
 A ``log_trimmed`` event, which is kept, records which events were deleted.

@@ -125,10 +125,10 @@ def generalize(reason: str) -> str:
     return _WORD.sub(general, reason)[:REASON_CHARS_COMPARED]
 
 
-def beginning_of(data: bytes, size: int) -> str:
+def text_prefix(data: bytes, size: int) -> str:
     """Decode the first ``size`` bytes as text, dropping a token that would be cut off.
 
-    >>> beginning_of(b"see k1:" + b"a" * 64, 70), beginning_of(b"at 12:30", 7)
+    >>> text_prefix(b"see k1:" + b"a" * 64, 70), text_prefix(b"at 12:30", 7)
     ('see k1:', 'at 12:3')
     """
     return (data if len(data) <= size else _CUT_TOKEN.sub(b"", data[:size])).decode(errors="ignore")
@@ -142,6 +142,6 @@ def common_text(*reasons: str) -> str:
     """
     columns = zip(*map(_WORD.findall, reasons), strict=False)
     common = (words[0] if len(set(words)) == 1 else ELLIPSIS for words in columns)
-    return beginning_of(
+    return text_prefix(
         _WORD.sub(lambda _: next(common, ELLIPSIS), reasons[0]).encode(), REASON_CHARS_COMPARED
     )

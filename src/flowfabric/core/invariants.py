@@ -100,7 +100,7 @@ class Violation(msgspec.Struct, frozen=True, kw_only=True):
         return f"{self.invariant}: {self.subject}: {self.detail}"
 
 
-class Held(msgspec.Struct, frozen=True, kw_only=True):
+class ExecutionRecords(msgspec.Struct, frozen=True, kw_only=True):
     """All stored data of one execution, except its index rows and stream frames."""
 
     execution: Execution
@@ -130,16 +130,16 @@ def latest_life(events: list[Event]) -> tuple[Event, ...]:
     return tuple(events[created[-1] :] if created else events)
 
 
-def check_all(invariants: Mapping[str, Callable[[H], Iterable[str]]], held: H) -> list[Finding]:
+def check_all(invariants: Mapping[str, Callable[[H], Iterable[str]]], records: H) -> list[Finding]:
     """Return all violations of the given invariants by one execution or flow."""
-    return [(name, detail) for name, check in invariants.items() for detail in check(held)]
+    return [(name, detail) for name, check in invariants.items() for detail in check(records)]
 
 
 # State
 
 
-def _legal_situation(held: Held) -> Iterator[str]:
-    execution = held.execution
+def _legal_situation(records: ExecutionRecords) -> Iterator[str]:
+    execution = records.execution
     if situation_of(execution) is None:
         yield f"no situation is {execution.phase} with outcome {execution.outcome}"
     if execution.blockers and execution.phase is not LifecyclePhase.RUNNABLE:
@@ -160,8 +160,8 @@ def _legal_situation(held: Held) -> Iterator[str]:
         yield f"has an open suspension although {execution.phase}"
 
 
-def _terminal_is_clean(held: Held) -> Iterator[str]:
-    execution = held.execution
+def _terminal_is_clean(records: ExecutionRecords) -> Iterator[str]:
+    execution = records.execution
     if execution.phase is not LifecyclePhase.TERMINAL:
         if execution.outcome is not TerminalOutcome.NONE or execution.completed_at is not None:
             yield f"{execution.phase} with an end: {execution.outcome} at {execution.completed_at}"
@@ -180,23 +180,23 @@ def _terminal_is_clean(held: Held) -> Iterator[str]:
         yield f"its last attempt has not ended: {attempt.state}"
 
 
-def _input_is_immutable(held: Held) -> Iterator[str]:
-    if held.payload is None:
+def _input_is_immutable(records: ExecutionRecords) -> Iterator[str]:
+    if records.payload is None:
         yield "its input is gone"
-    elif hashlib.sha256(held.payload.data).digest() != held.execution.input_sha256:
+    elif hashlib.sha256(records.payload.data).digest() != records.execution.input_sha256:
         yield "its input is not what it was created with"
 
 
-def _result_is_kept(held: Held) -> Iterator[str]:
-    if held.execution.has_result and not held.has_result:
+def _result_is_kept(records: ExecutionRecords) -> Iterator[str]:
+    if records.execution.has_result and not records.has_result:
         yield "its result is gone"
 
 
 # Leases
 
 
-def _active_means_running(held: Held) -> Iterator[str]:
-    execution, attempt = held.execution, held.execution.attempt
+def _active_means_running(records: ExecutionRecords) -> Iterator[str]:
+    execution, attempt = records.execution, records.execution.attempt
     running = attempt is not None and attempt.state == STARTED
     facts = {
         "active": execution.phase is LifecyclePhase.ACTIVE,
@@ -213,8 +213,8 @@ def _active_means_running(held: Held) -> Iterator[str]:
         yield "its attempt timeout is running although the lease is not held"
 
 
-def _grant_fits(held: Held) -> Iterator[str]:
-    execution, grant = held.execution, held.execution.grant
+def _grant_fits(records: ExecutionRecords) -> Iterator[str]:
+    execution, grant = records.execution, records.execution.grant
     if grant is None:
         return
     lapsed = execution.lease is not None and execution.lease.state is not LeaseState.HELD
@@ -223,12 +223,12 @@ def _grant_fits(held: Held) -> Iterator[str]:
         yield f"a {grant.kind} grant although {execution.phase}"
 
 
-def _one_lease(held: Held) -> Iterator[str]:
+def _one_lease(records: ExecutionRecords) -> Iterator[str]:
     """Check that leases never overlap: each is released, expired or revoked before the next is acquired."""
-    if not held.history_is_whole:
+    if not records.history_is_whole:
         return
     open_epoch, epoch = 0, 0
-    for event in _family(held, Family.LEASE):
+    for event in _family(records, Family.LEASE):
         event_epoch = int(event.data.get("lease_epoch") or 0)
         if event.name in ("acquired", "reclaimed"):
             if event_epoch <= epoch:
@@ -240,15 +240,15 @@ def _one_lease(held: Held) -> Iterator[str]:
             open_epoch = 0
         elif event.name == "renewed" and event_epoch == epoch:
             open_epoch = epoch  # the holder renewed before another worker reclaimed the execution
-    lease = held.execution.lease
+    lease = records.execution.lease
     if lease is not None and lease.state is LeaseState.HELD and open_epoch != lease.epoch:
         yield f"epoch {lease.epoch} is held, the log has {open_epoch or 'none'}"
 
 
-def _no_early_reclaim(held: Held) -> Iterator[str]:
+def _no_early_reclaim(records: ExecutionRecords) -> Iterator[str]:
     """Check that no lease was marked as expired before its latest renewed expiry time."""
     expires_at: dict[int, int] = {}
-    for event in _family(held, Family.LEASE):
+    for event in _family(records, Family.LEASE):
         epoch = int(event.data.get("lease_epoch") or 0)
         if event.name == "renewed":
             expires_at[epoch] = int(event.data.get("expires_at") or 0)
@@ -259,15 +259,15 @@ def _no_early_reclaim(held: Held) -> Iterator[str]:
 # Attempts
 
 
-def _attempts_without_gaps(held: Held) -> Iterator[str]:
-    execution, attempt = held.execution, held.execution.attempt
+def _attempts_without_gaps(records: ExecutionRecords) -> Iterator[str]:
+    execution, attempt = records.execution, records.execution.attempt
     latest = -1 if attempt is None else attempt.attempt_index
     if latest != execution.attempt_count - 1:
         yield f"attempt {latest} is the latest of {execution.attempt_count}"
-    indices = [past.attempt.attempt_index for past in held.past_attempts]
+    indices = [past.attempt.attempt_index for past in records.past_attempts]
     if sorted(indices) != list(range(execution.attempt_count - 1)):
         yield f"the attempts before it are {sorted(indices)} of {execution.attempt_count}"
-    for past in held.past_attempts:
+    for past in records.past_attempts:
         if past.attempt.ended_at is None:
             yield f"attempt {past.attempt.attempt_index} was superseded before it ended"
     if attempt is None:
@@ -278,8 +278,8 @@ def _attempts_without_gaps(held: Held) -> Iterator[str]:
         yield f"attempt {latest} is of type {attempt.attempt_type}"
 
 
-def _limits_hold(held: Held) -> Iterator[str]:
-    execution, policy = held.execution, held.execution.policy
+def _limits_hold(records: ExecutionRecords) -> Iterator[str]:
+    execution, policy = records.execution, records.execution.policy
     counts = {name: getattr(execution, name) for name in ("retry_count", "reclaim_count", "replay_count")}
     for name, count in counts.items():
         if count < 0:
@@ -295,13 +295,13 @@ def _limits_hold(held: Held) -> Iterator[str]:
         yield f"reclaimed {execution.reclaim_count} times of {policy.reclaim_cap}"
 
 
-def _one_completion(held: Held) -> Iterator[str]:
+def _one_completion(records: ExecutionRecords) -> Iterator[str]:
     """Check that each finished generation has exactly one completion event, and an unfinished one none."""
-    if not held.history_is_whole:
+    if not records.history_is_whole:
         return
-    execution = held.execution
+    execution = records.execution
     recorded = [
-        (int(event.data.get("generation") or 0), event.name) for event in _family(held, Family.COMPLETION)
+        (int(event.data.get("generation") or 0), event.name) for event in _family(records, Family.COMPLETION)
     ]
     generations = sorted(generation for generation, _ in recorded)
     terminal = execution.phase is LifecyclePhase.TERMINAL
@@ -315,8 +315,8 @@ def _one_completion(held: Held) -> Iterator[str]:
 # Waiting
 
 
-def _suspension_matches(held: Held) -> Iterator[str]:
-    execution, suspension = held.execution, held.suspension
+def _suspension_matches(records: ExecutionRecords) -> Iterator[str]:
+    execution, suspension = records.execution, records.suspension
     if execution.phase is not LifecyclePhase.SUSPENDED:
         return
     if suspension is None or suspension.suspension_id != execution.suspension_id:
@@ -327,19 +327,19 @@ def _suspension_matches(held: Held) -> Iterator[str]:
     index = None if execution.attempt is None else execution.attempt.attempt_index
     if suspension.attempt_index != index:
         yield f"the suspension belongs to attempt {suspension.attempt_index}, the latest is {index}"
-    active = {point.waitpoint_id for point in held.waitpoints if point.state == WaitpointState.ACTIVE}
-    closed = {point.waitpoint_id for point in held.waitpoints if point.state == WaitpointState.CLOSED}
+    active = {point.waitpoint_id for point in records.waitpoints if point.state == WaitpointState.ACTIVE}
+    closed = {point.waitpoint_id for point in records.waitpoints if point.state == WaitpointState.CLOSED}
     missing = set(suspension.waitpoint_ids) - active - closed
     if missing:
         yield f"its waitpoints {sorted(missing)} take no signals"
 
 
-def _waitpoints_match(held: Held) -> Iterator[str]:
-    execution = held.execution
-    opened = {point.waitpoint_id for point in held.waitpoints if point.state != WaitpointState.CLOSED}
+def _waitpoints_match(records: ExecutionRecords) -> Iterator[str]:
+    execution = records.execution
+    opened = {point.waitpoint_id for point in records.waitpoints if point.state != WaitpointState.CLOSED}
     if opened != set(execution.open_waitpoint_ids):
         yield f"open waitpoints are {sorted(opened)}, but it lists {sorted(execution.open_waitpoint_ids)}"
-    for waitpoint in held.waitpoints:
+    for waitpoint in records.waitpoints:
         if (waitpoint.state == WaitpointState.CLOSED) is (waitpoint.closed_at is None):
             yield f"waitpoint {waitpoint.waitpoint_id} is {waitpoint.state}, closed at {waitpoint.closed_at}"
         active = waitpoint.state == WaitpointState.ACTIVE
@@ -347,55 +347,55 @@ def _waitpoints_match(held: Held) -> Iterator[str]:
             yield f"waitpoint {waitpoint.waitpoint_id} is active for a suspension that is over"
 
 
-def _resume_has_a_cause(held: Held) -> Iterator[str]:
+def _resume_has_a_cause(records: ExecutionRecords) -> Iterator[str]:
     """Check that each suspension is resumed at most once, and that the signals that resumed it are stored."""
-    history = _family(held, Family.EXECUTION)
+    history = _family(records, Family.EXECUTION)
     ended = [event.data.get("suspension_id") for event in history if event.name == "resumed"]
     if len(set(ended)) < len(ended):
         yield "one suspension was resumed twice"
-    execution, suspension = held.execution, held.suspension
+    execution, suspension = records.execution, records.suspension
     if execution.resumed_suspension_id is not None and execution.suspension_id is None:
         if suspension is None:
             yield f"resumed from {execution.resumed_suspension_id}, which is gone"
         elif suspension.closed_at is None:
             yield f"resumed from {suspension.suspension_id}, which is open"
     if suspension is not None:
-        unknown = set(suspension.satisfier_signals) - held.signal_sequences
+        unknown = set(suspension.satisfier_signals) - records.signal_sequences
         if unknown:
             yield f"resumed by the signals {sorted(unknown)}, which are gone"
 
 
-def _signals_without_gaps(held: Held) -> Iterator[str]:
-    expected = frozenset(range(1, held.execution.signal_count + 1))
-    if held.signal_sequences != expected:
-        wrong = held.signal_sequences ^ expected
-        yield f"{held.execution.signal_count} signals; missing or too many: {sorted(wrong)[:10]}"
+def _signals_without_gaps(records: ExecutionRecords) -> Iterator[str]:
+    expected = frozenset(range(1, records.execution.signal_count + 1))
+    if records.signal_sequences != expected:
+        wrong = records.signal_sequences ^ expected
+        yield f"{records.execution.signal_count} signals; missing or too many: {sorted(wrong)[:10]}"
 
 
-def _waiters_are_listed(held: Held) -> Iterator[str]:
+def _waiters_are_listed(records: ExecutionRecords) -> Iterator[str]:
     """Check that every awaited execution is indexed, and that only finished executions wake their waiters."""
-    execution = held.execution
+    execution = records.execution
     if unlisted := set(execution.awaited_executions) - set(execution.retained_executions):
         yield f"nothing wakes it when {sorted(unlisted)[:3]} end"
     if execution.waiters_due_at is not None and execution.phase is not LifecyclePhase.TERMINAL:
         yield f"its waiters are to be woken although it is {execution.phase}"
 
 
-def _rollback_goes_on(held: Held) -> Iterator[str]:
-    if CHILDREN_FIRST in held.execution.blockers and not held.has_compensating_children:
+def _rollback_goes_on(records: ExecutionRecords) -> Iterator[str]:
+    if CHILDREN_FIRST in records.execution.blockers and not records.has_compensating_children:
         yield "it waits for the rollback of its children, and none has one"
 
 
-def _namespaces_agree(held: Held) -> Iterator[str]:
-    namespace = held.execution.namespace
-    if held.suspension is not None and held.suspension.namespace != namespace:
-        yield f"in {namespace!r}, its suspension in {held.suspension.namespace!r}"
-    foreign = {event.namespace for event in held.events} - {namespace}
+def _namespaces_agree(records: ExecutionRecords) -> Iterator[str]:
+    namespace = records.execution.namespace
+    if records.suspension is not None and records.suspension.namespace != namespace:
+        yield f"in {namespace!r}, its suspension in {records.suspension.namespace!r}"
+    foreign = {event.namespace for event in records.events} - {namespace}
     if foreign:
         yield f"in {namespace!r}, its events in {sorted(foreign)}"
 
 
-INVARIANTS: Final[dict[str, Callable[[Held], Iterable[str]]]] = {
+INVARIANTS: Final[dict[str, Callable[[ExecutionRecords], Iterable[str]]]] = {
     "legal_situation": _legal_situation,
     "terminal_is_clean": _terminal_is_clean,
     "input_is_immutable": _input_is_immutable,
@@ -418,14 +418,14 @@ INVARIANTS: Final[dict[str, Callable[[Held], Iterable[str]]]] = {
 """The invariants of an execution, by name."""
 
 
-def _family(held: Held, family: Family) -> Iterator[Event]:
-    return (event for event in held.events if event.family is family)
+def _family(records: ExecutionRecords, family: Family) -> Iterator[Event]:
+    return (event for event in records.events if event.family is family)
 
 
 # Flows
 
 
-class HeldFlow(msgspec.Struct, frozen=True, kw_only=True):
+class FlowRecords(msgspec.Struct, frozen=True, kw_only=True):
     """All stored data of one flow."""
 
     flow: Flow
@@ -440,36 +440,36 @@ class HeldFlow(msgspec.Struct, frozen=True, kw_only=True):
     """The member ids, and the flow's own identity, for which an outbox message is undelivered."""
 
 
-def _members_without_gaps(held: HeldFlow) -> Iterator[str]:
-    for position, member in enumerate(held.members):
-        execution = None if member is None else held.executions.get(member.execution_id)
+def _members_without_gaps(records: FlowRecords) -> Iterator[str]:
+    for position, member in enumerate(records.members):
+        execution = None if member is None else records.executions.get(member.execution_id)
         if member is None or execution is None:
-            yield f"member {position} of {held.flow.node_count} is gone"
-        elif (execution.flow_id, execution.flow_position) != (held.flow.flow_id, position):
+            yield f"member {position} of {records.flow.node_count} is gone"
+        elif (execution.flow_id, execution.flow_position) != (records.flow.flow_id, position):
             yield f"{execution.execution_id} is in flow {execution.flow_id} at {execution.flow_position}"
 
 
-def _graph_is_mirrored(held: HeldFlow) -> Iterator[str]:
+def _graph_is_mirrored(records: FlowRecords) -> Iterator[str]:
     """Check that the edge records match the links stored at both ends of each edge."""
-    nodes = held.nodes.items()
+    nodes = records.nodes.items()
     outgoing = {(link.edge_id, name, link.execution_id) for name, node in nodes for link in node.outgoing}
     incoming = {(link.edge_id, link.execution_id, name) for name, node in nodes for link in node.incoming}
     edges = {
         (edge.edge_id, edge.upstream_execution_id, edge.downstream_execution_id)
-        for edge in held.edges.values()
+        for edge in records.edges.values()
     }
     for edge_id, *_ in sorted((outgoing ^ incoming) | (outgoing ^ edges)):
         yield f"edge {edge_id} differs between its record and its two ends"
-    if len(edges) != held.flow.edge_count:
-        yield f"{len(edges)} edges of {held.flow.edge_count}"
+    if len(edges) != records.flow.edge_count:
+        yield f"{len(edges)} edges of {records.flow.edge_count}"
 
 
-def _graph_is_acyclic(held: HeldFlow) -> Iterator[str]:
+def _graph_is_acyclic(records: FlowRecords) -> Iterator[str]:
     """Check for cycles by repeatedly removing nodes without incoming edges (Kahn's algorithm)."""
-    in_degree = {name: len(node.incoming) for name, node in held.nodes.items()}
+    in_degree = {name: len(node.incoming) for name, node in records.nodes.items()}
     ready = [name for name, count in in_degree.items() if count == 0]
     while ready:
-        node = held.nodes[ready.pop()]
+        node = records.nodes[ready.pop()]
         del in_degree[node.execution_id]
         for link in node.outgoing:
             if link.execution_id in in_degree:
@@ -480,13 +480,13 @@ def _graph_is_acyclic(held: HeldFlow) -> Iterator[str]:
         yield f"a cycle among {sorted(in_degree)[:5]}"
 
 
-def _edges_counted_once(held: HeldFlow) -> Iterator[str]:
+def _edges_counted_once(records: FlowRecords) -> Iterator[str]:
     """Check each join's counts against its edges, and the flow's count of joins with too few edges."""
-    short = sum(is_short(group) for group in held.groups.values())
-    if held.flow.short_joins != short:
-        yield f"{held.flow.short_joins} joins are short of edges, not {short}"
-    for name, group in held.groups.items():
-        edges = [edge for edge in held.edges.values() if edge.downstream_execution_id == name]
+    short = sum(is_short(group) for group in records.groups.values())
+    if records.flow.short_joins != short:
+        yield f"{records.flow.short_joins} joins are short of edges, not {short}"
+    for name, group in records.groups.items():
+        edges = [edge for edge in records.edges.values() if edge.downstream_execution_id == name]
         states = [edge.state for edge in edges]
         skipped = sum(edge.upstream_outcome == TerminalOutcome.SKIPPED for edge in edges)
         counted = (len(edges), states.count(SATISFIED), states.count(IMPOSSIBLE) - skipped, skipped)
@@ -495,19 +495,19 @@ def _edges_counted_once(held: HeldFlow) -> Iterator[str]:
             yield f"the join of {name} counts {recorded}, its edges are {counted}"
 
 
-def _ends_are_passed_on(held: HeldFlow) -> Iterator[str]:
+def _ends_are_passed_on(records: FlowRecords) -> Iterator[str]:
     """Check that each edge whose upstream has ended is resolved or has an undelivered outbox message."""
-    for edge in held.edges.values():
-        upstream = held.executions.get(edge.upstream_execution_id)
+    for edge in records.edges.values():
+        upstream = records.executions.get(edge.upstream_execution_id)
         ended = upstream is not None and upstream.phase is LifecyclePhase.TERMINAL
-        if ended and edge.state == PENDING and edge.upstream_execution_id not in held.with_messages:
+        if ended and edge.state == PENDING and edge.upstream_execution_id not in records.with_messages:
             yield f"edge {edge.edge_id} is pending although its upstream has ended"
 
 
-def _one_verdict(held: HeldFlow) -> Iterator[str]:
+def _one_verdict(records: FlowRecords) -> Iterator[str]:
     """Check that each join's state matches its counts, and that its downstream execution matches the join."""
-    for name, group in held.groups.items():
-        child = held.executions.get(name)
+    for name, group in records.groups.items():
+        child = records.executions.get(name)
         decided = group.decided_at is not None
         if decided is (group.state == PENDING) or (
             group.total and not decided and verdict_of(group) != group.state
@@ -526,53 +526,60 @@ def _one_verdict(held: HeldFlow) -> Iterator[str]:
             yield f"{name} has {child.unresolved_dependencies} open dependencies and {child.blockers}"
 
 
-def _cancelled_with_its_members(held: HeldFlow) -> Iterator[str]:
+def _cancelled_with_its_members(records: FlowRecords) -> Iterator[str]:
     """Check that each member that a cancelled flow must cancel has ended or has a pending cancellation."""
-    for member in held.members:
-        execution = None if member is None else held.executions.get(member.execution_id)
-        if held.flow.cancelled_at is None or member is None or execution is None:
+    for member in records.members:
+        execution = None if member is None else records.executions.get(member.execution_id)
+        if records.flow.cancelled_at is None or member is None or execution is None:
             continue
-        waits = member.cancel_requested_at is not None or held.flow.identity in held.with_messages
+        waits = member.cancel_requested_at is not None or records.flow.identity in records.with_messages
         ended = execution.phase is LifecyclePhase.TERMINAL
-        if not ended and not waits and cancels(held.flow, execution):
+        if not ended and not waits and cancels(records.flow, execution):
             yield f"{execution.execution_id} is {execution.phase} and has no pending cancellation"
 
 
-def _members_counted_once(held: HeldFlow) -> Iterator[str]:
+def _members_counted_once(records: FlowRecords) -> Iterator[str]:
     """Check that the flow's progress counts match the outcomes of its members."""
-    counted = [member.counted for member in held.members if member is not None and member.counted]
+    counted = [member.counted for member in records.members if member is not None and member.counted]
     outcomes = {outcome: counted.count(outcome) for outcome in counted}
-    lost_sinks = sum(member.lost_sink for member in held.members if member is not None)
-    if held.progress is None or (held.progress.outcomes, held.progress.lost_sinks) != (outcomes, lost_sinks):
+    lost_sinks = sum(member.lost_sink for member in records.members if member is not None)
+    if records.progress is None or (records.progress.outcomes, records.progress.lost_sinks) != (
+        outcomes,
+        lost_sinks,
+    ):
         yield f"its progress is not {outcomes} with {lost_sinks} lost sinks"
-    for member in held.members:
-        execution = None if member is None else held.executions.get(member.execution_id)
-        if member is None or execution is None or member.execution_id in held.with_messages:
+    for member in records.members:
+        execution = None if member is None else records.executions.get(member.execution_id)
+        if member is None or execution is None or member.execution_id in records.with_messages:
             continue
         if member.counted != counted_as(execution):
             yield f"{member.execution_id} is counted as {member.counted!r}, not {counted_as(execution)!r}"
-        if member.lost_sink != is_lost_sink(execution, held.nodes.get(member.execution_id)):
+        if member.lost_sink != is_lost_sink(execution, records.nodes.get(member.execution_id)):
             yield f"{member.execution_id} is counted among the lost sinks: {member.lost_sink}"
 
 
-def _closed_graph_stays(held: HeldFlow) -> Iterator[str]:
+def _closed_graph_stays(records: FlowRecords) -> Iterator[str]:
     """Check that no edge was added after the flow was sealed or cancelled."""
-    ends = [instant for instant in (held.flow.sealed_at, held.flow.cancelled_at) if instant is not None]
-    for edge in held.edges.values():
+    ends = [instant for instant in (records.flow.sealed_at, records.flow.cancelled_at) if instant is not None]
+    for edge in records.edges.values():
         if ends and edge.created_at > min(ends):
             yield f"edge {edge.edge_id} was added at {edge.created_at}, the graph was closed at {min(ends)}"
 
 
-def _one_namespace(held: HeldFlow) -> Iterator[str]:
+def _one_namespace(records: FlowRecords) -> Iterator[str]:
     """Check that a flow, its members and its edges are all in one namespace."""
-    namespace = held.flow.namespace
-    parts = (*held.executions.values(), *held.edges.values(), *([held.progress] if held.progress else ()))
+    namespace = records.flow.namespace
+    parts = (
+        *records.executions.values(),
+        *records.edges.values(),
+        *([records.progress] if records.progress else ()),
+    )
     for part in parts:
         if part.namespace != namespace:
             yield f"in {namespace!r}, {part.key} in {part.namespace!r}"
 
 
-FLOW_INVARIANTS: Final[dict[str, Callable[[HeldFlow], Iterable[str]]]] = {
+FLOW_INVARIANTS: Final[dict[str, Callable[[FlowRecords], Iterable[str]]]] = {
     "members_without_gaps": _members_without_gaps,
     "graph_is_mirrored": _graph_is_mirrored,
     "graph_is_acyclic": _graph_is_acyclic,

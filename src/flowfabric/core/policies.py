@@ -33,7 +33,13 @@ NEVER_RETRIED: Final = frozenset(
 )
 """Failure categories for which another attempt cannot help."""
 
-EARLY: Final = ("routing_requirements", "signal_schemas", "timeout_policy", "budget_ids", "quota_policy_id")
+SUBMISSION_TIME_FIELDS: Final = (
+    "routing_requirements",
+    "signal_schemas",
+    "timeout_policy",
+    "budget_ids",
+    "quota_policy_id",
+)
 """The fields of a handler's policy that apply from submission, before the first claim."""
 
 
@@ -90,7 +96,9 @@ def with_early_parts(own: ExecutionPolicy | None, handler: ExecutionPolicy | Non
     if handler is None:
         return own
     base = own or ExecutionPolicy()
-    candidates = {name: getattr(handler, name) for name in EARLY if getattr(base, name) is None}
+    candidates = {
+        name: getattr(handler, name) for name in SUBMISSION_TIME_FIELDS if getattr(base, name) is None
+    }
     inherited = {name: part for name, part in candidates.items() if part is not None}
     return replace(base, **inherited) if inherited else own
 

@@ -36,7 +36,7 @@ from flowfabric.contracts.policy import (
 )
 from flowfabric.contracts.schedules import ScheduleTiming
 from flowfabric.errors import InvalidInput
-from flowfabric.handlers.dependencies import dependencies_of, written_function
+from flowfabric.handlers.dependencies import dependencies_of, underlying_function
 from flowfabric.handlers.exceptions import Fatal
 from flowfabric.util.arguments import amounts, milliseconds, names, refusal
 
@@ -257,7 +257,7 @@ def _is_task(function: Callable[..., Any], parameter: inspect.Parameter, *, is_a
 
 def _type_of(function: Callable[..., Any], name: str, default: Any = Any) -> Any:
     """Resolve the annotation of one parameter, or of the result. Other annotations need not resolve."""
-    written = written_function(function)
+    written = underlying_function(function)
     annotations = annotations_of(written) or annotations_of(inspect.unwrap(written))
     if name not in annotations:
         return default

@@ -264,7 +264,7 @@ class HandlerRun:
                 task.cancel()
         began = time.monotonic()
         steps_s = threads_s if self.task.cancelling() else STEPS_S
-        while ((waited_s := time.monotonic() - began) < steps_s and self.steps_at_work()) or (
+        while ((waited_s := time.monotonic() - began) < steps_s and self.has_busy_steps()) or (
             waited_s < threads_s and self.running_threads
         ):
             self.changed = self.changed or asyncio.Event()
@@ -286,7 +286,7 @@ class HandlerRun:
     def lend_at_locks(self) -> bool:
         """Lend the slot if every branch waits for ``task`` or for a lock, an event or a queue."""
         states = {self.state_of(task) for task in self._tasks()}
-        if states <= {State.IDLE, State.LOCK} and not self.steps_at_work():
+        if states <= {State.IDLE, State.LOCK} and not self.has_busy_steps():
             self._slot.lend()
             self.has_lent = True
         return self.has_lent
@@ -365,7 +365,7 @@ class HandlerRun:
         branch = self._branches.get(task)
         return branch is not None and branch.is_in_step and branch.gate in gates and not self._steps[task]
 
-    def steps_at_work(self, *, members: bool = True, within: object = None) -> bool:
+    def has_busy_steps(self, *, members: bool = True, within: object = None) -> bool:
         """Return whether any running step is busy, as opposed to waiting for ``task``.
 
         Args:
@@ -385,7 +385,7 @@ class HandlerRun:
             for thread in self.threads
         )
 
-    def branches_at_work(self, *, at_locks: bool) -> bool:
+    def has_busy_branches(self, *, at_locks: bool) -> bool:
         """Return whether any branch but the handler's main task is busy.
 
         With ``at_locks``, lock waits count.
@@ -394,7 +394,7 @@ class HandlerRun:
         states = map(self.state_of, self._own_branches())
         return self._threads_at_work(lending=False) or not idle.issuperset(states)
 
-    def others_at_work(self) -> list[str]:
+    def busy_branch_names(self) -> list[str]:
         """Return the function names of the busy branches that keep the handler on its worker.
 
         While the handler's main code waits for ``task``, only steps count. A branch that is blocked on a lock

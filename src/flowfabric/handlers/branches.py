@@ -385,7 +385,7 @@ async def waiting_for_others() -> AsyncIterator[None]:
             await run.in_own_loop(run.take_slot_back(caller))
 
 
-def own_branch(function: Callable[..., Any], *arguments: Any) -> Any:
+def call_as_branch_owner(function: Callable[..., Any], *arguments: Any) -> Any:
     """Call a sync handler, making the current thread the owner of its root branch."""
     branch = active_branch.get()
     assert branch is not None

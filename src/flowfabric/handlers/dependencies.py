@@ -86,7 +86,7 @@ def dependencies_of(function: Callable[..., Any]) -> dict[str, Dependency]:
     return dependencies
 
 
-def written_function(function: Callable[..., Any]) -> Callable[..., Any]:
+def underlying_function(function: Callable[..., Any]) -> Callable[..., Any]:
     """Return the function that is called by a partial, a class or a callable object."""
     while isinstance(function, functools.partial):
         function = function.func
@@ -110,7 +110,7 @@ def _metadata(function: Callable[..., Any], parameter: inspect.Parameter) -> tup
     """
     annotation = parameter.annotation
     if isinstance(annotation, str):
-        scope = function_scope(written_function(function), may_import=parameter.default is parameter.empty)
+        scope = function_scope(underlying_function(function), may_import=parameter.default is parameter.empty)
         try:
             annotation = resolve(annotation, scope)
         except NameError:

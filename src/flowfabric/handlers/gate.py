@@ -526,7 +526,7 @@ class Gate:
                 return True
             if not (self._ready or self._parked or call):
                 return False
-            if self.run.steps_at_work(members=False):
+            if self.run.has_busy_steps(members=False):
                 self._poll_again()
                 return False
         self._skip()

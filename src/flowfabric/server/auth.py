@@ -51,7 +51,7 @@ class Role(StrEnum):
     ADMIN = "admin"
 
 
-GIVES: Final[dict[Role, frozenset[Role]]] = {
+IMPLIED_ROLES: Final[dict[Role, frozenset[Role]]] = {
     Role.READ: frozenset({Role.READ}),
     Role.SUBMIT: frozenset({Role.SUBMIT, Role.READ}),
     Role.WORKER: frozenset({Role.WORKER, Role.READ}),
@@ -81,7 +81,7 @@ class Principal(msgspec.Struct, frozen=True):
 
 @cache
 def _effective_roles(held: frozenset[Role]) -> frozenset[Role]:
-    return frozenset(role for held_role in held for role in GIVES[held_role])
+    return frozenset(role for held_role in held for role in IMPLIED_ROLES[held_role])
 
 
 ANYONE: Final = Principal("anonymous", None, frozenset({Role.ADMIN}))

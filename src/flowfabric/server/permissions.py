@@ -241,14 +241,14 @@ _GROUPS: Final[dict[frozenset[Role], tuple[str, ...]]] = {
     ),
 }
 
-NEEDED: Final[dict[str, frozenset[Role]]] = {
+OPERATION_ROLES: Final[dict[str, frozenset[Role]]] = {
     operation: roles for roles, operations in _GROUPS.items() for operation in operations
 }
 
 
 def roles_for(operation: str) -> frozenset[Role]:
     """Return the roles that may execute an operation. Any one of them is sufficient."""
-    return NEEDED.get(operation, frozenset({Role.ADMIN}))
+    return OPERATION_ROLES.get(operation, frozenset({Role.ADMIN}))
 
 
 def as_principal(principal: Principal, command: C) -> C:

@@ -25,7 +25,7 @@ from flowfabric.server.tokens_file import TokensFile
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Generator
 
-    from flowfabric.engine.duties import Scanners
+    from flowfabric.engine.duties import DutyRunner
     from flowfabric.engine.engine import Engine
     from flowfabric.observability.exporter import Exposed
     from flowfabric.observability.tracing import Tracing
@@ -240,7 +240,7 @@ class Server(uvicorn.Server):
 def make_server(
     engine: Engine,
     settings: Settings,
-    scanners: Scanners | None = None,
+    scanners: DutyRunner | None = None,
     watched: Exposed | None = None,
     tracing: Tracing | None = None,
 ) -> Server:

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Coroutine, Iterator
     from typing import Any
 
-    from flowfabric.engine.duties import Scanners
+    from flowfabric.engine.duties import DutyRunner
     from flowfabric.engine.engine import Engine
     from flowfabric.engine.notifications.notifier import Notifier
     from flowfabric.observability.exporter import Exposed
@@ -75,7 +75,7 @@ class Service:
         engine: Engine,
         options: ServerOptions,
         *,
-        scanners: Scanners | None = None,
+        scanners: DutyRunner | None = None,
         watched: Exposed | None = None,
         tracing: Tracing | None = None,
     ) -> None:

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import msgspec
 
 from flowfabric import errors
-from flowfabric.core.events import SPARED, Event, Family, StoredEvent
+from flowfabric.core.events import UNTRIMMED_FAMILIES, Event, Family, StoredEvent
 from flowfabric.stores.keys import stored_name
 
 if TYPE_CHECKING:
@@ -178,7 +178,7 @@ class PackedLog(ABC):
             except errors.StoreCorrupt as error:
                 log.warning("trimming skips damaged entry %d of the event log: %s", last, error)
                 # Readers of a spared family must get the corruption error, not a silent gap.
-                topics = [family.value for family in sparing if family in SPARED]
+                topics = [family.value for family in sparing if family in UNTRIMMED_FAMILIES]
                 spared = await self.read_entries(topics, last - 1, 1) if topics else []
                 if last <= upto and not (spared and spared[0][0] == last):
                     # Empty the entry instead of deleting it: the index still lists it under topics that

@@ -313,7 +313,7 @@ class Group:
         until = time.monotonic() + (GRACE_S if len(self._failures) > self._tolerated else 0.0)
 
         def is_at_work(member: Member) -> bool:
-            return bool(member.recording) or (time.monotonic() < until and run.steps_at_work(within=member))
+            return bool(member.recording) or (time.monotonic() < until and run.has_busy_steps(within=member))
 
         async with self._journal.call((f"{self._path} stop", 0), is_optional=True) as call:
             assert call.log is not None

@@ -75,7 +75,7 @@ class Lease:
         self.asked_at = asked_at
         self._asked_at_wall = time.time() - (time.monotonic() - asked_at)
 
-    def has_run_out(self) -> bool:
+    def may_have_expired(self) -> bool:
         """Return whether the lease may have expired, so that another worker may own the execution."""
         return (
             self.is_abandoned
@@ -232,7 +232,7 @@ class LeasedEngine:
         Raises:
             LeaseLostInterrupt: another worker owns the execution.
         """
-        if self.lease.has_run_out() or self.lease.alone:
+        if self.lease.may_have_expired() or self.lease.alone:
             asked_at = time.monotonic()
             await self.execute(self.lease.renewal())
             self.lease.keep(asked_at)

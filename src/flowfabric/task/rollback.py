@@ -178,7 +178,9 @@ async def _is_at_work(task: TaskBase, *, at_locks: bool) -> bool:
     replay = journal.compensations.replay
     assert replay is not None
     is_busy = (
-        replay.recording > 0 or journal.root_log.gate.is_busy or task._run.branches_at_work(at_locks=at_locks)
+        replay.recording > 0
+        or journal.root_log.gate.is_busy
+        or task._run.has_busy_branches(at_locks=at_locks)
     )
     if is_busy:
         await asyncio.sleep(POLL_S)

@@ -223,7 +223,7 @@ class Waits:
             is_saved = all(gate_log.is_saved for gate_log in self._journal.logs.values())
             if waits != self._pending() or not is_saved or self._patience_s() > 0:
                 return 0.0
-            if interrupted := self._run.others_at_work():
+            if interrupted := self._run.busy_branch_names():
                 instants.append(await self._come_back(interrupted, await self._journal.now()))
             alone = next((wait for wait in waits if wait.command is not None), None)
             if alone is not None and alone.command is not None:
@@ -361,13 +361,13 @@ class Waits:
         run = self._run
         now = run.loop.time()
         must_stay = any(wait.must_stay and wait.must_stay() for wait in self._waits)
-        if must_stay or self._is_gate_busy() or run.steps_at_work() or run.awaiting_others:
+        if must_stay or self._is_gate_busy() or run.has_busy_steps() or run.awaiting_others:
             self._patient_since = now
             return math.inf
         # A rollback must not overtake the thread of a cancelled step.
         own_threads = len(run.threads) + (run.caller is not run.task)
         has_strays = self._leased.lease.has_compensations and len(run.running_threads) > own_threads
-        if not (has_strays or run.others_at_work()):
+        if not (has_strays or run.busy_branch_names()):
             self._patient_since = None
             return 0.0
         if self._patient_since is None:

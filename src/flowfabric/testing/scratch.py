@@ -68,7 +68,7 @@ async def _delete_keys(settings: Any) -> None:
                 scan = ("SCAN", cursor or b"0", "MATCH", f"{{{settings.prefix}:*", "COUNT", 10_000)
                 [page] = await server.send([scan])
                 if isinstance(page, Exception):
-                    raise StoreUnusable(f"The keys of {settings.place} cannot be removed: {page}")
+                    raise StoreUnusable(f"The keys of {settings.label} cannot be removed: {page}")
                 cursor, keys = page
                 if keys:
                     await server.send([("DEL", key) for key in keys])

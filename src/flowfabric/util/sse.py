@@ -18,7 +18,7 @@ class Message(msgspec.Struct, frozen=True):
 
     name: str
     content: Any
-    place: str
+    cursor: str
 
 
 def encoded(messages: Iterable[Message]) -> bytes:
@@ -31,7 +31,7 @@ def encoded(messages: Iterable[Message]) -> bytes:
     for message in messages:
         content = msgspec.json.encode(message.content)
         parts.append(
-            b"id: %s\nevent: %s\ndata: %s\n\n" % (_line(message.place), _line(message.name), content)
+            b"id: %s\nevent: %s\ndata: %s\n\n" % (_line(message.cursor), _line(message.name), content)
         )
     return b"".join(parts)
 

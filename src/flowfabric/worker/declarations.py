@@ -17,7 +17,7 @@ from flowfabric.contracts.declarations import (
 )
 from flowfabric.contracts.limits import JSON_CHARS_MAX, TEXT_CHARS_MAX
 from flowfabric.core.rules.submissions import clamp_priority
-from flowfabric.handlers.dependencies import written_function
+from flowfabric.handlers.dependencies import underlying_function
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -103,7 +103,7 @@ class Publisher:
 
 def declaration_of(handler: Handler[..., Any]) -> HandlerDeclaration:
     """Build the declaration that a worker publishes for a handler."""
-    paragraph = inspect.cleandoc(written_function(handler.function).__doc__ or "").partition("\n\n")[0]
+    paragraph = inspect.cleandoc(underlying_function(handler.function).__doc__ or "").partition("\n\n")[0]
     result_schema = schema_of(handler.result_type)
     return HandlerDeclaration(
         kind=handler.kind,

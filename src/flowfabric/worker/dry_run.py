@@ -94,7 +94,7 @@ async def dry_run(
             if (run := read_only.stopped_in) is not None:
                 until = min(until, time.monotonic() + GRACE_S)
                 await run.settle()
-                if not (run.steps_at_work() or run.others_at_work()):
+                if not (run.has_busy_steps() or run.busy_branch_names()):
                     break
         is_too_slow = not running.done() and read_only.stopped_in is None
     finally:
@@ -108,7 +108,7 @@ async def dry_run(
 
 
 class _ExpiredLease(HeldLease):
-    def has_run_out(self) -> bool:
+    def may_have_expired(self) -> bool:
         return True
 
 

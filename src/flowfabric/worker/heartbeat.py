@@ -49,7 +49,7 @@ class HeldLease(Lease):
 
     Attributes:
         run: the handler's asyncio task, once started.
-        over: whether the handler has ended, leaving nothing to stop.
+        has_ended: whether the handler has ended, leaving nothing to stop.
         stopped: the reason why the handler was stopped, or None.
         error: the exception that the handler raised, if it failed.
         timer: the timer that stops the handler at its attempt timeout or deadline, whichever is earlier.
@@ -59,7 +59,7 @@ class HeldLease(Lease):
     def __init__(self, claim: ClaimedWork, asked_at: float) -> None:
         super().__init__(claim, asked_at)
         self.run: asyncio.Task[Any] | None = None
-        self.over = False
+        self.has_ended = False
         self.stopped: Stop | None = None
         self.error: BaseException | None = None
         self.timer: asyncio.TimerHandle | None = None
@@ -80,7 +80,7 @@ class HeldLease(Lease):
         """Stop the handler. A lost lease overrides any other reason."""
         if self.stopped in (None, Stop.GIVE_BACK) or reason is Stop.LOST:
             first, self.stopped = self.stopped is None, reason
-            if first and not self.over and self.run is not None:
+            if first and not self.has_ended and self.run is not None:
                 if not self.is_given_up:
                     log.warning("the handler of %s is stopped: %s", self.claim.execution_id, reason)
                 self.run.cancel()
@@ -140,7 +140,9 @@ class Heartbeat:
         """Return the leases that are due for renewal because a third of their TTL has passed."""
         now = time.monotonic()
         return [
-            lease for lease in self.held() if now - lease.asked_at >= self.period_s or lease.has_run_out()
+            lease
+            for lease in self.held()
+            if now - lease.asked_at >= self.period_s or lease.may_have_expired()
         ]
 
     def is_late(self) -> bool:

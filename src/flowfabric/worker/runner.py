@@ -34,7 +34,7 @@ from flowfabric.core.rules.shared.transitions import SUSPECT_LOSSES
 from flowfabric.engine.outages import current_guard
 from flowfabric.handlers import hooks
 from flowfabric.handlers.activity import STEPS_S
-from flowfabric.handlers.branches import BranchingRun, own_branch
+from flowfabric.handlers.branches import BranchingRun, call_as_branch_owner
 from flowfabric.handlers.interrupts import HeldBackInterrupt, Interrupt
 from flowfabric.handlers.threads import HandlerThread, run_in_thread
 from flowfabric.observability.logs import bind
@@ -181,7 +181,7 @@ class Runner:
             if lease.stopped is not None or leased.gone:
                 report = await self._unfinished(lease, leased, report, None)
         finally:
-            lease.over = leased.gone = True
+            lease.has_ended = leased.gone = True
             slot.leave()
             if claim.lost_leases:
                 isolation_here().end(lease)
@@ -269,7 +269,7 @@ class Runner:
                         )
                     finally:
                         # A lease that was given up must not interrupt closing the dependencies.
-                        lease.over = leased.gone
+                        lease.has_ended = leased.gone
         return _completed(claim, value, handler.result_type, leased.unreached_steps)
 
     async def _call_with(
@@ -365,7 +365,7 @@ async def _invoke(
 ) -> Any:
     if not handler.is_async:
         name = f"flowfabric-handler {claim.execution_id}"
-        return await run_in_thread(own_branch, handler.bound(arguments, provided), name=name)
+        return await run_in_thread(call_as_branch_owner, handler.bound(arguments, provided), name=name)
     value = handler.bound(arguments, provided)() if provided else handler.function(*arguments)
     return await value if inspect.isawaitable(value) else value
 

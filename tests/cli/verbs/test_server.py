@@ -26,7 +26,7 @@ def begun(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """The names of the duties that the server's process has begun."""
     names: list[str] = []
 
-    class Scanners:
+    class DutyRunner:
         def __init__(self, engine: Any, duties: Any) -> None:
             names.extend(duty.name for duty in duties)
 
@@ -36,7 +36,7 @@ def begun(monkeypatch: pytest.MonkeyPatch) -> list[str]:
         async def stop(self) -> None:
             return None
 
-    monkeypatch.setattr("flowfabric.cli.verbs.server.Scanners", Scanners)
+    monkeypatch.setattr("flowfabric.cli.verbs.server.DutyRunner", DutyRunner)
     monkeypatch.setattr("flowfabric.server.runner.make_server", lambda *_: Served())
     return names
 

@@ -19,7 +19,7 @@ from flowfabric.cli.session import run_until_stopped, stop_on_signals
 from flowfabric.cli.verbs.server import settings_of
 from flowfabric.client.connect import seed_signing_key
 from flowfabric.client.registry import HandlerRegistry
-from flowfabric.engine.duties import Scanners
+from flowfabric.engine.duties import DutyRunner
 from flowfabric.engine.duties.table import duties
 from flowfabric.engine.engine import Engine
 from flowfabric.stores.urls import is_in_memory, is_server, store_for
@@ -156,7 +156,7 @@ async def _serve(
     async with Engine(store_for(url)) as engine:
         await seed_signing_key(engine)
         # Leave retention to the worker, which has the app's retention settings.
-        duty_loop = Scanners(engine, duties(retention_ms=None))
+        duty_loop = DutyRunner(engine, duties(retention_ms=None))
         server = make_server(engine, settings, duty_loop)
         stop_on_signals(server.stop)
         announce()

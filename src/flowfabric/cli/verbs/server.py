@@ -22,7 +22,7 @@ from flowfabric.cli.telemetry import exposing, make_metrics, make_tracing
 from flowfabric.cli.verbs.maintenance import configured_retention_ms
 from flowfabric.cli.verbs.worker import shown_store
 from flowfabric.client.connect import seed_signing_key
-from flowfabric.engine.duties import Scanners
+from flowfabric.engine.duties import DutyRunner
 from flowfabric.engine.duties.table import Duty, duties, with_intervals
 from flowfabric.engine.engine import Engine
 from flowfabric.errors import StoreReplaced
@@ -94,7 +94,7 @@ async def _serve(arguments: Namespace, settings: Settings, server_duties: tuple[
         if tracing is not None and engine.durability is not None:
             tracing.backend = engine.durability.store
         timed_duties = with_intervals(server_duties, settings.intervals)
-        duty_loop = Scanners(engine, timed_duties)
+        duty_loop = DutyRunner(engine, timed_duties)
         with exposing(metrics, engine, timed_duties, settings.metrics_listen) as exposed:
             duty_loop.start()
             try:
@@ -128,7 +128,7 @@ def _reload_on_hangup(server: Server, settings: Settings) -> None:
         asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, reload)
 
 
-async def _stop(duty_loop: Scanners, timeout_ms: int, metrics: Metrics | None) -> None:
+async def _stop(duty_loop: DutyRunner, timeout_ms: int, metrics: Metrics | None) -> None:
     """Stop the duties, waiting at most ``timeout_ms`` for their commands in flight.
 
     Interrupted work is repeated by the duties of another server, or after a restart.

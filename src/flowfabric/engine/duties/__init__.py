@@ -5,6 +5,6 @@ command's rule checks again whether the entry is due. Several processes can ther
 once, and a stale entry is harmless.
 """
 
-from flowfabric.engine.duties.loop import Scanners
+from flowfabric.engine.duties.loop import DutyRunner
 
-__all__ = ["Scanners"]
+__all__ = ["DutyRunner"]

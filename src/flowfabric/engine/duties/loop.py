@@ -29,7 +29,7 @@ STALLED_MS_MIN: Final = 60_000
 """A duty has stalled if it has finished no sweep for this long and for three of its intervals."""
 
 
-class Scanners:
+class DutyRunner:
     """Runs the duties of one engine until stopped."""
 
     def __init__(self, engine: Engine, duties: Iterable[Duty] = DUTIES) -> None:

@@ -34,7 +34,7 @@ from flowfabric.contracts.events import (
 )
 from flowfabric.contracts.limits import TAIL_BLOCK_MS_MAX
 from flowfabric.contracts.signals import SignalEffect
-from flowfabric.core.events import SPARED
+from flowfabric.core.events import UNTRIMMED_FAMILIES
 from flowfabric.engine.layers import EntryPoint
 from flowfabric.engine.notifications.topics import EVENTS, execution_topic, feed_topic
 from flowfabric.engine.operations.cursors import format_event_cursor, parse_event_cursor
@@ -186,7 +186,7 @@ async def tail_events(engine: Context, args: TailEventsArgs, envelope: Envelope)
         InvalidEventCursor: the cursor is malformed or belongs to another store.
         EventsTrimmed: events after the cursor were removed before they were read.
     """
-    loop, store, spared = asyncio.get_running_loop(), engine.store, args.families <= SPARED
+    loop, store, spared = asyncio.get_running_loop(), engine.store, args.families <= UNTRIMMED_FAMILIES
     deadline = loop.time() + args.block_ms / 1_000
     with engine.notifier.subscribe(*_topics(args, envelope.namespace)) as changes:
         position = await _position_of(engine, args.after, envelope, spared=spared)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from flowfabric.contracts.questions import AnswerInfo, ListQuestionsArgs, QuestionInfo, QuestionsPage
-from flowfabric.core.filters import beginning_of
+from flowfabric.core.filters import text_prefix
 from flowfabric.core.indexes import ANYBODY, ASKED, QUESTIONS, question_order, scope_of
 from flowfabric.core.projection import project
 from flowfabric.core.questions import is_overdue, open_question, people_asked, people_missing, waits_for
@@ -89,7 +89,7 @@ def _answer_key(waitpoint: Waitpoint, sequence: int) -> Key:
 
 def _describe(waitpoint: Waitpoint, question: Question, records: dict[Key, Record], now: int) -> QuestionInfo:
     execution, payload = (records.get(key_for(kind, waitpoint.execution_id)) for kind in (Execution, Payload))
-    preview = beginning_of(payload.data, PREVIEW_BYTES) if isinstance(payload, Payload) else ""
+    preview = text_prefix(payload.data, PREVIEW_BYTES) if isinstance(payload, Payload) else ""
     return project(
         QuestionInfo,
         question,

@@ -23,7 +23,7 @@ OperationFunction: TypeAlias = "Callable[[Context, C, Envelope], Awaitable[R]]"
 class Operation(NamedTuple):
     """The function that executes a command type, and an optional predicate for when to use it."""
 
-    carry_out: OperationFunction[Any, Any]
+    function: OperationFunction[Any, Any]
     applies: Callable[[Any], bool] | None
 
 
@@ -35,7 +35,7 @@ def operation_for(command: Command[Any]) -> OperationFunction[Any, Any] | None:
     registered = OPERATIONS.get(type(command))
     if registered is None or (registered.applies is not None and not registered.applies(command)):
         return None
-    return registered.carry_out
+    return registered.function
 
 
 def operation(

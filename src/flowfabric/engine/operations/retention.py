@@ -25,7 +25,7 @@ from flowfabric.core.commands import (
     TrimExecutionArgs,
     TrimFlowArgs,
 )
-from flowfabric.core.events import SPARED, Family, StoredEvent
+from flowfabric.core.events import UNTRIMMED_FAMILIES, Family, StoredEvent
 from flowfabric.core.indexes import FLOW_SCOPE, OWN_SCOPE, RETENTION_SCOPES
 from flowfabric.core.records import (
     RECORD_TYPES,
@@ -235,8 +235,8 @@ async def trim_log(engine: Context, retention_ms: int) -> int:
         old = list(takewhile(lambda stored: stored.event.at_ms <= horizon, page))
         if old:
             await asyncio.sleep(0)  # an embedded store never yields to the event loop by itself
-            await store.trim_events(old[-1].sequence, sparing=SPARED)
-        count += sum(stored.event.family not in SPARED for stored in old)
+            await store.trim_events(old[-1].sequence, sparing=UNTRIMMED_FAMILIES)
+        count += sum(stored.event.family not in UNTRIMMED_FAMILIES for stored in old)
         if not old or len(old) < len(page):
             return count + await trim_operator_log(engine, retention_ms)
 
@@ -250,7 +250,7 @@ async def trim_operator_log(engine: Context, retention_ms: int) -> int:
     store = engine.store
     kept_ms = max(retention_ms, OPERATOR_LOG_RETENTION_MS)
     now, trimmed = await store.now(), await store.trimmed_events()
-    page = await _readable_events(store, 0, SPARED)
+    page = await _readable_events(store, 0, UNTRIMMED_FAMILIES)
     old = [stored for stored in page if stored.event.at_ms <= now - kept_ms and stored.sequence <= trimmed]
     if not old or old[0].event.at_ms > now - kept_ms - DAY_MS:
         return 0

@@ -335,7 +335,7 @@ async def summarize(
     ids = [execution.execution_id for execution in executions] if with_input else []
     for start in range(0, len(ids), PAYLOADS_PER_LOAD):
         for payload in await load_all(engine.store, Payload, ids[start : start + PAYLOADS_PER_LOAD]):
-            previews[payload.execution_id] = filters.beginning_of(payload.data, PREVIEW_BYTES)
+            previews[payload.execution_id] = filters.text_prefix(payload.data, PREVIEW_BYTES)
     return tuple(
         project(
             ExecutionSummary,

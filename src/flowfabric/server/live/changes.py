@@ -21,14 +21,14 @@ class ChangeSource:
     def __init__(self, changes: Changes, mark: str | None) -> None:
         self._changes = changes
         self._quiet_until = 0.0
-        self.place = mark or ""
-        self.over = False
+        self.cursor = mark or ""
+        self.is_finished = False
 
     async def poll(self, block_ms: int) -> list[Message]:
         """Return the next change message, first waiting out the pause after the previous message."""
         await asyncio.sleep(max(0, self._quiet_until - time.monotonic()))
-        before, self.place = self.place, await self._changes.next(self.place, block_ms)
-        if before in ("", self.place):
+        before, self.cursor = self.cursor, await self._changes.next(self.cursor, block_ms)
+        if before in ("", self.cursor):
             return []
         self._quiet_until = time.monotonic() + PAUSE_S
-        return [Message("change", {"mark": self.place}, self.place)]
+        return [Message("change", {"mark": self.cursor}, self.cursor)]

@@ -40,11 +40,11 @@ ABORT: Final = "flowfabric.abort"
 class Source(Protocol):
     """A source of messages for a live stream."""
 
-    over: bool
+    is_finished: bool
     """Whether the source has produced its last message."""
 
     @property
-    def place(self) -> str:
+    def cursor(self) -> str:
         """The cursor from which to resume after all messages returned so far."""
 
     async def poll(self, block_ms: int) -> list[Message]:
@@ -92,14 +92,14 @@ class LiveResponse(Response):
         source, options = self._source, self._service.options
         opening, messages = b"retry: %d\n\n" % RETRY_MS, self._first
         while self._service.tokens.holds(self._grant):
-            data = opening + (encoded(messages) if messages else heartbeat(source.place))
-            if not await self._send(scope, send, data, is_last=source.over) or source.over:
+            data = opening + (encoded(messages) if messages else heartbeat(source.cursor))
+            if not await self._send(scope, send, data, is_last=source.is_finished) or source.is_finished:
                 return
-            self._sent_cursor = source.place
+            self._sent_cursor = source.cursor
             try:
                 messages = await source.poll(options.heartbeat_ms)
             except errors.FlowFabricError as error:  # send it as the last message, with the same cursor
-                messages, source.over = [Message("error", problem_of(error).body, source.place)], True
+                messages, source.is_finished = [Message("error", problem_of(error).body, source.cursor)], True
             opening = b""
         await self._send(scope, send, self._token_error(), is_last=True)
 

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from flowfabric import errors
 from flowfabric.client.runs import ENDED
-from flowfabric.client.updates import FRAME_ROWS, ExecutionPlace, RunSource, frame_message
+from flowfabric.client.updates import FRAME_ROWS, ExecutionCursor, RunSource, frame_message
 from flowfabric.contracts.cursors import StreamCursor
 from flowfabric.contracts.events import (
     FROM_NOW,
@@ -49,8 +49,8 @@ class EventSource:
     def __init__(self, request: ApiRequest, command: TailEventsArgs) -> None:
         self._call = request
         self._command = replace(command, limit=PAGE_ROWS)
-        self.place = command.after
-        self.over = False
+        self.cursor = command.after
+        self.is_finished = False
 
     async def poll(self, block_ms: int) -> list[Message]:
         """Return the next events.
@@ -59,8 +59,8 @@ class EventSource:
             InvalidEventCursor: the cursor is malformed or belongs to another store.
             EventsTrimmed: events after the cursor were deleted before they were read.
         """
-        page = await self._call.execute(replace(self._command, after=self.place, block_ms=block_ms))
-        self.place = page.next_cursor
+        page = await self._call.execute(replace(self._command, after=self.cursor, block_ms=block_ms))
+        self.cursor = page.next_cursor
         return [Message(family_of(event), event, event.cursor) for event in page.events]
 
 
@@ -74,10 +74,10 @@ class FrameSource:
         self._execution_id = execution_id
         self._attempt_index = attempt_index
         self._after = after
-        self.over = False
+        self.is_finished = False
 
     @property
-    def place(self) -> str:
+    def cursor(self) -> str:
         """The id of the last frame read."""
         return self._after.value
 
@@ -100,14 +100,14 @@ class FrameSource:
             self._after = StreamCursor(page.frames[-1].id)
             return [frame_message(frame, self._attempt_index, frame.id) for frame in page.frames]
         if page.is_closed:
-            self.over = True
+            self.is_finished = True
             closed = {"closed_at": page.closed_at, "closed_reason": page.closed_reason}
             return [Message("closed", closed, END)]
         # If the execution ends before this attempt starts, the attempt's stream is never closed.
         view = await self._call.execute(ReadRunArgs(execution_id=self._execution_id))
         if view.public_state not in ENDED or self._attempt_index < view.total_attempt_count:
             return []
-        self.over = True
+        self.is_finished = True
         return [Message("closed", {"closed_at": view.completed_at, "closed_reason": None}, END)]
 
 
@@ -115,7 +115,7 @@ class ExecutionSource(RunSource):
     """A source of an execution's updates: those of ``Run.follow``, plus events and steps."""
 
     def __init__(
-        self, request: ApiRequest, execution_id: str, cursor: ExecutionPlace, families: frozenset[Family]
+        self, request: ApiRequest, execution_id: str, cursor: ExecutionCursor, families: frozenset[Family]
     ) -> None:
         super().__init__(request.execute, execution_id, cursor)
         self._call = request
@@ -133,35 +133,35 @@ class ExecutionSource(RunSource):
         topics = execution_topic(self._execution_id), journal_topic(self._execution_id)
         with self._call.engine.notifier.subscribe(*topics) as changes:
             messages = await self.read()
-            if not messages and not self.over and await changes.wait(block_ms):
+            if not messages and not self.is_finished and await changes.wait(block_ms):
                 messages = await self.read()
             return messages
 
     async def _history(self, view: RunView) -> list[Message]:
-        before = copy.copy(self._place)
+        before = copy.copy(self._position)
         try:
             return [*await self._events(), *await super()._history(view), *await self._steps()]
         except errors.FlowFabricError:
-            self._place = before  # the error carries the cursor, which must not skip unsent messages
+            self._position = before  # the error carries the cursor, which must not skip unsent messages
             raise
 
     async def _events(self) -> list[Message]:
         command = TailEventsArgs(
             families=self._families,
-            after=self._place.events,
+            after=self._position.events,
             execution_id=self._execution_id,
             limit=PAGE_ROWS,
         )
         page = await self._call.execute(command)
         messages = []
         for event in page.events:
-            self._place.events = event.cursor
-            messages.append(Message(family_of(event), event, self.place))
-        self._place.events = page.next_cursor
+            self._position.events = event.cursor
+            messages.append(Message(family_of(event), event, self.cursor))
+        self._position.events = page.next_cursor
         return messages
 
     async def _steps(self) -> list[Message]:
-        command = ListStepsArgs(execution_id=self._execution_id, since=self._place.steps_since)
+        command = ListStepsArgs(execution_id=self._execution_id, since=self._position.steps_since)
         while True:
             page = await self._call.execute(command)
             unsent = [step for step in page.steps if step not in self._sent_steps]
@@ -170,10 +170,10 @@ class ExecutionSource(RunSource):
             command = replace(command, cursor=page.next_cursor)
         messages = []
         for step in unsent:
-            if step.recorded_at > self._place.steps_since:
-                self._place.steps_since, self._sent_steps = step.recorded_at, set()
+            if step.recorded_at > self._position.steps_since:
+                self._position.steps_since, self._sent_steps = step.recorded_at, set()
             self._sent_steps.add(step)
-            messages.append(Message("step", step, self.place))
+            messages.append(Message("step", step, self.cursor))
         return messages
 
 
@@ -203,22 +203,22 @@ class FlowSource(EventSource):
             while True:
                 messages = await self._poll_once()
                 remaining_ms = (deadline - loop.time()) * 1_000
-                if messages or self.over or remaining_ms <= 0:
+                if messages or self.is_finished or remaining_ms <= 0:
                     return messages
                 await changes.wait(remaining_ms)
 
     async def _poll_once(self) -> list[Message]:
-        if self.place == FROM_NOW:
-            self.place = (await self._call.execute(self._command)).next_cursor
+        if self.cursor == FROM_NOW:
+            self.cursor = (await self._call.execute(self._command)).next_cursor
         flow = await self._call.execute(DescribeFlowArgs(flow_id=self._flow_id))
         if flow is None:
             raise errors.FlowNotFound(flow_id=self._flow_id)
         messages = await super().poll(0)
-        self.over = flow.public_flow_state in ENDED_FLOWS and not messages
+        self.is_finished = flow.public_flow_state in ENDED_FLOWS and not messages
         state = {name: getattr(flow, name) for name in FLOW_STATE}
         if state != self._state:
-            messages.append(Message("state", state, self.place))
+            messages.append(Message("state", state, self.cursor))
         self._state = state
-        if self.over:
+        if self.is_finished:
             messages.append(Message("ended", state, END))
         return messages

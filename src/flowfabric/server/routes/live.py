@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from starlette.responses import Response
 
 from flowfabric import errors
-from flowfabric.client.updates import ExecutionPlace
+from flowfabric.client.updates import ExecutionCursor
 from flowfabric.contracts.cursors import BEGINNING, StreamCursor
 from flowfabric.contracts.events import FROM_NOW, FROM_START, Family, TailEventsArgs
 from flowfabric.contracts.ids import parse_any_execution_id, parse_uuid
@@ -60,7 +60,7 @@ async def follow_execution(request: ApiRequest) -> Response:
     execution_id, families = request.path_id("execution_id"), families_of(request)
 
     def source_at(cursor: str | None) -> Source:
-        return ExecutionSource(request, execution_id, ExecutionPlace.parse(cursor or FROM_START), families)
+        return ExecutionSource(request, execution_id, ExecutionCursor.parse(cursor or FROM_START), families)
 
     return await live_response(request, source_at)
 

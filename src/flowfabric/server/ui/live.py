@@ -35,13 +35,13 @@ TEXT_FRAME_TYPES: Final = frozenset({"token", "text", "delta", "chunk"})
 class PageSource:
     """A source of ``changed`` messages, and of ``output`` after the URL's ``attempt`` and ``frame``."""
 
-    over = False
+    is_finished = False
 
     def __init__(self, request: PageRequest, probe: Probe | None, position: str) -> None:
         if not (position.isascii() and position.isprintable()):
             raise errors.InvalidEventCursor(field="after", rule="the position from a page's live URL")
-        self.place = position
-        self._visit = request
+        self.cursor = position
+        self._request = request
         self._probe = probe
         self._frame = request.query("frame") if "execution_id" in request.http.path_params else None
         self._compare_at = 0.0
@@ -52,14 +52,14 @@ class PageSource:
         deadline = monotonic() + block_ms / 1_000
         topics = [EVENTS]
         if self._frame is not None:
-            topics += [execution_topic(self._visit.execution_id), journal_topic(self._visit.execution_id)]
-        with self._visit.engine.notifier.subscribe(*topics) as commits:
+            topics += [execution_topic(self._request.execution_id), journal_topic(self._request.execution_id)]
+        with self._request.engine.notifier.subscribe(*topics) as commits:
             while True:
                 messages = await self._output()
                 is_due = monotonic() >= self._compare_at
                 if is_due and await self._has_changed():
-                    self._awaits_tallies = self._visit.query("tallies") is not None
-                    messages.append(Message("changed", {}, self.place))
+                    self._awaits_tallies = self._request.query("tallies") is not None
+                    messages.append(Message("changed", {}, self.cursor))
                 if messages:
                     return messages
                 if monotonic() >= deadline:
@@ -67,33 +67,33 @@ class PageSource:
                 await commits.wait(((deadline if is_due else self._compare_at) - monotonic()) * 1_000)
                 await asyncio.sleep(OUTPUT_S)
         # Refresh once more: workers write their tallies a few seconds after the work, without an event.
-        messages = [Message("changed", {}, self.place)] if self._awaits_tallies else []
+        messages = [Message("changed", {}, self.cursor)] if self._awaits_tallies else []
         self._awaits_tallies = False
         return messages
 
     async def _has_changed(self) -> bool:
         self._compare_at = monotonic() + COMPARE_S
-        cursor, _, digest = self.place.partition(".")
-        self._visit.forget_reads()
-        self.place = await position_of(self._visit, self._probe)
-        if not self.place.endswith(f".{digest}"):
+        cursor, _, digest = self.cursor.partition(".")
+        self._request.forget_reads()
+        self.cursor = await position_of(self._request, self._probe)
+        if not self.cursor.endswith(f".{digest}"):
             return True
-        if self.place.startswith(f"{cursor}."):
+        if self.cursor.startswith(f"{cursor}."):
             return False
-        log = await self._visit.execute(_events_after(self._visit, cursor))
+        log = await self._request.execute(_events_after(self._request, cursor))
         if len(log.events) == EVENTS_READ or not all(map(is_renewal, log.events)):
             return True
-        self.place = f"{log.next_cursor}.{digest}"  # one read may not have reached the end of the log
+        self.cursor = f"{log.next_cursor}.{digest}"  # one read may not have reached the end of the log
         return False
 
     async def _output(self) -> list[Message]:
         if self._frame is None:
             return []
-        frames = await read_frames(self._visit, self._visit.query_number("attempt"), self._frame)
+        frames = await read_frames(self._request, self._request.query_number("attempt"), self._frame)
         if not frames:
             return []
         self._frame = frames[-1].id
-        return [Message("output", output_text(frames), self.place)]
+        return [Message("output", output_text(frames), self.cursor)]
 
 
 async def position_of(request: PageRequest, probe: Probe | None) -> str:

@@ -56,8 +56,6 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
         where = self.socket or f"{host}:{self.port}"
         return f"{scheme}://{where}/{self.database} (prefix {self.prefix})"
 
-    place = label  # the former name, still used by testing/scratch.py
-
     @property
     def channel(self) -> str:
         """The pub/sub channel for commit notices. It includes the database, as channels are server-wide."""

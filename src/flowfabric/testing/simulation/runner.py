@@ -393,7 +393,7 @@ class Simulation:
         """Renew leases, deliver answers and run due duties. Return whether that changed anything."""
         async with self._changing:
             with self._activity.calling():
-                if leases := [lease for lease in self._worker.worker.leases if not lease.over]:
+                if leases := [lease for lease in self._worker.worker.leases if not lease.has_ended]:
                     results = await renew(self.engine, self._app.namespace, leases)
                     for lease, result in zip(leases, results, strict=True):
                         if isinstance(result, (errors.StateRefusal, errors.NotFound)):
