@@ -13,7 +13,7 @@ PACKAGES := .venv/.packages-$(PLACE)
 READY := .venv/.ready-$(PLACE)
 PY := .venv/bin/python
 PYTEST := $(PY) -m pytest -n $(JOBS) --dist worksteal
-CODE := $(wildcard src tests bench examples docs)
+CODE := $(wildcard src tests bench examples tools deploy)
 
 # Tests start hundreds of processes, each of which would compile all that it imports.
 unexport PYTHONDONTWRITEBYTECODE
@@ -97,7 +97,7 @@ lower-bounds: $(READY) ## install the lowest versions that pyproject.toml allows
 	@$(PY) -m tests.project.lower_bounds $(ARGS)
 
 docs: $(READY) ## regenerate the reference pages
-	@$(PY) -m docs.build $(ARGS)
+	@$(PY) -m tools.build $(ARGS)
 
 lock: ## pin requirements/*.txt anew; UPGRADE=1 takes the newest versions allowed
 	@PYTHON='$(PYTHON)' requirements/lock $(if $(UPGRADE),--upgrade)

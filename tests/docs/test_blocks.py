@@ -111,7 +111,7 @@ def test_the_documents_of_a_page_can_be_read(page):
 
 
 @pytest.mark.parametrize(
-    "code", ["assert await sleep(0)", "# shop.py\nassert False", "# docs/build.py\nnot in there"]
+    "code", ["assert await sleep(0)", "# shop.py\nassert False", "# tools/build.py\nnot in there"]
 )
 async def test_a_wrong_block_fails_its_page(code, run_page, tmp_path):
     page = tmp_path / "page.md"

@@ -1,4 +1,4 @@
-"""What `docs/operate` shows is there: metrics, commands, variables, settings, extras."""
+"""What `deploy` shows is there: metrics, commands, variables, settings, extras."""
 
 import json
 import re
@@ -11,8 +11,6 @@ from pathlib import Path
 import pytest
 import yaml
 
-from docs import build
-from docs.dashboard import PANELS
 from flowfabric.cli.exits import USAGE
 from flowfabric.cli.parser import parse_arguments
 from flowfabric.observability.gauges import GAUGES
@@ -21,11 +19,13 @@ from flowfabric.server.routes import ROUTES
 from flowfabric.settings import EVERYTHING, OTHERS, read_file, read_values
 from flowfabric.worker import WorkerOptions
 from tests.project.tree import ROOT
+from tools import build
+from tools.dashboard import PANELS
 
-OPERATE = ROOT / "docs" / "operate"
-FILES = [path for path in sorted(OPERATE.iterdir()) if path.is_file() and path.suffix != ".json"]
+DEPLOY = ROOT / "deploy"
+FILES = [path for path in sorted(DEPLOY.iterdir()) if path.is_file() and path.suffix != ".json"]
 FILES += sorted((ROOT / "docs").glob("*.md"))
-UNITS = sorted(OPERATE.glob("*.service"))
+UNITS = sorted(DEPLOY.glob("*.service"))
 PROBE = re.compile(r"9090(/\w+z)\b")
 
 
@@ -42,7 +42,7 @@ def told() -> set[str]:
 
 
 def test_every_metric_of_the_dashboard_is_told() -> None:
-    dashboard = json.loads((OPERATE / "flowfabric-ops.json").read_text(encoding="utf-8"))
+    dashboard = json.loads((DEPLOY / "flowfabric-ops.json").read_text(encoding="utf-8"))
     queries = [target["expr"] for panel in dashboard["panels"] for target in panel["targets"]]
     named = {name for query in queries for name in re.findall(r"\bff_\w+", query)}
     assert named <= told()
@@ -132,7 +132,7 @@ def test_a_unit_is_started_again_for_ever_unless_it_was_told_something_wrong(uni
 
 
 def test_the_images_start_commands_that_exist_with_extras_that_exist() -> None:
-    text = (OPERATE / "Containerfile").read_text(encoding="utf-8")
+    text = (DEPLOY / "Containerfile").read_text(encoding="utf-8")
     commands = re.findall(r"^CMD (\[.*\])$", text, re.MULTILINE)
     assert [parse_arguments(json.loads(command)).verb for command in commands] == ["worker", "server"]
     [extras] = re.findall(r"/src\[([a-z,]+)\]", text)
@@ -141,14 +141,14 @@ def test_the_images_start_commands_that_exist_with_extras_that_exist() -> None:
 
 
 def test_compose_builds_images_that_exist_and_lets_them_drain() -> None:
-    services = yaml.safe_load((OPERATE / "compose.yaml").read_text(encoding="utf-8"))["services"]
+    services = yaml.safe_load((DEPLOY / "compose.yaml").read_text(encoding="utf-8"))["services"]
     shutdown_s = read_values(EVERYTHING, {}, {}, {})["shutdown_timeout_ms"] / 1_000
     for name, drain_s in (("server", 2 * shutdown_s), ("worker", WorkerOptions().drain_timeout_s)):
         image = services[name]["build"]
-        assert f" AS {image['target']}\n" in (OPERATE / image["context"] / image["dockerfile"]).read_text()
+        assert f" AS {image['target']}\n" in (DEPLOY / image["context"] / image["dockerfile"]).read_text()
         assert int(services[name]["stop_grace_period"].removesuffix("s")) > drain_s
     [mounted] = services["worker"]["volumes"]
-    assert "greet" in runpy.run_path(OPERATE / mounted.partition(":")[0])["ff"].handlers
+    assert "greet" in runpy.run_path(DEPLOY / mounted.partition(":")[0])["ff"].handlers
 
 
 @pytest.mark.parametrize("file", FILES, ids=lambda file: file.name)
@@ -160,5 +160,5 @@ def test_every_variable_and_probe_that_is_named_exists(file: Path) -> None:
 
 
 def test_the_settings_of_the_example_are_read() -> None:
-    values = read_values(EVERYTHING, {}, {}, read_file(OPERATE / "flowfabric.toml"))
+    values = read_values(EVERYTHING, {}, {}, read_file(DEPLOY / "flowfabric.toml"))
     assert (values["metrics"], values["concurrency"], values["drain_timeout"]) == (True, 32, 30_000)

@@ -10,7 +10,6 @@ from pathlib import Path
 
 import pytest
 
-from docs import api, build
 from flowfabric import errors
 from flowfabric.engine.duties.table import DUTIES
 from flowfabric.engine.layers import operation_name
@@ -20,6 +19,7 @@ from flowfabric.testing.conformance.expectations import table_text
 from tests.docs.pages import FENCE, PAGES, name_of
 from tests.project.tree import ROOT
 from tests.scenarios import TEST_FOLDERS
+from tools import api, build
 
 LINK = re.compile(r"\[[^\]]*\]\(([^)\s]+)\)")
 

@@ -1,4 +1,4 @@
-"""The users of ``docs/valkey-users.acl``: what they need they have, and nothing else."""
+"""The users of ``deploy/valkey-users.acl``: what they need they have, and nothing else."""
 
 import shlex
 from collections.abc import Iterator
@@ -14,7 +14,7 @@ from flowfabric.testing.conformance import ProtocolConformance
 from tests.stores.builders import counter, creation
 from tests.valkey import Cluster, Server, prefix_of
 
-USERS = Path(__file__).parents[3] / "docs" / "valkey-users.acl"
+USERS = Path(__file__).parents[3] / "deploy" / "valkey-users.acl"
 WORKER = {"username": "worker", "password": "change-this-password"}
 DEPLOYER = "deployer:change-this-one-too@"
 

@@ -19,8 +19,8 @@ services:
 
   server:
     build:
-      context: ../..
-      dockerfile: docs/operate/Containerfile
+      context: ..
+      dockerfile: deploy/Containerfile
       target: server
     environment:
       <<: &settings
@@ -37,8 +37,8 @@ services:
 
   worker:
     build:
-      context: ../..
-      dockerfile: docs/operate/Containerfile
+      context: ..
+      dockerfile: deploy/Containerfile
       target: worker
     environment: *settings
     volumes:

@@ -1,4 +1,4 @@
-"""The Grafana dashboard, as panels with their queries; ``docs/build.py`` writes the file."""
+"""The Grafana dashboard, as panels with their queries; ``tools/build.py`` writes the file."""
 
 from __future__ import annotations
 
