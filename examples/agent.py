@@ -12,7 +12,7 @@ from flowfabric.integrations.pydantic_ai import FlowFabricDurability, emit_token
 
 
 async def scripted_model(messages, info):
-    """Stands in for a model: looks the order up, refunds it and answers. An unknown order makes it loop."""
+    """Imitate a model: look the order up, refund it and answer. An unknown order makes it loop."""
     last = messages[-1].parts[-1]
     order = json.dumps({"order": int(messages[0].parts[-1].content.split()[-1])})
     if last.part_kind == "user-prompt" or last.content == "unknown":

@@ -27,7 +27,9 @@ async def word_report(task: Task, folder: str) -> str:
     paths = await task.step("list", list_files, folder)  # a step, because the folder may change
     results = await task.map(count_words, paths, concurrency=20, return_exceptions=True)
     counts = [result for result in results if isinstance(result, int)]
-    broken = [Path(path).name for path, one in zip(paths, results, strict=True) if isinstance(one, Exception)]
+    broken = [
+        Path(path).name for path, count in zip(paths, results, strict=True) if not isinstance(count, int)
+    ]
     return f"{sum(counts)} words in {len(counts)} files; broken: {', '.join(broken)}"
 
 

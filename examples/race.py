@@ -23,7 +23,7 @@ async def choose_carrier(task: Task) -> str:
         task.step("ask tortoise", quote, "Tortoise Post", 60),
         task.step("ask hare", quote, "Hare Express", 0.2),
     )
-    await task.sleep(0.1)  # the handler runs again from the top, and asks nobody
+    await task.sleep(0.1)  # the re-run after this sleep gets the same winner from the journal
     return winner
 
 

@@ -8,11 +8,11 @@ from flowfabric import Fatal, FlowFabric, RunFailed, Task
 ff = FlowFabric()
 
 
-async def book(what: str, city: str) -> str:
-    if what == "flight":
+async def book(service: str, city: str) -> str:
+    if service == "flight":
         raise Fatal(f"no seats to {city}")
-    print("Booked the", what)
-    return f"{what} in {city}"
+    print("Booked the", service)
+    return f"{service} in {city}"
 
 
 async def cancel(booking: str) -> None:
@@ -21,9 +21,9 @@ async def cancel(booking: str) -> None:
 
 @ff.handler(retries=3)
 async def book_trip(task: Task, city: str) -> None:
-    for what in ("hotel", "car", "flight"):
-        booking = await task.step(f"book {what}", book, what, city)
-        await task.on_rollback(f"cancel {what}", cancel, booking)
+    for service in ("hotel", "car", "flight"):
+        booking = await task.step(f"book {service}", book, service, city)
+        await task.on_rollback(f"cancel {service}", cancel, booking)
 
 
 async def main() -> None:

@@ -19,7 +19,7 @@ def main() -> None:
     result = sign_up("ada")
     print(result.status)
 
-    # In a project of yours: python manage.py flowfabric_worker
+    # In your own project: python manage.py flowfabric_worker
     command = [sys.executable, "-m", "django", "flowfabric_worker", "--pythonpath", Path(__file__).parent]
     with subprocess.Popen(command) as worker:
         try:

@@ -1,4 +1,4 @@
-"""What can be learned from a text without understanding it: sections, key sentences, words."""
+"""Simple text analysis: sections, key sentences and word counts."""
 
 from __future__ import annotations
 
@@ -31,12 +31,12 @@ class Section(msgspec.Struct, frozen=True):
 
     @property
     def words(self) -> int:
-        """How many words the section has."""
+        """The number of words in the section."""
         return len(_WORD.findall(self.text))
 
 
 class WordStatistics(msgspec.Struct, frozen=True):
-    """How a text uses its words."""
+    """The word and sentence counts of a text, and its most frequent words."""
 
     words: int
     distinct: int
@@ -45,13 +45,13 @@ class WordStatistics(msgspec.Struct, frozen=True):
 
 
 def read_text(path: Path) -> str:
-    """The words of a document: a text file as it is, a Python file's documentation."""
+    """Return the contents of a text file, or the docstrings of a Python file."""
     text = path.read_text(encoding="utf-8")
     return documentation(text) if path.suffix == ".py" else text
 
 
 def documentation(source: str) -> str:
-    """The docstrings of a Python module as a text with a heading for each definition."""
+    """Return a module's docstrings as a text with a heading for each definition."""
     tree = ast.parse(source)
     parts = [f"# Module\n\n{ast.get_docstring(tree) or ''}"]
     for node in ast.walk(tree):
@@ -63,43 +63,43 @@ def documentation(source: str) -> str:
 
 
 def sections(text: str) -> list[Section]:
-    """The text in its sections; what stands before the first heading is one without a title."""
-    found: list[tuple[str, list[str]]] = [("", [])]
+    """Split a text at its headings. Text before the first heading becomes a section without a title."""
+    parts: list[tuple[str, list[str]]] = [("", [])]
     for line in text.splitlines():
         heading = _HEADING.match(line)
         if heading:
-            found.append(((heading[1] or heading[2]).strip(), []))
+            parts.append(((heading[1] or heading[2]).strip(), []))
         else:
-            found[-1][1].append(line)
-    made = [Section(title, "\n".join(lines).strip()) for title, lines in found]
-    return [section for section in made if section.title or section.text]
+            parts[-1][1].append(line)
+    candidates = [Section(title, "\n".join(lines).strip()) for title, lines in parts]
+    return [section for section in candidates if section.title or section.text]
 
 
 def sentences(text: str) -> list[str]:
-    """The sentences of a text, without tables, code and lists."""
+    """Return the sentences of a text, without tables, code and lists."""
     prose = [line for line in text.splitlines() if line and line.lstrip()[:1] not in "|`-*#<"]
-    found = _SENTENCE_END.split(" ".join(" ".join(prose).split()))
-    return [sentence for sentence in found if len(_WORD.findall(sentence)) > 4]
+    candidates = _SENTENCE_END.split(" ".join(" ".join(prose).split()))
+    return [sentence for sentence in candidates if len(_WORD.findall(sentence)) > 4]
 
 
 def word_counts(text: str) -> Counter[str]:
-    """How often each word occurs, common words left out."""
+    """Count the occurrences of each word, except common words."""
     words = (word.lower() for word in _WORD.findall(text))
     return Counter(word for word in words if word not in COMMON_WORDS)
 
 
 def score(sentence: str, counts: Counter[str]) -> float:
-    """How much of the text's vocabulary a sentence carries, per word."""
+    """Return the mean frequency of a sentence's words in the whole text."""
     words = [word.lower() for word in _WORD.findall(sentence)]
     return sum(counts[word] for word in words) / len(words)
 
 
 def key_sentences(text: str) -> list[str]:
-    """The sentences that carry most of the text's vocabulary, in their order in the text."""
+    """Return the sentences with the highest scores, in their original order."""
     counts = word_counts(text)
-    found = sentences(text)
-    best = sorted(found, key=lambda sentence: score(sentence, counts), reverse=True)[:KEY_SENTENCES]
-    return [sentence for sentence in found if sentence in best]
+    candidates = sentences(text)
+    best = sorted(candidates, key=lambda sentence: score(sentence, counts), reverse=True)[:KEY_SENTENCES]
+    return [sentence for sentence in candidates if sentence in best]
 
 
 def word_statistics(text: str) -> WordStatistics:

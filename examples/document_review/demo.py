@@ -1,4 +1,4 @@
-"""Runs the example: ``python examples/document_review/demo.py``. See the README beside it."""
+"""The example's entry point: ``python examples/document_review/demo.py``. See its README."""
 
 from __future__ import annotations
 

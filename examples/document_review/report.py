@@ -1,4 +1,4 @@
-"""The report: a table of what happened, and the checks that everything held."""
+"""The report: a table of the outcomes, and the checks."""
 
 from __future__ import annotations
 
@@ -7,21 +7,20 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from flowfabric.cli.output import table_lines
-from flowfabric.contracts.journal import JournalKind
+from flowfabric.contracts import JournalKind
 
 if TYPE_CHECKING:
     from examples.document_review.app import Review
     from examples.document_review.witness import Testimony
     from examples.document_review.workers import Accident
     from flowfabric.audit import AuditReport
-    from flowfabric.contracts.journal import JournalEntry
+    from flowfabric.contracts import JournalEntry
 
 WITNESSED = ("read", "study", "ask", "file")
 
 
 class Outcome(msgspec.Struct, frozen=True, kw_only=True):
-    """How one document ended."""
+    """The outcome of one document."""
 
     document: str
     execution_id: str
@@ -34,24 +33,24 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def recorded(self) -> dict[str, int]:
-        """When each step was recorded, in milliseconds."""
+        """The time at which each step was recorded, in milliseconds."""
         return {entry.name: entry.recorded_at for entry in self.journal if entry.kind is JournalKind.STEP}
 
 
 class Facts(msgspec.Struct, frozen=True, kw_only=True):
-    """Everything that the report looks at."""
+    """The data for the report."""
 
     outcomes: tuple[Outcome, ...]
     testimonies: tuple[Testimony, ...]
     accident: Accident
     exit_codes: dict[int, int]
-    tampered_refused: int
+    strangers_refused: int
     records: int
     audit: AuditReport
     seconds: float
 
     def runs_of(self, outcome: Outcome) -> list[Testimony]:
-        """Every time a step of this document began."""
+        """Return the witness lines that mark the start of this document's steps."""
         return [
             line
             for line in self.testimonies
@@ -66,17 +65,19 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def print_report(facts: Facts) -> bool:
-    """Print the table and the checks. Returns whether all of them held."""
+    """Print the table and the checks, and return whether all checks passed."""
     print()
-    rows = [_row(facts, outcome) for outcome in facts.outcomes]
-    print("\n".join(table_lines(HEADERS, rows, flexible=0, width=None)))
+    rows = [HEADERS, *(_row(facts, outcome) for outcome in facts.outcomes)]
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    for row in rows:
+        print("  ".join(map(str.ljust, row, widths)).rstrip())
     print(f"\n{_totals(facts)}\n")
-    held = checks(facts)
-    for name, fine in held.items():
-        print(f"  {'ok' if fine else 'FAILED':<6}  {name}")
+    results = checks(facts)
+    for name, passed in results.items():
+        print(f"  {'ok' if passed else 'FAILED':<6}  {name}")
     for violation in facts.audit.violations:
         print(f"          {violation.invariant}: {violation.subject}: {violation.detail}")
-    return all(held.values())
+    return all(results.values())
 
 
 HEADERS = ("DOCUMENT", "ATTEMPTS", "STEPS RUN", "RECORDED", "AGAIN", "APPROVAL", "RESULT", "SECONDS")
@@ -97,7 +98,7 @@ def _row(facts: Facts, outcome: Outcome) -> list[str]:
 
 
 def run_again(facts: Facts, outcome: Outcome) -> list[Testimony]:
-    """Steps that began although their result had been recorded before. There must be none."""
+    """Return the steps that began after their result had been recorded. There must be none."""
     recorded = outcome.recorded
     return [line for line in facts.runs_of(outcome) if line.at_ms > recorded.get(line.step, line.at_ms)]
 
@@ -113,7 +114,7 @@ def _totals(facts: Facts) -> str:
 
 
 def checks(facts: Facts) -> dict[str, bool]:
-    """What must have held, in words."""
+    """Return whether each check passed, by its description."""
     outcomes, accident, report = facts.outcomes, facts.accident, facts.audit
     codes = dict(facts.exit_codes)
     killed_code = codes.pop(accident.pid)
@@ -133,8 +134,8 @@ def checks(facts: Facts) -> dict[str, bool]:
         "another worker took that document over as attempt 1": (
             facts.victim.attempts == 2 and _took_over(facts)
         ),
-        "the forged token was refused and changed nothing": facts.tampered_refused == 1,
-        "the other workers drained and left with code 0": set(codes.values()) == {0},
+        "the unauthorised answer was refused and changed nothing": facts.strangers_refused == 1,
+        "the other workers drained and exited with code 0": set(codes.values()) == {0},
         f"the audit found no violation in {sum(report.checked.values())} checks": not report.violations,
     }
 
@@ -145,7 +146,7 @@ def _is_complete(outcome: Outcome) -> bool:
 
 
 def _was_hit(facts: Facts) -> bool:
-    """The step began in the killed process, never ended there, and was recorded only later."""
+    """Return whether the step began in the killed process, never ended there, and was recorded later."""
     hit = facts.accident.during
     ended = any(
         line.event == "end" and line.pid == hit.pid and line.step == hit.step

@@ -1,7 +1,7 @@
-"""The witness: a file in which every step writes when it begins and when it ends.
+"""The witness file, in which every step records its start and its end.
 
-It is written outside the engine, by the process that runs the step, so it also tells of a step
-that died half-way. Each line is one append, which the operating system keeps whole.
+The process that runs the step writes the file outside the engine, so the file also shows steps that
+were interrupted. Each line is one atomic append.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 class Testimony(msgspec.Struct, frozen=True):
-    """One line."""
+    """A line of the witness file."""
 
     event: str
     """``begin`` or ``end``."""
@@ -34,7 +34,7 @@ class Testimony(msgspec.Struct, frozen=True):
 
 @contextmanager
 def witnessed(path: Path, task: Task, step: str) -> Iterator[None]:
-    """Write down that a step begins, and that it ends if it does."""
+    """Record the start of a step, and its end unless it is interrupted."""
     _write(path, "begin", task, step)
     yield
     _write(path, "end", task, step)
@@ -50,7 +50,7 @@ def _write(path: Path, event: str, task: Task, step: str) -> None:
 
 
 def read_witness(path: Path) -> list[Testimony]:
-    """Everything that was written so far."""
+    """Return all lines of the witness file."""
     if not path.exists():
         return []
     return [msgspec.json.decode(line, type=Testimony) for line in path.read_bytes().splitlines()]

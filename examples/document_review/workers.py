@@ -1,4 +1,4 @@
-"""The worker processes of the example, and the accident that one of them has."""
+"""The example's worker processes, one of which is killed."""
 
 from __future__ import annotations
 
@@ -55,29 +55,24 @@ class WorkerProcesses:
         return [process.pid for process in self._processes]
 
     def number(self, pid: int) -> int:
-        """The number of the worker with this process id."""
+        """Return the number of the worker with this process id."""
         return self.pids.index(pid) + 1
 
     def logs(self) -> Iterator[tuple[int, str]]:
-        """What each worker has logged."""
+        """Yield each worker's number and log."""
         for number in range(1, self._count + 1):
             yield number, self._log(number).read_text(encoding="utf-8")
 
     def require_alive(self, *, but: int | None = None) -> None:
-        """Stop the example if a worker has died that nobody killed.
-
-        Raises:
-            RuntimeError: one has died.
-        """
+        """Raise ``RuntimeError`` if a worker has exited, other than the process ``but``."""
         for process in self._processes:
             if process.pid != but and process.poll() is not None:
-                raise RuntimeError(f"worker {self.number(process.pid)} left with code {process.returncode}")
+                raise RuntimeError(f"worker {self.number(process.pid)} exited with code {process.returncode}")
 
     async def kill_one_in_step(self, step: str, after: asyncio.Event) -> Accident:
         """Wait until a worker is inside this step, and kill it there.
 
-        The worker is frozen first: whether the step is still running is looked up while it cannot
-        go on, so that the kill surely hits it.
+        The worker is frozen first, so that it cannot finish the step between the check and the kill.
         """
         await after.wait()
         tried: set[Testimony] = set()
@@ -94,14 +89,14 @@ class WorkerProcesses:
                 os.kill(begun.pid, signal.SIGCONT)
 
     async def stop(self) -> list[int]:
-        """Ask all workers to drain, and wait for them. Returns their exit codes."""
+        """Ask all workers to drain, wait for them, and return their exit codes."""
         for process in self._processes:
             if process.poll() is None:
                 process.terminate()
         return await asyncio.gather(*(asyncio.to_thread(process.wait) for process in self._processes))
 
     def _running(self, step: str) -> list[Testimony]:
-        """Steps of this name that have begun and not ended, by the witness."""
+        """Return the steps of this name that have begun and not ended, according to the witness file."""
         lines = [line for line in read_witness(self._folder / "witness") if line.step == step]
         ended = {(line.execution_id, line.attempt) for line in lines if line.event == "end"}
         return [

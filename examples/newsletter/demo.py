@@ -1,4 +1,4 @@
-"""Runs a flow that another program builds: ``plan.py town harbour archive | flowfabric flow submit -``."""
+"""A flow that another program builds: ``plan.py town harbour archive | flowfabric flow submit -``."""
 
 import asyncio
 import json

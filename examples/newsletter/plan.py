@@ -1,4 +1,4 @@
-"""Prints a flow as JSON. It knows the names of the handlers, and imports nothing of FlowFabric."""
+"""A program that prints a flow as JSON, using only the handlers' names and without importing FlowFabric."""
 
 import json
 import sys

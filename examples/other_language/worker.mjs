@@ -11,7 +11,7 @@ const handlers = {
   },
 };
 
-// Repeats a request while the server is away or busy. Its key keeps it from taking effect twice.
+// Retry a request while the server is unreachable or busy. The idempotency key makes that safe.
 async function post(path, body) {
   const headers = { "Content-Type": "application/json", "Idempotency-Key": randomUUID() };
   if (FF_TOKEN) headers.Authorization = `Bearer ${FF_TOKEN}`;

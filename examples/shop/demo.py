@@ -1,4 +1,4 @@
-"""A web shop whose order and work commit together, and whose payment webhook arrives early."""
+"""A web shop whose order and submission commit together, and whose payment webhook arrives early."""
 
 import asyncio
 import uuid
@@ -31,7 +31,7 @@ async def fulfil(task: Task, item: str) -> None:
 @app.put("/orders/{order_id}")
 async def place_order(order_id: str, item: str) -> None:
     async with save_order(ff, fulfil, order_id, item):
-        if item == "unicorn":  # a failure just before the commit undoes both the row and the work
+        if item == "unicorn":  # a failure just before the commit undoes both the row and the submission
             raise HTTPException(409, "sold out")
 
 

@@ -1,4 +1,4 @@
-"""Saving an order together with its work, in three ways. Your shop needs only the one for its store.
+"""Three ways to save an order together with its execution. A real shop needs only the way for its store.
 
 To stay short, each opens a connection and creates the table; keep a pool and use migrations instead.
 """
@@ -12,7 +12,7 @@ INSERT = "INSERT INTO example_orders VALUES (:id, :item) ON CONFLICT DO NOTHING"
 
 
 def save_order(ff, handler, order_id, item):
-    """An ``async with`` block that commits at its end, and rolls back if it raises."""
+    """Return an async context manager that commits on exit, and rolls back if its block raises."""
     save = {"postgresql": in_postgres, "sqlite": in_sqlite}.get(ff.url.partition(":")[0], after_commit)
     return save(ff, handler, order_id, item)
 
@@ -50,7 +50,7 @@ async def in_sqlite(ff, handler, order_id, item):
 
 @asynccontextmanager
 async def after_commit(ff, handler, order_id, item):
-    """Valkey and servers share no transaction with us. After a crash, the client repeats its PUT."""
+    """Submit after the commit, for Valkey and servers. After a crash, the client repeats its PUT."""
     with closing(apsw.Connection("orders.db")) as connection, connection:
         connection.execute(CREATE)
         connection.execute(INSERT, {"id": order_id, "item": item})
