@@ -22,7 +22,7 @@ MAKEFLAGS += --no-builtin-rules --no-print-directory
 .SUFFIXES:
 .DELETE_ON_ERROR:
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-browser test-failover test-pgbouncer test-rest check format bench docs failovers fuzz faults handlers lower-bounds model overtaking pairs peers races soak lock clean
+.PHONY: help demo test test-browser test-failover test-pgbouncer test-rest check format bench docs site failovers fuzz faults handlers lower-bounds model overtaking pairs peers races soak lock clean
 
 help: ## show this list
 	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' Makefile | while IFS='	' read -r name text; do printf '  make %-14s %s\n' "$$name" "$$text"; done
@@ -99,11 +99,14 @@ lower-bounds: $(READY) ## install the lowest versions that pyproject.toml allows
 docs: $(READY) ## regenerate the reference pages
 	@$(PY) -m tools.build $(ARGS)
 
+site: .site-venv/.ready-$(PLACE) ## build the manual in build/site; a broken link or anchor fails it
+	@NO_MKDOCS_2_WARNING=1 .site-venv/bin/python -m mkdocs build --strict $(ARGS)
+
 lock: ## pin requirements/*.txt anew; UPGRADE=1 takes the newest versions allowed
 	@PYTHON='$(PYTHON)' requirements/lock $(if $(UPGRADE),--upgrade)
 
 clean: ## remove .venv, caches and build products
-	@rm -rf .venv .bench-venv .lock-venv .mypy_cache .ruff_cache .pytest_cache .hypothesis build dist
+	@rm -rf .venv .bench-venv .site-venv .lock-venv .mypy_cache .ruff_cache .pytest_cache .hypothesis build dist
 	@find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
 $(PACKAGES): requirements/dev.txt
@@ -122,4 +125,9 @@ $(READY): $(PACKAGES) pyproject.toml
 .bench-venv/.ready: bench/systems/requirements.txt | $(READY)
 	@$(PY) -m venv --clear .bench-venv
 	@.bench-venv/bin/python -m pip install --quiet --disable-pip-version-check -r $<
+	@touch $@
+
+.site-venv/.ready-$(PLACE): requirements/site.txt
+	@$(PYTHON) -m venv --clear .site-venv
+	@.site-venv/bin/python -m pip install --quiet --disable-pip-version-check --require-hashes -r $<
 	@touch $@

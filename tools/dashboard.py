@@ -1,4 +1,4 @@
-"""The Grafana dashboard, as panels with their queries; ``tools/build.py`` writes the file."""
+"""The panels and queries of the Grafana dashboard. ``tools/build.py`` writes the file."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ JOBS = 'job=~"$job"'
 
 
 class Panel(NamedTuple):
-    """One graph: its queries with their legends."""
+    """A graph, with its queries by legend."""
 
     title: str
     unit: str
@@ -31,7 +31,7 @@ def _quantile(quantile: float, metric: str, *by: str) -> str:
 
 
 def _greatest(metric: str, *by: str) -> str:
-    """Every process with the store tells the same, so the greatest is the latest that somebody read."""
+    """Return a query for a store gauge's maximum: every process reports the same store, so a sum is wrong."""
     return f"max by ({', '.join(by)}) ({metric}{{{JOBS}}})"
 
 
@@ -79,7 +79,7 @@ PANELS = (
         "Workers at capacity",
         "ops",
         {"{{instance}}": _rate("ff_worker_at_capacity_total", "instance")},
-        "How often workers had no free slot left. Much of it beside a growing queue asks for more workers.",
+        "How often workers had no free slot. If this is high while the queue grows, add workers.",
     ),
     Panel(
         "Budget and quota hits",
@@ -116,10 +116,10 @@ PANELS = (
         "Commits",
         "ops",
         {"{{outcome}}": _rate("ff_commit_total", "outcome")},
-        "A conflict is a commit that changed nothing, because another process was faster.",
+        "A conflict is a commit that changed nothing, because another process changed its records first.",
     ),
     Panel(
-        "Commands in a commit, and its time",
+        "Batch size and commit duration",
         "short",
         {
             "mean commands": f"{_rate('ff_commit_batch_size_sum', 'job')} / "
@@ -142,33 +142,33 @@ PANELS = (
         {"{{method}} {{path}}": _quantile(0.95, "ff_http_request_duration_seconds", "method", "path")},
     ),
     Panel(
-        "HTTP requests that wait, and ends that cut some off",
+        "Waiting HTTP requests, and shutdown timeouts",
         "short",
         {
             "waiting on {{instance}}": _greatest("ff_http_requests_waiting", "instance"),
-            "cut off": _rate("ff_shutdown_timeout_total", "job"),
+            "shutdown timeouts": _rate("ff_shutdown_timeout_total", "job"),
         },
     ),
     Panel(
-        "Readers behind the log of events, p95",
+        "Event log lag of subscribers, p95",
         "short",
         {"events behind": _quantile(0.95, "ff_event_log_lag_events")},
     ),
-    Panel("Events that are kept", "short", {"events": _greatest("ff_event_log_length", "job")}),
+    Panel("Event log length", "short", {"events": _greatest("ff_event_log_length", "job")}),
     Panel(
-        "What an acknowledged commit survives",
+        "Durability level",
         "short",
         {
             "{{store}} level": f"min by (store) (ff_store_durability_level{{{JOBS}}})",
-            "store answers": f"min(ff_store_up{{{JOBS}}})",
+            "store up": f"min(ff_store_up{{{JOBS}}})",
         },
-        "0 nothing, 1 a killed process, 2 power loss, 3 the loss of the host.",
+        "An acknowledged commit survives: 0 no failure, 1 a killed process, 2 a power failure.",
     ),
 )
 
 
 def render_dashboard() -> str:
-    """The dashboard as Grafana imports it."""
+    """Return the dashboard as JSON for Grafana to import."""
     return json.dumps(
         {
             "uid": UID,
@@ -179,7 +179,7 @@ def render_dashboard() -> str:
             "time": {"from": "now-1h", "to": "now"},
             "timezone": "browser",
             "templating": {"list": [_datasource(), _job()]},
-            "panels": [_panel(place, panel) for place, panel in enumerate(PANELS)],
+            "panels": [_panel(index, panel) for index, panel in enumerate(PANELS)],
         },
         indent=1,
         ensure_ascii=False,
@@ -203,10 +203,10 @@ def _job() -> dict[str, Any]:
     }
 
 
-def _panel(place: int, panel: Panel) -> dict[str, Any]:
-    row, column = divmod(place, COLUMNS)
+def _panel(index: int, panel: Panel) -> dict[str, Any]:
+    row, column = divmod(index, COLUMNS)
     return {
-        "id": place + 1,
+        "id": index + 1,
         "type": "timeseries",
         "title": panel.title,
         "description": panel.meaning,

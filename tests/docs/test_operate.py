@@ -106,8 +106,8 @@ SIMILAR = [
 
 def test_every_metric_of_similar_engines_is_told_or_has_an_answer() -> None:
     known = {definition.name for definition in [*Metrics().definitions, *GAUGES.values()]}
-    assert set(SIMILAR) == known & set(SIMILAR) | build.NOT_TOLD.keys()
-    assert not known & build.NOT_TOLD.keys()
+    assert set(SIMILAR) == known & set(SIMILAR) | build.NOT_EXPORTED.keys()
+    assert not known & build.NOT_EXPORTED.keys()
 
 
 # Files

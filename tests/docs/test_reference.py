@@ -19,7 +19,7 @@ from flowfabric.testing.conformance.expectations import table_text
 from tests.docs.pages import FENCE, PAGES, name_of
 from tests.project.tree import ROOT
 from tests.scenarios import TEST_FOLDERS
-from tools import api, build
+from tools import build
 
 LINK = re.compile(r"\[[^\]]*\]\(([^)\s]+)\)")
 
@@ -64,19 +64,14 @@ def test_every_operation_has_a_row_without_an_empty_cell() -> None:
 
 
 def test_every_operation_is_tested() -> None:
-    """By name, in the conformance table, or by the tests of its module of rules."""
+    """By name, in the conformance table, or through the client method that sends it."""
     code = "".join(path.read_text() for folder in TEST_FOLDERS for path in folder.rglob("*.py"))
     named = set(re.findall(r"\w+", code))
     in_table = {command_types()[name][0] for name in tomllib.loads(table_text())}
+    methods = {"list_quota_keys": "busiest_keys"}
     for command in set(build.public_commands()) - in_table:
-        rules = ROOT / "tests" / "core" / f"test_{build.deciding_function(command).split('.')[-2]}.py"
-        assert {command.__name__, operation_name(command)} & named or rules.exists(), command
-
-
-@pytest.mark.parametrize("module", [*api.MODULES, "flowfabric.sync"])
-def test_every_exported_name_has_an_entry(module: str) -> None:
-    page = (build.REFERENCE / "api.md").read_text(encoding="utf-8")
-    assert [name for name in import_module(module).__all__ if f"\n### {name}\n" not in page] == []
+        operation = operation_name(command)
+        assert {command.__name__, operation, methods.get(operation)} & named, command
 
 
 def test_every_test_that_stands_for_an_invariant_is_there() -> None:
@@ -173,18 +168,31 @@ def leads_somewhere(page: Path, link: str) -> bool:
     if not (anchor and target.exists()):
         return target.exists()
     headings = re.findall(r"^#+ (.*)$", prose(target).lower(), re.MULTILINE)
-    return anchor in [re.sub(r"[^\w -]", "", heading).replace(" ", "-") for heading in headings]
+    anchors = [re.sub(r"[^\w -]", "", heading).replace(" ", "-") for heading in headings]
+    return anchor in anchors or f'<a id="{anchor}">' in prose(target)
 
 
 @pytest.mark.parametrize("page", PAGES, ids=name_of)
 def test_every_link_leads_somewhere(page: Path) -> None:
-    links = [link for link in LINK.findall(prose(page)) if ":" not in link]
+    links = {link for link in LINK.findall(prose(page)) if ":" not in link}
     assert [link for link in links if not leads_somewhere(page, link)] == []
 
 
-def test_the_index_leads_to_every_page() -> None:
-    pages = {page.relative_to(ROOT / "docs").as_posix() for page in (ROOT / "docs").rglob("*.md")}
-    assert pages - set(LINK.findall(prose(ROOT / "docs" / "index.md"))) == {"index.md"}
+def test_the_index_leads_to_every_guide() -> None:
+    guides = {page.name for page in (ROOT / "docs").glob("*.md")}
+    assert guides - set(LINK.findall(prose(ROOT / "docs" / "index.md"))) == {"index.md"}
+
+
+def test_every_source_path_that_a_page_names_exists() -> None:
+    bases = [ROOT, ROOT / "src" / "flowfabric", ROOT / "src" / "flowfabric" / "stores" / "valkey"]
+    paths = {
+        path
+        for page in (ROOT / "CONTRIBUTING.md", *(ROOT / "docs" / "contributing").glob("*.md"))
+        for path in re.findall(r"`((?:\w+/)+(?:\w+\.(?:py|lua))?)`", prose(page))
+        if not path.startswith("build/")
+    }
+    assert len(paths) > 40
+    assert [path for path in paths if not any((base / path).exists() for base in bases)] == []
 
 
 def test_every_method_that_the_prose_names_is_in_the_reference() -> None:

@@ -129,5 +129,5 @@ def test_a_worker_names_a_hook_that_does_not_work_and_holds_back_only_work_that_
 
 
 def test_the_manual_lists_each():
-    text = (ROOT / "docs" / "internals.md").read_text()
+    text = (ROOT / "docs" / "contributing" / "internals.md").read_text()
     assert [name for name in hooks.NAMES if f"| {name} |" not in text] == []

@@ -28,7 +28,7 @@ def test_no_file_names_a_path_of_one_machine() -> None:
     assert findings(MACHINE_PATH) == []
 
 
-@pytest.mark.parametrize("name", ["dev.txt", "run.txt"])
+@pytest.mark.parametrize("name", ["dev.txt", "run.txt", "site.txt"])
 def test_a_lock_list_has_pins_and_hashes_and_no_address(name: str) -> None:
     text = (ROOT / "requirements" / name).read_text()
     assert lines_with(ADDRESS, text) == []

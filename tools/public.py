@@ -1,0 +1,110 @@
+"""The list of public modules, from which the reference pages are generated."""
+
+from importlib import import_module
+from typing import NamedTuple
+
+from flowfabric._moved import MOVED
+
+API, LOW_LEVEL = "api.md", "low-level-api.md"
+
+
+class Module(NamedTuple):
+    """A public module, with the reference page that documents it."""
+
+    purpose: str
+    page: str
+    names: str = ""
+    """The public names, separated by spaces. By default, those in ``__all__``."""
+
+
+PUBLIC = {
+    "flowfabric": Module("the app, handlers, tasks, runs, flows and schedules", API),
+    "flowfabric.sync": Module("the same API with blocking methods", API, "Each Engine Feed"),
+    "flowfabric.errors": Module("the exceptions", "errors.md"),
+    "flowfabric.testing": Module("simulations, and helpers for testing stores", API),
+    "flowfabric.worker": Module("the worker and its options", API),
+    "flowfabric.integrations.fastapi": Module("FastAPI and Starlette", API),
+    "flowfabric.integrations.sqlalchemy": Module("submitting in a SQLAlchemy session", API),
+    "flowfabric.integrations.django": Module("the backend for Django's Tasks framework", API),
+    "flowfabric.integrations.pydantic_ai": Module("durable Pydantic AI agents", API),
+    "flowfabric.observability.metrics": Module("Prometheus metrics", API, "Metrics"),
+    "flowfabric.observability.tracing": Module("OpenTelemetry traces", API, "Tracing"),
+    "flowfabric.observability.logs": Module(
+        "log formatters and fields", API, "FieldsFilter JsonLines TextLines configure_logging"
+    ),
+    "flowfabric.contracts": Module(
+        "the engine's commands and results; its submodules are public too", "contract-types.md"
+    ),
+    "flowfabric.engine.engine": Module("the engine, which executes commands", LOW_LEVEL, "Engine"),
+    "flowfabric.engine.layers": Module(
+        "middleware around commands",
+        LOW_LEVEL,
+        "CircuitBreaker EntryPoint Metered MetricsSink Rate RateLimited Traced Tracer operation_name",
+    ),
+    "flowfabric.remote": Module("the engine as a client of a server", LOW_LEVEL),
+    "flowfabric.server": Module("the server as an ASGI app, and its tokens", LOW_LEVEL),
+    "flowfabric.server.openapi": Module("the server's OpenAPI document", LOW_LEVEL, "openapi_document"),
+    "flowfabric.audit": Module("checking a store's invariants", LOW_LEVEL, "AuditReport audit"),
+    "flowfabric.handlers": Module(
+        "`Handler`, and the policy that its options produce", LOW_LEVEL, "handler_policy"
+    ),
+    "flowfabric.codec": Module(
+        "converting values to and from stored bytes",
+        LOW_LEVEL,
+        "Undecodable Unencodable decode_value encode_value",
+    ),
+    "flowfabric.settings": Module(
+        "the settings of servers and workers", LOW_LEVEL, "Setting read_file read_values"
+    ),
+    "flowfabric.cli.parser": Module("the command line's parser", LOW_LEVEL, "build_parser parse_arguments"),
+    "flowfabric.cli.output": Module("the command line's output formats", LOW_LEVEL, "print_json table_lines"),
+    "flowfabric.testing.plugin": Module("the pytest plugin, which pytest loads itself", "../testing.md"),
+    "flowfabric.testing.conformance": Module("the test suite that every store must pass", LOW_LEVEL),
+    "flowfabric.testing.model": Module("comparing a store with the memory store", LOW_LEVEL),
+    "flowfabric.testing.faults": Module(
+        "failing each store call of a scenario in turn",
+        LOW_LEVEL,
+        "BreakingStore Caller Disturbance Fault disturbed faults_of run_scenario",
+    ),
+}
+
+
+def is_public(module: str) -> bool:
+    return module in PUBLIC or module.startswith("flowfabric.contracts.")
+
+
+def documented_names(module: str) -> list[str]:
+    """Return the names that get an entry in the module's section of the reference."""
+    return PUBLIC[module].names.split() or list(import_module(module).__all__)
+
+
+def render_modules() -> str:
+    """Return the page that lists the public modules and the old import paths."""
+    lines = [
+        "# Public modules",
+        "",
+        "Import only from these modules, and only names that the reference documents.",
+        "Other modules and names are internal, and may change in any release.",
+        "",
+        "| module | contents |",
+        "| --- | --- |",
+    ]
+    for name, module in PUBLIC.items():
+        anchor = f"#module-{name.replace('.', '')}" if module.page in (API, LOW_LEVEL) else ""
+        lines.append(f"| [`{name}`]({module.page}{anchor}) | {module.purpose} |")
+    lines += [
+        "",
+        "## Old import paths",
+        "",
+        "These modules have moved, and their old paths still work at run time.",
+        "Type checkers cannot follow the old paths, so import from a public module in new code.",
+        "",
+        "| old path | current module |",
+        "| --- | --- |",
+        *(f"| `{old}` | `{new}` |" for old, new in MOVED.items() if old not in JOURNALS_ONLY),
+    ]
+    return "\n".join(lines)
+
+
+JOURNALS_ONLY = {"flowfabric.branching.branches"}
+"""Old paths that resolve in stored journals, but cannot be imported."""
