@@ -13,7 +13,7 @@ PACKAGES := .venv/.packages-$(PLACE)
 READY := .venv/.ready-$(PLACE)
 PY := .venv/bin/python
 PYTEST := $(PY) -m pytest -n $(JOBS) --dist worksteal
-CODE := $(wildcard src tests bench examples docs)
+CODE := $(wildcard src tests bench examples tools deploy)
 
 # Tests start hundreds of processes, each of which would compile all that it imports.
 unexport PYTHONDONTWRITEBYTECODE
@@ -22,7 +22,7 @@ MAKEFLAGS += --no-builtin-rules --no-print-directory
 .SUFFIXES:
 .DELETE_ON_ERROR:
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-browser test-failover test-pgbouncer test-rest test-versions check format bench docs failovers fuzz faults handlers lower-bounds model overtaking pairs peers races soak dist lock clean
+.PHONY: help demo test test-browser test-failover test-pgbouncer test-rest test-versions check format bench docs site failovers fuzz faults handlers lower-bounds model overtaking pairs peers races soak dist lock clean
 
 help: ## show this list
 	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' Makefile | while IFS='	' read -r name text; do printf '  make %-14s %s\n' "$$name" "$$text"; done
@@ -100,7 +100,10 @@ lower-bounds: $(READY) ## install the lowest versions that pyproject.toml allows
 	@$(PY) -m tests.project.lower_bounds $(ARGS)
 
 docs: $(READY) ## regenerate the reference pages
-	@$(PY) -m docs.build $(ARGS)
+	@$(PY) -m tools.build $(ARGS)
+
+site: .site-venv/.ready-$(PLACE) ## build the manual in build/site; a broken link or anchor fails it
+	@NO_MKDOCS_2_WARNING=1 .site-venv/bin/python -m mkdocs build --strict $(ARGS)
 
 dist: $(READY) ## build the wheel and the source archive in dist/
 	@rm -rf dist
@@ -110,7 +113,7 @@ lock: ## pin requirements/*.txt anew; UPGRADE=1 takes the newest versions allowe
 	@PYTHON='$(PYTHON)' requirements/lock $(if $(UPGRADE),--upgrade)
 
 clean: ## remove .venv, caches and build products
-	@rm -rf .venv .bench-venv .lock-venv .mypy_cache .ruff_cache .pytest_cache .hypothesis build dist
+	@rm -rf .venv .bench-venv .site-venv .lock-venv .mypy_cache .ruff_cache .pytest_cache .hypothesis build dist
 	@find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
 $(PACKAGES): requirements/dev.txt
@@ -129,4 +132,9 @@ $(READY): $(PACKAGES) pyproject.toml
 .bench-venv/.ready: bench/systems/requirements.txt | $(READY)
 	@$(PY) -m venv --clear .bench-venv
 	@.bench-venv/bin/python -m pip install --quiet --disable-pip-version-check -r $<
+	@touch $@
+
+.site-venv/.ready-$(PLACE): requirements/site.txt
+	@$(PYTHON) -m venv --clear .site-venv
+	@.site-venv/bin/python -m pip install --quiet --disable-pip-version-check --require-hashes -r $<
 	@touch $@
