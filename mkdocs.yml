@@ -74,6 +74,7 @@ nav:
       - troubleshooting.md
       - backup.md
       - security.md
+      - repository/SECURITY.md
   - Reference:
       - reference/modules.md
       - reference/api.md
@@ -95,3 +96,4 @@ nav:
       - contributing/internals.md
       - contributing/design.md
       - contributing/store-design.md
+      - repository/RELEASING.md

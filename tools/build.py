@@ -330,7 +330,9 @@ def render_routes() -> str:
         "| operation | one of these roles |",
         "| --- | --- |",
     ]
-    lines += [f"| `{name}` | {', '.join(sorted(OPERATION_ROLES[name]))} |" for name in sorted(OPERATION_ROLES)]
+    lines += [
+        f"| `{name}` | {', '.join(sorted(OPERATION_ROLES[name]))} |" for name in sorted(OPERATION_ROLES)
+    ]
     return "\n".join(lines)
 
 

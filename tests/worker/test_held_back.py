@@ -52,7 +52,7 @@ async def test_a_result_that_its_reader_does_not_expect_fails_nothing(ff, sim) -
     flow = ff.flow("hand over")
     flow.add(take, after=flow.add(give))
     run = await ff.submit_flow(flow)
-    await explained(sim, run.member("take"), "what 'give' hands down does not fit its type: not a valid int")
+    await explained(sim, run.member("take"), "upstream member 'give' does not fit its type: not a valid int")
 
 
 async def test_a_deployment_that_breaks_a_recorded_type_can_be_taken_back(ff, sim) -> None:
@@ -61,7 +61,7 @@ async def test_a_deployment_that_breaks_a_recorded_type_can_be_taken_back(ff, si
     assert await settled(sim, run) is PublicState.SUSPENDED
     await sim.deploy(release(text=str, cost=int))
     await run.signal("go")
-    told = await explained(sim, run, "what step 'think' has recorded does not fit its type")
+    told = await explained(sim, run, "the recorded result of step 'think' does not fit its type")
     view = await run.view()
     assert (view.public_state, view.total_attempt_count) == (PublicState.WAITING, 1)
     assert "missing required field `cost`" in told.sentence

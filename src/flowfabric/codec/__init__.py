@@ -236,7 +236,7 @@ def _report_change(sent: Any, read: Any, reader: Reader, result_of: str | None) 
     if result_of is not None:
         log.warning("in the result of %s, %s", result_of, change)
     elif type(sent) in named and isinstance(read, type(sent)) and type(read) not in named:
-        raise Undecodable(f"{change}: it does not pass its own validation, only that of this subclass")
+        raise Undecodable(f"{change}: it passes only the validation of this subclass, not its own")
     # A record that changed despite its class tag has a class that the reader's type does not name.
     elif fields_of(sent) is None or isinstance(read, str):
         raise Unencodable(f"{change}, which is written the same way; name only one of them in the type")

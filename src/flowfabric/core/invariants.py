@@ -184,7 +184,7 @@ def _input_is_immutable(records: ExecutionRecords) -> Iterator[str]:
     if records.payload is None:
         yield "its input is gone"
     elif hashlib.sha256(records.payload.data).digest() != records.execution.input_sha256:
-        yield "its input is not what it was created with"
+        yield "its input has changed since it was created"
 
 
 def _result_is_kept(records: ExecutionRecords) -> Iterator[str]:

@@ -74,7 +74,9 @@ class Entries:
         try:
             return step_value(entry, returns)
         except Undecodable as error:
-            self.leased.hold_back(f"what step {entry.name!r} has recorded does not fit its type: {error}")
+            self.leased.hold_back(
+                f"the recorded result of step {entry.name!r} does not fit its type: {error}"
+            )
 
     def keep(self, entry: JournalEntry) -> JournalEntry:
         """Add an entry that this run has written to ``recorded``, so that lookups find it."""

@@ -114,7 +114,7 @@ def error_of(failure: StepFailure, function: Any, hold_back: HoldBack) -> BaseEx
     except Exception:  # noqa: BLE001
         # This error's message may quote stored values, so it is left out of the reason.
         name = ".".join(failure.classes[0]) if failure.classes else "of a step"
-        reason = f"the caught exception {name} cannot be rebuilt from what was stored"
+        reason = f"the caught exception {name} cannot be rebuilt from its stored form"
     hold_back(reason)
 
 

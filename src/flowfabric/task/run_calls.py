@@ -303,7 +303,7 @@ class JournalledCalls:
             with unknown_words_kept():
                 return msgspec.msgpack.decode(data, type=returns), recorded.ended_at
         except msgspec.DecodeError:
-            journal.leased.hold_back(f"this release cannot read what {entry.name!r} has recorded")
+            journal.leased.hold_back(f"this release cannot read the recorded result of {entry.name!r}")
 
 
 class RepeatableSender(Sender):

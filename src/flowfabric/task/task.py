@@ -653,7 +653,9 @@ class Task(Claimed):
                     else decode_result(data, upstream.encoding, expected, is_own_type=False)
                 )
             except Undecodable as error:
-                self._leased.hold_back(f"what {upstream.name!r} hands down does not fit its type: {error}")
+                self._leased.hold_back(
+                    f"the result of upstream member {upstream.name!r} does not fit its type: {error}"
+                )
         return results
 
     async def now(self) -> int:

@@ -92,7 +92,7 @@ class Reader:
             if isinstance(problem, NotStored):
                 raise
             raise NotStored(
-                f"the caught exception {described.name} cannot be rebuilt from what was stored"
+                f"the caught exception {described.name} cannot be rebuilt from its stored form"
             ) from problem
         return error
 
