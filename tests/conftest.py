@@ -42,3 +42,9 @@ def pytest_runtest_logfinish():
 def tmp_path(tmp_path_factory):
     """As pytest's, which finds a free name by listing the thousands of folders made before."""
     return tmp_path_factory.mktemp(f"test-{next(_folders)}", numbered=False)
+
+
+@pytest.fixture
+def old_sqlite3(monkeypatch):
+    """Make the standard library's SQLite report a version that is too old to share a file."""
+    monkeypatch.setattr("sqlite3.sqlite_version", "3.40.1")

@@ -206,14 +206,16 @@ class TestCopiesOfSqlite:
         async with app:
             assert await app.engine.store.now() > 0
 
-    def test_an_old_sqlite_is_refused_while_others_have_the_file_open(self, app, connection, path) -> None:
+    def test_an_old_sqlite_is_refused_while_others_have_the_file_open(
+        self, app, connection, path, old_sqlite3
+    ) -> None:
         other = FileLock(path, StandardDriver())
         with pytest.raises(errors.StoreUnusable, match=r"too old to share.*apsw"):
             app.within(connection).submit("double", 7)
         other.release()
 
     async def test_an_old_sqlite_keeps_others_out_until_its_connection_is_closed(
-        self, app, connection, path
+        self, app, connection, path, old_sqlite3
     ) -> None:
         run = app.within(connection).submit("double", 7)
         with pytest.raises(errors.StoreUnusable, match="too old to share"):

@@ -205,7 +205,7 @@ class TestRefusals:
 
 class TestSharing:
     async def test_a_sqlite_that_is_too_old_to_share_keeps_others_out(
-        self, open_store: Any, path: str
+        self, open_store: Any, path: str, old_sqlite3: None
     ) -> None:
         old = await open_store(driver=StandardDriver())
         for driver in (StandardDriver(), ApswDriver()):
