@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from flowfabric.core.work import Frame, Trim
 
 SMALL_BYTES_MAX: Final = 8_192
-"""The size limit for payloads that are prefetched or cached."""
+"""The maximum size of a payload that may be prefetched or cached."""
 RESERVED_MS: Final = 250
 BEFORE_ALL_ROWS: Final = (-(2**63), "")
 
@@ -74,14 +74,18 @@ class Commit(msgspec.Struct, gc=False):
     rows_removed: list[IndexRow]
     """Index rows to delete. All of them exist in the store."""
     rows_added: list[IndexRow]
-    """Index rows to insert. None exists once ``rows_removed`` is applied: each row belongs to one record."""
+    """The index rows to insert.
+
+    They cannot collide with existing rows once ``rows_removed`` is applied, because each row belongs to only
+    one record.
+    """
     events: list[Event]
     appends: list[Frame]
     trims: list[Trim]
     takes: list[Take] = []
-    """Queue reads that the store may perform in the same round trip as the commit. It may also skip them."""
+    """The queue reads (``Take``) to perform in the same round trip as the commit. The store may skip them."""
     taken: list[Taken] = []
-    """The results of ``takes``, filled in by the store."""
+    """The results of the queue reads in ``takes``. The store fills in this list."""
 
 
 class Conflict(Exception):
@@ -108,32 +112,38 @@ class Durability(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Take(NamedTuple):
-    """A request to read the head of one queue of claimable executions.
+    """A request to read the first rows of one queue of claimable executions.
 
-    A take can also reserve the rows, so that other processes do not try to claim the same executions. A
-    reservation is only a hint: it grants nothing, lasts ``RESERVED_MS``, replaces the taker's previous
-    reservation, and may be lost or ignored at any time.
+    The request can also reserve the rows, so that other processes do not try to claim the same executions. A
+    reservation is only a hint: it grants no rights, and may be lost or ignored at any time. It lasts
+    ``RESERVED_MS`` and replaces the same reader's previous reservation.
     """
 
     scope: str
     after: tuple[int, str] | None
     limit: int
     records: int
-    """The number of leading rows for which to also return the execution and its input."""
+    """How many of the first rows should be returned together with their execution record and its input."""
     taker: str
-    """The name of the reader. Rows reserved by other readers are skipped, unless the name is empty."""
+    """The name that identifies this reader in reservations.
+
+    Rows reserved by other readers are skipped. If the name is empty, no rows are skipped.
+    """
     reserves: bool
-    """Whether to reserve the returned rows. They are reserved only if there are ``limit`` of them."""
+    """Whether to reserve the returned rows. A read that finds fewer than ``limit`` rows reserves none."""
 
 
 class Taken(NamedTuple):
-    """The result of a ``Take``: the queue's first rows and any prefetched records."""
+    """The result of a queue read (``Take``): the queue's first rows and any prefetched records."""
 
     rows: list[tuple[int, str]]
     records: list[tuple[Key, int, Record | None]]
     """The records that the store could return cheaply. The engine loads the rest separately."""
     contended: int
-    """The number of other readers with a reservation in this queue; if sharded, the maximum per shard."""
+    """The number of other readers that have a reservation in this queue.
+
+    A sharded store counts the readers in each shard, and reports the highest count.
+    """
 
 
 class RecordStore(Protocol):
@@ -163,8 +173,8 @@ class RecordStore(Protocol):
 class Borrowed(RecordStore, Protocol):
     """A store that works inside a database transaction owned by the application.
 
-    Its commits take effect when the application commits that transaction. The store's write lock is held from
-    ``begin`` until ``keep`` or ``undo``, so commits never conflict. On a blocking connection, the coroutines
+    Its commits take effect when the application commits that transaction. ``begin`` acquires the store's
+    write lock before any record is read, so commits never conflict. On a blocking connection, the coroutines
     never suspend.
     """
 
@@ -225,11 +235,14 @@ class Store(RecordStore, Protocol):
         """Close the store and release its resources. Closing twice is harmless."""
 
     def place_of(self, key: Key) -> int:
-        """Return a record's shard number, or 0 if the store is not sharded. A commit writes to one shard."""
+        """Return the number of the shard that holds a record, or 0 if the store is not sharded.
+
+        All records that one commit writes must be in the same shard.
+        """
 
     @property
     def batches_at_once(self) -> int:
-        """The number of batches that an engine should keep in flight on this store.
+        """The number of command batches that an engine should process concurrently on this store.
 
         A value above 1 lets the engine run rules while it waits for a server's reply.
         """
@@ -244,9 +257,10 @@ class Store(RecordStore, Protocol):
         limit: int = 100,
         descending: bool = False,
     ) -> list[tuple[int, str]]:
-        """Return the ``(sort, member)`` rows of one index scope in order, starting after ``after``.
+        """Return the rows of one scope of an index in order, starting after the row ``after``.
 
-        ``upto`` is the last sort value to include, whether ascending or descending.
+        A scope is a named group of rows within an index, such as one queue. Each row is a ``(sort, member)``
+        pair. ``upto`` is the last sort value to include, whether the order is ascending or descending.
         """
 
     async def count_index(self, index: str, scope: str, *, limit: int | None = None) -> int:
@@ -255,13 +269,20 @@ class Store(RecordStore, Protocol):
     async def index_scopes(
         self, index: str, prefix: str, *, after: str | None = None, limit: int = 1_000
     ) -> list[str]:
-        """Return an index's non-empty scopes that start with ``prefix``, in order, after ``after``."""
+        """Return the names of an index's scopes (groups of rows) that start with ``prefix``.
+
+        The names are sorted and start after ``after``. Scopes without rows are omitted.
+        """
 
     async def list_keys(self, prefix: Key, *, after: Key | None = None, limit: int = 100) -> list[Key]:
         """Return the record keys that start with ``prefix``, in ``key_order``, starting after ``after``."""
 
     async def list_owned(self, identity: str, *, limit: int = 100) -> list[Key]:
-        """Return the keys of all records whose identity is ``identity`` or starts with ``identity/``."""
+        """Return the keys of the records that belong to ``identity``, such as an execution id.
+
+        A key has the form ``<kind>/<identity>``. It matches if its identity part equals ``identity``, or
+        starts with ``identity`` followed by a slash.
+        """
 
     async def read_frames(
         self,
@@ -297,12 +318,12 @@ class Store(RecordStore, Protocol):
     async def trim_events(self, upto: int, *, sparing: frozenset[Family] = frozenset()) -> None:
         """Delete the events up to and including sequence number ``upto``. Numbers are never reused.
 
-        Events of the families in ``sparing`` stay readable, although the log counts as trimmed. Only
-        ``forget_events`` deletes them.
+        Events of the event families in ``sparing`` are not deleted, although ``trimmed_events`` advances past
+        them. They stay readable until ``forget_events`` deletes them.
         """
 
     async def forget_events(self, family: Family, upto: int) -> None:
-        """Delete a family's events that ``trim_events`` spared, up to sequence number ``upto``."""
+        """Delete the events of one event family that ``trim_events`` kept, up to sequence number ``upto``."""
 
     async def set_clock_offset(self, offset_ms: int) -> None:
         """Shift the store's clock and reset its high-water mark. Used only by ``flowfabric.testing``."""
@@ -316,7 +337,10 @@ class Store(RecordStore, Protocol):
 
 
 async def take_by_reading(store: Store, takes: list[Take]) -> list[Taken]:
-    """Emulate ``take`` with index reads. Return only rows, without records or reservations."""
+    """Perform queue reads with ``read_index``, for a store that has no ``take`` method.
+
+    Only the rows are returned: no records are prefetched, and no rows are reserved.
+    """
     reads = [store.read_index(ELIGIBLE, take.scope, after=take.after, limit=take.limit) for take in takes]
     pages = [await reads[0]] if len(reads) == 1 else await asyncio.gather(*reads)
     return [Taken(rows, [], contended=0) for rows in pages]
@@ -376,7 +400,7 @@ def key_order(key: Key) -> tuple[str, str, str]:
 
 
 def is_owned(key: Key, identity: str) -> bool:
-    """Return whether a key's identity is ``identity`` or starts with ``identity/``.
+    """Return whether the part of a key after its kind is ``identity`` or starts with ``identity/``.
 
     >>> is_owned("signal/{fp:7}:aa/3", "{fp:7}:aa"), is_owned("signal/{fp:7}:aab", "{fp:7}:aa")
     (True, False)

@@ -54,7 +54,10 @@ class ServerTime:
         self._updated_at = -math.inf
 
     def update(self, mark_ms: int, offset_ms: int, server_ms: int) -> None:
-        """Cache the high-water mark, the test clock offset and the server's time from a reply."""
+        """Cache the clock values from a server's reply.
+
+        These are the latest time seen by any commit, the offset set by tests, and the server's own time.
+        """
         self._mark_ms, self._offset_ms, self._server_ms = mark_ms, offset_ms, server_ms
         self._updated_at = time.monotonic()
 
@@ -71,7 +74,9 @@ class ServerTime:
 
 
 class StoreClock:
-    """A clock that applies the store's high-water mark and an offset that only tests set.
+    """The store's clock, which does not follow small backward jumps of the underlying clock.
+
+    It also adds an offset that only tests set.
 
     Args:
         host_clock: a function that returns the time in milliseconds. Defaults to the database server's
@@ -91,7 +96,12 @@ class StoreClock:
         """The number of backward clock jumps reported since the store was opened."""
 
     def read(self, mark_ms: int, offset_ms: int = 0, *, server_ms: int | None = None) -> int:
-        """Return the current time, given the stored mark and the database server's time, if any."""
+        """Return the store's current time.
+
+        ``mark_ms`` is the latest time that any commit has seen. The result is not earlier than that, unless
+        the clock has jumped back by more than ``STEP_BACK_MS_MAX``. ``server_ms`` is the database server's
+        time, if there is a server.
+        """
         clock_ms = self._read_clock(server_ms) + offset_ms
         if clock_ms >= mark_ms:
             return clock_ms

@@ -17,7 +17,10 @@ SEPARATOR: Final = "\x1f"
 """The separator in stored keys. Names cannot contain it, and it sorts before every allowed character."""
 
 _NAMES_CACHED: Final = 8_192
-"""The size of the ``stored_name`` cache. A key is encoded several times per batch and again in the next."""
+"""The maximum number of entries in the cache of ``stored_name``.
+
+Caching helps because the same key is encoded several times in one batch, and again in the next batch.
+"""
 
 _SURROGATES: Final = range(0xD800, 0xE000)
 _LAST_CHARACTER: Final = 0x10FFFF
@@ -53,7 +56,10 @@ def prefix_bounds(prefix: str) -> tuple[str, str | None]:
 
 
 def owned_bounds(identity: str) -> tuple[str, str]:
-    """Return a range of stored keys that covers all keys owned by ``identity``, and very few others."""
+    """Return a range of encoded keys that contains every key belonging to ``identity``.
+
+    The range may also contain a few unrelated keys.
+    """
     rest, _ = split_tag(identity)
     low, high = prefix_bounds(rest)
     assert high is not None, "an identity that ends with the last character there is"

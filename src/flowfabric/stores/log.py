@@ -27,7 +27,10 @@ ENTRY_EVENTS_MAX: Final = 256
 """The maximum number of events per log entry. Reading any event requires unpacking its whole entry."""
 COMPRESSED_FROM_BYTES: Final = 1_024
 FIRST_ENTRIES: Final = 8
-"""The number of log entries in the first page of a read, before the share of matching events is known."""
+"""The number of log entries in the first page of a read.
+
+A fixed number is used because the read has not yet seen what fraction of the events match its filter.
+"""
 ENTRIES_MAX: Final = 128
 """The maximum number of log entries read in one page."""
 TRIMMED_AT_ONCE: Final = 1_000
@@ -47,7 +50,11 @@ class Entry(NamedTuple):
 
 
 class Rewrite(NamedTuple):
-    """The change to a trimmed log entry: its remaining data (None to delete it) and the topics to remove."""
+    """A change that trimming makes to one log entry.
+
+    ``data`` is the entry's new content, or None to delete the entry. ``topics`` are the index topics under
+    which the entry must no longer be listed.
+    """
 
     sequence: int
     data: bytes | None
@@ -129,7 +136,9 @@ class PackedLog(ABC):
             for last, data in entries:
                 try:
                     events = unpack(data)
-                except errors.StoreCorrupt as error:  # add the sequence number, so that trimming can skip it
+                except errors.StoreCorrupt as error:
+                    # Add the entry's sequence number to the error, so that trimming can skip the corrupt
+                    # entry.
                     raise errors.StoreCorrupt(**error.details, sequence=last) from error
                 matches += [
                     StoredEvent(sequence=sequence, event=event)
@@ -170,14 +179,18 @@ class PackedLog(ABC):
     async def _trim_rewrites(
         self, entries: list[tuple[int, bytes]], sparing: Collection[Family], after: int, upto: int
     ) -> list[Rewrite]:
-        """Return the rewrites that delete the events in ``(after, upto]``, except for spared families."""
+        """Return the changes to log entries that delete the events numbered in ``(after, upto]``.
+
+        Events of the event families in ``sparing`` are kept.
+        """
         rewrites = []
         for last, data in entries:
             try:
                 events = unpack(data)
             except errors.StoreCorrupt as error:
                 log.warning("trimming skips damaged entry %d of the event log: %s", last, error)
-                # Readers of a spared family must get the corruption error, not a silent gap.
+                # Leave the corrupt entry in place if it holds events of a family that is exempt from
+                # trimming. Readers of that family must get the corruption error, not a silent gap.
                 topics = [family.value for family in sparing if family in UNTRIMMED_FAMILIES]
                 spared = await self.read_entries(topics, last - 1, 1) if topics else []
                 if last <= upto and not (spared and spared[0][0] == last):

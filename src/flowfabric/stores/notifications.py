@@ -22,10 +22,16 @@ if TYPE_CHECKING:
     from flowfabric.stores.base import Commit
 
 NAMED_MAX: Final = 16
-"""The maximum number of executions listed in a notice. Above it, reading the queues is just as fast."""
+"""The maximum number of executions listed in a notice to other processes.
+
+With more executions, reading the queues is just as fast as using the list.
+"""
 
 NewWork = dict[str, str] | None
-"""A map from each newly claimable execution's id to its ``queue_digest``; None if they are unknown."""
+"""A map from each newly claimable execution's id to the hash of its queue (``queue_digest``).
+
+None means that the new executions are unknown.
+"""
 
 _NAMED: Final = re.compile(r"(\{fp:[0-9]{1,5}\}:[0-9a-f-]{36})=([0-9a-f]{16})")
 
@@ -44,7 +50,7 @@ class Notices:
         self._work: NewWork = {}
 
     def format(self, work: NewWork) -> str:
-        """Return the text of the notice that announces ``work``."""
+        """Return the text of a notice that announces the newly claimable executions in ``work``."""
         return self.origin if work is None else f"{self.origin}:{' '.join(map('='.join, work.items()))}"
 
     def receive(self, notice: str) -> None:
@@ -59,7 +65,7 @@ class Notices:
         self.receive("")
 
     def pop(self) -> NewWork:
-        """Return and clear the work announced since the last call."""
+        """Return the claimable executions that notices have announced since the last call, and clear them."""
         work, self._work = self._work, {}
         return work
 
@@ -71,12 +77,17 @@ def new_work(commit: Commit) -> NewWork:
         return None
     records = [change.record for change in commit.changes] if rows else []
     if any(type(record) is Payload and len(record.data) > SMALL_BYTES_MAX for record in records):
-        return None  # every idle process would load the large payload, and none would cache it
+        # Do not list executions with a large payload: every idle process would load the payload, and no
+        # process would cache it.
+        return None
     return {member: queue_digest(scope) for _, scope, _, member in rows}
 
 
 def merge_work(first: NewWork, second: NewWork) -> NewWork:
-    """Merge the work of two notices. Return None if either is None or the result is too large to list."""
+    """Merge the executions listed in two notices.
+
+    Return None (unknown) if either argument is None, or if there are too many executions for one notice.
+    """
     return None if first is None or second is None or len(first) + len(second) > NAMED_MAX else first | second
 
 

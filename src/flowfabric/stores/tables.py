@@ -30,7 +30,7 @@ COLUMNS: Final = (
     *("id", "state", "scope", "sort", "lane", "worker", "lease_expires_at"),
     *("due_at", "retention", "retention_from"),
 )
-"""The columns of the execution table that follow key, version and data."""
+"""The columns of the execution table, other than its first three: ``key``, ``version`` and ``data``."""
 
 _STATES: Final = frozenset({indexes.ELIGIBLE, indexes.DELAYED, indexes.BLOCKED, indexes.TERMINAL})
 _IN_COLUMNS: Final = {
@@ -40,7 +40,11 @@ _IN_COLUMNS: Final = {
     indexes.DUE_EXECUTION: ("''", "due_at", "due_at IS NOT NULL"),
     indexes.RETENTION: ("retention", "retention_from", "retention IS NOT NULL"),
 }
-"""For each index stored in the execution table: its scope column, sort column and row filter."""
+"""The indexes that are stored as columns of the execution table.
+
+Each index name maps to the column that groups the rows, the column that sorts them, and the SQL condition
+that selects them.
+"""
 
 MOVE_EXECUTIONS: Final = """
 UPDATE {schema}.index_row SET name = 'flow_retention' WHERE name = 'retention' AND scope = 'flow';
@@ -78,9 +82,9 @@ Stores record its checksum, so it must never change.
 
 
 class Writes(NamedTuple):
-    """A commit encoded as table rows, which is done before any lock is taken.
+    """A commit encoded as table rows. The encoding is done before any lock is taken.
 
-    Keys are in stored form. ``versions``, ``written`` and ``removed`` are grouped by table name.
+    Keys are encoded with ``stored_key``. ``versions``, ``written`` and ``removed`` are grouped by table name.
     """
 
     versions: dict[str, dict[str, int]]

@@ -300,7 +300,8 @@ def _postgres_store(url: str) -> Store:
         pooler=_on_or_off(url, options, "pooler", "off") if "pooler" in options else None,
         listen=_on_or_off(url, options, "listen", "on"),
     )
-    store.settings.links()  # validates the connection parameters
+    # Parse the connection parameters now, so that an invalid parameter raises immediately.
+    store.settings.links()
     return store
 
 
@@ -354,7 +355,10 @@ def _valkey_store(url: str) -> Store:
 
 
 def _server_url(url: str) -> SplitResult:
-    """Split a database URL. Reject an unescaped password, which errors would show as the host or path."""
+    """Split a database URL into its parts, rejecting a password with unescaped special characters.
+
+    Part of such a password would be parsed as the host or path, and would then appear in error messages.
+    """
     try:
         parts = urlsplit(url)
     except ValueError:

@@ -50,7 +50,8 @@ class AsyncpgClient:
         self._connection = connection
 
     def is_transactional(self) -> bool:
-        # A closed connection raises its own error at the next statement.
+        # Report a closed connection as transactional, so that the next statement raises the driver's own
+        # error about the closed connection.
         return bool(self._connection.is_closed() or self._connection.is_in_transaction())
 
     def will_be_prepared(self) -> bool:
@@ -83,7 +84,8 @@ class PsycopgClient:
             if not self._connection.pgconn.pipeline_status:
                 cursor.execute("; ".join(statements), prepare=False)
                 return
-            with self._connection.pipeline():  # leaving the block waits for the results
+            # Leaving the pipeline block waits for the results of the statements.
+            with self._connection.pipeline():
                 for statement in statements:
                     cursor.execute(statement, prepare=False)
 

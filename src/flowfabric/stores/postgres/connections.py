@@ -31,9 +31,10 @@ IDLE_S_MAX: Final = 300
 """The idle time after which a connection is discarded, since the network may have silently dropped it."""
 LOGIN_PAUSE_FACTOR: Final = 10
 LOGIN_PAUSE_S_MAX: Final = 2.0
-"""The longest pause after a failed login.
+"""The maximum pause after a failed login before the next login is tried.
 
-TLS and SCRAM block the event loop, so the pause is ``LOGIN_PAUSE_FACTOR`` times the login's duration.
+TLS and SCRAM authentication block the event loop, so frequent logins are costly. Up to this maximum, the
+pause is ``LOGIN_PAUSE_FACTOR`` times the duration of the failed login.
 """
 
 _logger = logging.getLogger("flowfabric.stores")
@@ -53,7 +54,7 @@ class Connections:
 
     def __init__(self, settings: Settings) -> None:
         self.settings = settings
-        """The connection settings. ``pooler`` is filled in by the first connection if it was unset."""
+        """The connection settings. If ``pooler`` is unset, the first connection detects its value."""
         self._idle: list[tuple[float, Any]] = []
         self._size = 0
         """The number of connections in the pool, including connections still being opened."""
@@ -117,7 +118,8 @@ class Connections:
             yield connection
             reusable = True
         except asyncpg.ReadOnlySQLTransactionError:
-            # After a failover the address may lead to the new primary, but open connections do not.
+            # The server has become read-only, as after a failover. Its address may now lead to the new
+            # primary, but open connections still lead to the old server, so drop the idle connections.
             self._drop_idle()
             raise
         except asyncpg.PostgresError:
@@ -154,7 +156,11 @@ class Connections:
                 await self._returned.wait()
 
     async def _connect_if_allowed(self) -> Any:
-        """Open a new connection. Return None if the server refuses but the pool has others to wait for."""
+        """Open a new connection, or return None if the caller should wait for a connection that is in use.
+
+        None is returned only if the pool has other connections, and either the server has too many
+        connections or a login has failed recently.
+        """
         began = time.monotonic()
         if self._login_error is not None and began < self._login_retry_at:
             if self._size:

@@ -80,11 +80,14 @@ async def _connect_to(settings: Settings, link: Link, **arguments: Any) -> Any:
 
 
 async def _check_server(connection: Any, *, detect_pooler: bool) -> None:
-    """Detect a pooler or a standby by query. The statements have no parameters, so none is prepared.
+    """Query the server, and raise if it is a standby or is unexpectedly behind a connection pooler.
 
     After a failover, an address may still lead to the old primary, now a standby that would return stale
-    data. A server reports its role in its startup message, but a pooler replays the startup message of the
-    first server it connected to, with its own process id.
+    data. A server reports its role in its startup message, but that is not enough: a pooler replays the
+    startup message of the first server it connected to. The pooler puts its own process id in that message,
+    which is how it is detected.
+
+    The queries have no parameters, so they create no prepared statements.
     """
     is_own_process = f"SELECT WHERE pg_catalog.pg_backend_pid() = {connection.get_server_pid():d}"
     if detect_pooler and await connection.execute(is_own_process) != "SELECT 1":
@@ -115,10 +118,10 @@ def _driver_arguments(settings: Settings, link: Link) -> dict[str, Any]:
 
 
 def _tls_context(link: Link, label: str) -> ssl.SSLContext | None:
-    """Return a TLS context for ``sslrootcert=system``, which the driver lacks; otherwise None.
+    """Return a TLS context if ``sslrootcert=system`` is set, which asyncpg does not support; else None.
 
-    The certificate files are loaded in either case, because the driver's errors do not identify the bad file.
-    They are reloaded for each connection, so that certificates can be rotated.
+    Certificate files are test-loaded even if None is returned, because asyncpg's errors do not identify the
+    bad file. They are reloaded for each connection, so that certificates can be rotated.
 
     Raises:
         StoreUnusable: a certificate or key file cannot be used.

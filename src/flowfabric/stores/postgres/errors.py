@@ -112,7 +112,10 @@ _LOGIN_PHRASES: Final[tuple[tuple[tuple[str, ...], type[errors.StoreError], str]
         "has a pooler with no connection left. Raise its limits, or lower `connections` in URLs.",
     ),
 )
-"""The error type and advice by message phrase, for login failures whose SQLSTATE hides the cause."""
+"""The error type and advice for login failures, looked up by a phrase in the server's message.
+
+The SQLSTATE of these failures does not identify their cause.
+"""
 
 
 def is_retryable(error: BaseException) -> bool:
@@ -137,7 +140,8 @@ def store_error(error: BaseException, label: str) -> errors.StoreError:
             "may be reporting an outdated standby status: add ?pooler=on to the URL."
         )
     if type(error) is asyncpg.DataError:
-        # The driver raised this while encoding a value. The server's data errors are subclasses.
+        # A plain DataError means that the driver could not encode a value. Data errors reported by the server
+        # are subclasses of DataError.
         return errors.StoreRejected(f"{label}: a value cannot be written as it is ({type(error).__name__}).")
     if isinstance(error, asyncpg.PostgresError):
         return server_error(error, label)

@@ -37,7 +37,8 @@ class MergedReads:
         return await future
 
     async def _send(self) -> None:
-        await asyncio.sleep(0)  # let reads that first start their own task join the batch
+        # Yield to the event loop once, so that reads in newly created tasks can still join this batch.
+        await asyncio.sleep(0)
         waiting, self._waiting, self._sending = self._waiting, {}, None
         rows_of: dict[asyncio.Future[list[Any]], list[Any]] = {
             future: [] for reads in waiting.values() for _, future in reads
@@ -57,7 +58,10 @@ class MergedReads:
 
 
 def _for_each(sql: str, values: tuple[Any, ...]) -> str:
-    """Rewrite a query to run once per parameter list in a JSON array. Rows start with the list's number."""
+    """Rewrite a query so that it runs once for each parameter list in a JSON array.
+
+    The first column of each result row is the position of its parameter list in the array.
+    """
 
     def read(match: re.Match[str]) -> str:
         index = int(match[1]) - 1

@@ -88,18 +88,21 @@ class ChangeListener:
     # Notifying
 
     def notification(self, work: NewWork) -> tuple[str, str] | None:
-        """Return the channel and payload for a commit to notify with, or None if it must not notify now."""
+        """Return the channel and payload of the NOTIFY that a commit should send.
+
+        Return None if notifications are disabled, or if the previous notification was sent too recently.
+        """
         if not self._connections.settings.listen or time.monotonic() < self._quiet_until:
             return None
         self._quiet_until = time.monotonic() + NOTIFY_MS / 1_000
         return self._channel, self.notices.format(work)
 
     def withdraw_notification(self) -> None:
-        """Let the next commit notify, because the commit that carried the notification had a conflict."""
+        """Allow the next commit to send a NOTIFY, after a commit conflict prevented the previous NOTIFY."""
         self._quiet_until = 0.0
 
     def committed(self, work: NewWork, *, has_notified: bool) -> None:
-        """Count a commit by this store, and schedule a notification unless the commit has sent its own."""
+        """Record a commit by this store, and schedule a NOTIFY unless the commit has already sent it."""
         self._own_commits += 1
         if not has_notified and self._connections.settings.listen:
             self._is_pending, self._pending = True, merge_work(self._pending, work)
@@ -113,7 +116,9 @@ class ChangeListener:
                 work, self._pending = self._pending, {}
                 await self._connections.fetch(_NOTIFY, self._channel, self.notices.format(work))
         except errors.StoreError:
-            self._pending = None  # other processes poll the counter, and the next commit notifies again
+            # A failed notification is harmless: other processes poll the commit counter, and the next commit
+            # sends a new notification.
+            self._pending = None
         finally:
             self._notifying = None
 

@@ -46,7 +46,10 @@ _CHOICES: Final = {
     "sslsni": ("1",),
     "target_session_attrs": ("any", "primary", "read-write", "prefer-standby"),
 }
-"""The supported values of each parameter. libpq's other values need features missing from asyncpg or here."""
+"""The supported values of each libpq parameter.
+
+libpq's other values need features that asyncpg or FlowFabric lacks.
+"""
 _NUMBERS_MAX: Final = {
     "connect_timeout": 2**31 - 1,
     "keepalives_count": 127,
@@ -62,7 +65,10 @@ _VARIABLES: Final = {
     "ssl_min_protocol_version": "PGSSLMINPROTOCOLVERSION",
     **{name: f"PG{name.upper()}" for name in ("sslmode", *TLS_FILES)},
 }
-"""The environment variable with each parameter's default. asyncpg reads the port and login variables."""
+"""For each parameter, the environment variable that provides its default.
+
+The variables for the port and the login are omitted, because asyncpg reads them itself.
+"""
 _SSLMODE_ALIASES: Final = {
     "true": "require", "1": "require", "no-verify": "require", "false": "disable", "0": "disable",
 }  # fmt: skip
@@ -126,7 +132,8 @@ def link_of(url: str, environment: Mapping[str, str]) -> Link:
     parameters |= {name: unquote(value) for name, value in url_fields.items() if value} | query
     _require_valid(parameters)
     addresses = _addresses(parameters.get("host", ""), query.get("port", ""))
-    if "host" in query and "port" not in query and hosts:  # only the host is overridden
+    if "host" in query and "port" not in query and hosts:
+        # The query string overrides the host but not the port, so keep the port from before the "?".
         first_port = _addresses(unquote(hosts), "")[0][1]
         addresses = tuple((host, port or first_port) for host, port in addresses)
     if not addresses and "port" in query:
@@ -194,7 +201,8 @@ def _tls_of(parameters: Mapping[str, str], *, names_authority: bool) -> dict[str
     if parameters.get("channel_binding") == "require" or (authority == SYSTEM and mode != "disable"):
         mode = "verify-full"
     elif names_authority and mode in ("allow", "prefer"):
-        mode = "require"  # in the weaker modes the driver ignores sslrootcert
+        # Enforce TLS, because the driver ignores sslrootcert with sslmode=allow or sslmode=prefer.
+        mode = "require"
     if parameters.get("sslnegotiation") == "direct" and mode in ("disable", "allow", "prefer"):
         raise ValueError("sslnegotiation=direct needs TLS: use sslmode=require or stricter")
     resolved: dict[str, str | None] = {"sslmode": parameters.get("sslmode") if mode == "prefer" else mode}

@@ -114,7 +114,10 @@ def _require_supported(row: Any, label: str) -> None:
 
 
 def _level_of(row: Any) -> str:
-    """Return the durability level of the server's settings. A synchronous standby does not raise it."""
+    """Return the durability level that the server's settings provide.
+
+    A synchronous standby does not increase the level.
+    """
     if row["synchronous_commit"] in ("off", "unknown"):
         return "D0"
     if row["fsync"] != "on" or row["full_page_writes"] != "on":

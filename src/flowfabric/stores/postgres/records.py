@@ -43,12 +43,15 @@ if TYPE_CHECKING:
     from flowfabric.stores.clock import StoreClock
 
 _IS_CURRENT: Final = "((server_started_at, table_oid) = (pg_postmaster_start_time(), state.tableoid))"
-"""An SQL condition that is false after a failover, restart or restore, until ``skip_lost_numbers`` runs."""
+"""An SQL condition that tests whether the commit and event counters belong to the running server.
+
+It is false after a failover, restart or restore, until ``skip_lost_numbers`` has advanced the counters.
+"""
 _CLOCK_MS: Final = "floor(extract(epoch FROM clock_timestamp()) * 1000)::bigint"
 
 
 class State(msgspec.Struct, frozen=True):
-    """The latest ``tick`` row and the clock offset, with the server's time when they were read."""
+    """The store's counters and clock values, with the server's time when they were read."""
 
     last_commit: int
     last_event: int
@@ -81,11 +84,13 @@ class Statements:
     def __init__(self, schema: str) -> None:
         self.schema = schema
         self.trimmed_events: Final = f"SELECT trimmed_event FROM {schema}.state"
-        # Read the newest row from the top of the index: dead rows can lie below it, but not above.
+        # Read the newest `tick` row by scanning the index backwards. Dead row versions have lower numbers, so
+        # the scan never has to skip them.
         tick = f"(SELECT number, last_event, mark_ms FROM {schema}.tick ORDER BY number DESC LIMIT 1)"
         now = f"FROM {tick} AS tick, {schema}.state"
         times = f"mark_ms, clock_shift_ms, {_CLOCK_MS}"
-        # In `read_state` and `load`, the last column of the last row is whether the counters are current.
+        # The results of `read_state` and `load` end with a boolean (the last column of the last row). It is
+        # false if the counters must be advanced after a failover, restart or restore.
         self.read_state: Final = f"SELECT number, last_event, {times}, {_IS_CURRENT} {now}"
         self.set_clock_offset: Final = (
             f"WITH moved AS (UPDATE {schema}.state SET clock_shift_ms = $1) "

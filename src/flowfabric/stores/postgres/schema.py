@@ -55,7 +55,11 @@ class Migration(msgspec.Struct, frozen=True):
     script: str
     """The SQL statements, with ``{schema}`` as the placeholder for the quoted schema name."""
     replaced: str = ""
-    """The original checksum of a script that once included functions, which later migrations replace."""
+    """The checksum of the script as it was first released, or empty if the script is unchanged.
+
+    Some scripts originally defined SQL functions. These definitions were removed, because later migrations
+    replace the functions.
+    """
 
     @property
     def checksum(self) -> str:
@@ -117,7 +121,8 @@ CREATE TABLE {schema}.tick (
 INSERT INTO {schema}.tick VALUES (0, 0, 0);
 """
 
-# Lock the whole state table: a commit waiting for its row would deadlock with the next migration.
+# Lock the whole `state` table first. Otherwise a commit that is waiting to lock the table's row would
+# deadlock with the next migration.
 _LOG_ENTRIES: Final = """
 LOCK TABLE {schema}.state;
 DROP FUNCTION IF EXISTS {schema}.apply_commit;
@@ -137,9 +142,9 @@ CREATE UNLOGGED TABLE {schema}.reservation (
 ) WITH (toast_tuple_target = 8160, autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 500);
 """
 
-# Renaming the column makes every load and commit of an older version fail. Otherwise that version would find
-# no executions, and a commit that had waited for this migration would write to a table that is no longer
-# read.
+# This migration renames a column so that every load and commit by an older FlowFabric version fails.
+# Otherwise the older version would find no executions, and a commit that had waited for this migration would
+# write to a table that is no longer read.
 _EXECUTIONS: Final = """
 ALTER TABLE {schema}.state RENAME clock_offset_ms TO clock_shift_ms;
 SET LOCAL enable_seqscan = on;
@@ -160,8 +165,9 @@ CREATE INDEX ON {schema}.ff_execution (retention, retention_from, id) WHERE rete
 
 _FUNCTIONS: Final = files(__package__).joinpath("functions.sql").read_text(encoding="utf-8")
 
-# Dropping the functions stops a still-running older version from committing. If the server was ever promoted,
-# an earlier schema version may have issued numbers that were lost, so the counters skip ahead on first use.
+# This migration drops the SQL functions, so that an older FlowFabric version that is still running cannot
+# commit. It also makes the counters skip ahead on first use: if the server was ever promoted from a standby,
+# commit and event numbers issued under an earlier schema version may have been lost.
 _COUNTER_OWNER: Final = """
 ALTER TABLE {schema}.state
     ADD server_started_at timestamptz NOT NULL DEFAULT 'epoch', ADD table_oid oid NOT NULL DEFAULT 0,
@@ -306,7 +312,8 @@ async def _applied_checksums(connection: Any, settings: Settings) -> dict[int, s
 
 async def _apply(connection: Any, schema: str, migrations: list[Migration]) -> None:
     name = quoted(schema)
-    # Check first: a role that cannot create schemas may still use a schema that was created for it.
+    # Check whether the schema exists before creating it: a role that cannot create schemas may still use a
+    # schema that was created for it.
     if not await connection.fetchval("SELECT true FROM pg_catalog.pg_namespace WHERE nspname = $1", schema):
         await connection.execute(f"CREATE SCHEMA {name}")
     await connection.execute(_MIGRATION_TABLE.replace("{schema}", name))

@@ -36,7 +36,10 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def lock_timeout_ms(self) -> int:
-        """How long a commit waits for the write lock: half the timeout, leaving the rest for the disk."""
+        """The maximum time that a commit waits for the write lock.
+
+        It is half of ``timeout_ms``, which leaves the other half for writing to disk.
+        """
         return max(1, self.timeout_ms // 2)
 
     @property

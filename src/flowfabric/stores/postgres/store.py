@@ -47,7 +47,10 @@ if TYPE_CHECKING:
     from flowfabric.stores.base import Commit, Durability
 
 COMMITS_AT_ONCE: Final = 2
-"""The number of concurrent commits: one waiting for the disk and one in transit. More would only queue."""
+"""The number of commits to send concurrently.
+
+While one commit waits for the disk, the next can travel to the server. Further commits would only queue.
+"""
 
 SENDS_MAX: Final = 4
 """The maximum number of tries for a commit that hits a serialisation failure or a deadlock."""
@@ -271,10 +274,12 @@ class PostgresStore(PackedLog):
         return state
 
     async def _fetch_current(self, sql: str, values: list[Any]) -> list[Any]:
-        """Run a query whose last column is ``is_current``. If that is false, advance the counters and retry.
+        """Run a query, and run it again after advancing the counters if they are out of date.
 
-        This ensures that a cursor issued by the former primary is never ahead of the log. If a pooler has
-        switched to a standby, the standby rejects the update instead of returning stale data.
+        The last column of the query's last row must be ``is_current``, which is false after a failover.
+        Advancing the commit and event counters ensures that an event cursor issued by the former primary is
+        never ahead of the log. If a pooler has switched to a standby, the standby rejects the update of the
+        counters, so no stale data is returned.
         """
         rows = await self._fetch(sql, values)
         if rows[-1][-1]:
@@ -313,8 +318,8 @@ class PostgresStore(PackedLog):
     async def commit(self, commit: Commit) -> int:
         if not commit.takes:
             return await self._write(commit)
-        # Read the queues in a separate statement. Inside the commit, sending a large reply to a stopped
-        # client would hold the lock.
+        # Read the queues in a separate statement. If they were read inside the commit, the server would hold
+        # the write lock while it tries to send a large reply to a client that has stopped responding.
         return await take_beside(commit, self._write(commit), self.take(commit.takes))
 
     async def _write(self, commit: Commit) -> int:
@@ -330,7 +335,8 @@ class PostgresStore(PackedLog):
                 changes.withdraw_notification()
             raise Conflict(frozenset(restored_key(name) for name in conflicts))
         self.statistics.commits += 1
-        mark_ms = self.clock.read(mark_ms, offset_ms, server_ms=clock_ms)  # reports a backward clock jump
+        # Reading the clock also reports a backward jump of the server's time.
+        mark_ms = self.clock.read(mark_ms, offset_ms, server_ms=clock_ms)
         self._server_time.update(mark_ms, offset_ms, clock_ms)
         changes.committed(work, has_notified=notify is not None)
         return int(number)

@@ -96,7 +96,8 @@ class BorrowedDatabase:
             await self._require_store()
             await self._lock()
         except BaseException:
-            with suppress(errors.FlowFabricError):  # the original error is more informative
+            # Ignore a failure of the rollback, because the original error is more informative.
+            with suppress(errors.FlowFabricError):
                 await self.undo()
             raise
 
@@ -188,7 +189,10 @@ class BorrowedDatabase:
 
 
 def _database_of(settings: Settings) -> str | None:
-    """Return the database name in the URL, or None if it has none or may be a pooler's alias."""
+    """Return the database name in the store's URL, or None if the URL has no database name.
+
+    Also return None if the URL points to a pooler, because the name may then be an alias.
+    """
     if settings.pooler:
         return None
     return settings.link(settings.url).driver_parameters.get("dbname")

@@ -25,8 +25,8 @@ if TYPE_CHECKING:
 LEAP: Final = 2**32
 """The amount by which a backup's commit and event counters are advanced.
 
-The original keeps issuing numbers until the backup is restored. They must not be reused afterwards, above all
-because subscribers hold them as cursors.
+The original database keeps issuing numbers until the backup is restored. The restored database must not issue
+these numbers again, above all because subscribers hold event numbers as cursors.
 """
 
 
@@ -94,8 +94,8 @@ def _finish(driver: Driver, path: str) -> None:
     """Turn the copy into a standalone file that can replace the original, and check its integrity."""
     copy = driver.connect(path)
     try:
-        # A distant schema version distinguishes the backup from the original (see ``identity``). It is safe
-        # to set because no other connection has the backup open.
+        # Give the backup a schema version far from the original's, so that ``identity.py`` can tell the two
+        # files apart. Setting the version is safe, because no other connection has the backup open.
         version = (copy.schema_version() + 2**20 + secrets.randbits(29)) % 2**31
         for pragma in ("fullfsync = 1", "journal_mode = DELETE", f"schema_version = {version}"):
             copy.rows(f"PRAGMA {pragma}")

@@ -81,7 +81,10 @@ class Connection(Protocol):
         """Return the number of pages this connection has written, or None if the driver has no count."""
 
     def schema_version(self) -> int:
-        """Return the schema version in the main file. With sqlite3, it may come from the write-ahead log."""
+        """Return the schema version from the header of the database file.
+
+        With the sqlite3 driver, the value may come from the write-ahead log instead.
+        """
 
     def copy_to(self, path: str, on_progress: Callable[[int, int], None]) -> None:
         """Copy a snapshot of the whole database to a new file.
@@ -362,7 +365,7 @@ _CODE_OF_ERRNO: Final = {
     errno.EMFILE: _NOMEM,
     errno.ENFILE: _NOMEM,
 }
-"""The SQLite result code to use for each errno that is more specific than SQLite's own code."""
+"""A map from errno values to the SQLite result codes to use instead of SQLite's less specific code."""
 
 
 def _version(text: str) -> tuple[int, int, int]:

@@ -25,7 +25,10 @@ if TYPE_CHECKING:
     from flowfabric.stores.sqlite.lock import FileLock
 
 SCHEMA_CHANGES_MAX: Final = 2**16
-"""Two schema versions that differ by less than this are taken to belong to the same database."""
+"""The limit on the difference between two schema versions of the same database.
+
+Versions that differ by this much or more are assumed to belong to different databases.
+"""
 
 _NOTE: Final = re.compile(r"\d+ \d+")
 _logger = logging.getLogger("flowfabric.stores")
@@ -52,7 +55,10 @@ class FileIdentity:
         return f"{self._inode[1]} {self._schema_version}"
 
     def has_schema_of(self, saved: str) -> bool:
-        """Return whether the schema version is close to that of a saved identity, ignoring the inode."""
+        """Return whether this file's schema version is close to the version in a saved file identity.
+
+        The inodes are not compared.
+        """
         return _are_near(int(saved.split()[1]), self._schema_version)
 
     def require_same(self) -> None:
@@ -83,9 +89,9 @@ class FileIdentity:
 def require_own_log(path: str, driver: Driver, lock: FileLock) -> None:
     """Reject a write-ahead log that belongs to another database, before it can be checkpointed.
 
-    If the database's schema version is far from the saved version, the log is foreign. If only the inode
-    differs, the whole directory may have been copied, so a slow integrity check decides. That check runs
-    once.
+    The database file is compared with the identity saved in the lock file. If the schema versions are far
+    apart, the log belongs to another database. If only the inode differs, the whole directory may have been
+    copied together with its log. SQLite's integrity check then decides; it is slow, but runs only once.
 
     Raises:
         StoreCorrupt: the write-ahead log does not belong to the database.

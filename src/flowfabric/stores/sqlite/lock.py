@@ -77,7 +77,7 @@ class FileLock:
 
     @property
     def note(self) -> str:
-        """The text that any process last wrote to the lock file: the database file's identity."""
+        """The content of the lock file: the identity of the database file, as last saved by any process."""
         return os.pread(self._descriptor, _NOTE_BYTES_MAX, 0).decode("ascii", "replace").strip()
 
     @note.setter
@@ -103,7 +103,10 @@ _users: defaultdict[tuple[int, int], Counter[str]] = defaultdict(Counter)
 """For each lock file, the number of times this process has opened the database with each driver."""
 
 _users_lock = threading.RLock()
-"""Guards ``_users``. Reentrant, because garbage collection can release a ``FileLock`` at any moment."""
+"""The lock that protects ``_users``.
+
+It is reentrant, because garbage collection can release a ``FileLock`` at any moment.
+"""
 
 _open_at_fork: set[tuple[int, int]] = set()
 """The lock files of the databases that were open when this process was forked."""

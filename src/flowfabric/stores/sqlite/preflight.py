@@ -70,7 +70,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     driver: Driver
     synchronous: str
     required_level: str | None
-    """The minimum durability level. None accepts the level that ``synchronous`` and the file system give."""
+    """The minimum durability level, or None to accept the level of ``synchronous`` on this file system."""
     wal_pages_max: int
     busy_timeout_ms: int
     allow_clock_offset: bool
@@ -124,7 +124,7 @@ class OpenFile:
             raise
 
     def require_same_file(self) -> None:
-        """Check that the open database is still the file at its path. Uses the write connection.
+        """Check, using the write connection, that the store's path still refers to the file that is open.
 
         Raises:
             StoreReplaced: the file was replaced, moved or deleted.
@@ -181,7 +181,8 @@ def _open_writer(settings: Settings, lock: FileLock | None) -> tuple[Connection,
         migrate_connection(connection, path)
         for pragma in (
             f"synchronous = {settings.synchronous}",
-            # On macOS, only these two pragmas flush the drive's cache. Elsewhere they are no-ops.
+            # On macOS, SQLite flushes the drive's cache only if the two fullfsync pragmas are set. On other
+            # systems they have no effect.
             "fullfsync = 1",
             "checkpoint_fullfsync = 1",
             f"cache_size = -{CACHE_KIB}",

@@ -1,4 +1,4 @@
-"""Reading and reserving queue heads in SQLite; see ``stores.base.Take``."""
+"""Reading and reserving the first rows of queues in SQLite; see ``stores.base.Take``."""
 
 from __future__ import annotations
 
@@ -44,7 +44,10 @@ def read_rows(connection: Connection, take: Take) -> Taken:
 
 
 def add_records(connection: Connection, take: Take, taken: Taken) -> Taken:
-    """Add the executions and small inputs of the first ``take.records`` rows to ``taken``."""
+    """Prefetch the execution records and small inputs for the first rows of a queue read.
+
+    ``take.records`` is the number of rows to prefetch for. The records are added to ``taken``.
+    """
     if members := [member for _, member in taken.rows[: take.records]]:
         names = msgspec.json.encode([stored_name(member) + SEPARATOR for member in members]).decode()
         rows = connection.rows(_RECORDS, (names, SMALL_BYTES_MAX))

@@ -85,7 +85,7 @@ class State(msgspec.Struct, frozen=True):
 
 
 def read_state(connection: Connection) -> State:
-    """Read the latest commit number, the latest event number, and the clock's mark and offset."""
+    """Read the latest commit and event numbers, the latest time seen by a commit, and the clock offset."""
     ((last_commit, last_event, mark_ms, offset_ms),) = connection.rows(
         "SELECT +last_commit, +last_event, +clock_peak_ms, +clock_offset_ms FROM state"
     )
@@ -175,7 +175,8 @@ def apply_commit(
     for entry in writes.entries:
         last_event += entry.events
         connection.run("INSERT INTO ff_log VALUES (?, ?)", (last_event, entry.data))
-        # OR FAIL avoids a statement journal. The whole transaction is rolled back on error anyway.
+        # OR FAIL spares SQLite from keeping a statement journal to undo this one statement. The whole
+        # transaction is rolled back on error anyway.
         connection.run(
             "INSERT OR FAIL INTO ff_log_topic SELECT value, ? FROM json_each(?) AS wanted",
             (last_event, _json(entry.topics)),
@@ -189,7 +190,10 @@ def apply_commit(
 
 
 def _many(connection: Connection, sql: str, rows: Sequence[Sequence[Any]]) -> None:
-    """Execute a statement once per row. Raise ``StoreCorrupt`` unless each run changed exactly one row."""
+    """Execute a statement once for each parameter tuple in ``rows``.
+
+    Raise ``StoreCorrupt`` unless the number of changed table rows equals the number of tuples.
+    """
     if not rows:
         return
     changed = connection.many(sql, rows)

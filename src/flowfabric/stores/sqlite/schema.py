@@ -159,7 +159,8 @@ CREATE INDEX ff_by_due ON ff_execution (due_at, id) WHERE due_at IS NOT NULL;
 CREATE INDEX ff_by_retention ON ff_execution (retention, retention_from, id) WHERE retention IS NOT NULL;
 """.replace("{move}", MOVE_EXECUTIONS.replace("{schema}", "main"))
 
-# Changes no data. The rename makes every load and commit of a still-running older version fail.
+# This migration changes no data. It renames a column, so that every load and commit fails in an older
+# FlowFabric version that is still running.
 _FORMAT_3: Final = "ALTER TABLE state RENAME COLUMN clock_mark_ms TO clock_peak_ms;"
 
 MIGRATIONS: Final = (

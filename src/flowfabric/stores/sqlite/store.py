@@ -52,11 +52,15 @@ BUSY_TIMEOUT_MS: Final = 5_000
 POLL_S: Final = 0.002
 IDLE_POLL_S: Final = 0.01
 IDLE_AFTER_S: Final = 5.0
-"""How long without a change before ``wait_for_change`` polls every ``IDLE_POLL_S`` instead of ``POLL_S``."""
+"""The time without changes after which ``wait_for_change`` polls less often.
+
+The polling interval then grows from ``POLL_S`` to ``IDLE_POLL_S``.
+"""
 POLL_S_MAX: Final = 0.5
 LATENESS_FACTOR: Final = 10
-"""The multiple of its wake-up delay for which an overloaded process pauses between polls.
+"""The factor by which an overloaded process slows down its polling.
 
+A process that wakes up late from its sleeps pauses between polls for about this multiple of the delay.
 Without this backoff, hundreds of processes would spend all their time polling.
 """
 
@@ -146,7 +150,8 @@ class SqliteStore(PackedLog):
         try:
             file = await asyncio.wrap_future(opening)
         except BaseException:
-            # If the caller was cancelled, the thread may still open the file.
+            # If the caller was cancelled, the thread may still finish opening the file. Close it in that
+            # case.
             opening.add_done_callback(_close_if_opened)
             thread.shutdown(wait=False)
             raise
@@ -277,7 +282,8 @@ class SqliteStore(PackedLog):
     async def _changed_elsewhere(self) -> bool:
         """Return whether another process has committed since the last call.
 
-        This queries the write connection, because its own commits do not change its ``data_version``.
+        SQLite's ``data_version`` changes only when another connection commits. It is therefore read on the
+        write connection, which excludes this store's own commits.
         """
         async with self._lock:
             version = await self._retry_if_busy(lambda: _data_version(self._open_file().writer))
@@ -335,7 +341,8 @@ class SqliteStore(PackedLog):
             self._statistics.conflicts += 1
             raise
         self._statistics.commits += 1
-        # Prefetch outside the lock. A failure does not affect the commit; the records are loaded later.
+        # Prefetch the queued executions' records after the write lock is released. If that fails, the commit
+        # is not affected, and the records are loaded later.
         for take, taken in zip(commit.takes, commit.taken, strict=True):
             with suppress(errors.StoreError, Busy):
                 queues.add_records(self._idle_connection(), take, taken)
@@ -374,7 +381,8 @@ class SqliteStore(PackedLog):
             file = self._open_file()
             await self._retry_if_busy(lambda: file.writer.run("BEGIN IMMEDIATE"))
         except BaseException:
-            lock.release()  # not self._lock, which close() may have replaced meanwhile
+            # Release the lock that was acquired above, since close() may have replaced self._lock meanwhile.
+            lock.release()
             raise
         return file
 
@@ -408,7 +416,8 @@ class SqliteStore(PackedLog):
                     raise self._locked_too_long() from busy
             self._statistics.busy_waits += 1
             await asyncio.sleep(random.uniform(0.000_5, pause_s))  # noqa: S311 - retry jitter
-            pause_s = min(pause_s * 1.25, 0.05)  # back off, or many waiters would starve the lock holder
+            # Increase the pause, or many waiting processes would starve the process that holds the lock.
+            pause_s = min(pause_s * 1.25, 0.05)
 
     def _locked_too_long(self) -> errors.StoreTimeout:
         return errors.StoreTimeout(
@@ -418,7 +427,10 @@ class SqliteStore(PackedLog):
 
 
 def _submit(thread: ThreadPoolExecutor, action: Callable[[], R]) -> Future[R]:
-    """Run ``action`` in the thread, or inline if Python has shut executors down, as before ``atexit``."""
+    """Run ``action`` in the executor's thread, or in the calling thread if the executor is shut down.
+
+    Python shuts executors down before it runs ``atexit`` functions.
+    """
     try:
         return thread.submit(action)
     except RuntimeError:

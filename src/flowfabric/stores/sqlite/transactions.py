@@ -45,7 +45,10 @@ if TYPE_CHECKING:
 SAVEPOINT: Final = "flowfabric"
 
 HOLD: Final = "flowfabric_hold"
-"""The name of the SQL function whose registration ties the file lock to the connection's lifetime."""
+"""The name of an SQL function that is registered on the application's connection to hold the file lock.
+
+SQLite drops the function when the connection is closed, which releases the lock.
+"""
 
 _HAS_MOVED: Final = 20
 """SQLite's ``SQLITE_FCNTL_HAS_MOVED`` file control opcode."""
@@ -55,10 +58,14 @@ _LEGACY: Final = -1
 
 
 def borrowed_file(connection: object, path: str, clock: StoreClock) -> BorrowedFile | None:
-    """Return a store that uses the connection's transaction, or None unless it is from sqlite3 or apsw."""
+    """Return a store that uses the connection's transaction.
+
+    Return None if the connection is neither a sqlite3 nor an apsw connection.
+    """
     if isinstance(connection, sqlite3.Connection):
         return BorrowedFile(connection, BorrowedStandardConnection(connection, path), path, clock)
-    apsw = sys.modules.get("apsw")  # a caller with an apsw connection has already imported it
+    # There is no need to import apsw: a caller that has an apsw connection has already imported it.
+    apsw = sys.modules.get("apsw")
     if apsw is not None and isinstance(connection, apsw.Connection):
         return BorrowedFile(connection, BorrowedApswConnection(connection, path), path, clock)
     return None
@@ -160,7 +167,8 @@ class BorrowedFile:
         if self._app_connection.in_transaction:
             return
         if isinstance(self._app_connection, sqlite3.Connection) and _begins_implicitly(self._app_connection):
-            # The driver does the same before an INSERT, because PEP 249 has no explicit BEGIN.
+            # Begin the transaction implicitly, as sqlite3 does before an INSERT, because PEP 249 has no
+            # explicit BEGIN.
             self._connection.run("BEGIN IMMEDIATE")
             return
         raise errors.TransactionRequired(
@@ -203,7 +211,11 @@ class _Hold:
 
 
 _holds: weakref.WeakValueDictionary[int, _Hold] = weakref.WeakValueDictionary()
-"""The held file locks, by ``id()`` of the connection. An id cannot be reused while its hold is alive."""
+"""The ``_Hold`` of each application connection, keyed by the connection's ``id()``.
+
+An entry disappears when its connection is closed, so it cannot be mistaken for a later connection with the
+same id.
+"""
 
 
 def _begins_implicitly(connection: sqlite3.Connection) -> bool:

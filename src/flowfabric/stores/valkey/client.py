@@ -211,7 +211,7 @@ class Client:
     async def _send_with_library(self, slot: int, commands: Sequence[Command], use: Use) -> list[Any]:
         """Send commands, and resend them after loading the Lua library if a function is missing.
 
-        Only the first command may write.
+        Because all commands are resent, every command after the first must be read-only.
         """
         replies = await self._send(slot, commands, use)
         if any(map(_is_function_missing, replies)):
@@ -251,9 +251,9 @@ class Client:
                 await asyncio.sleep(PAUSE_S)
 
     def _redirect_target(self, server: Server, redirect: list[str]) -> Server | None:
-        """Return the target server of a redirect, or None if the redirect has no host name for it.
+        """Return the server that a cluster redirect points to, or None if the redirect has no host name.
 
-        On None the caller refreshes the slot map, which also has IP addresses.
+        If None is returned, the caller refreshes the slot map, which also lists the servers' IP addresses.
         """
         host, _, port = redirect[2].rpartition(":")
         return None if host == "?" else self._servers.at((host or server.settings.host, int(port)))
@@ -273,7 +273,7 @@ async def _send_asking(server: Server, commands: Sequence[Command]) -> list[Any]
 
 
 def _find_redirect(replies: list[Any]) -> list[str] | None:
-    """Return the words of the first redirect or cluster-state error among the replies, or None."""
+    """Return the first redirect or cluster-state error among the replies, split into words, or None."""
     for reply in replies:
         if isinstance(reply, ReplyError):
             words = str(reply).split(" ")

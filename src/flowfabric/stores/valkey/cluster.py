@@ -23,7 +23,10 @@ if TYPE_CHECKING:
     from flowfabric.stores.valkey.settings import Settings
 
 FALLBACK_WAIT_S: Final = 0.5
-"""How long to wait for another node's slot map when only a suspected node has replied."""
+"""How long to wait for another node's slot map if the only reply came from a suspected node.
+
+A node is suspected after it has reported ``CLUSTERDOWN``.
+"""
 
 SlotMap = tuple[list[list[Any]], str]
 """A node's reply to ``CLUSTER SLOTS``, and the host name that was used to reach the node."""
@@ -113,7 +116,8 @@ class Servers:
     def _refresh_done(self, task: asyncio.Task[None]) -> None:
         self._refreshing = None
         if not task.cancelled():
-            task.exception()  # mark it as retrieved; the waiters have received it
+            # Mark the exception as retrieved, so that asyncio does not log it. The waiters have received it.
+            task.exception()
 
     async def _refresh(self) -> None:
         """Query all nodes concurrently and use the first slot map, so that a dead node causes no delay."""
@@ -126,7 +130,10 @@ class Servers:
             await asyncio.gather(*queries, return_exceptions=True)
 
     async def _first_slot_map(self, queries: dict[asyncio.Task[SlotMap], Server]) -> SlotMap:
-        """Return the first slot map from a node that is not suspected, or else a suspected node's map."""
+        """Return the first slot map that arrives from a node that has not reported ``CLUSTERDOWN``.
+
+        If no such map arrives in time, return the map of a node that has reported ``CLUSTERDOWN``.
+        """
         pending, fallback = set(queries), None
         error: BaseException | None = None
         while pending:
@@ -164,7 +171,8 @@ class Servers:
         for address in current:
             self.at(address)
         self._leaving += [self._known.pop(address) for address in self._known.keys() - current]
-        # A pending command may still connect to a removed server, so keep it until it has no connections.
+        # A pending command may still connect to a server that has left the cluster, so keep track of that
+        # server until all its connections are closed.
         self._leaving = [server for server in self._leaving if not server.retire()]
         self._owners.clear()
         self._suspected.clear()
@@ -191,7 +199,8 @@ def _not_a_cluster(reply: ReplyError, settings: Settings) -> errors.StoreError:
 def _address_of(node: list[Any], queried_host: str) -> Address:
     """Return the address of a node in a ``CLUSTER SLOTS`` reply."""
     host, port, _, *more = node
-    if host == b"?":  # the cluster prefers host names, but this node has none
+    if host == b"?":
+        # The cluster is configured to announce host names, but this node has none. Use its IP address.
         metadata = dict(zip(more[0][::2], more[0][1::2], strict=True)) if more else {}
         host = metadata.get(b"ip")
     return (host.decode() if host else queried_host), port

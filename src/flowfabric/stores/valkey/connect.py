@@ -85,7 +85,10 @@ def _tls(settings: Settings) -> ssl.SSLContext:
 
 
 async def _handshake(connection: Connection, settings: Settings) -> None:
-    """Log in, and reject the wrong kind of server first, before its other errors hide the cause."""
+    """Log in, and check that the server is of the expected kind (a Valkey data server or a Sentinel).
+
+    The kind is checked before the other replies, because the errors of a wrong server would hide the cause.
+    """
     commands: list[Command] = []
     if settings.password is not None:
         user = () if settings.username is None else (settings.username,)
@@ -97,9 +100,8 @@ async def _handshake(connection: Connection, settings: Settings) -> None:
     if settings.database:
         commands.append(("SELECT", settings.database))
     *replies, info = await connection.send([*commands, ("INFO", "server")])
-    if (
-        isinstance(info, bytes) and b"_version:" in info
-    ):  # a user that only loads functions may be denied INFO
+    # Check the kind of server only if INFO worked: a user that only loads Lua functions may be denied INFO.
+    if isinstance(info, bytes) and b"_version:" in info:
         require_kind(settings.label, info_fields([info]), settings)
     if settings.primary is not None and (
         str(info).startswith("NOAUTH") or any(isinstance(reply, ReplyError) for reply in replies)

@@ -20,7 +20,10 @@ if TYPE_CHECKING:
 Command = tuple[str | bytes | int, ...]
 
 LARGE_BYTES: Final = 4_096
-"""The size from which commands are written at once, so the server starts while the next call is built."""
+"""The size threshold for writing commands to the socket immediately instead of buffering them.
+
+The server can then start to execute large commands while the client builds its next call.
+"""
 
 
 class PendingReplies:
@@ -77,7 +80,8 @@ class Connection(asyncio.Protocol):
         if self.closed:
             raise ConnectionResetError
         if not commands:
-            return []  # no reply would ever arrive
+            # Return early, because no reply would ever arrive for an empty list of commands.
+            return []
         # Encode first, so that a command that cannot be encoded is never left waiting for a reply.
         packed = [hiredis.pack_command(command) for command in commands]  # type: ignore[arg-type]
         deadline = self._loop.time() + self._timeout_s
@@ -123,10 +127,11 @@ class Connection(asyncio.Protocol):
         if not self._waiting:
             self.close()
 
-    # Callbacks from the transport
+    # The asyncio.Protocol methods, which the transport calls
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast("asyncio.Transport", transport)  # uvloop uses a different base class
+        # Use a cast, because uvloop's transports do not derive from asyncio.Transport.
+        self._transport = cast("asyncio.Transport", transport)
 
     def data_received(self, data: bytes) -> None:
         self._received_at = self._loop.time()
@@ -144,7 +149,8 @@ class Connection(asyncio.Protocol):
         if self._on_message is not None and isinstance(reply, list) and reply[0] == b"message":
             self._on_message(reply[2])
             return
-        if not self._waiting:  # an unsolicited error, sent before the server disconnects
+        if not self._waiting:
+            # No command awaits this reply, so it is an error that the server sends before disconnecting.
             self.close()
             return
         waiting = self._waiting[0]

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from flowfabric.stores.valkey.records import Entry
 
 RELAYED_AT_ONCE: Final = 100
-"""The maximum number of entries per outbox read, and per call that appends to the log."""
+"""The maximum number of entries that one call reads from an outbox or appends to the event log."""
 
 _logger = logging.getLogger("flowfabric.stores")
 
@@ -41,7 +41,7 @@ class PendingCommit(NamedTuple):
 
 
 class Outbox(NamedTuple):
-    """The entries read from the head of an outbox."""
+    """The oldest entries of a shard's outbox, as returned by one read."""
 
     entries: deque[Entry]
     is_complete: bool
@@ -66,9 +66,12 @@ class EventRelay:
         """The shards whose outboxes may hold entries written by other processes."""
         self._task: asyncio.Task[None] | None = None
         self._rounds = 0
-        """The number of relay rounds started."""
+        """The number of relay rounds started so far. A round moves entries from the outboxes to the log."""
         self._settling: list[tuple[int, asyncio.Future[None]]] = []
-        """The waiters in ``settle``, each with the first round number whose completion releases it."""
+        """The callers that are waiting in ``settle``, as ``(round number, future)`` pairs.
+
+        Each future is resolved when that relay round or a later round has finished.
+        """
         self._failing = False
         """Whether the last relay attempt failed, so that an ongoing failure is logged only once."""
 
@@ -90,7 +93,8 @@ class EventRelay:
             self._start()
 
     def _start(self) -> None:
-        # A finished task relays nothing more, even if its done callback has not run yet.
+        # Start a new task if the previous task has finished, even if its done callback has not run yet. A
+        # finished task relays no more events.
         if self._task is None or self._task.done():
             self._task = asyncio.create_task(self._relay_all(), name="flowfabric outboxes")
             self._task.add_done_callback(self._task_done)
@@ -111,7 +115,7 @@ class EventRelay:
         await settled
 
     def _end_settling(self, number: int | None, error: BaseException | None = None) -> None:
-        """Release the waiters for rounds up to ``number``, or all waiters if ``number`` is None."""
+        """Wake the ``settle`` callers that wait for a relay round up to ``number``, or all if it is None."""
         waiting, self._settling = self._settling, []
         for wanted, settled in waiting:
             if number is not None and number < wanted:
@@ -148,7 +152,8 @@ class EventRelay:
                 {commit.keys.shard: commit.keys for commit in pending} | unverified
             )
             entries, remaining = in_order(pending, outboxes)
-            # Shards with newer commits wait for the next round, which relays their earlier entries too.
+            # Postpone checking a shard if this process has committed to it since the round began. The next
+            # round relays that commit's entries together with the shard's earlier entries.
             postponed = unverified.keys() & {commit.keys.shard for commit in self._pending}
             checked = set[int]() if remaining else unverified.keys() & outboxes.keys() - postponed
             entries += [(shard, entry) for shard in checked for entry in outboxes[shard].entries]
@@ -170,7 +175,7 @@ class EventRelay:
             self._end_settling(number)
 
     async def _read(self, shards: dict[int, Keys]) -> tuple[dict[int, Outbox], list[BaseException]]:
-        """Read the head of each shard's outbox. Also return the errors of unreachable shards."""
+        """Return the oldest entries of each shard's outbox, and the errors of the unreachable shards."""
         reads = [
             self._client.read(keys.slot, ("XRANGE", keys.outbox, "-", "+", "COUNT", RELAYED_AT_ONCE))
             for keys in shards.values()

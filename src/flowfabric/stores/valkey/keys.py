@@ -23,13 +23,14 @@ if TYPE_CHECKING:
 SLOTS: Final = 16_384
 _PARTITION: Final = re.compile(r"\{[a-z]+:(\d+)\}")
 SCOPE_END: Final = b"\x00"
-"""The byte that terminates the scope in an index row.
+"""The byte that ends the scope name at the start of an encoded index row.
 
-The only control character allowed in a scope is the separator, which is greater. A scope therefore sorts
-before any longer scope that starts with it.
+This byte is lower than every character allowed in a scope name, including the separator, which is the only
+control character allowed. A scope's rows therefore sort before the rows of any scope whose name starts with
+the same characters and is longer.
 """
 AFTER_SCOPE: Final = b"\x01"
-"""The byte that, appended to a scope, gives the first string that sorts after all rows of the scope."""
+"""The byte to append to a scope name to get an upper bound for all index rows in that scope."""
 SORT_BYTES: Final = 8
 _SORT: Final = struct.Struct(">Q")
 _SIGN: Final = 1 << 63
@@ -52,10 +53,10 @@ class Keys:
         tag = f"{{{hashed}}}"
         self.tag: Final = tag
         self.state: Final = f"{tag}shard_state"
-        """The key of the hash with the shard's state.
+        """The key of the hash that holds the shard's state.
 
-        It holds the commit, event and trim counters, the clock's mark and offset, the layout, and the
-        replication id that the counters belong to.
+        The hash holds the commit, event and trim counters, the latest time seen by a commit, the clock
+        offset, the layout version, and the server's replication id that the counters belong to.
         """
         self._record = f"{tag}record:"
         self._listing = f"{tag}keys:"
@@ -77,7 +78,7 @@ class Keys:
         return self._listing + kind
 
     def index(self, index: str) -> str:
-        """Return the key of the sorted set that holds the rows of all scopes of an index."""
+        """Return the key of the sorted set that holds all rows of an index."""
         return self._index + index
 
     def reservations(self, scope: str) -> str:
@@ -85,7 +86,7 @@ class Keys:
         return f"{self.tag}reserved:{scope}"
 
     def frames(self, stream: str) -> str:
-        """Return the key of the Valkey stream that holds a stream's frames."""
+        """Return the key of the Valkey stream that stores the frames of a FlowFabric stream."""
         return self._frames + stream
 
 
@@ -103,7 +104,10 @@ class Shards:
         self.is_single: Final = count == 1
 
     def of(self, name: str) -> Keys:
-        """Return the shard of an identity or stream name, by its partition tag or else by its hash."""
+        """Return the shard for a record identity or a stream name.
+
+        The shard is chosen by the name's partition tag, or by a hash of the name if it has no tag.
+        """
         if self.is_single:
             return self.home
         partition = _PARTITION.match(name)
@@ -115,7 +119,10 @@ class Shards:
         return self.home if self.is_single else self.of(key.partition("/")[2])
 
     def within(self, prefix: str) -> list[Keys]:
-        """Return the shards that can hold names starting with ``prefix``: one if it has a partition tag."""
+        """Return the shards that can hold names starting with ``prefix``.
+
+        This is a single shard if the prefix starts with a partition tag, and all shards otherwise.
+        """
         return [self.of(prefix)] if _PARTITION.match(prefix) else self.all
 
 
@@ -125,7 +132,7 @@ def row_member(scope: str, sort: int, member: str) -> bytes:
 
 
 def row_of(stored: bytes) -> tuple[int, str]:
-    """Decode a sorted set member into the sort value and member of an index row."""
+    """Decode an element of a sorted set into an index row's ``(sort, member)`` pair."""
     offset = stored.index(SCOPE_END) + len(SCOPE_END)
     return _SORT.unpack_from(stored, offset)[0] - _SIGN, stored[offset + SORT_BYTES :].decode()
 

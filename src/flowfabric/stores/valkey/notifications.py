@@ -25,7 +25,10 @@ if TYPE_CHECKING:
 MISSED_NOTICES_MAX: Final = 3
 """The number of consecutive missed notices after which the subscriber connection is replaced."""
 WAKE_MS_MIN: Final = 5
-"""The minimum interval between wake-ups. A busy process commits far more often than others should check."""
+"""The minimum interval between two wake-ups of a process that waits for changes.
+
+A busy process commits far more often than other processes should check the store.
+"""
 
 
 class ChangeListener:

@@ -146,7 +146,7 @@ def _require_supported(label: str, fields: dict[str, str], settings: Settings) -
 
 
 def _level_of(fields: dict[str, str], stated: str | None) -> str:
-    """Return a server's durability level. Replicas do not raise it, because they may lag.
+    """Return a server's durability level. Replicas do not increase the level, because they may lag.
 
     If settings are hidden, return the level stated in the URL, capped by the settings that are visible.
     """
@@ -179,9 +179,11 @@ async def prepare(client: Client, *, allow_clock_offset: bool) -> Shards:
     [[layout, shards, offset_ms]] = await client.read(home.slot, reading)
     if layout is None:
         for name in (*EARLIER_STATES, FORMAT_2_STATE):
-            with suppress(errors.StoreCorrupt):  # the old state key was already moved
+            # Reading the old state key fails if an upgrade has already moved it.
+            with suppress(errors.StoreCorrupt):
                 [before] = await client.read(home.slot, ("HMGET", home.tag + name, "layout", "shards"))
-                if all(before):  # validate before locking out the older version
+                if all(before):
+                    # Validate the layout now, because moving the state key locks out older versions.
                     _require_layout(int(before[0]), int(before[1]), settings)
         await move_state(client, home)
         [[layout, shards, offset_ms]] = await client.read(home.slot, reading)

@@ -1,4 +1,4 @@
-"""Reading and reserving queue heads in Valkey; see ``stores.base.Take``."""
+"""Reading and reserving the first rows of queues in Valkey; see ``stores.base.Take``."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 def taken(reply: list[Any]) -> Taken:
-    """Decode the reply to ``take_call``."""
+    """Decode the reply to a queue read that ``take_call`` built."""
     contended, stored, executions, inputs = reply
     result = Taken([row_of(row) for row in stored], [], contended)
     for (_, member), execution, payload in zip(result.rows, executions, inputs, strict=False):
@@ -32,16 +32,19 @@ def taken(reply: list[Any]) -> Taken:
             if 0 < len(payload) <= SMALL_BYTES_MAX:
                 result.records.append(loaded_row(f"{Payload.KIND}/{member}", payload))
         except errors.StoreCorrupt:
-            continue  # reported when the execution is claimed, without failing other claims
+            # Skip a corrupt record, so that other claims do not fail. The error is reported when its
+            # execution is claimed.
+            continue
     return result
 
 
 async def take_from_shards(
     store: RecordStore, client: Client, shards: Shards, takes: list[Take]
 ) -> list[Taken]:
-    """Merge the queue heads of all shards, then reserve each shard's share of the first rows.
+    """Read each queue from all shards and merge the rows, then reserve the first rows in their shards.
 
-    The records are read separately, because a cluster function should access only the keys passed to it.
+    The execution records are read separately, because in a cluster a Lua function should access only the keys
+    passed to it.
     """
 
     async def merged(take: Take, records: int) -> Taken:
@@ -53,12 +56,13 @@ async def take_from_shards(
             parts = [(shard, count) for shard, count in zip(shards.all, counts, strict=True) if count]
             calls = [(shard.slot, take_call(shard, take._replace(limit=count))) for shard, count in parts]
             reserved = _first_rows(await client.read_each(calls), take.limit)
-            rows = (
-                reserved if len(reserved) == take.limit else rows
-            )  # fewer rows would mean an exhausted queue
+            # If the second read returned fewer rows, keep the rows of the first read. A short result
+            # would wrongly indicate that the queue is exhausted.
+            rows = reserved if len(reserved) == take.limit else rows
         result = Taken([row_of(row) for row in rows], [], max(reply[0] for reply in replies))
         if members := [member for _, member in result.rows[:records]]:
-            with suppress(errors.StoreCorrupt):  # reported when the execution is claimed
+            # A corrupt record is reported later, when its execution is claimed.
+            with suppress(errors.StoreCorrupt):
                 result.records.extend(await _records(store, client, shards, members))
         return result
 
@@ -89,7 +93,10 @@ def _first_rows(replies: list[Any], limit: int) -> list[bytes]:
 
 
 def take_call(shard: Keys, take: Take) -> Command:
-    """Build the command for a take. It is safe to send twice, so it counts as a read even if it reserves."""
+    """Build the Valkey command for a queue read (``Take``).
+
+    The command is safe to send twice, so it is treated as a read even if it reserves rows.
+    """
     rows = row_range(take.scope, take.after, None, descending=False)
     verb, function = ("FCALL", "take_and_reserve") if take.reserves else ("FCALL_RO", "take")
     return (

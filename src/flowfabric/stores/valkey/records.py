@@ -41,13 +41,16 @@ Entry = tuple[bytes, list[bytes]]
 """A Valkey stream entry: its id, and a flat list of alternating field names and values."""
 
 FORMAT_1_HEAD_BYTES: Final = 25
-"""The size of the header before a format 1 execution. Its first byte is lower than any msgpack map's."""
+"""The size of the header that precedes an execution record in storage format 1.
+
+The header is recognised by its first byte, which is lower than the first byte of any msgpack map.
+"""
 
 encode = msgspec.msgpack.Encoder().encode
 
 
 class State(msgspec.Struct, frozen=True):
-    """A shard's clock mark and offset, with the server's time when they were read."""
+    """A shard's clock values: the latest time seen by a commit, the clock offset and the server's time."""
 
     mark_ms: int
     clock_offset_ms: int
@@ -55,7 +58,10 @@ class State(msgspec.Struct, frozen=True):
 
 
 class Plan(msgspec.Struct, kw_only=True):
-    """The strings and numbers of a commit, packed into one argument, since each argument has overhead."""
+    """The strings and numbers that describe a commit to the Lua function ``commit``.
+
+    They are packed into a single argument, because each argument of a call has an overhead.
+    """
 
     versions: list[int]
     written: int
@@ -94,7 +100,8 @@ def commit_call(
     # Add before removing, so that a set is never accessed after it may have been emptied. In a migrating
     # slot, a function that accesses a missing key fails half-way.
     sets = []
-    staying = set(commit.rows_removed).intersection(commit.rows_added)  # moved from one record to another
+    # A row that is both removed and added has moved from one record to another, and stays in its index.
+    staying = set(commit.rows_removed).intersection(commit.rows_added)
     new = [change for change in written if not change.version]
     for verb, changes, rows in (("ZADD", new, commit.rows_added), ("ZREM", deleted, commit.rows_removed)):
         listed: defaultdict[str, list[str]] = defaultdict(list)
@@ -170,7 +177,8 @@ def log_call(
     arguments: list[Argument] = [settings.channel, announcement, len(shards), *shards, len(entries)]
     for shard, (entry, fields) in entries:
         arguments += [shards[shard], _parse_entry_id(entry)[0]]
-        if fields[0] == b"family":  # a single event left in the outbox by format 1
+        if fields[0] == b"family":
+            # This entry was written in storage format 1, and holds a single event.
             arguments += [1, fields[-1], encode(topics_of(unpack(fields[-1])))]
         else:
             arguments += fields[1::2]
@@ -181,7 +189,7 @@ def log_call(
 
 
 def state_of(fields: Sequence[bytes | None], time: Sequence[bytes]) -> State:
-    """Decode the replies to ``HMGET`` of the clock's mark and offset, and to ``TIME``."""
+    """Build a shard's ``State`` from the replies to ``HMGET`` (its stored clock values) and ``TIME``."""
     mark_ms, offset_ms = (int(field or 0) for field in fields)
     seconds, microseconds = (int(part) for part in time)
     return State(mark_ms, offset_ms, seconds * 1_000 + microseconds // 1_000)

@@ -23,7 +23,10 @@ if TYPE_CHECKING:
 
 POLL_S: Final = 0.25
 RETRY_S: Final = 1.0
-"""The pause after a failed Sentinel poll. It is longer because each reconnection costs a TLS handshake."""
+"""The pause after a failed Sentinel poll.
+
+It is longer than ``POLL_S``, because each reconnection costs a TLS handshake.
+"""
 REPLY_MS_MAX: Final = 5_000
 """The timeout after which a Sentinel counts as unreachable and its last report is discarded."""
 STARTUP_WAIT_S: Final = 0.5
@@ -128,11 +131,16 @@ class Sentinels:
         self._primary = Server(msgspec.structs.replace(self._settings, host=host, port=port, primary=None))
         if current is not None:
             _logger.warning("%s has a new primary: %s:%d", self._settings.label, host, port)
-            current.close()  # fail the commands in flight now instead of at their timeout
+            # Close the old primary, so that its commands in flight fail now instead of timing out.
+            current.close()
 
 
 async def _report_of(sentinel: Server) -> Report:
-    """Query a Sentinel for the primary. In a failover, only the second command has the new address."""
+    """Query a Sentinel for the primary's address and epoch.
+
+    The address is taken from ``GET-MASTER-ADDR-BY-NAME``, because during a failover ``SENTINEL MASTER`` still
+    reports the old address.
+    """
     name, label = sentinel.settings.primary or "", sentinel.settings.label
     replies = await sentinel.send(
         [("SENTINEL", "MASTER", name), ("SENTINEL", "GET-MASTER-ADDR-BY-NAME", name)]

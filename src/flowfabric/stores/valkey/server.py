@@ -96,7 +96,8 @@ class Server:
 
     def retire(self) -> bool:
         """Close each connection once it is idle. Return True if no connection remains open."""
-        idle = [lazy.retire() for lazy in self._connections.values()]  # a list, so that none is skipped
+        # Build a list, because all() over a generator would stop early and skip some connections.
+        idle = [lazy.retire() for lazy in self._connections.values()]
         return all(idle)
 
 

@@ -136,8 +136,9 @@ class ValkeyStore(PackedLog):
     def _now(self, replies: Iterable[list[Any]]) -> int:
         """Compute the store's time from the shards' replies to ``_clock_commands``.
 
-        Each server has its own clock, so the latest time that this process has seen on any shard also counts.
-        A rule may later use a record from that shard without reading the shard again.
+        Each server has its own clock. The result therefore also takes into account the latest time that this
+        process has seen on any other shard, because a rule may use a record from that shard without reading
+        the shard again.
         """
         states = [records.state_of(fields, time) for *_, fields, time in replies]
         mark_ms = max(self._mark_ms, *(state.mark_ms for state in states))
@@ -167,7 +168,7 @@ class ValkeyStore(PackedLog):
         )
 
     async def _load_part(self, shard: Keys, keys: list[Key]) -> list[Any]:
-        """Read records of one shard, followed by its clock, which must be read after the records."""
+        """Read records from one shard, and then read the shard's clock. The clock must be read last."""
         # A single MGET reads from one snapshot.
         reading: list[Command] = [("MGET", *map(shard.record, keys))] if keys else []
         return await self._read(shard, *reading, *_clock_commands(shard))
@@ -311,7 +312,9 @@ class ValkeyStore(PackedLog):
         await self._open_relay().settle()
         home = self._shards.home
         [last] = await self._read(home, ("FCALL_RO", library().function("last_event"), 1, home.state))
-        if last is None:  # after a failover, skip ahead so that no older cursor is ahead of the log
+        if last is None:
+            # A failover has happened. Advance the event counter, so that no cursor issued by the former
+            # primary is ahead of the log.
             [last] = await self._client.invoke(home.slot, "leap", [home.state], [])
         return int(last)
 
@@ -417,7 +420,9 @@ class ValkeyStore(PackedLog):
         if not elsewhere:
             return commit
         keys = frozenset(elsewhere)
-        if keys not in self._comparing:  # a batch's commits in all shards rely on the same lane record
+        # Share one read between concurrent commits: the commits of a batch go to different shards, but all
+        # rely on the same lane record.
+        if keys not in self._comparing:
             self._comparing[keys] = asyncio.create_task(self._load_shared(keys))
         rows = (await asyncio.shield(self._comparing[keys])).rows
         changed = frozenset(key for key, version, _ in rows if version != elsewhere[key])
@@ -431,7 +436,8 @@ class ValkeyStore(PackedLog):
         try:
             await asyncio.sleep(0)
         finally:
-            del self._comparing[keys]  # a later caller needs a fresh read
+            # Stop sharing this read before it starts, because a later caller needs a fresh read.
+            del self._comparing[keys]
         return await self.load(keys)
 
     async def rewrite_entries(self, rewrites: list[Rewrite], trimmed: int, upto: int) -> None:

@@ -26,7 +26,10 @@ FORMAT_2_LAYOUT: Final = 5
 LAYOUT: Final = 6
 """The current version of the key layout. A store with an unknown layout is rejected."""
 EARLIER_STATES: Final = ("state", "counters")
-"""The names of a shard's state key in layouts 2 and 3. Only moving that key stops running old versions."""
+"""The names that a shard's state key had in layouts 2 and 3.
+
+Moving that key is the only way to stop older FlowFabric versions that are still running.
+"""
 FORMAT_2_STATE: Final = "shard"
 """The name of a shard's state key in layouts 4 and 5."""
 MOVED_AT_ONCE: Final = 500
@@ -74,7 +77,11 @@ async def _move_events(client: Client, home: Keys) -> None:
 
 
 async def _move_rows(client: Client, shard: Keys) -> None:
-    """Keep only each execution's earliest timer, and move flow retention rows to their own index."""
+    """Convert a shard's indexes from storage format 1.
+
+    The timer indexes are merged into one index, which keeps only each execution's earliest timer. The
+    retention rows of flows move to an index of their own.
+    """
     moves = [(index, "", DUE_EXECUTION) for index in FORMAT_1_TIMERS] + [
         (RETENTION, FLOW_SCOPE, FLOW_RETENTION)
     ]
