@@ -65,14 +65,14 @@ class OpenApproval(msgspec.Struct, frozen=True, kw_only=True):
     kind: str
     name: str
     waitpoint_id: str
-    """An id to use instead of ``name``, to answer exactly this approval and no other with the same name."""
+    """The approval's unique id. Use it instead of ``name`` if several approvals may have the same name."""
     question: str
     of: list[str]
     """The people who have been asked so far, including people added by an escalation."""
     quorum: int
     answers: list[Answer]
     missing: list[str]
-    """The people in ``of`` who can answer and have not yet answered."""
+    """The people who were asked and may still answer, but have not answered yet."""
     asked_at: datetime
     deadline: datetime | None
     schema: dict[str, Any]
@@ -100,7 +100,10 @@ def open_approval(info: QuestionInfo) -> OpenApproval:
 async def open_approvals(
     execute: Callable[[ListQuestionsArgs], Awaitable[QuestionsPage]], of: str | None
 ) -> AsyncIterator[OpenApproval]:
-    """Yield the open approvals, fetching them page by page; with ``of``, only that person's approvals."""
+    """Yield the open approvals, fetching them page by page.
+
+    If ``of`` is a person's name, yield only the approvals that await that person's answer.
+    """
     cursor = None
     while True:
         page = await execute(ListQuestionsArgs(of=of, approvals_only=True, cursor=cursor))

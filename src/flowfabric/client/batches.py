@@ -28,7 +28,7 @@ REMEMBERED_MAX: Final = 64
 class _FailedBatch(NamedTuple):
     digest: bytes
     rest_digest: bytes
-    """The digest of the submissions that were not confirmed."""
+    """The hash of those submissions in the failed call that were not confirmed as stored."""
     ids: list[str]
     rest_ids: list[str]
     failed_at: float
@@ -42,14 +42,21 @@ class FailedBatches:
         self._lock = threading.Lock()
 
     def remember(self, commands: Sequence[CreateExecutionArgs], rest: Sequence[CreateExecutionArgs]) -> None:
-        """Record a failed call's ``commands``, and the subset ``rest`` that was not confirmed."""
+        """Record a failed ``submit_many`` call.
+
+        ``commands`` are all its submissions, and ``rest`` are the submissions that were not confirmed as
+        stored.
+        """
         ids, rest_ids = ([command.execution_id for command in part] for part in (commands, rest))
         batch = _FailedBatch(_digest(commands), _digest(rest), ids, rest_ids, time.monotonic())
         with self._lock:
             self._batches = [*self._batches, batch][-REMEMBERED_MAX:]
 
     def resume(self, commands: list[CreateExecutionArgs]) -> list[CreateExecutionArgs]:
-        """Return the commands with their earlier ids if they repeat a failed call or its unconfirmed part."""
+        """Return the commands, reusing the execution ids of a failed call if they are a retry of that call.
+
+        A retry repeats either all submissions of the failed call, or exactly its unconfirmed submissions.
+        """
         if not self._batches:
             return commands
         digest, oldest = _digest(commands), time.monotonic() - REMEMBERED_S
@@ -73,9 +80,6 @@ def _digest(commands: Sequence[CreateExecutionArgs]) -> bytes:
 
     try:
         return hashlib.sha256(b"".join(map(request_digest, commands))).digest()
-    except (
-        TypeError,
-        ValueError,
-        OverflowError,
-    ):  # an invalid option, which the engine will reject; match no other call
+    except (TypeError, ValueError, OverflowError):
+        # An option is invalid, and the engine will reject it. A random digest matches no other call.
         return os.urandom(32)

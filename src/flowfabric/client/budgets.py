@@ -166,7 +166,10 @@ def budget_creation(
 
 
 def limits_change(current: BudgetStatus, hard: Amounts, soft: Amounts, reason: str) -> ChangeBudgetLimitsArgs:
-    """Return the command that sets these limits, filling in each dimension's other limit from ``current``."""
+    """Return the command that changes a budget's hard and soft limits.
+
+    If a dimension is given only a hard or only a soft limit, its other limit is copied from ``current``.
+    """
     dimensions = tuple(dict.fromkeys((*hard, *soft)))
     return ChangeBudgetLimitsArgs(
         budget_id=current.budget_id,

@@ -26,7 +26,11 @@ if TYPE_CHECKING:
 log = logging.getLogger("flowfabric")
 
 _Page = tuple[ExecutionFilter, list[tuple[str, str]], str | None]
-"""A page of runs: the filter with its times resolved, (kind, execution id) pairs, and the next cursor."""
+"""One page of matching runs, as a tuple of three items.
+
+The items are the filter with its relative times made absolute, the runs as ``(kind, execution id)`` pairs,
+and the cursor of the next page.
+"""
 
 
 class Runs:
@@ -129,7 +133,10 @@ class Runs:
 
 
 async def complete_bulk(engine: CommandExecutor, request: StartBulkArgs) -> BulkView:
-    """Start a bulk action and drive it to its end, so that it needs no process with background duties."""
+    """Start a bulk action, and advance it until it has finished.
+
+    The action therefore completes even if no process is running the background duties.
+    """
     bulk = await engine.execute(request, namespace=request.namespace)
     while bulk.state is BulkState.RUNNING:
         # If the store lost the bulk action in a failover, start it again.

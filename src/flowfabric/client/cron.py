@@ -83,7 +83,8 @@ class Cron(When):
     ) -> None:
         if not isinstance(expression, str) or not expression.strip():
             raise refusal("cron", expression, "five fields, such as '30 2 * * MON-FRI'")
-        tz = getattr(tz, "key", tz)  # also accept a ZoneInfo
+        # The time zone may also be a ZoneInfo, whose `key` is its name.
+        tz = getattr(tz, "key", tz)
         require(tz, Name, "tz", "the name of an IANA zone, such as 'Europe/Berlin'")
         super().__init__(overlap, catch_up, jitter, cron=" ".join(expression.split()), tz=tz)
         if warning := self.timing.warning:

@@ -37,9 +37,12 @@ class Declaration(msgspec.Struct, frozen=True, kw_only=True):
     """The handler's retries, timeouts, budgets, quota and limits."""
     published_at: datetime
     is_served: bool
-    """Whether a worker has this handler. A killed worker still counts until another worker notices."""
+    """Whether any worker currently has this version of the handler.
+
+    After a worker is killed, the value stays True until another worker detects that the worker is gone.
+    """
     is_current: bool
-    """Whether submissions by kind name take their lane, priority and policy from this declaration."""
+    """Whether this declaration supplies the lane, priority and policy when the kind is submitted by name."""
 
 
 async def read_declarations(sender: Sender, kind: str | None) -> list[DeclarationInfo]:

@@ -42,12 +42,17 @@ def inside_on_start() -> Iterator[None]:
     try:
         yield
     finally:
-        mark.clear()  # tasks started in the block may outlive it, and share this list
+        # Clear the list as well as resetting the variable: tasks started in the block share the list, and may
+        # outlive the block.
+        mark.clear()
         _starting.reset(token)
 
 
 class StartDeclarations:
-    """An app's declarations from ``on_start``. Iterating yields the commands that its workers renew."""
+    """The budgets, quotas and schedules that an app has declared in its ``on_start`` functions.
+
+    Iterating yields their declaration commands, which the app's workers resend with each heartbeat.
+    """
 
     def __init__(self) -> None:
         self._by_subject: dict[str, Declaration] = {}
@@ -56,9 +61,10 @@ class StartDeclarations:
         return iter(list(self._by_subject.values()))
 
     async def create(self, engine: AnyEngine, creation: Creation) -> None:
-        """Declare a budget, quota or schedule inside ``on_start``.
+        """Create a budget, quota or schedule, or declare it if called from an ``on_start`` function.
 
-        Elsewhere, create it, which may conflict.
+        Declaring applies changed values. Creating raises a conflict if the object exists with different
+        values.
         """
         if not _starting.get():
             await engine.execute(creation)
@@ -70,7 +76,10 @@ class StartDeclarations:
 
 
 class Renewals:
-    """The renewal of one worker's declared values: its app's declarations, and its handlers' schedules."""
+    """The sender of the declarations that one worker renews with each heartbeat.
+
+    These are the app's budgets, quotas and schedules from ``on_start``, and the schedules of its handlers.
+    """
 
     def __init__(
         self,
@@ -117,7 +126,9 @@ class Renewals:
             return
         for command, result in zip(commands, results, strict=True):
             if command.declarer.is_renewal or not isinstance(command, DeclareScheduleArgs):
-                continue  # a failed command is resent next time; outages are logged elsewhere
+                # These results need no handling: a failed command is resent with the next heartbeat, and
+                # store outages are logged elsewhere.
+                continue
             if isinstance(result, ScheduleUpdated):
                 self._of_handlers[command.name] = replace(command, declarer=self._renewal)
                 if command.timing is not None:
@@ -152,7 +163,10 @@ def _subject(declaration: Declaration) -> str:
 
 
 def _explain(logger: logging.Logger, declaration: Declaration, result: Declared | ScheduleUpdated) -> None:
-    """Log a message if the declared values are not in force, because of another release or an override."""
+    """Log a message if a declaration's values have not taken effect.
+
+    This happens if another release's values take precedence, or if an operator has overridden them.
+    """
     subject = _subject(declaration)
     if not result.is_accepted:
         logger.warning(

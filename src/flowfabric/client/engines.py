@@ -30,7 +30,7 @@ FORKED_MEMORY_STORE: Final = (
 )
 
 _starting: Final[ContextVar[Sequence[Engines]]] = ContextVar("flowfabric_starting", default=())
-"""The ``Engines`` whose ``on_start`` functions the current context is running."""
+"""The ``Engines`` objects that are running their ``on_start`` functions in the current context."""
 
 
 class LoopState:
@@ -100,7 +100,7 @@ class Engines:
         return engine
 
     async def start(self, *, scanners: bool) -> None:
-        """Start an engine in the running event loop, or add a user to the engine that is already running.
+        """Start an engine in the running event loop, or increase the use count of the running engine.
 
         Raises:
             Unavailable: the store is in the memory of the process that this process was forked from.
@@ -140,15 +140,23 @@ class Engines:
             await engine.stop()
             raise
         finally:
-            starting.clear()  # tasks started in on_start may outlive it, and share this list
+            # Clear the list as well as resetting the variable: tasks started in on_start share the list, and
+            # may outlive on_start.
+            starting.clear()
             _starting.reset(token)
 
     def _is_kept_open(self) -> bool:
-        """Return whether ``start`` and ``stop`` do nothing, as in a simulation and inside ``on_start``."""
+        """Return whether calls to ``start`` and ``stop`` are currently ignored.
+
+        They are ignored during a simulation and inside ``on_start``.
+        """
         return self.simulated is not None or self in _starting.get()
 
     async def stop(self) -> None:
-        """Stop the engine once every ``start`` has had its ``stop``. Does nothing if no engine is running."""
+        """Stop the engine once ``stop`` has been called as often as ``start``.
+
+        Do nothing if no engine is running.
+        """
         if self._is_kept_open():
             return
         state = self._current_state()

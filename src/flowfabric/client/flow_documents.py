@@ -110,7 +110,9 @@ def _in_order(members: dict[str, MemberDocument]) -> Iterator[str]:
     order, unmet = TopologicalSorter[str](dict.fromkeys(members, ())), set(members)
     for name, member in members.items():
         order.add(name, *member.upstreams)
-    with suppress(CycleError):  # members in or after a cycle never become ready
+    # Ignore cycles for now. A member that is in a cycle, or depends on a cycle, never becomes ready and is
+    # reported below.
+    with suppress(CycleError):
         order.prepare()
     while ready := [name for name in order.get_ready() if name in members]:
         yield from ready

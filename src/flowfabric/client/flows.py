@@ -227,21 +227,22 @@ class Flow:
             handler: a registered handler, or the name of an execution kind that a worker handles.
             input: the handler's input: any JSON-serialisable value, or bytes.
             after: the members that must succeed first. ``task.inputs()`` returns their results.
-            name: the member's name in this flow. Defaults to its kind, with a number appended if that is
-                taken.
+            name: the member's name in this flow. Defaults to its kind, with a number appended if another
+                member already has that name.
             **options: see ``SubmitOptions``. ``idempotency_key`` and ``execution_id`` are not allowed.
 
         Raises:
             TypeError: an option is unknown or not allowed, ``handler`` is not a handler, or ``after``
-                contains
-                a value that is not a member.
+                contains a value that is not a member.
             InvalidInput: the value of an option is invalid.
             ValueError: the name is taken or empty, or ``after`` contains a member of another flow.
         """
         require_handler(handler)
         require_options(options)
         if {"idempotency_key", "execution_id"} & options.keys():
-            raise TypeError("a member has no idempotency key and no id of its own; give the flow a key")
+            raise TypeError(
+                "a flow member cannot have an idempotency_key or an execution_id; give the flow a key instead"
+            )
         join = after if isinstance(after, Join) else all_of(after)
         if len({upstream.name for upstream in join.upstreams}) < len(join.upstreams):
             raise ValueError("an upstream member can be listed in `after` only once")
@@ -281,7 +282,9 @@ class Flow:
             command, _ = await self.command(sender, submissions, idempotency_key, flow_id=own_id)
             if own_id is None:
                 return await sender.execute(command)
-            with suppress(IdempotencyConflict):  # already submitted before a crash, with different inputs
+            # A conflict means that this call already submitted the flow before a crash, with different
+            # inputs.
+            with suppress(IdempotencyConflict):
                 await sender.execute(command)
             return FlowSubmitted(flow_id=own_id, execution_ids=())
 
@@ -398,7 +401,10 @@ _KEYED_FLOWS: Final = uuid.UUID("5f0c2c51-6a0e-4f6f-9a52-0d0d3e1f7a44")
 
 
 def _member_id(flow_id: str, name: str) -> str:
-    """Derive a member's execution id, which is stable across re-runs and resubmissions with one key."""
+    """Derive a member's execution id from the flow's id and the member's name.
+
+    The id is the same when a handler re-runs, or when the flow is resubmitted with the same idempotency key.
+    """
     return deterministic_execution_id(str(uuid.uuid5(uuid.UUID(flow_id), name)), flow_id=flow_id)
 
 
@@ -523,16 +529,17 @@ class FlowRun:
         return view
 
     async def _look(self, sender: Sender) -> Ended | Open:
-        """Return the flow's outcome, or else the member whose end a handler should wait for.
+        """Return the flow's outcome if it has ended, or else the member that a waiting handler should watch.
 
-        The end of a flow wakes no handler, so the handler waits for the last unfinished member, on which no
-        other unfinished member can depend.
+        A suspended handler is not woken when a flow ends. It therefore waits for the unfinished member that
+        was added last, because no other unfinished member can depend on that member.
         """
         view = await self._read_view(sender)
         if view.public_flow_state in ENDED:
             return Ended(view, view.cancelled_at)
         open_members = await self._members_in(sender, set(PublicState) - RUN_ENDED)
-        # The flow can end before that member does, because cancelling a flow may spare its members.
+        # The flow can end before its last unfinished member, because cancelling a flow may leave its members
+        # running.
         return Open(open_members[-1].execution_id if open_members else None, may_end_earlier=True)
 
     async def _wait_here(self) -> FlowSnapshot:
@@ -562,7 +569,10 @@ class FlowRun:
                 ``submit_flow``.
         """
         if self._members is None:
-            raise LookupError(f"flow {self.flow_id} was submitted elsewhere; read its members one by one")
+            raise LookupError(
+                f"flow {self.flow_id} was submitted elsewhere, so this handle does not know its members' "
+                "names; iterate over members() instead"
+            )
 
         async def look(sender: Sender) -> Ended | Open:
             status = await self._look(sender)

@@ -116,7 +116,10 @@ class Registration(Protocol):
 
 
 class Registering:
-    """The former name of ``HandlerRegistry``. It stays a base class, because released apps derive from it."""
+    """The former name of ``HandlerRegistry``.
+
+    It remains a base class, because the app classes derived from it in earlier releases.
+    """
 
 
 class HandlerRegistry(Registering):
@@ -174,7 +177,8 @@ class HandlerRegistry(Registering):
         policy = handler_policy(retry_on=retry_on, **values)
 
         def register(target: Callable[..., Any]) -> Handler[..., Any]:
-            if isinstance(target, Handler):  # registered with another app; share its function
+            if isinstance(target, Handler):
+                # The target is already a handler of another app, so register its underlying function.
                 target = target.function
             if not callable(target):
                 raise TypeError(f"{target!r} is not a function; use @ff.handler to decorate a function")

@@ -26,9 +26,9 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 CallName: TypeAlias = tuple[str, ...]
-"""A call's journal name: its method, such as ``run.signal``, and its target.
+"""The name under which a call is journalled: the method, such as ``run.signal``, and the call's target.
 
-Stored, so it must never change.
+These names are stored in journals, so they must never change.
 """
 
 
@@ -139,7 +139,10 @@ class RunCalls(Protocol):
 
 
 def handler_calls() -> RunCalls | None:
-    """Return the current handler's call recorder; None in a step, or outside a handler with a ``Task``."""
+    """Return the object that journals the current handler's calls on runs, flows and schedules.
+
+    Return None outside a handler, inside a step, and in a handler that takes no ``Task``.
+    """
     branch = active_branch.get()
     if branch is None or branch.is_in_step or current_call.get() is not None:
         return None

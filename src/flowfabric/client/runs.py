@@ -124,7 +124,8 @@ class Run(Generic[T]):
         return Sender(self._engine_now, self._namespace)
 
     async def _id(self) -> str:
-        # Journal the lookup even if the id is cached: in a re-run of the handler, it may not be cached.
+        # In a handler, journal the lookup by idempotency key even if the execution id is already cached,
+        # because the id may not be cached when the handler re-runs.
         if self._execution_id is None or (self._idempotency_key and handler_calls() is not None):
             name = "run.find", self._idempotency_key
             self._execution_id = await journalled(self._sender, name, self._find, str)
@@ -264,8 +265,8 @@ class Run(Generic[T]):
             if await count_replays(sender) <= before:
                 await sender.execute(replay)
 
-        # A busy execution forgets old request ids, so journal the replay count. Only that distinguishes a
-        # retry after a crash from a new call.
+        # Journal how often the execution has been replayed so far. That count is the only way to tell a retry
+        # after a crash from a new call, because a busy execution does not retain old request ids.
         before = await journalled(self._sender, ("run.replays", replay.execution_id), count_replays, int)
         await journalled(self._sender, ("run.replay", replay.execution_id), replay_once, None)
 

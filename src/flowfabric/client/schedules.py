@@ -122,7 +122,9 @@ class Schedule:
         return self._submissions.run_of(self._engine, info.execution_kind, run.execution_id)
 
     async def backfill(self, start: datetime, end: datetime, reason: str = "") -> int:
-        """Queue the past times from ``start`` to ``end`` (exclusive) that have not run, to run in sequence.
+        """Run the schedule for past times between ``start`` and ``end`` (exclusive) that have not been run.
+
+        The times are queued, and run one after another.
 
         Returns:
             The number of times that were queued.
@@ -135,9 +137,9 @@ class Schedule:
         return (await self._execute(command)).count
 
     async def change(self, when: Cron | Every, reason: str = "") -> None:
-        """Change the schedule's timing. Each value that differs from the declaration becomes an override.
+        """Change the schedule's timing to ``when``, including its options such as ``overlap``.
 
-        That includes the options of ``when``, such as ``overlap``.
+        Each value that differs from the declared value is stored as an operator's override.
         """
         await self._execute(ChangeScheduleArgs(**self._named, timing=timing_of(when), reason=reason))
 
@@ -197,7 +199,7 @@ async def all_schedules(engine: AnyEngine, namespace: str) -> AsyncIterator[Sche
 def view_of(info: ScheduleInfo, run_of: Callable[[str], R]) -> ScheduleView[R]:
     """Convert a stored schedule to a ``ScheduleView``.
 
-    ``run_of`` creates its last run from an execution id.
+    ``run_of`` is a function that turns an execution id into the ``Run`` for the view's ``last_run``.
     """
     timing = info.timing
     upcoming = tuple(local_time(timing, at) for at in info.upcoming)
@@ -259,7 +261,10 @@ async def schedule_creation(
 async def schedule_declaration(
     clock: Clock, namespace: str, handler: Handler[..., Any]
 ) -> DeclareScheduleArgs:
-    """Return the command with which a worker declares a handler's schedule, or that the handler has none."""
+    """Return the command with which a worker declares a handler's schedule.
+
+    For a handler without a schedule, the command declares that there is no schedule.
+    """
     submission = None
     if handler.schedule is not None:
         [submission] = await Submissions({}, namespace).creations(clock, handler, [None], {})

@@ -43,7 +43,10 @@ if TYPE_CHECKING:
 
 
 _STORED: Final = "execution_ids"
-"""The error detail in which a journalled ``submit_many`` lists each input's execution id, or ``""``."""
+"""The key in an error's ``details`` under which a journalled ``submit_many`` lists its execution ids.
+
+The comma-separated list has one item per input. The item is empty if that input's submission failed.
+"""
 
 EARLY: Final = SUBMISSION_TIME_FIELDS
 """The former name of ``SUBMISSION_TIME_FIELDS``, kept for existing programs."""
@@ -205,7 +208,8 @@ class Submissions:
             outcomes = await engine().execute_many(commands)
         except FlowFabricError as error:
             outcomes = [error] * len(commands)
-        except BaseException:  # cancelled or timed out; some executions may still have been stored
+        except BaseException:
+            # The call was cancelled or timed out, but some executions may still have been stored.
             self._failed_batches.remember(commands, commands)
             raise
         runs = [
@@ -252,7 +256,8 @@ class Submissions:
             created, outcomes = [], await sender.execute_many(commands)
             for outcome, own_id in zip(outcomes, own_ids, strict=True):
                 if isinstance(outcome, FlowFabricError) and is_many:
-                    # The journal stores an error's details, so re-runs get the same ids.
+                    # Put the execution ids in the error's details. The journal stores the details, so a
+                    # re-run of the handler gets the same ids.
                     error = copy.copy(outcome)
                     ids = (
                         "" if isinstance(result, Exception) else result.execution_id for result in outcomes
@@ -332,7 +337,10 @@ class Submissions:
 
 
 def parts_left_open(lane: str | None, priority: int | None) -> tuple[DeclaredPart, ...]:
-    """Return the parts that a submission by name leaves unset, and takes from the handler declaration."""
+    """Return the settings that must come from the published handler declaration when submitting by name.
+
+    These are the input schema and the policy, and also the lane and the priority if they were not given.
+    """
     return (
         DeclaredPart.INPUT,
         DeclaredPart.POLICY,
@@ -344,7 +352,9 @@ def parts_left_open(lane: str | None, priority: int | None) -> tuple[DeclaredPar
 def require_options_for_many(options: SubmitOptions) -> None:
     """Raise ``TypeError`` if the options of ``submit_many`` include ``execution_id``."""
     if "execution_id" in options:
-        raise TypeError("an execution id names one execution; submit one by one")
+        raise TypeError(
+            "submit_many does not accept execution_id, which names one execution; use submit instead"
+        )
 
 
 def with_own_keys(commands: list[CreateExecutionArgs]) -> list[CreateExecutionArgs]:

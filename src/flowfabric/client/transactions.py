@@ -1,8 +1,8 @@
 """Submitting and signalling inside the user's own database transaction.
 
 The user begins and ends the transaction. Submissions and signals commit with the user's own changes, or not
-at
-all. Their results are available immediately, because the usual rules run over the user's connection.
+at all. Their results are available immediately, because the engine's usual rules run over the user's
+connection.
 
 The methods are async for an async connection, and blocking for a sync connection.
 """

@@ -106,8 +106,8 @@ class Updates:
             return
         execution_id = await self._find()
         source = RunSource(self._execute, execution_id, self._position)
-        # A new reader starts each attempt at its oldest retained frame. For any other reader, removed frames
-        # are a gap, and raise an error.
+        # Until it has caught up, a reader that began without a cursor starts each attempt at its oldest
+        # retained frame. In all other cases, frames that were removed before they were read cause an error.
         is_new_reader, current_attempt = self._after == FROM_START, None
         with self._engine().notifier.subscribe(execution_topic(execution_id)) as changes:
             while not source.is_finished:
@@ -157,7 +157,8 @@ def _payload_of(fields: dict[str, str]) -> Any:
     if "payload" not in fields:
         return base64.b64decode(fields["payload_base64"])
     if fields["encoding"] == JSON:
-        with suppress(Undecodable):  # another client may have mislabelled the encoding
+        # Another client may have labelled a payload as JSON although it is not valid JSON.
+        with suppress(Undecodable):
             return decode_value(fields["payload"].encode(), JSON)
     return fields["payload"] if fields["encoding"] == "utf8" else fields["payload"].encode()
 
@@ -166,7 +167,9 @@ _CURSOR: Final = re.compile(r"([0-9a-f]*|start)\.(\d{1,9})\.(\d{1,18}-\d{1,18})(
 
 
 class ExecutionCursor(msgspec.Struct):
-    """A cursor into an execution's history: positions in the event log, an attempt's frames, and the journal.
+    """A cursor into an execution's history.
+
+    It combines three positions: in the event log, in the frames of one attempt, and in the journal.
 
     >>> str(ExecutionCursor.parse("0200.1.1700-0"))
     '0200.1.1700-0'
@@ -208,7 +211,7 @@ class Execute(Protocol):
 class RunSource:
     """A reader of an execution's updates.
 
-    ``is_finished`` is set once it has ended and all its frames have been read.
+    ``is_finished`` becomes True once the execution has ended and all its frames have been read.
     """
 
     def __init__(self, execute: Execute, execution_id: str, position: ExecutionCursor) -> None:

@@ -19,7 +19,10 @@ T = TypeVar("T")
 async def blocking_run(
     submitting: Coroutine[Any, Any, AsyncRun[T]], wait: Callable[[Coroutine[Any, Any, Any]], Any]
 ) -> Run[T]:
-    """Submit a child, and return a run whose calls block the handler's thread with ``wait``."""
+    """Await a child's submission, and return a synchronous ``Run`` for the child.
+
+    The run's methods call ``wait`` to block the handler's thread until they have a result.
+    """
     return Run(_WorkerPortal(wait), await submitting)
 
 

@@ -58,7 +58,7 @@ class Portal:
         return self._thread is not None
 
     def open(self) -> None:
-        """Start the loop, or add a user to the running loop."""
+        """Start the event loop, or increase its use count if it is already running."""
         with self._lock:
             self._users += 1
             if self._thread is None:
@@ -70,7 +70,7 @@ class Portal:
                 running.wait()
 
     def close(self) -> None:
-        """Stop the loop once every ``open`` has had its ``close``."""
+        """Stop the event loop once ``close`` has been called as often as ``open``."""
         with self._lock:
             self._users = max(0, self._users - 1)
             if self._users or self._owner is None:
@@ -110,10 +110,16 @@ class Portal:
         return self._require_open().call(make)
 
     def call_journalled(self, make: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        """Run a coroutine like ``call``; inside a handler, run it in the worker's loop and journal it."""
+        """Run a coroutine and return its result, like ``call``.
+
+        Inside a handler, the coroutine runs in the worker's event loop instead, so that its calls are
+        journalled.
+        """
         if (calls := handler_calls()) is None:
             return self.call(make)
-        if running_loop() is calls.loop:  # an async handler is blocking the loop that its journal needs
+        if running_loop() is calls.loop:
+            # The call cannot be journalled: it comes from an async handler, and blocks the event loop that
+            # journalling needs.
             with engine_code():
                 return self.call(make)
         self._require_open()
@@ -135,7 +141,9 @@ class Portal:
                 try:
                     start()
                 except BaseException:
-                    self._owner = inherited  # so that the next call retries, and gets the error too
+                    # Restore the inherited state, so that the next call tries to restart the loop again and
+                    # also gets the error.
+                    self._owner = inherited
                     raise
 
     def require_outside(self) -> None:
@@ -190,7 +198,8 @@ def blocking_twin(
     """Return a blocking version of an async method, which wraps the method's result with ``twin``."""
 
     def call(self: Twin[Any], /, *args: P.args, **kwargs: P.kwargs) -> W:
-        bound = getattr(self._inner, method.__name__)  # a subclass may override the method
+        # Look the method up by name, because a subclass may override it.
+        bound = getattr(self._inner, method.__name__)
         run = self._portal.call_journalled if is_journalled else self._portal.call
         return twin(self._portal, run(lambda: bound(*args, **kwargs)))
 
