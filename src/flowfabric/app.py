@@ -126,7 +126,10 @@ class FlowFabric(HandlerRegistry):
             self._started_engine, self._scanners_of, self._is_opened_once, self._run_on_start
         )
         self._engine_of_runs: Callable[[], AnyEngine] = self._engines.now
-        """The engine getter that all ``Run`` objects share, to avoid creating a bound method for each."""
+        """The function that returns the current engine.
+
+        All ``Run`` objects share this function, to avoid creating a bound method for each run.
+        """
 
     @property
     def engine(self) -> AnyEngine:
@@ -165,8 +168,7 @@ class FlowFabric(HandlerRegistry):
         """Register a function that runs whenever the app opens its store, to declare budgets and quotas.
 
         Inside such a function, ``create_budget``, ``create_quota`` and ``create_schedule`` apply changed
-        values
-        instead of raising a conflict, and keep operators' overrides in force.
+        values instead of raising a conflict, and keep operators' overrides in force.
 
         The functions run in order of registration, before anything is submitted or claimed. Sync functions
         run in a thread. If a function raises, the store is closed and ``start`` raises the same exception.
@@ -227,7 +229,10 @@ class FlowFabric(HandlerRegistry):
         return {} if self.tracing is None else self.tracing.carried()
 
     async def stop(self) -> None:
-        """Finish the commands in flight and close the store, once every ``start`` has had its ``stop``."""
+        """Finish the commands in flight and close the store.
+
+        If ``start`` was called several times, only the last matching call of ``stop`` has this effect.
+        """
         await self._engines.stop()
 
     async def __aenter__(self) -> Self:
@@ -291,9 +296,8 @@ class FlowFabric(HandlerRegistry):
         """Submit one execution per input, all of the same kind, in one call; see ``submit``.
 
         If the call fails, repeating it on this app within 15 minutes submits only the missing executions.
-        With
-        an ``idempotency_key``, any process can repeat it safely: the inputs get the keys ``key/0``, ``key/1``
-        and so on.
+        With an ``idempotency_key``, any process can repeat it safely: the inputs get the keys ``key/0``,
+        ``key/1`` and so on.
 
         Raises:
             FlowFabricError: the first error. Its ``runs`` attribute lists the runs that were stored, and
@@ -385,7 +389,7 @@ class FlowFabric(HandlerRegistry):
             TypeError: both ``execution_id`` and ``idempotency_key`` were given, or neither.
         """
         if (execution_id is None) == (idempotency_key is None):
-            raise TypeError("name the run by one of execution_id and idempotency_key")
+            raise TypeError("pass exactly one of execution_id and idempotency_key")
         require(
             execution_id,
             str | None,
@@ -481,9 +485,8 @@ class FlowFabric(HandlerRegistry):
             hard: the limits, by dimension, that usage reports may not exceed.
             soft: the limits, by dimension, above which usage is still accepted but flagged as a breach.
             on_hard_limit: the response to a report that would exceed a hard limit. ``deny`` rejects the
-                report;
-                ``pause`` also holds back the budget's executions until there is headroom; ``cancel`` cancels
-                them.
+                report; ``pause`` also holds back the budget's executions until there is headroom; ``cancel``
+                cancels them.
             reset_every: the interval at which usage is reset to zero, in seconds or as a timedelta.
             options: ``enforcement_mode`` (``strict`` or ``advisory``), ``on_soft_limit`` (``warn`` or
                 ``ignore``) and ``scope`` (an informational pair of a type and an id).

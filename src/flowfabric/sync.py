@@ -69,7 +69,8 @@ class FlowFabric(HandlerRegistry):
         self.tracing = self._app.tracing
 
     submit_flow = blocking_twin(FlowRun, AsyncFlowFabric.submit_flow, is_journalled=True)
-    # mypy objects that a key of the method's ``**options`` could be named ``self``.
+    # The type error is ignored: mypy complains that a key in ``create_budget``'s ``**options`` could be named
+    # ``self``.
     create_budget = blocking_twin(Budget, AsyncFlowFabric.create_budget)  # type: ignore[arg-type]
     create_quota = blocking_twin(Quota, AsyncFlowFabric.create_quota)
     create_schedule = blocking_twin(Schedule, AsyncFlowFabric.create_schedule)
@@ -108,7 +109,10 @@ class FlowFabric(HandlerRegistry):
         return self._app.on_start(function)
 
     def stop(self) -> None:
-        """Finish the commands in flight and close the store, once every ``start`` has had its ``stop``."""
+        """Finish the commands in flight and close the store.
+
+        If ``start`` was called several times, only the last matching call of ``stop`` has this effect.
+        """
         self._portal.require_outside()
         try:
             if self._portal.is_running:
@@ -165,7 +169,8 @@ class FlowFabric(HandlerRegistry):
     def subscribe(self, *families: Family | str, **options: Unpack[FeedOptions]) -> Feed[AnyEvent]:
         """Follow this namespace's events as they happen: ``for event in ff.subscribe("completion")``."""
 
-        async def create_feed() -> AsyncFeed[AnyEvent]:  # run in the portal's loop, to use that loop's engine
+        # This is a coroutine so that it runs in the portal's event loop, and uses that loop's engine.
+        async def create_feed() -> AsyncFeed[AnyEvent]:
             return self._app.subscribe(*families, **options)
 
         return Feed(self._portal, self._portal.call(create_feed))
@@ -197,7 +202,11 @@ class FlowFabric(HandlerRegistry):
         )
 
     def approvals(self, *, of: str | None = None) -> Each[OpenApproval]:
-        """Iterate over the open approvals, earliest deadline first; with ``of``, only for that person."""
+        """Iterate over the open approvals, earliest deadline first.
+
+        If ``of`` is a person's name, list only the approvals that this person can answer and has not
+        answered.
+        """
         return Each(self._portal, self._app.approvals(of=of), is_journalled=True)
 
     def declarations(self, kind: str | None = None) -> list[Declaration]:
@@ -293,9 +302,9 @@ class FlowFabric(HandlerRegistry):
 
 
 def async_app_of(ff: FlowFabric) -> AsyncFlowFabric:
-    """Return the async app that ``ff`` wraps, for a command that runs it.
+    """Return the async app that ``ff`` wraps, so that the command line can run a worker for it.
 
-    While the async app is started, handlers can call ``ff``.
+    While the async app is started, handlers can also call the synchronous methods of ``ff``.
     """
     ff._portal.open()  # noqa: SLF001 - the class belongs to this module
     return ff._app  # noqa: SLF001
