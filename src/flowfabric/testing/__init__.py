@@ -38,7 +38,8 @@ __all__ = [
     "simulate",
 ]
 
-if not TYPE_CHECKING:  # a module's `__getattr__` would make type checkers accept any name
+# Hide the module-level `__getattr__` from type checkers, or they would accept any imported name.
+if not TYPE_CHECKING:
     _HOMES: Final = ("clock", "dump", "stores", "harness", "simulation.runner", "simulation.crash_points")
 
     def __getattr__(name: str) -> object:
@@ -50,7 +51,7 @@ if not TYPE_CHECKING:  # a module's `__getattr__` would make type checkers accep
         return sorted({*globals(), *__all__})
 
     class _Package(ModuleType):
-        """Stops the import of the submodule ``dump`` from shadowing the function of the same name."""
+        """A module class that keeps the submodule ``dump`` from shadowing the function ``dump``."""
 
         def __setattr__(self, name: str, value: object) -> None:
             if name != "dump" or not isinstance(value, ModuleType):

@@ -21,15 +21,17 @@ BATCHES_AT_ONCE: Final = 4
 
 
 class DistantStore(StoreAround):
-    """A store that advances the clock and yields on every call, and adds a rival commit after each load.
+    """A store wrapper that imitates latency and concurrent writes by another process.
 
-    The rival commit rewrites the loaded records with the same content, so a test keeps its expected results
-    while the versions change under each decision. A record is not rewritten again until the engine has
-    committed it, or no commit would ever succeed.
+    Each load, commit, query or clock read advances the clock and yields to the event loop. After a load, the
+    wrapper also rewrites the loaded records with unchanged content. Their versions change, so the engine's
+    next commit conflicts, while the test's expected results stay the same.
+
+    A record is not rewritten again until the engine has committed it. Otherwise no commit would ever succeed.
 
     Args:
         inner: the wrapped store.
-        tick: a function that advances the store's clock; called once per store call.
+        tick: a function that advances the store's clock. It is called once per delayed store call.
     """
 
     def __init__(self, inner: ClockedStore, tick: Callable[[], object]) -> None:
@@ -37,9 +39,10 @@ class DistantStore(StoreAround):
         self._tick = tick
         self._rewritten: set[Key] = set()
         self._innermost = inner
-        """The unwrapped store.
+        """The store underneath all wrappers.
 
-        Rival commits stand for another process, so they bypass the test's wrappers.
+        The commits that imitate another process go directly to this store, so the test's wrappers do not see
+        them.
         """
         while isinstance(self._innermost, StoreAround):
             self._innermost = self._innermost.inner

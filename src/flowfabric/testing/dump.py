@@ -74,6 +74,7 @@ async def all_records(store: Store) -> AsyncIterator[tuple[Key, Record]]:
 
 
 def _to_builtins(value: Any) -> Any:
-    if isinstance(value, Execution):  # use the full field names, not the encoded ones
+    # Dump an execution under its full field names, not under the names used in its encoding.
+    if isinstance(value, Execution):
         value = msgspec.structs.asdict(value)
     return msgspec.to_builtins(value, builtin_types=(bytes,))

@@ -41,7 +41,7 @@ TRIES_MAX: Final = 4
 """The maximum number of tries per command. A single fault needs fewer, so this leaves a margin."""
 
 CHANGING: Final = ("commit", "trim_events")
-"""The store methods that modify stored data."""
+"""The store methods that count as writes when faults are planned. All other methods count as reads."""
 _MINTED: Final = re.compile(r"request-\d+")
 
 
@@ -50,7 +50,7 @@ class Fault(msgspec.Struct, frozen=True, kw_only=True):
 
     call: str
     number: int
-    """Which call of that method fails, counting from 1."""
+    """The number of the failing call among the calls to the store method ``call``, counting from 1."""
     way: str
     """When the call fails: ``before`` it reaches the store, or ``after`` it has taken effect."""
 
@@ -75,21 +75,28 @@ class BreakingStore(StoreAround):
 
     @property
     def has_met_its_fault(self) -> bool:
-        """Whether the fault was injected as planned; False only if the chosen call was made and did not fail.
+        """Whether the run went as planned.
 
-        A run may make fewer calls than the run in which they were counted, because the grouping of commands
-        into commits also depends on when their reads complete. No call fails in such a run.
+        It is False only if the call chosen to fail was made and succeeded.
+
+        The chosen call may never be made. The number of calls varies between runs, because the grouping of
+        commands into commits depends on when their reads complete. Such a run has no fault, and still counts
+        as planned.
         """
         fault = self._fault
         return self.failed or fault is None or self.calls[fault.call] < fault.number
 
     @property
     def batches_at_once(self) -> int:
-        """Always 1, so that every run makes the same calls. With more, commands race to share commits."""
+        """The number of command batches that the engine may have in flight on this store, which is always 1.
+
+        With more batches, commands would race to share commits, and the store calls would differ between
+        runs.
+        """
         return 1
 
     async def call(self, name: str, call: Callable[[], Awaitable[R]]) -> R:
-        """Count and make a store call, raising ``StoreUnreachable`` if the fault targets it."""
+        """Count a store call and make it. Raise ``StoreUnreachable`` if it is the call chosen to fail."""
         self.calls[name] += 1
         fault = self._fault
         if fault is None or (fault.call, fault.number) != (name, self.calls[name]):
@@ -178,7 +185,7 @@ class Caller:
         return answers
 
     async def pass_time(self, milliseconds: int) -> None:
-        """Advance the clock and run the duties that fall due, retrying any sweep that fails."""
+        """Advance the clock and run the background duties that become due, retrying after store errors."""
         until = self.bed.clock.now_ms + milliseconds
         for _ in range(TRIES_MAX):
             try:
@@ -186,7 +193,7 @@ class Caller:
             except errors.StoreError:
                 continue
             return
-        raise AssertionError("the store came back, and the duties were not done")
+        raise AssertionError(f"the background duties still failed with a store error after {TRIES_MAX} tries")
 
 
 Scenario: TypeAlias = "Callable[[Caller], Awaitable[None]]"
@@ -208,13 +215,14 @@ async def disturbed(
 ) -> AsyncIterator[Disturbance]:
     """Run a scenario once for each store call that it makes and each way in which that call can fail.
 
-    A read only fails before reaching the store: the caller cannot tell the difference, and the store is
-    unaffected. It is therefore enough to inject read faults on one kind of store.
+    A write is made to fail both before and after it takes effect. A read is made to fail only before it
+    reaches the store, because a later failure would look the same to the caller. A failed read does not
+    affect the store, so it is enough to inject read faults on one kind of store.
 
     Args:
         make_store: a factory for empty, unopened stores.
         scenario: the scenario to run.
-        changes_only: skip read-only calls.
+        changes_only: inject faults only into calls that write.
         sample: try only this many faults, drawn at random from those that occur after a call takes effect.
 
     Raises:
@@ -268,9 +276,9 @@ async def run_scenario(
 def comparable(held: Dump) -> Dump:
     """Return a dump without the details that may differ between two equivalent runs.
 
-    The engine numbers the request ids that it generates, including those of failed requests. Events written
-    by a duty that finished interrupted work may also be interleaved differently with other executions'
-    events.
+    The numbers are removed from generated request ids, because a failed request uses up a number too. Events
+    are grouped by execution, because a background duty that finishes interrupted work can change the order of
+    events across executions.
     """
     events: dict[str, list[Any]] = {}
     for event in held["events"]:

@@ -16,11 +16,13 @@ from flowfabric.stores.urls import POSTGRES_SCHEMES, address_of, is_in_memory, i
 
 @asynccontextmanager
 async def scratch_url(url: str) -> AsyncIterator[str]:
-    """Yield the URL of a new file, schema or key prefix at this URL, and remove it after the block.
+    """Yield the URL of a temporary store, and remove that store after the block.
+
+    The temporary store is a new file, schema or key prefix next to the data at ``url``.
 
     Raises:
         InvalidInput: the URL is not a store URL.
-        StoreUnusable: a temporary store cannot be created there.
+        StoreUnusable: a temporary store cannot be created at the URL.
     """
     if is_server(url):
         raise StoreUnusable(f"The clock of the server {address_of(url)} cannot be set. Give a store's URL.")
@@ -44,7 +46,8 @@ async def scratch_url(url: str) -> AsyncIterator[str]:
         try:
             yield own_url
         except BaseException:
-            with suppress(StoreError):  # the original error is more informative
+            # Ignore a failed cleanup, so that it does not hide the error raised in the block.
+            with suppress(StoreError):
                 await remove(store.settings)
             raise
         await remove(store.settings)

@@ -133,7 +133,7 @@ async def claim_some(bed: Bed, limit: int = 10, **fields: Any) -> list[Execution
 
 
 async def sweep_duty(bed: Bed, name: str) -> int:
-    """Run one sweep of the named duty."""
+    """Run the named background duty once."""
     return await sweep(bed.engine, next(duty for duty in DUTIES if duty.name == name))
 
 
@@ -313,7 +313,10 @@ class BudgetConformance(StoreSuite):
     async def test_a_repeated_report_of_what_was_spent_is_told_the_breach_until_there_is_headroom(
         self, bed: Bed
     ) -> None:
-        """A worker that crashed before it learnt of the breach must not continue spending."""
+        """A repeated usage report returns the budget breach again, until the budget is reset.
+
+        Otherwise a worker that crashed before it learnt of the breach would continue spending.
+        """
         budget_id = await new_budget(bed, hard=100)
         claim = await bed.start()
         spent = reporting(budget_id, claim, 101, already_spent=True, dedup_key="a")
@@ -398,7 +401,7 @@ class BudgetConformance(StoreSuite):
 
     @pytest.mark.parametrize("kind", ["worker", "admin", "system", "release"])
     async def test_a_request_that_is_sent_again_acts_once(self, bed: Bed, kind: str) -> None:
-        """This holds even after later reports, when the request's outcome is no longer the latest one."""
+        """A repeated request is applied only once, even if other usage reports arrived in between."""
         budget_id = await new_budget(bed)
         claim = await bed.start()
         execution_id = claim.execution_id
@@ -511,7 +514,8 @@ class BudgetConformance(StoreSuite):
             )
         for claim in gone:
             await bed.complete(claim)
-        for _ in range(2):  # one day for the executions' retention, one until ledgers are pruned
+        # The executions are deleted after the first day, and their ledgers are merged after the second.
+        for _ in range(2):
             await bed.advance(DAY_MS)
         prefix = f"budget_ledger/{budget_identity(budget_id)}/"
         assert len(await bed.store.list_keys(prefix)) == 3
@@ -642,7 +646,7 @@ class BudgetConformance(StoreSuite):
             await bed.execute(command)
         assert await bed.situation(execution_id) is Situation.BLOCKED
 
-    # Effects of a breach
+    # Tests for the effects of exceeding a budget's limit
 
     async def test_denying_leaves_the_others_alone(self, bed: Bed) -> None:
         budget_id = await new_budget(bed, hard=100)

@@ -1,4 +1,4 @@
-"""Builders for every single-execution command, as each kind of caller would send it.
+"""Builders for every command that acts on one execution, as each kind of caller would send the command.
 
 Arguments are filled in by field name, so a new command is covered automatically unless it has a new field.
 """
@@ -64,7 +64,10 @@ _fields_of: Final = cache(msgspec.structs.fields)
 
 @cache
 def command_types() -> dict[str, tuple[CommandType, dict[str, Any]]]:
-    """Return the type and fixed fields of every single-execution command, by its name in the table."""
+    """Return the type and fixed field values of every command that acts on one execution.
+
+    The keys are the commands' names in the expectations table.
+    """
     known = {command_type.__name__: command_type for command_type in (*RULES, *OPERATIONS)}
     renamed = {type_name for type_name, _ in VARIANTS.values()}
     named: dict[str, tuple[CommandType, dict[str, Any]]] = {
@@ -81,7 +84,7 @@ NOT_ABOUT_ONE: Final = frozenset({"reserve_idempotency_key", "tail_events"})
 
 
 def callers_of(command_type: CommandType, target: Target) -> Iterator[str]:
-    """Yield the kinds of caller that can send this command for the target."""
+    """Yield the kinds of caller that can send this type of command to the execution under test."""
     fields = {field.name: field for field in _fields_of(command_type)}
     if "fence" in fields or "lease_epoch" in fields:
         if target.claim is not None:
@@ -103,7 +106,7 @@ def callers_of(command_type: CommandType, target: Target) -> Iterator[str]:
 async def build(
     bed: Bed, command_type: CommandType, target: Target, caller: str, fixed: dict[str, Any]
 ) -> Command[Any]:
-    """Build the command that ``caller`` would send for the target."""
+    """Build the command that ``caller`` would send to the execution under test."""
     record = await bed.execution(target.execution_id)
     values = {**_values(bed, target, record, caller), **_fence_values(bed, command_type, target, caller)}
     values |= _VALUES_BY_OPERATION.get(operation_name(command_type), {}) | fixed
@@ -152,7 +155,7 @@ _QUOTA_POLICY: Final = CreateQuotaPolicyArgs(
 _FILLED_OPTIONAL_FIELDS: Final = frozenset(
     {*FENCE_PARTS, "execution_id", "fence", "source", "current_attempt_index", "waits"}
 )
-"""Optional fields that the builder fills in as well."""
+"""The optional command fields that ``build`` fills in, in addition to the required fields."""
 
 
 def branch_wait(bed: Bed, name: str) -> BranchWait:
@@ -246,7 +249,11 @@ def _values(bed: Bed, target: Target, record: Execution, caller: str) -> dict[st
 
 
 def _fence_values(bed: Bed, command_type: CommandType, target: Target, caller: str) -> dict[str, Any]:
-    """Return the fence fields that a caller sends: its supposed lease, or new ids for a claim."""
+    """Return the command fields with which a caller identifies its lease.
+
+    A worker that is claiming sends new lease and attempt ids. Any other caller sends the fence of the lease
+    that it assumes it holds, if there is such a lease.
+    """
     names = command_type.__struct_fields__
     minted = LeaseFence(
         lease_id=bed.new_id(),

@@ -46,7 +46,10 @@ class CommandConformance(StoreSuite):
 
     @pytest.mark.parametrize("situation", SITUATION_STEPS)
     async def test_every_command_answers_as_the_table_says(self, tmp_path: Path, situation: str) -> None:
-        """Also checks that refusals and reads commit nothing, and that a repeated request changes nothing."""
+        """Every command returns the result in the expectations table, and stores the same data as in memory.
+
+        The test also checks that refused commands, reads and repeated requests commit nothing.
+        """
         answers, stored = await answers_of(self.make_store(tmp_path), situation, self.make_bed)
         wrong = {
             cell: f"{word}, not {expected_word(cell)}"
@@ -68,7 +71,7 @@ async def check_table_is_current() -> None:
 
 
 def check_table_is_complete() -> None:
-    """Assert that every situation has setup steps, and that the table covers every single-execution rule."""
+    """Assert that the expectations table covers every situation and every command on a single execution."""
     assert {situation_named(name) for name in SITUATION_STEPS} == set(Situation)
     names = {name for name, (_, fixed) in command_types().items() if not fixed}
     about_one = {

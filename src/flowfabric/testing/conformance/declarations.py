@@ -85,7 +85,8 @@ class DeclarationConformance(StoreSuite):
         )
 
     async def test_a_cached_declaration_is_never_applied_after_a_deployment(self, bed: Bed) -> None:
-        await lane_for(bed, b"1")  # the absence of a declaration is cached, too
+        # Submit before any declaration exists, so that the engine caches the absence of a declaration.
+        await lane_for(bed, b"1")
         async with Engine(OpenStore(bed.store)) as other:
             for version, schema, payload in ((1, NUMBER, b"1"), (2, TEXT, b'"a"'), (3, TEXT, b'"a"')):
                 await other.execute(publishing(version=version, input_schema=schema, lane_id=f"v{version}"))

@@ -115,7 +115,8 @@ class FeedConformance(StoreSuite):
                 [event] = await next_events(feed, 1)
                 assert (event.execution_id, event.outcome) == (first, TerminalOutcome.SUCCESS)
         second = await ended(bed)
-        await bed.store.last_event()  # waits for events that the store is still relaying to its log
+        # Reading the last event waits until the store has relayed all pending events to its log.
+        await bed.store.last_event()
         assert asyncio.all_tasks() <= tasks
         async with bed.engine.subscribe_completion(after=first_feed.cursor) as again:
             assert await ids_of(again, 1) == [second]
@@ -235,7 +236,7 @@ class FeedConformance(StoreSuite):
 
     @pytest.mark.scenario("SUB-010")
     async def test_a_subscriber_is_not_woken_for_others(self, bed: Bed) -> None:
-        """Events of another namespace or another family do not wake the subscriber."""
+        """A subscriber is not woken by the events of another namespace or another feed."""
         with bed.engine.notifier.subscribe(feed_topic(Family.COMPLETION, NAMESPACE)) as ours:
             await bed.execute(bed.creation(namespace="other"), namespace="other")
             claim = await bed.start()

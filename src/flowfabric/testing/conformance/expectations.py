@@ -1,9 +1,9 @@
 """The expectations table: the expected result of every command, in every situation, for every caller.
 
-The table is stored in ``expectations.toml``. It has one section per command, with an ``otherwise`` line and a
-line for each situation that differs from it. A line holds either one result for all callers, or a result for
-each caller that differs. A result is the outcome's class name, with a detail in parentheses, or an error
-code.
+The table is stored in ``expectations.toml``, with one section per command. A section has a default line,
+named ``otherwise``, and a line for each situation whose results differ from the default. A line holds either
+one result for all callers, or separate results by caller. A result is an error code, or the outcome's class
+name with a detail in parentheses.
 
 ``python -m flowfabric.testing.conformance`` regenerates the table from the memory store. Review the diff
 before replacing the file with that output.
@@ -112,11 +112,10 @@ def _line(situation: str, words: dict[str, str], callers: list[str]) -> str:
 async def answers_of(
     store: ClockedStore, situation: str, make_bed: Callable[[ClockedStore], Bed] = Bed
 ) -> tuple[Table, Dump]:
-    """Send every command as every caller in one situation, each to its own execution.
+    """Send every command as every caller, each time to a new execution in the given situation.
 
-    Also asserts that refusals and reads commit nothing, and that a repeated request returns the same outcome
-    and
-    commits nothing.
+    Return the results and a dump of the store. Also assert that refused commands and reads commit nothing,
+    and that a repeated request returns the same outcome without a commit.
     """
     recording = RecordingStore(store)
     async with make_bed(recording) as bed:

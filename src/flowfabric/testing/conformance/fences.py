@@ -21,7 +21,10 @@ FENCED: Final = tuple(
     for name, (command_type, _) in command_types().items()
     if {"fence", "lease_epoch"} & set(command_type.__struct_fields__) and name != "report_stop"
 )
-"""The fenced commands. ``report_stop`` is excluded: its fence only identifies a lease that has ended."""
+"""The names of the commands that check the caller's lease fence.
+
+``report_stop`` is excluded, because its fence only identifies a lease that has already ended.
+"""
 STALE: Final = (errors.StaleLease, errors.StaleOwnerCannotAppend)
 
 WRONG_PARTS: Final = ("older_epoch", "newer_epoch", "other_lease", "other_attempt")

@@ -452,7 +452,7 @@ class EdgeScenarios(StoreSuite):
     async def test_a_flow_may_be_joined_when_quick_workers_are_done_with_it(
         self, bed: Bed, policy: EdgeDependencyPolicy
     ) -> None:
-        """A member that has already ended stays ended, whether or not its late upstreams succeeded."""
+        """Adding edges to a finished member does not change its state, even if an upstream member failed."""
         flow = await graph(bed, "abcd")
         await flow.run("a", "b", "d")
         await flow.fail("c")
@@ -671,7 +671,7 @@ class JoinScenarios(StoreSuite):
             await bed.complete(claim)
         except errors.FlowFabricError as refusal:
             return refusal
-        raise AssertionError("a cancelled worker was let in")
+        raise AssertionError("a worker was allowed to complete a cancelled execution")
 
     async def test_an_upstream_that_another_join_waits_for_runs_on(self, bed: Bed) -> None:
         flow = await graph(bed, "abcd")
@@ -794,7 +794,8 @@ class JoinScenarios(StoreSuite):
         flow = await graph(bed, "ab")
         await flow.connect("ab")
         claim = await bed.claim(flow.ids["a"])
-        bed.forget()  # otherwise a store that has the member's edges cached propagates its end by itself
+        # Clear the cache. With the edges cached, the completion could reach member b without the outbox.
+        bed.forget()
         with bed.nothing_delivered():
             await bed.complete(claim)
         assert await bed.state(flow.ids["b"]) is WAITING_CHILDREN

@@ -303,7 +303,10 @@ class LaneShares(StoreSuite):
             assert await claim_some(bed, 2) == theirs[:2], "a worker without kinds gets all kinds, in order"
 
     async def test_work_that_names_its_kind_nowhere_is_looked_at_once(self, tmp_path: Path) -> None:
-        """Older releases create executions whose required capabilities do not include their kind."""
+        """A worker examines an execution of another kind only once, even if it was stored in the old form.
+
+        Older releases create executions whose required capabilities do not include their kind.
+        """
         async with Bed(RecordingStore(self.make_store(tmp_path))) as bed:
             assert isinstance(bed.store, RecordingStore)
             theirs = [await bed.create(execution_kind="their") for _ in range(20)]

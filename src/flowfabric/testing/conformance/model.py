@@ -16,18 +16,24 @@ if TYPE_CHECKING:
 PIECES: Final = 8
 STEPS: Final = 250
 STEPS_MAX: Final = 1_500
-"""The step limit for a test that runs past ``STEPS`` because a command type has not been accepted yet."""
+"""The maximum number of random steps in one test.
+
+A test continues beyond ``STEPS`` while any of its command types has not yet been executed successfully.
+"""
 
 
 class ModelConformance(StoreSuite):
-    """About two thousand random steps, split into pieces that can run in parallel."""
+    """Model-based tests of about two thousand random steps, split into pieces that can run in parallel."""
 
     @pytest.mark.slow
     @pytest.mark.parametrize("piece", range(PIECES))
     async def test_random_programs_leave_what_they_leave_in_the_model(
         self, tmp_path: Path, piece: int
     ) -> None:
-        """Each piece covers a share of the command types, and each type must be accepted once."""
+        """The store behaves like the memory store for random command sequences.
+
+        The command types are divided among the test's parameters. Each type must succeed at least once.
+        """
         share = sorted(command_kinds())[piece::PIECES]
         coverage = Coverage()
         while coverage.steps < STEPS or (

@@ -103,7 +103,7 @@ def _by_shard(store: ClockedStore, changes: list[Change]) -> list[list[Change]]:
 
 
 def rows_of(*pairs: tuple[int, str], scope: str = "scope", index: str = INDEX) -> list[IndexRow]:
-    """Build index rows in one scope from ``(sort, member)`` pairs."""
+    """Build the rows of one index scope from pairs of a sort value and the indexed string."""
     return [(index, scope, sort, member) for sort, member in pairs]
 
 
@@ -154,7 +154,10 @@ class RecordPromises(StoreSuite):
         assert 0 not in versions
 
     async def test_a_later_commit_in_a_partition_writes_a_higher_version(self, store: ClockedStore) -> None:
-        """Forks rely on this to recover the order in which journal entries were recorded."""
+        """Versions increase with each commit in a partition, even across different records.
+
+        Forks rely on this order to recover the order in which journal entries were recorded.
+        """
         await write(store, stream(2))
         await write(store, stream(1))
         assert await version_of(store, stream(2).key) < await version_of(store, stream(1).key)
@@ -613,7 +616,10 @@ class ClockPromises(StoreSuite):
         assert (await store.load([])).now == before + 1
 
     async def test_a_small_step_back_is_papered_over(self, store: ClockedStore, clock: ManualClock) -> None:
-        """If the clock could go backwards, an event could be timestamped before its cause."""
+        """The store's time stands still when the host's clock is set back slightly.
+
+        If the store's time went backwards, an event could be timestamped before its cause.
+        """
         await write(store, stream())
         before = await store.now()
         clock.now_ms -= 59_000
@@ -622,7 +628,10 @@ class ClockPromises(StoreSuite):
         assert await store.now() == before + 1
 
     async def test_a_large_step_back_is_believed(self, store: ClockedStore, clock: ManualClock) -> None:
-        """If large corrections were ignored, one forward spike of the clock would freeze every expiry."""
+        """The store's time follows the host's clock when that clock is set back a long way.
+
+        Otherwise, after one erroneous jump forward, time would stand still and nothing would expire.
+        """
         clock.advance(3_600_000)
         await write(store, stream())
         clock.now_ms -= 3_600_000
@@ -654,7 +663,10 @@ class OpeningPromises(StoreSuite):
         await store.close()
 
     async def test_what_was_committed_survives_closing(self, tmp_path: Path, clock: ManualClock) -> None:
-        """This applies to every durability level except D0, which guarantees nothing."""
+        """Committed data survives closing and reopening the store.
+
+        Stores with durability level D0 are exempt, because that level guarantees nothing.
+        """
         store = self.make_store(tmp_path)
         clock.attach(store)
         durability = await store.open()

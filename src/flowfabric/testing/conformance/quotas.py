@@ -254,7 +254,10 @@ class AdmissionConformance(StoreSuite):
         assert admission.settle_at is None
 
     async def test_an_admission_of_another_policy_is_taken_back(self, bed: Bed) -> None:
-        """The end of a lease is reported only to the execution's own quota policy."""
+        """A slot granted by a quota policy other than the execution's own is freed after a grace period.
+
+        The end of a lease cannot free such a slot, because it is reported only to the execution's own policy.
+        """
         await new_quota(bed)
         other = await bed.execute(quota_creation(quota_policy_id=bed.new_id(), name="", cap=1))
         await limited(bed)

@@ -173,7 +173,10 @@ class RetentionConformance(StoreSuite):
         assert await bed.create(idempotency_key="key", policy=policy) != first
 
     async def test_what_failed_may_be_kept_for_longer_than_the_rest(self, bed: Bed) -> None:
-        """A failed flow is kept longer too. Both are rescheduled once, so later passes change nothing."""
+        """Failed executions and failed flows can have a longer retention period than other finished work.
+
+        The first retention pass postpones their deletion, and further passes change nothing until it is due.
+        """
         ids = {name: (await bring(bed, name, 1))[0].execution_id for name in ENDED}
         graph = await Graph(bed).open("ab")
         await bed.execute(graph.adding_edges("ab"))
@@ -266,7 +269,7 @@ class RetentionConformance(StoreSuite):
                 assert await contents(bed) == before
                 if not stopped:
                     return
-        raise AssertionError(f"more than {COMMITS_MAX} commits")
+        raise AssertionError(f"the removal needed more than {COMMITS_MAX} commits")
 
     async def test_of_many_that_are_removed_together_each_goes_whole_or_stays_whole(
         self, bed: Bed, small_steps: None

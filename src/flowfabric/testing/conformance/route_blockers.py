@@ -1,4 +1,4 @@
-"""Tests for route blockers: a blocked execution continues once a capable worker registers."""
+"""Tests for executions that are blocked until a worker with the required capabilities registers."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ POLICY: Final = ExecutionPolicy(routing_requirements=RoutingRequirements(require
 
 
 async def blocked(bed: Bed, **fields: Any) -> str:
-    """Create an execution that needs two capabilities, and block its route."""
+    """Create an execution that needs two capabilities, and block it until a capable worker registers."""
     execution_id = await bed.create(policy=POLICY)
     await bed.execute(replace(route_blocking(execution_id), **fields))
     return execution_id

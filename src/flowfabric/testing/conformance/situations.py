@@ -1,7 +1,7 @@
-"""Setup steps that bring executions into every situation by sending the commands that lead there.
+"""Setup steps that bring an execution into each internal state (``Situation``) by sending commands.
 
-Some situations have variants that matter to particular commands: due but not yet processed, granted to a
-worker, or waiting to continue the same attempt rather than to start a new one.
+Some situations have variants that matter to particular commands. For example, an execution may be due but not
+yet processed, be granted to a worker, or be waiting to resume its attempt rather than to start a new attempt.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ class Target(msgspec.Struct):
 
     @property
     def held(self) -> ClaimedWork:
-        """The latest claim, which must exist."""
+        """The execution's latest claim. Reading this property fails if the execution was never claimed."""
         assert self.claim is not None
         return self.claim
 
@@ -283,7 +283,7 @@ def _planted(change: Callable[[Work, Execution], None]) -> Step:
 
 
 def block(work: Work, execution: Execution) -> None:
-    """Add an operator's blocker to the execution."""
+    """Block the execution, as an operator would."""
     blocker = Blocker(kind=BlockerKind.OPERATOR, reason=BlockingReason.PAUSED_BY_OPERATOR, detail="paused")
     add_blocker(execution, blocker)
 

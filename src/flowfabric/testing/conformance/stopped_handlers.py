@@ -38,7 +38,8 @@ class StoppingConformance(StoreSuite):
     async def test_a_place_is_kept_for_as_long_as_its_worker_reports(self, bed: Bed) -> None:
         claim = await running(bed, slots=1)
         await bed.execute(CancelExecutionArgs(execution_id=claim.execution_id, reason="unwanted"))
-        for _ in range(2):  # go past the time at which an unused admission is released
+        # Report twice, to get past the time at which an unused quota slot would be released.
+        for _ in range(2):
             await bed.advance(TTL_MS - 1)
             await bed.execute(report(claim, has_stopped=False))
         await bed.engine.execute_unrestricted([TrimRetentionArgs(retention_ms=0)])

@@ -251,7 +251,10 @@ class DeathConformance(StoreSuite):
         await bed.execute(registering("old-1", release="old"))
         await bed.execute(registering("new-1", **new))
         assert [await bed.situation(claim.execution_id) for claim in claims] == [
-            Situation.ELIGIBLE,  # held back by another release
-            Situation.ELIGIBLE,  # held back by the new release, so the old release may try it
-            Situation.BLOCKED,  # the new release has no handler for this kind
+            # The old release held back the first execution, so the new release may try it.
+            Situation.ELIGIBLE,
+            # The new release held back the second execution, so the old release may try it.
+            Situation.ELIGIBLE,
+            # The new release has no handler for the third execution's kind.
+            Situation.BLOCKED,
         ]

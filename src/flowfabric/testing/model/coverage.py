@@ -53,7 +53,11 @@ def kinds_without_generator() -> set[str]:
 
 @cache
 def codes_to_see() -> frozenset[str]:
-    """Return the error codes of rules, operations and contracts that a model run is expected to cover."""
+    """Return the error codes that a model run is expected to produce.
+
+    They are found by scanning the source of the ``core``, ``engine`` and ``contracts`` packages for error
+    classes.
+    """
     names = {name for path in _raising_modules() for name in _raised_in(ast.parse(path.read_text("utf-8")))}
     candidates = {getattr(errors, name, None) for name in names}
     codes = {
@@ -73,7 +77,10 @@ def _raising_modules() -> Iterable[Path]:
 
 
 def _raised_in(module: ast.Module) -> Iterator[str]:
-    """Yield every name that a module calls or raises, which includes its error classes."""
+    """Yield every name that a module calls or raises.
+
+    The error classes that it uses are among these names.
+    """
     for node in ast.walk(module):
         if isinstance(node, ast.Call | ast.Raise):
             target = node.func if isinstance(node, ast.Call) else node.exc

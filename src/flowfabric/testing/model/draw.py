@@ -94,7 +94,7 @@ class Generator(msgspec.Struct, frozen=True, kw_only=True):
     make: Make
     provokes: type[FlowFabricError] | None = None
     unbounded: bool = False
-    """True for an internal command of the engine, which is sent without a namespace restriction."""
+    """Whether the command is internal to the engine, and so is sent without a namespace restriction."""
 
 
 GENERATORS: Final[list[Generator]] = []
@@ -155,7 +155,7 @@ class Draw:
     # Ids
 
     def new_id(self) -> str:
-        """Return a UUID that is unique within this case."""
+        """Return a UUID that is unique within the current test case."""
         return f"00000000-0000-4000-9000-{next(self._ids):012x}"
 
     def new_execution_id(self) -> str:
@@ -237,12 +237,12 @@ class Draw:
     # Command fields
 
     def worker(self) -> dict[str, Any]:
-        """Return the id fields of a random worker."""
+        """Return the worker id and instance id of a random worker, as command fields."""
         worker_id, instance = self.pick(WORKERS)
         return {"worker_id": worker_id, "worker_instance_id": instance}
 
     def minted(self) -> dict[str, Any]:
-        """Return new lease and attempt id fields for a claim."""
+        """Return a new lease id and a new attempt id, as the fields of a claim command."""
         return {"lease_id": self.new_id(), "attempt_id": self.new_id()}
 
     def capabilities(self) -> frozenset[str]:

@@ -100,7 +100,10 @@ class Side:
         return commits
 
     async def view(self, touched: Touched, after_event: int) -> Dump:
-        """Read the touched records, index scopes and streams, and the events after ``after_event``."""
+        """Read the data that a step changed.
+
+        This covers the records, index rows and streams in ``touched``, and the events after ``after_event``.
+        """
         loaded = await self.store.load(sorted(touched.keys)) if touched.keys else None
         scopes = sorted(touched.scopes)
         rows = await read_all(self.store, (self.store.read_index(*scope, limit=PAGE) for scope in scopes))
@@ -179,7 +182,7 @@ class Lockstep:
             return expected, await self.subject.take(step)
 
     async def _take_together(self, step: Together) -> tuple[list[Any], list[Any]]:
-        """Send a step's commands to both engines in one batch per shard, so that their order is fixed."""
+        """Send a step's commands to both engines, in one batch per shard to keep their order fixed."""
         expected: dict[int, Any] = {}
         actual: dict[int, Any] = {}
         for part in self._group_by_shard(step.sends):
@@ -194,7 +197,8 @@ class Lockstep:
     def _group_by_shard(self, sends: Sequence[Send]) -> list[list[int]]:
         """Group the indexes of the commands by shard. A store preserves their order only within a shard."""
         if len(sends) == 1:
-            return [[0]]  # may be an operation, which has no rule to look up
+            # A single command may be a multi-step operation, which has no entry in RULES.
+            return [[0]]
         parts: dict[int, list[int]] = {}
         for number, send in enumerate(sends):
             key = next(iter(RULES[type(send.command)].reads(send.command)), "")
@@ -246,12 +250,16 @@ def _comparable(result: Any) -> Any:
     if isinstance(result, errors.FlowFabricError):
         return type(result), result.code, result.details, result.message
     if isinstance(result, BackendCapabilities):
-        return result.operations, result.supports  # the store's name is expected to differ
+        # Leave out the store's name, which differs between the two engines.
+        return result.operations, result.supports
     return (type(result), str(result)) if isinstance(result, Exception) else result
 
 
 def _require_no_commit_on_error(step: Step, results: list[Any], commits: list[Commit]) -> None:
-    """Check that a rejected command committed nothing. A multi-step operation may have partly run."""
+    """Raise ``Divergence`` if a rejected command committed a change.
+
+    Multi-step operations are exempt, because they may fail after some of their steps have committed.
+    """
     if not isinstance(step, Send) or not isinstance(results[0], Exception) or not commits:
         return
     if operation_for(step.command) is None:
@@ -268,12 +276,16 @@ def same_ids(seed: int) -> Iterator[None]:
 
 
 def _grouped(events: list[Any]) -> list[Any]:
-    """Drop the events' sequence numbers and group them by partition, within which order must match."""
+    """Return the events without their sequence numbers, grouped by partition.
+
+    Two stores have to agree on the order of events only within each partition.
+    """
     return sorted((stored["event"] for stored in events), key=_partition_of)
 
 
 def _partition_of(event: Any) -> str:
-    if not event["execution_id"]:  # lanes, budgets and schedules: use the event name's prefix
+    # Events of lanes, budgets and schedules have no execution id, so group them by their name's prefix.
+    if not event["execution_id"]:
         return str(event["name"]).partition("_")[0]
     return str(event["execution_id"]).partition(":")[2].partition("}")[0]
 

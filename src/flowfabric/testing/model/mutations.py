@@ -1,4 +1,4 @@
-"""Mutations that make one field of a valid command foreign, stale or invalid."""
+"""Mutations that replace one field of a valid command with another record's id, or a stale or bad value."""
 
 from __future__ import annotations
 
@@ -82,4 +82,4 @@ MUTATORS: Final[dict[str, Callable[[Draw, Any], Any]]] = {
     "lease_ttl_ms": lambda draw, _: draw.pick((0, 1)),
     "name": lambda _draw, _: "x" * 257,
 }
-"""The mutator for each field name. It applies to every command that has the field."""
+"""The function that mutates a field, by field name. It is used for every command that has such a field."""

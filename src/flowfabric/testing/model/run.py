@@ -80,7 +80,10 @@ class Case:
         return step
 
     def _towards_goal(self) -> Step:
-        """Return the goal command, or a step that establishes its precondition."""
+        """Return the next step towards running the command generator that was chosen as the goal.
+
+        The step sends that generator's command, or establishes a missing precondition for it.
+        """
         goal, self._goal = self._goal or self._choose(), None
         result = self._make(goal, REMEDIES_MAX)
         if isinstance(result, Pass):
@@ -100,7 +103,7 @@ class Case:
         return send
 
     def _choose(self) -> Generator:
-        """Choose the next goal at random, favouring the least covered commands and error codes."""
+        """Pick the next generator at random, favouring the least covered commands and error codes."""
         return self._random.choices(GENERATORS, [self._weight(entry) for entry in GENERATORS])[0]
 
     def _weight(self, generator: Generator) -> float:
@@ -111,7 +114,11 @@ class Case:
         return urgency / (1 + self._coverage.accepted[kind]) + 0.002
 
     def _make(self, generator: Generator, depth: int) -> tuple[Command[Any], Generator] | Pass:
-        """Build the generator's command or a prerequisite. Return ``(command, generator)`` or a ``Pass``."""
+        """Return the generator's command, or a command that establishes its missing precondition.
+
+        The command is returned together with the generator that built it. If the precondition needs time to
+        pass, the result is a ``Pass`` step instead.
+        """
         try:
             return generator.make(self.draw), generator
         except MissingPrecondition as missing:
@@ -126,7 +133,11 @@ class Case:
             return self._make(self.draw.pick(candidates), depth - 1)
 
     def _namespace_for(self, command: Command[Any]) -> str | None:
-        """Choose the caller's namespace: usually that of the command's target, sometimes another or none."""
+        """Choose the namespace from which a command is sent.
+
+        It is usually the namespace of the command's target, but sometimes a different namespace or None
+        (unrestricted).
+        """
         if type(command) in RULES and self.draw.chance(UNBOUNDED):
             return None
         if self.draw.chance(FROM_ELSEWHERE):
@@ -177,7 +188,9 @@ def _order_is_deterministic(command_a: Command[Any], command_b: Command[Any]) ->
         check(command_a)
         check(command_b)
     except InvalidInput:
-        return True  # rejected before any read, and may lack the fields that determine its reads
+        # The order does not matter, because an invalid command is rejected before it reads any record.
+        # Such a command may also lack the fields that `first_reads` needs.
+        return True
     first, second = (RULES[type(command)].first_reads(command) for command in (command_a, command_b))
     if not (first and second) or _partition_of(first[0]) == _partition_of(second[0]):
         return True
@@ -284,7 +297,7 @@ async def replay(make_store: MakeStore, folder: Path, program: Sequence[Step]) -
 
 
 async def shortest(make_store: MakeStore, folder: Path, failed: Failed) -> Failed:
-    """Shrink a failing program by removing ever smaller runs of steps, as long as it still fails."""
+    """Shrink a failing program by removing ever smaller groups of consecutive steps while it still fails."""
     runs = 0
     size = len(failed.program) // 2
     while size:

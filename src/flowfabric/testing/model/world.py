@@ -21,13 +21,16 @@ class World:
     def __init__(self) -> None:
         self.records: dict[Key, Record] = {}
         self._derived: dict[str, dict[Key, Record]] = {}
-        """The records derived from each flow's inline graph, by flow identity."""
+        """The member, edge and other records derived from each inline flow graph, by flow identity."""
         self.fences: dict[str, list[LeaseFence]] = defaultdict(list)
         """Every fence that each execution has had, oldest first."""
         self.events_trimmed = 0
         """The sequence number up to which the event log was trimmed."""
         self.transitions: Counter[tuple[Situation | None, Situation | None]] = Counter()
-        """The count of each transition between situations. A new execution starts from None."""
+        """The number of times that an execution moved between two situations, by ``(before, after)``.
+
+        ``before`` is None for a newly created execution.
+        """
 
     def absorb(self, commit: Commit) -> None:
         """Apply a commit's changes."""

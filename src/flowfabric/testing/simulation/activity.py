@@ -72,7 +72,7 @@ class Activity:
         self.on_worker_command: Callable[[Command[Any], bool], None] = lambda _command, _is_done: None
         self._waiters: list[Waiter] = []
         self._awake: dict[Subscription, SimulatedWorker] = {}
-        """The subscriptions held by worker code that is not currently waiting on them."""
+        """The worker that owns each subscription, for subscriptions that no task is waiting on now."""
 
     @property
     def waiters(self) -> list[Waiter]:
@@ -84,7 +84,11 @@ class Activity:
         ]
 
     def is_looking(self, worker: SimulatedWorker) -> bool:
-        """Return whether a handler that has lent its slot is checking if another of its waits has ended."""
+        """Return whether a waiting handler of this worker is awake and checking whether it can continue.
+
+        A handler gives up its worker slot while it waits for other executions, so it can be active without
+        holding a slot.
+        """
         own = {execution_topic(lease.claim.execution_id) for lease in worker.worker.leases}
         return any(
             owner is worker and own.intersection(subscription.topics)
@@ -92,12 +96,15 @@ class Activity:
         )
 
     def layer(self, inner: EntryPoint) -> EntryPoint:
-        """Wrap an entry point in the engine layer that tracks its calls."""
+        """Wrap an engine's entry point, so that the calls made through it are tracked."""
         return _ActivityLayer(inner, self)
 
     @contextmanager
     def calling(self) -> Iterator[Call]:
-        """Count the block as one call, including any nested calls. Killing a worker does not interrupt it."""
+        """Track the block as a single engine call, even if it makes nested calls.
+
+        The block runs to its end even if the calling worker is killed.
+        """
         call = Call(current_worker.get())
         self.calls.add(call)
         in_call, in_worker = _current_call.set(call), current_worker.set(None)
@@ -153,7 +160,8 @@ class Activity:
         if waiter.error is not None:
             if call is None:
                 raise waiter.error
-            call.error = waiter.error  # bypass the layers, which would treat the error as an engine fault
+            # Raise the error only after the call returns. The engine's layers would treat it as a fault.
+            call.error = waiter.error
         return notified and not waiter.is_timed_out
 
 
@@ -199,5 +207,5 @@ class _ActivityLayer:
 
 
 def _is_poll(command: Command[Any]) -> bool:
-    """Return whether this is a command that a handler repeats while it waits inside its worker."""
+    """Return whether the command is a poll, which a handler repeats while it waits without suspending."""
     return isinstance(command, ServerTimeArgs) or getattr(command, "keep_lease", False)

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 class AutoResponder:
-    """Delivers the configured answers, once per wait."""
+    """A responder that delivers the configured answers to signal and approval waits, once per wait."""
 
     def __init__(self, engine: Engine, namespace: str) -> None:
         self._engine = engine
@@ -28,9 +28,9 @@ class AutoResponder:
         self._answered: set[tuple[object, ...]] = set()
 
     async def give(self, answers: Mapping[str, Any], running: list[str]) -> bool:
-        """Answer the waits of suspended executions and of those in ``running``.
+        """Answer the waits of all suspended executions and of the executions listed in ``running``.
 
-        Return whether any was answered.
+        Return whether any wait was answered.
 
         Raises:
             InvalidInput: an answer does not have the type that the handler expects.

@@ -24,13 +24,16 @@ if TYPE_CHECKING:
     from flowfabric.worker import Worker
 
 current_worker: Final[ContextVar[SimulatedWorker | None]] = ContextVar("flowfabric_worker", default=None)
-"""The worker whose crash freezes the current code.
+"""The simulated worker that the running task belongs to. The task is frozen if that worker crashes.
 
-None in the test, and in the engine, which outlives workers.
+The value is None in the test's own code, and inside the engine, which survives a worker's crash.
 """
 
 UNWINDING_S: Final = 0.5
-"""How long the clock waits for the thread of an exited handler. After that, the thread counts as blocked."""
+"""The time, in real seconds, that the simulation waits for a handler's thread after the handler has exited.
+
+After this time, the thread is considered blocked and the simulated clock may move again.
+"""
 
 
 class SimulatedWorker:
@@ -55,7 +58,11 @@ class SimulatedWorker:
         self.running.add_done_callback(lambda _: self.registered.set())
 
     def is_at_work(self) -> bool:
-        """Return whether a handler holds a slot, or has lent its slot but has run since the last call."""
+        """Return whether any handler of this worker is active.
+
+        A handler is active while it holds a worker slot. A handler that gave up its slot to wait for other
+        executions is active if the worker's tasks have run since the previous call of this method.
+        """
         was_resumed, self.was_resumed = self.was_resumed, False
         return self.worker.is_busy or (was_resumed and bool(self.worker.leases)) or self._is_unwinding()
 
@@ -80,11 +87,12 @@ class SimulatedWorker:
 
 
 async def freeze_if_dead() -> None:
-    """Never return if the current code belongs to a crashed worker."""
+    """Freeze the calling task forever if it belongs to a crashed worker. Otherwise return immediately."""
     worker = current_worker.get()
     if worker is not None and worker.is_dead:
         await asyncio.sleep(0)
-        raise asyncio.CancelledError  # only reached in a task that the loop's task factory did not create
+        # A freezable task never gets past the sleep. Cancel a task that was created in another way.
+        raise asyncio.CancelledError
 
 
 @contextmanager
@@ -118,7 +126,8 @@ class _Freezable(CoroutineWrapper):
     def _resume(self, resume: Callable[..., Any], *values: Any) -> Any:
         worker = current_worker.get()
         if worker is not None and worker.is_dead:
-            # Leak a reference: Python closes a coroutine when it is collected, at the latest at exit.
+            # Leak a reference to the coroutine. Otherwise Python would close it, and so run its `finally`
+            # blocks, when it is garbage-collected or the interpreter exits.
             ctypes.pythonapi.Py_IncRef(ctypes.py_object(self.wrapped))
             raise asyncio.CancelledError
         if worker is not None:

@@ -48,16 +48,28 @@ if TYPE_CHECKING:
 
 RECURRING_MS_MAX: Final = 400 * DAY_MS
 RECURRING_JUMPS_MAX: Final = 1_000
-"""Limits on simulated time and clock jumps for a waiting test when only recurring timers remain."""
+"""The number of clock jumps after which a test's wait raises ``Stuck`` if only recurring timers remain.
+
+``RECURRING_MS_MAX`` limits the simulated time of such a wait in the same way.
+"""
 JUMPS_MAX: Final = 20_000
-"""The limit on clock jumps for any kind of timer, since a handler may sleep in an endless loop."""
+"""The number of clock jumps after which a test's wait raises ``Stuck``, whichever timers remain.
+
+The limit is needed because a handler may sleep in an endless loop.
+"""
 QUIET_TURNS: Final = 12
-"""After this many event loop iterations without an engine call, every woken task has made its call."""
+"""The number of consecutive idle event loop iterations after which the simulation is considered idle.
+
+By then, every task that was woken has had time to make its next engine call.
+"""
 BUSY_TURNS: Final = 100
 POLL_S: Final = 0.001
 """The polling interval for a wait that has outlasted ``BUSY_TURNS`` loop iterations."""
 CHORES_S: Final = 0.05
-"""The real-time interval between duty runs while handlers are busy or the test is not waiting."""
+"""The interval, in real seconds, at which leases are renewed and due work is run in the background.
+
+This applies while handlers are busy or the test is not waiting for a run.
+"""
 
 _EPOCH: Final = datetime.fromtimestamp(0, UTC)
 
@@ -143,7 +155,7 @@ class Simulation:
         self._activity = Activity(self._refresh_handlers)
         self._exits = AsyncExitStack()
         self._changing = asyncio.Lock()
-        """The lock held while chores run, the clock moves, or the worker is replaced."""
+        """The lock held while moving the clock, replacing the worker, or running ``_do_chores``."""
         self._kinds: set[str] | None = None
         """The handler kinds that the worker was started with, or None while there is no worker."""
         self._takeover: asyncio.Task[None] | None = None
@@ -215,7 +227,10 @@ class Simulation:
                 await self._settle()
 
     async def waits(self, run: Run[Any]) -> list[str]:
-        """Settle, then return the names of the signals and approvals that a run is waiting for."""
+        """Return the names of the signals and approvals that a run is waiting for.
+
+        Everything that can run now is run first, as in ``settle``.
+        """
         await self.settle()
         return sorted({name for name, _ in await open_waits(self.engine, await run._id())})
 
@@ -230,7 +245,10 @@ class Simulation:
         await asyncio.shield(takeover)
 
     async def outage(self, span: timedelta | float) -> None:
-        """Kill the worker, advance the clock with no worker running, then start a new worker and settle."""
+        """Kill the worker and advance the clock by ``span`` while no worker is running.
+
+        Then start a new worker, and run everything that can run.
+        """
         span_ms = milliseconds(span, "span") or 0
         with self._manual_time():
             await self._refresh_handlers()
@@ -239,12 +257,13 @@ class Simulation:
             await self._settle()
 
     async def deploy(self, app: FlowFabric) -> None:
-        """Settle, then replace the worker with one that runs this app's handlers.
+        """Replace the worker with one that runs the given app's handlers.
 
-        The app shares the store for the rest of the simulation, and its ``on_start`` functions run.
+        Everything that can run now is run first, as in ``settle``. The given app then uses the simulation's
+        store for the rest of the simulation, and its ``on_start`` functions run.
 
         Raises:
-            InvalidInput: the app has a different namespace.
+            InvalidInput: the given app has a different namespace from the simulated app.
         """
         if app.namespace != self._app.namespace:
             rule = f"that of the simulated app, {self._app.namespace!r}"
@@ -265,7 +284,10 @@ class Simulation:
         return cast("ClockedStore", store_for(self.url))
 
     async def _connect(self) -> tuple[AnyEngine, AnyEngine]:
-        """Return the engines for apps and for workers. A subclass may put a server in front of them."""
+        """Return the engine for apps and the engine for workers.
+
+        A subclass may override this to connect them through a server.
+        """
         return self.engine, self.engine
 
     async def _adopt(self, app: FlowFabric) -> None:
@@ -358,7 +380,8 @@ class Simulation:
             moves = self._activity.moves
             if await self._do_chores():
                 continue
-            if not has_polled:  # stands in for the worker's slow polls, which catch unannounced changes
+            # Wake the worker once. This replaces its slow polling for changes that send no notification.
+            if not has_polled:
                 has_polled, lanes = True, self._worker.worker.options.lanes
                 self.engine.notifier.publish(claimable_topic(self._app.namespace, lane) for lane in lanes)
                 self.engine.notifier.publish(map(execution_topic, self._running()))
@@ -402,21 +425,26 @@ class Simulation:
                 return await self._timers.fire(self._clock.now_ms, self._running()) or has_answered
 
     async def _do_chores_in_background(self) -> None:
-        """Run chores periodically, so that a busy handler cannot block its cancellation or other work."""
+        """Periodically renew leases, deliver answers and run the background duties that are due.
+
+        Without this loop, a handler that never becomes idle would delay its own cancellation and all other
+        due work.
+        """
         done_at = None
         while True:
             moves = self._activity.moves
             await asyncio.sleep(CHORES_S)
             state = (self._activity.moves, set(self.answers))
             if state != done_at and (moves == state[0] or self._worker.worker.is_busy):
-                with suppress(Exception):  # the error recurs when the test waits, and is raised there
+                # An error can be ignored here. It occurs again, and is raised, when the test next waits.
+                with suppress(Exception):
                     done_at = None if await self._do_chores() else state
 
     # Moving the clock
 
     @contextmanager
     def _manual_time(self) -> Iterator[None]:
-        """Suspend automatic clock jumps for waiting runs while the test moves the clock itself."""
+        """Turn off automatic clock jumps during the block, in which the test moves the clock itself."""
         if current_worker.get() is not None:
             raise RuntimeError(
                 "This call waits for all handlers, so a handler cannot make it. Call it from the test."
@@ -431,9 +459,9 @@ class Simulation:
             self._activity.has_waiters.set()
 
     async def _jump(self, instant: int) -> None:
-        """Move the clock.
+        """Move the clock forward to ``instant``.
 
-        The worker is deregistered during the jump, or it would appear to have missed heartbeats.
+        The worker is deregistered during the jump. Otherwise it would appear to have missed its heartbeats.
         """
         async with self._changing:
             worker = self._worker.registration
@@ -462,13 +490,17 @@ class Simulation:
                     waiter.time_out(error)
 
     async def _jump_for_waiters(self) -> None:
-        """Jump to the next due time, or fail the waits with ``Stuck`` if jumping cannot help them."""
+        """Move the clock to the next due time, on behalf of the test's pending waits for runs.
+
+        If moving the clock cannot end those waits, make them raise ``Stuck``.
+        """
         waiters, upcoming = (
             self._activity.waiters,
             self._timers.upcoming if self._timers.can_move_work else {},
         )
         waited = {waiter.topic: self._waited[waiter.topic] for waiter in waiters}
-        # A stream reader detects some endings only after a wait has timed out.
+        # Time out each stream reader's wait once before jumping. In some cases, a reader notices that the
+        # stream has ended only after a timeout.
         readers = [waiter for waiter in waiters if waiter.topic.startswith(execution_topic(""))]
         if readers := [reader for reader in readers if not waited[reader.topic].has_rechecked]:
             for reader in readers:

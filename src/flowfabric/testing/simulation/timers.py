@@ -1,4 +1,4 @@
-"""Running an engine's background duties under a simulation's control, and finding when they are next due."""
+"""Timers for a simulation: running the engine's background duties, and finding when they are next due."""
 
 from __future__ import annotations
 
@@ -24,10 +24,11 @@ _LAST_MEMBER: Final = "\U0010ffff"
 
 
 class Timers:
-    """Runs duties and predicts their next due times, using only their indexes.
+    """A runner of background duties that also reads their next due times from their indexes.
 
     Attributes:
-        upcoming: the next due time of each duty that has one, as of the last call of ``fire``.
+        upcoming: the next due time by duty name, as of the last call of ``fire``. Duties with no future work
+            are omitted.
     """
 
     def __init__(self, engine: Engine, duties: Iterable[Duty]) -> None:
@@ -37,11 +38,12 @@ class Timers:
         self._fired_at: int | None = None
 
     async def fire(self, now_ms: int, running: Sequence[str] = ()) -> bool:
-        """Run each due duty once, and return whether that changed anything.
+        """Run each background duty that is due once, and return whether that changed anything.
 
         Args:
             now_ms: the simulated time.
-            running: the ids of the executions that the worker holds, whose sleeps appear in no index.
+            running: the ids of the executions that the worker is running. Their sleeps are in no index, so
+                the wake-up times are read from their journals.
         """
         upcoming: dict[str, int] = {}
         read, has_changed = self._engine.store.read_index, False
@@ -58,7 +60,8 @@ class Timers:
                 await sweep(self._engine, duty, upto=upto)
                 has_changed |= before != await self._progress(duty, upto)
                 first = await read(duty.index, duty.scope, after=(upto, _LAST_MEMBER), limit=1)
-            if first and duty.timers and running:  # the first entries may be leases that will be renewed
+            # Read further ahead, because the first entries may be expiries of leases that will be renewed.
+            if first and duty.timers and running:
                 first = await read(duty.index, duty.scope, limit=len(running) + 1)
             for at, name, member in await entries_of(self._engine.store, duty, first):
                 is_renewed = duty.index == indexes.DUE_WORKER or (name == _LEASE and member in running)
@@ -101,7 +104,7 @@ def _recurs(execution: Execution) -> bool:
 
 
 async def members(store: Store, index: str, scope: str) -> AsyncIterator[str]:
-    """Yield all members of one scope of an index."""
+    """Yield the indexed string (``member``) of every row in one scope of an index."""
     after = None
     while page := await store.read_index(index, scope, after=after):
         for _, member in page:

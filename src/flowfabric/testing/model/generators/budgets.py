@@ -183,7 +183,10 @@ def read_budget_usage_and_limits(draw: Draw) -> ReadBudgetUsageAndLimitsArgs:
 
 @generator(ReportUsageArgs)
 def report_usage(draw: Draw) -> ReportUsageArgs:
-    """Report usage as the lease holder, with or without a deduplication key, before or after spending."""
+    """Report usage as the lease holder, either before or after the amount is spent.
+
+    Some of the reports have a deduplication key.
+    """
     execution = draw.running()
     return ReportUsageArgs(
         budget_id=budget_of(draw).budget_id,
@@ -219,7 +222,7 @@ def record_spend(draw: Draw) -> RecordSpendArgs:
 
 @generator(ReleaseBudgetArgs)
 def release_budget(draw: Draw) -> ReleaseBudgetArgs:
-    """Release the budget usage of an execution that has a ledger."""
+    """Refund the spending of an execution that has charged a budget."""
     ledgers = [ledger for ledger in draw.world.all(BudgetLedger) if ledger.spender.startswith("{")]
     ledger = draw.one_of(ledgers, RecordSpendArgs)
     return ReleaseBudgetArgs(budget_id=ledger.budget_id, execution_id=ledger.spender)
@@ -253,7 +256,7 @@ def prune_ledgers(draw: Draw) -> PruneLedgersArgs:
 
 @generator(ForgetLedgersArgs)
 def forget_ledgers(draw: Draw) -> ForgetLedgersArgs:
-    """Delete ledgers of a budget's oldest period, without marking the page as the last."""
+    """Delete a batch of a budget's ledgers for its oldest period, without marking the batch as the last."""
     budget = budget_of(draw)
     ledgers = [
         ledger.identity for ledger in draw.world.all(BudgetLedger) if ledger.budget_id == budget.budget_id
@@ -321,7 +324,10 @@ def list_quota_keys(draw: Draw) -> ListQuotaKeysArgs:
 
 @generator(ForgetQuotaKeyArgs, unbounded=True)
 def forget_quota_key(draw: Draw) -> ForgetQuotaKeyArgs:
-    """Try to delete a quota key's state, or a policy itself, which must be kept."""
+    """Try to delete the records of a quota key.
+
+    The target may also be a policy, which must not be deleted.
+    """
     return ForgetQuotaKeyArgs(quota_identity=quota_of(draw).identity)
 
 
@@ -361,33 +367,39 @@ def release_admission(draw: Draw) -> ReleaseAdmissionArgs:
 
 @generator(SettleAdmissionArgs)
 def settle_admission(draw: Draw) -> SettleAdmissionArgs:
-    """Settle an admission, whether or not that is due."""
+    """Ask to release a quota admission that no claim has used, whether or not the release is due."""
     return SettleAdmissionArgs(
         admission_id=draw.one_of(draw.world.all(Admission), CheckAdmissionArgs).identity
     )
 
 
 def _pending_release(draw: Draw) -> str:
-    """Return the id of a pending release, or an id with no pending release if none exists."""
+    """Return the id of a pending release of a quota slot, or an unused id if no release is pending."""
     waiting = draw.world.all(PendingRelease)
     return draw.pick(waiting).identity if waiting else f"{draw.execution().execution_id}/0"
 
 
 @generator(ApplyPendingReleaseArgs)
 def apply_pending_release(draw: Draw) -> ApplyPendingReleaseArgs:
-    """Apply a pending release, which may have been applied before."""
+    """Apply the pending release of a quota slot. The release may have been applied before."""
     return ApplyPendingReleaseArgs(release_id=_pending_release(draw))
 
 
 @generator(ForgetPendingReleaseArgs)
 def forget_pending_release(draw: Draw) -> ForgetPendingReleaseArgs:
-    """Delete only a release that is no longer pending, since deleting a pending release would lose it."""
+    """Delete the record of a quota slot's release, using an id for which no release is pending.
+
+    Deleting a release that is still pending would leave its slot occupied.
+    """
     return ForgetPendingReleaseArgs(release_id=f"{draw.execution().execution_id}/0")
 
 
 @generator(CancelExecutionArgs)
 def cancel_admitted_execution(draw: Draw) -> CancelExecutionArgs:
-    """Cancel an admitted execution. Its quota slot stays held if its worker reports stops."""
+    """Cancel an execution that holds a quota slot.
+
+    If its worker reports when handlers stop, the slot stays occupied after the cancellation.
+    """
     admitted = [execution for execution in draw.executions() if execution.admitted_round is not None]
     return CancelExecutionArgs(
         execution_id=draw.one_of(admitted, ClaimBatchArgs).execution_id, reason="unwanted"
@@ -396,7 +408,10 @@ def cancel_admitted_execution(draw: Draw) -> CancelExecutionArgs:
 
 @generator(ReportStopArgs)
 def report_stop(draw: Draw) -> ReportStopArgs:
-    """Report a stop for a lease whose quota slot is still held, or else for a running execution."""
+    """Report whether a handler has stopped, for a lost lease that still occupies a quota slot.
+
+    If there is no such lease, send the report for a running execution.
+    """
     kept = [
         (release.execution_id, release.held_for)
         for release in draw.world.all(PendingRelease)
@@ -462,7 +477,7 @@ def _claim_matching(draw: Draw, predicate: Callable[[Execution], bool]) -> Claim
 
 @generator(ClaimCandidateArgs, provokes=errors.BudgetExceeded)
 def claim_without_headroom(draw: Draw) -> ClaimCandidateArgs:
-    """Claim an execution whose budget is closed."""
+    """Claim an execution whose budget is exhausted and therefore closed to claims."""
 
     def is_spent(execution: Execution) -> bool:
         ids = () if execution.policy is None else execution.policy.budget_ids or ()
@@ -481,7 +496,7 @@ def _quota_for(draw: Draw, execution: Execution) -> QuotaPolicy | None:
 
 @generator(ClaimCandidateArgs, provokes=errors.AdmissionMissing)
 def claim_without_admission(draw: Draw) -> ClaimCandidateArgs:
-    """Claim an execution without admission, under a quota policy that has no waiters."""
+    """Claim an execution that its quota policy has not admitted, while no executions wait for that quota."""
 
     def has_no_waiters(execution: Execution) -> bool:
         quota = _quota_for(draw, execution)
@@ -492,7 +507,7 @@ def claim_without_admission(draw: Draw) -> ClaimCandidateArgs:
 
 @generator(ClaimCandidateArgs, provokes=errors.ConcurrencyLimitExceeded)
 def claim_over_concurrency_limit(draw: Draw) -> ClaimCandidateArgs:
-    """Claim an execution whose quota policy has waiters and no free concurrency slot."""
+    """Claim an execution whose quota has no free slot, while executions are waiting for that quota."""
 
     def is_full(execution: Execution) -> bool:
         quota = _quota_for(draw, execution)
@@ -503,7 +518,7 @@ def claim_over_concurrency_limit(draw: Draw) -> ClaimCandidateArgs:
 
 @generator(ClaimCandidateArgs, provokes=errors.RateLimitExceeded)
 def claim_over_rate_limit(draw: Draw) -> ClaimCandidateArgs:
-    """Claim an execution whose quota policy has waiters despite a free concurrency slot."""
+    """Claim an execution whose quota has a free slot, while executions wait for its rate limit."""
 
     def is_full(execution: Execution) -> bool:
         quota = _quota_for(draw, execution)
@@ -565,7 +580,10 @@ def read_room(draw: Draw) -> ReadRoomArgs:
 
 @generator(SettleBudgetHeadroomArgs)
 def settle_budget_headroom(draw: Draw) -> SettleBudgetHeadroomArgs:
-    """Settle a budget's past turn, so that no waiting execution is dropped."""
+    """Record that a budget's waiting executions were processed, with an outdated ``turn`` counter.
+
+    With the current counter, executions that are still waiting would be forgotten.
+    """
     budget = budget_of(draw)
     return SettleBudgetHeadroomArgs(
         budget_identity=budget.identity, turn=budget.turn - 1, woken=True, cancelled=True
@@ -574,7 +592,7 @@ def settle_budget_headroom(draw: Draw) -> SettleBudgetHeadroomArgs:
 
 @generator(SettleQuotaHeadroomArgs)
 def settle_quota_headroom(draw: Draw) -> SettleQuotaHeadroomArgs:
-    """Settle a quota's past or current turn, reporting that waiters remain."""
+    """Record that a quota still has waiting executions, with a current or an outdated ``turn`` counter."""
     quota = quota_of(draw)
     return SettleQuotaHeadroomArgs(
         quota_identity=quota.identity, turn=quota.turn - draw.pick((0, 1)), unblocked=0, more=True
@@ -601,7 +619,7 @@ def block_with_invalid_reason(draw: Draw) -> BlockExecutionArgs:
 
 @generator(BlockRouteArgs)
 def block_route(draw: Draw) -> BlockRouteArgs:
-    """Block the route of an execution in any state."""
+    """Block an execution until a capable worker registers. The execution may be in any state."""
     execution = draw.execution()
     return BlockRouteArgs(
         execution_id=execution.execution_id,

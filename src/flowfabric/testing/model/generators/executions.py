@@ -126,7 +126,7 @@ def reserve_idempotency_key(draw: Draw) -> ReserveIdempotencyKeyArgs:
 
 @generator(SettleReservationArgs)
 def settle_reservation(draw: Draw) -> SettleReservationArgs:
-    """Settle an idempotency key's reservation, which may be confirmed, released or still pending."""
+    """Ask the engine to confirm or free an idempotency key's reservation, which may also stay pending."""
     reservation = draw.one_of(draw.world.all(Reservation), ReserveIdempotencyKeyArgs)
     return SettleReservationArgs(reservation_id=reservation.identity)
 
@@ -232,13 +232,13 @@ def delay_execution(draw: Draw) -> DelayExecutionArgs:
 
 @generator(HoldBackExecutionArgs)
 def hold_back_execution(draw: Draw) -> HoldBackExecutionArgs:
-    """Hold back a running execution for a worker with different code."""
+    """Hold back a running execution, so that it waits for a worker with different code."""
     return HoldBackExecutionArgs(**draw.fenced(draw.running()), reason="the input has another type")
 
 
 @generator(RetryHeldBackArgs)
 def retry_held_back(draw: Draw) -> RetryHeldBackArgs:
-    """Retry a held-back execution for a worker with different code."""
+    """Unblock a held-back execution, so that a worker of another release can try it."""
     held_back = [execution for execution in draw.executions(Situation.BLOCKED) if execution.held_back_count]
     execution = draw.one_of(held_back, HoldBackExecutionArgs)
     return RetryHeldBackArgs(execution_id=execution.execution_id, release="another")

@@ -121,7 +121,7 @@ def _edge(draw: Draw, upstream: str, downstream: str) -> NewEdge:
 
 @generator(AddExecutionToFlowArgs)
 def add_execution_to_flow(draw: Draw) -> AddExecutionToFlowArgs:
-    """Add an execution that belongs to no flow to an open flow."""
+    """Pick an execution that is not in any flow, and add it to an open flow."""
     flow = draw.flow()
     free = [
         execution

@@ -179,7 +179,7 @@ def _granted_after_a_pause(draw: Draw) -> Execution:
 
 @generator(ClaimResumedExecutionArgs)
 def claim_resumed_execution(draw: Draw) -> ClaimResumedExecutionArgs:
-    """Resume an execution's attempt as the worker that holds its grant."""
+    """Resume an execution's attempt as the worker that holds the execution's claim grant."""
     execution = _granted_after_a_pause(draw)
     return _resumed_claim(draw, execution)
 

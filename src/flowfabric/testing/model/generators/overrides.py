@@ -21,7 +21,11 @@ from flowfabric.testing.model.generators.budgets import budget_of, create_budget
 
 
 def declarer(draw: Draw) -> Declarer:
-    """Return a random declarer: a starting process, or a worker that starts or renews."""
+    """Return a random sender of a declaration.
+
+    The sender is a process that is not a worker, a starting worker, or a running worker that repeats its
+    declaration.
+    """
     workers = [worker.worker_instance_id for worker in draw.world.all(WorkerRegistration)]
     instance_id = draw.pick(("", "gone", *workers))
     return Declarer(worker_instance_id=instance_id, is_renewal=bool(instance_id) and draw.chance(0.5))
@@ -92,7 +96,10 @@ def update_quota_key(draw: Draw) -> UpdateQuotaKeyArgs:
 
 @generator(SettleQuotaKeysArgs)
 def settle_quota_keys(draw: Draw) -> SettleQuotaKeysArgs:
-    """Settle an outdated update pass. Settling the current pass would leave some keys not updated."""
+    """Record that a quota policy's keys have received its limits, naming an outdated revision of the limits.
+
+    With the current revision, the keys that still have old limits would never be updated.
+    """
     return SettleQuotaKeysArgs(quota_identity=quota_of(draw).identity, limits_revision=0, due_at=0)
 
 

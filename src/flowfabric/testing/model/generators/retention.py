@@ -88,7 +88,7 @@ def remove_flow(draw: Draw) -> RemoveFlowArgs:
 
 
 def _retention_ms(draw: Draw) -> int:
-    """Pick a retention period: the default, which keeps everything in a case, or zero."""
+    """Pick a retention period: zero, or the default, which is too long to expire during a test case."""
     return draw.pick((0, RETENTION_MS))
 
 

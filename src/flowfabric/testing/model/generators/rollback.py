@@ -25,7 +25,7 @@ from flowfabric.testing.model.draw import Draw, generator
 
 @generator(RecordStepArgs)
 def record_compensation(draw: Draw) -> RecordStepArgs:
-    """Record a compensation as registered, or as executed during a rollback."""
+    """Record a compensation in the journal: as done if the execution is rolling back, else as registered."""
     execution = draw.running()
     is_forward = execution.rollback is None or is_stopping(execution)
     state = CompensationState.REGISTERED if is_forward else CompensationState.DONE
@@ -66,7 +66,10 @@ def claim_compensation(draw: Draw) -> Any:
 
 @generator(ForkExecutionArgs)
 def fork_after_a_compensation(draw: Draw) -> Any:
-    """Fork an execution so that the fork shares a compensation, or record the step to fork from."""
+    """Fork an execution that has a compensation, so that the fork shares the compensation.
+
+    Sometimes record the step at which the fork starts instead, since that step has to exist first.
+    """
     original = draw.one_of(
         [execution for execution in draw.executions() if execution.compensations], RecordStepArgs
     )
@@ -77,7 +80,10 @@ def fork_after_a_compensation(draw: Draw) -> Any:
 
 @generator(BeginRollbackArgs)
 def begin_rollback(draw: Draw) -> BeginRollbackArgs:
-    """Begin a rollback as the lease holder of a stopping execution, or of any running execution."""
+    """Begin a rollback as the lease holder.
+
+    Prefer an execution for which a rollback was requested, and fall back to any running execution.
+    """
     stopping = [
         execution for execution in draw.executions() if is_stopping(execution) and execution.lease is not None
     ]
@@ -87,9 +93,10 @@ def begin_rollback(draw: Draw) -> BeginRollbackArgs:
 
 @generator(ReplayExecutionArgs, provokes=errors.ReplayNotAllowed)
 def replay_execution_that_was_rolled_back(draw: Draw) -> Any:
-    """Replay a rolled-back execution with its journal, or return the next command towards that state.
+    """Replay a rolled-back execution while keeping its journal, which must be refused.
 
-    Random commands would rarely reach the end of a rollback.
+    If no execution has been rolled back, return the next command that leads to a finished rollback. Random
+    commands would rarely get that far.
     """
     for execution in draw.executions():
         if execution.rollback is not None and execution.rollback.is_finished:

@@ -1,4 +1,4 @@
-"""Generators for schedules. They fire only daily, so that large clock advances stay cheap."""
+"""Generators for schedules. The schedules fire only daily, so that large clock advances stay cheap."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def create_schedule_again(draw: Draw) -> CreateScheduleArgs:
 
 @generator(DeclareScheduleArgs)
 def declare_schedule(draw: Draw) -> DeclareScheduleArgs:
-    """Declare a schedule's values, or its absence, as an older or a newer handler version."""
+    """Declare that a handler has a schedule or has no schedule, for version 1 or 2 of the handler."""
     timing, submission = (_timing(draw), draw.creation()) if draw.chance(0.7) else (None, None)
     return DeclareScheduleArgs(
         namespace=NAMESPACE,

@@ -1,4 +1,4 @@
-"""Generators for counts, bulk actions, tallies, forks and other commands that span many records."""
+"""Generators for counts, bulk actions, statistics, forks and other commands that span many records."""
 
 from __future__ import annotations
 
@@ -69,9 +69,9 @@ def preview_bulk(draw: Draw) -> PreviewBulkArgs:
 
 @generator(StartBulkArgs)
 def start_bulk(draw: Draw) -> StartBulkArgs:
-    """Start a throttled bulk replay, or another bulk action on delayed executions only.
+    """Start a throttled bulk replay of failed executions, or another bulk action on delayed executions.
 
-    The other generators need the remaining executions.
+    The filters are narrow, so that executions remain for the other generators to use.
     """
     act = draw.pick(tuple(BulkAct))
     state, at_once = (PublicState.FAILED, 1) if act is BulkAct.REPLAY else (PublicState.DELAYED, None)
@@ -118,7 +118,7 @@ def list_bulks(draw: Draw) -> ListBulksArgs:
 
 @generator(SaveTallyArgs)
 def save_tally(draw: Draw) -> SaveTallyArgs:
-    """Save the tally of one of two processes, possibly with out-of-date totals."""
+    """Save the completion and failure counts of one of two processes. The counts may be out of date."""
     rows = (TallyRow(0, LANE, draw.chance(0.5), draw.pick((1, 2, 3))),)
     return SaveTallyArgs(tally_id=draw.pick("ab"), namespace=NAMESPACE, hour_at=draw.later(), rows=rows)
 
@@ -157,7 +157,10 @@ def fork_execution(draw: Draw) -> ForkExecutionArgs:
 
 @generator(CopyJournalArgs)
 def copy_journal(draw: Draw) -> CopyJournalArgs:
-    """Copy a fork's only journal page, or only its first page, as if the process then crashed."""
+    """Copy one page of journal entries to a fork.
+
+    The page is sometimes not marked as the last, which leaves the fork incomplete, as a crash would.
+    """
     entry = draw.one_of(draw.world.all(JournalRecord), RecordStepArgs)
     return CopyJournalArgs(
         request=ForkExecutionArgs(execution_id=entry.execution_id, step=entry.name),

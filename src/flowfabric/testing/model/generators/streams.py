@@ -168,7 +168,7 @@ def record_sleep_where_a_step_was(draw: Draw) -> RecordSleepArgs:
 
 @generator(ReadJournalArgs)
 def read_journal(draw: Draw) -> ReadJournalArgs:
-    """Read the current generation of an execution's journal."""
+    """Read the current journal of an execution that has recorded a step."""
     entry = draw.one_of(draw.world.all(JournalRecord), RecordStepArgs)
     return ReadJournalArgs(execution_id=entry.execution_id)
 

@@ -138,7 +138,7 @@ def _pending(draw: Draw, execution: Execution, waitpoint_id: str) -> CreatePendi
 
 @generator(CreatePendingWaitpointArgs, provokes=errors.HmacSecretNotInitialized)
 def create_pending_waitpoint_without_a_key(draw: Draw) -> CreatePendingWaitpointArgs:
-    """Create a waitpoint before the keyring is seeded, which is possible only early in a case."""
+    """Create a waitpoint before any signing key exists, which is possible only early in a test case."""
     return _pending(draw, draw.running(), draw.new_id())
 
 
@@ -236,7 +236,7 @@ def _condition(draw: Draw, keys: list[str]) -> Any:
 
 @generator(SuspendBranchesArgs)
 def suspend_branches(draw: Draw) -> SuspendBranchesArgs:
-    """Suspend on several new or existing waits at once, or only poll them while keeping the lease."""
+    """Suspend an execution on up to three new or existing waits, or poll the waits and keep the lease."""
     draw.keyring()
     return SuspendBranchesArgs(
         **draw.fenced(draw.running()),
@@ -261,7 +261,7 @@ def _branch(draw: Draw, key: str) -> BranchWait:
 
 @generator(SuspendExecutionArgs)
 def suspend_execution_on_a_pending_waitpoint(draw: Draw) -> SuspendExecutionArgs:
-    """Suspend on a pending waitpoint, so that signals sent before the suspension count."""
+    """Suspend on a pending waitpoint, so that signals sent before the suspension can resume the execution."""
     usable = [
         waitpoint
         for waitpoint in _waitpoints_of_leased(draw)
@@ -290,7 +290,7 @@ def suspend_execution_for_an_operator(draw: Draw) -> SuspendExecutionArgs:
 
 @generator(SuspendExecutionArgs, provokes=errors.AlreadySuspended)
 def suspend_execution_twice(draw: Draw) -> SuspendExecutionArgs:
-    """Suspend an already suspended execution, with a new suspension id and its released fence."""
+    """Suspend an already suspended execution, with a new suspension id and the fence of its last lease."""
     return _suspend_on_one(draw, draw.suspended())
 
 
@@ -440,9 +440,8 @@ def deliver_signal_after_the_end(draw: Draw) -> DeliverSignalArgs:
         if waitpoint.execution_id in ended and waitpoint.token_kid in kids
     ]
     if not candidates:
-        draw.waitpoint(
-            "active", "pending"
-        )  # make sure that an execution with a waitpoint exists to be cancelled
+        # The remedy below cancels an execution, so first require that some execution has a waitpoint.
+        draw.waitpoint("active", "pending")
     return _delivery(draw, draw.one_of(candidates, CancelExecutionArgs))
 
 

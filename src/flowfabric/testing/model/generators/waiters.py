@@ -38,7 +38,7 @@ def wake_waiters(draw: Draw) -> WakeWaitersArgs:
 
 @generator(WakeWaiterArgs)
 def wake_waiter(draw: Draw) -> WakeWaiterArgs:
-    """Wake an execution that awaits another execution, or any execution if none does."""
+    """Wake an execution that is waiting for another execution. If there is none, target any execution."""
     waiter = draw.pick(
         [execution for execution in draw.executions() if execution.awaited_executions] or [draw.execution()]
     )
@@ -48,5 +48,5 @@ def wake_waiter(draw: Draw) -> WakeWaiterArgs:
 
 @generator(SettleWaitersArgs)
 def settle_waiters(draw: Draw) -> SettleWaitersArgs:
-    """Settle the waiters of a finished execution, for its current generation or a different generation."""
+    """Record that all waiters of a finished execution were woken. The replay count sent may be wrong."""
     return SettleWaitersArgs(execution_id=draw.terminal().execution_id, generation=draw.pick((0, 1)))

@@ -47,7 +47,7 @@ def _worker_fields(draw: Draw) -> dict[str, Any]:
 
 
 def _death_id(draw: Draw) -> str:
-    """Return the id of an unsettled worker death, or an unknown id if there is none."""
+    """Return the id of a ``WorkerDeath`` record, or an unknown id if there is no such record."""
     known = draw.world.all(WorkerDeath)
     return draw.pick(known).identity if known else f"{worker_identity(NAMESPACE, draw.pick(WORKERS)[1])}/1"
 
