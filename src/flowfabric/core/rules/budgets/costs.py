@@ -86,7 +86,8 @@ def cost_chain(work: Work, execution_id: str) -> list[ExecutionCost]:
                 parent_id=execution.parent_id,
                 limits=execution.limits,
             )
-        if costs and cost.namespace != costs[0].namespace:  # the parent was deleted and its id reused
+        # Stop if the parent was deleted and an execution in another namespace has reused its id.
+        if costs and cost.namespace != costs[0].namespace:
             break
         costs.append(work.edit(cost))
         next_id = cost.parent_id
@@ -94,7 +95,11 @@ def cost_chain(work: Work, execution_id: str) -> list[ExecutionCost]:
 
 
 def add_cost(costs: list[ExecutionCost], deltas: Deltas, step: str) -> None:
-    """Add amounts to the own cost of ``costs[0]``, and to the tree totals of every record in ``costs``."""
+    """Add amounts to an execution's own cost, and to the totals that include descendants.
+
+    ``costs`` holds the execution's cost record, followed by the records of its ancestors. The total of every
+    record is increased.
+    """
     own = costs[0]
     own.own = without_zeros(added(own.own, deltas))
     if step in own.steps or (step and len(own.steps) < STEPS_MAX):
@@ -104,7 +109,9 @@ def add_cost(costs: list[ExecutionCost], deltas: Deltas, step: str) -> None:
 
 
 def exceeded_limit(spender: Execution, costs: list[ExecutionCost], more: Deltas) -> OverLimit | None:
-    """Return the nearest cost limit that adding ``more`` would exceed, or None.
+    """Return the first cost limit that adding ``more`` would exceed, or None.
+
+    The spender's own limits are checked first, then the limits of its ancestors, nearest first.
 
     Compensations are exempt from the limits of the execution being rolled back and of its ancestors.
     """

@@ -37,12 +37,12 @@ class BudgetCommand(Protocol):
 
 
 def budget_subject(args: BudgetCommand) -> Key:
-    """Return the key of the budget record, the subject of commands about a budget's settings."""
+    """Return the key of the budget record, which commands about a budget's settings target."""
     return key_for(Budget, budget_identity(args.budget_id))
 
 
 def usage_subject(args: BudgetCommand) -> Key:
-    """Return the key of the budget's usage record, the subject of commands about spending."""
+    """Return the key of the budget's usage record, which commands about spending target."""
     return key_for(BudgetUsage, budget_identity(args.budget_id))
 
 
@@ -118,14 +118,15 @@ def fits(budget: Budget, usage: dict[str, int], dimension: str, amount: int) -> 
 
 
 def fits_once_settled(budget: Budget, usage: BudgetUsage, dimension: str, amount: int) -> bool:
-    """Return whether ``amount`` would fit the hard limit if all open reservations were settled at zero."""
+    """Return whether ``amount`` would fit within the hard limit if open reservations were not counted."""
     return fits(budget, usage.usage, dimension, amount - usage.reserved.get(dimension, 0))
 
 
 def open_or_close(work: Work, budget: Budget, usage: BudgetUsage) -> None:
     """Open or close a budget to match its usage, after the usage has dropped or the limits have changed.
 
-    This also reopens a budget that a refused report closed. ``budget`` must be an editable copy.
+    A budget that was closed because it refused a usage report is reopened too, unless it has reached a hard
+    limit. ``budget`` must be an editable copy.
     """
     exhausted = exhausted_dimension(budget, usage.usage)
     if exhausted:

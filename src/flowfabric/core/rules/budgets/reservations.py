@@ -71,11 +71,17 @@ if TYPE_CHECKING:
     from flowfabric.core.work import Work
 
 RESERVATIONS_MAX: Final = 1_000
-"""The maximum number of reservations under one lease in a single budget ledger or cost record."""
+"""The maximum number of reservations that one lease may hold in one budget ledger or cost record."""
 UNSETTLED_KEPT: Final = 32
-"""The number of reservations kept from earlier leases, so that a slow worker can still settle them."""
+"""The maximum number of unsettled reservations that are kept from an execution's earlier leases.
+
+They are kept so that a slow worker can still settle them after losing its lease.
+"""
 RECHECK_MS_MIN: Final = 60_000
-"""The minimum interval between checks of a waiting execution's reservations. It grows with the wait."""
+"""The minimum interval between checks of the open reservations of an execution that is waiting.
+
+The longer the execution has been waiting, the longer the interval becomes.
+"""
 
 
 def _account_keys(args: ReserveUsageArgs | SettleUsageArgs) -> tuple[Key, ...]:
@@ -160,7 +166,8 @@ def settle_usage(work: Work, args: SettleUsageArgs) -> SettleUsageResult:
         return UsageSettled()
 
     budget = find_budget(work, args.budget_id)
-    if budget is None:  # it may be a shared budget from another namespace
+    # The budget may belong to another namespace that shares it with the execution.
+    if budget is None:
         spender = work.read_unchecked(Execution, args.execution_id)
         if spender is None or work.envelope.namespace != spender.namespace:
             raise errors.BudgetNotFound(budget_id=args.budget_id)
@@ -184,7 +191,10 @@ def settle_usage(work: Work, args: SettleUsageArgs) -> SettleUsageResult:
 
 @rule(LapseReservationsArgs, subject=no_subject, reads=lambda args: (key_for(BudgetLedger, args.ledger_id),))
 def lapse_reservations(work: Work, args: LapseReservationsArgs) -> Settled:
-    """Treat the reservations of ended leases and attempts as spent. The total usage does not change."""
+    """Mark a ledger's open reservations as spent if the lease or attempt that made them has ended.
+
+    The budget's total usage does not change, because it already includes reserved amounts.
+    """
     ledger = work.read(BudgetLedger, args.ledger_id)
     if ledger is None or not ledger.open_reservations:
         return Settled(action="gone")
@@ -206,9 +216,9 @@ def lapse_reservations(work: Work, args: LapseReservationsArgs) -> Settled:
 
 
 def _refuse(work: Work, report: Report, usage: BudgetUsage, exceeded: list[str], own: Deltas) -> OverLimit:
-    """Apply the budget's ``on_hard_limit`` action to a reservation that does not fit.
+    """Apply the budget's ``on_hard_limit`` action to a reservation that would exceed a hard limit.
 
-    An amount that exceeds the limit by itself can never fit, so it is always just denied.
+    If the amount is larger than the limit itself, it can never fit, so the action is always ``DENY``.
     """
     budget = report.budget
     too_large = [name for name in exceeded if report.deltas.get(name, 0) > budget.hard_limits[name]]
@@ -232,7 +242,11 @@ def _refuse(work: Work, report: Report, usage: BudgetUsage, exceeded: list[str],
 
 
 def _wake_refused(work: Work, budget: Budget, usage: BudgetUsage) -> None:
-    """Wake the waiters of a ``CANCEL`` budget if settled spending leaves no room for one of them."""
+    """Schedule a wake-up of a budget's waiting executions if one of their reservations can no longer fit.
+
+    This applies only if ``on_hard_limit`` is ``CANCEL``. A reservation can no longer fit if settled spending
+    alone leaves too little headroom for it.
+    """
     if budget.on_hard_limit is OnHardLimit.CANCEL and not all(
         fits_once_settled(budget, usage, name, amount) for name, amount in budget.largest_wanted.items()
     ):
@@ -288,7 +302,11 @@ def _remove_reservation(account: BudgetLedger | ExecutionCost, reservation: Usag
 
 
 def _still_open(work: Work, execution: Execution | None, ledger: BudgetLedger) -> set[str]:
-    """Return the ids of open reservations whose lease is held or, if lasting, whose attempt continues."""
+    """Return the ids of the ledger's reservations that must stay open.
+
+    An ordinary reservation stays open while the lease under which it was made is held. A lasting reservation
+    stays open while its attempt continues.
+    """
     if execution is None or has_lost_lease(work, execution):
         return set()
     lease, attempt = execution.lease, execution.attempt
@@ -303,7 +321,10 @@ def _still_open(work: Work, execution: Execution | None, ledger: BudgetLedger) -
 
 
 def _mark_spent(usage: BudgetUsage, ledger: BudgetLedger, kept: set[str]) -> None:
-    """Mark all open reservations except ``kept`` as spent. Both records must be editable copies."""
+    """Mark the ledger's open reservations as spent, except those whose ids are in ``kept``.
+
+    ``usage`` and ``ledger`` must be editable copies.
+    """
     for reservation in ledger.open_reservations:
         if reservation.reservation_id not in kept:
             usage.reserved = without_zeros(added(usage.reserved, negated(reservation.amounts)))

@@ -69,7 +69,8 @@ def create_budget(work: Work, args: CreateBudgetArgs) -> CreateBudgetResult:
         name=args.name,
         created_at=work.now,
         last_updated_at=work.now,
-        waking_at=work.now,  # executions may already be waiting for this budget to exist
+        # Executions may already be waiting for this budget to exist, so schedule their wake-up.
+        waking_at=work.now,
         joining_at=work.now + LEDGERS_JOINED_EVERY_MS,
     )
     _store(work, budget, overrides.new_settings(values, overrides.digest_of(values)))
@@ -139,7 +140,7 @@ def change_budget_limits(work: Work, args: ChangeBudgetLimitsArgs) -> BudgetLimi
             changes[SOFT + dimension] = soft
     _apply(work, budget, overrides.override(work, _settings_of(budget), changes, args.reason))
     require_dimensions(budget.hard_limits)
-    # Even if no limit changed, reopen a budget that a refused report closed.
+    # The budget may be closed because it refused a usage report. Reopen it even if no limit has changed.
     open_or_close(work, budget, get_usage(work, budget))
     log_budget_action(
         work,
@@ -217,9 +218,10 @@ def _values(
 
 
 def _settings_of(budget: Budget) -> Settings:
-    """Return the budget's settings, deriving them from the effective values for store formats 1 and 2.
+    """Return the budget's settings. For store formats 1 and 2, derive them from the budget's fields.
 
-    Those formats cannot show when the values last changed, because a reset also sets ``last_updated_at``.
+    Those formats do not show reliably whether an operator has changed a limit, because a reset also sets
+    ``last_updated_at``. Any updated budget is therefore marked with ``may_hide_overrides``.
     """
     return budget.settings or Settings(
         declared=_values(budget, budget.hard_limits, budget.soft_limits),

@@ -105,8 +105,9 @@ def dedup_keys(budget_id: str, dedup_key: str | None) -> tuple[Key, ...]:
 def dedup_scope_and_key(budget_id: str, dedup_key: str | None, request_id: str) -> tuple[str, str]:
     """Return the scope and key of a usage report's deduplication record, in the budget's partition.
 
-    A report without a ``dedup_key`` uses its request id. A budget receives so many concurrent reports that
-    the usage record's own request history may have dropped a report by the time it is retried.
+    A report without a ``dedup_key`` is deduplicated by its request id. The short list of recent requests on
+    the usage record is not enough for this: a budget receives so many reports that a request may have dropped
+    off the list by the time it is retried.
     """
     if dedup_key:
         return f"{budget_identity(budget_id)}/usage", dedup_key
@@ -161,7 +162,10 @@ def summed(dimensions: tuple[str, ...], deltas: tuple[int, ...]) -> Deltas:
 
 
 def count_report(work: Work, report: Report, dedup_key: str | None) -> ReportUsageResult:
-    """Check a report against the limits and count it. Amounts already spent count even over a limit."""
+    """Check a usage report against the budget's limits, and add its amounts to the usage.
+
+    If the amounts have already been spent, they are added even if they exceed a limit.
+    """
     budget, deltas = report.budget, report.deltas
     scope, key = dedup_scope_and_key(budget.budget_id, dedup_key, work.envelope.request_id)
     digest = content_digest((report.spender, sorted(deltas.items())))
@@ -172,7 +176,8 @@ def count_report(work: Work, report: Report, dedup_key: str | None) -> ReportUsa
     after = usage.usage if was_counted else added(usage.usage, deltas)
     over = _enforced_limit(report, after)
     if was_counted:
-        # The sender may have crashed before it got the result, and must not continue while over the limit.
+        # This report is a repeat. The sender may have crashed before it got the first result, so return the
+        # breach again if the budget is over its limit.
         return _hard_breach(report, after, over) if over else UsageAlreadyApplied()
     usage = work.edit(usage)
     if over and not report.already_spent:
@@ -252,7 +257,10 @@ def refuse(work: Work, report: Report, usage: BudgetUsage, dimension: str) -> Us
 
 
 def note_refusal(work: Work, report: Report, usage: BudgetUsage, dimension: str) -> None:
-    """Count and publish a prevented hard-limit breach. ``usage`` must be an editable copy."""
+    """Record that the budget refused an amount: increment ``breach_count`` and publish a breach event.
+
+    ``usage`` must be an editable copy.
+    """
     usage.breach_count += 1
     usage.last_breach_at, usage.last_breach_dimension = work.now, dimension
     _publish(work, report, "hard_breach", dimension, report.budget.hard_limits[dimension])
@@ -278,7 +286,11 @@ def _hard_breach(report: Report, usage: Deltas, dimension: str) -> UsageHardBrea
 def record_breaches(
     work: Work, report: Report, usage: BudgetUsage, before: Deltas, after: Deltas
 ) -> ReportUsageResult:
-    """Record and return any breach by a counted report. An unenforced hard limit gives a soft breach."""
+    """Record any limits that a usage report has exceeded, and return the report's result.
+
+    The report must already have been added to the usage. Exceeding a hard limit that is not enforced is
+    returned as a soft breach.
+    """
     budget = report.budget
     hard = _first_over(budget.hard_limits, after, report.deltas)
     if hard:
@@ -342,7 +354,8 @@ def release_budget(work: Work, args: ReleaseBudgetArgs) -> ReleaseBudgetResult:
     released = added(ledger.spent, negated(ledger.reserved))
     usage.usage = {name: spent - released.get(name, 0) for name, spent in usage.usage.items()}
     usage.revision += 1
-    if ledger.open_reservations:  # keep the reservations of calls that have not been settled yet
+    # Keep the open reservations, because their calls have not been settled yet.
+    if ledger.open_reservations:
         ledger = work.edit(ledger)
         ledger.spent, ledger.reservations = ledger.reserved, ledger.open_reservations
     else:
@@ -377,7 +390,11 @@ def without_zeros(usage: Deltas) -> Deltas:
 
 @rule(ForgetLedgersArgs, subject=no_subject, reads=lambda args: (key_for(Budget, args.budget_identity),))
 def forget_ledgers(work: Work, args: ForgetLedgersArgs) -> Settled:
-    """Delete a batch of ledgers from a past period, or merge a batch from the current period."""
+    """Clean up a batch of a budget's ledgers.
+
+    Ledgers from a past period are deleted. In the current period, the ledgers of deleted executions are
+    merged into one.
+    """
     budget = work.read(Budget, args.budget_identity)
     if budget is None or args.period > budget.period:
         return Settled(action="done")
