@@ -62,7 +62,10 @@ def read_budget_usage_and_limits(work: Work, args: ReadBudgetUsageAndLimitsArgs)
 def rotate_secret_everywhere(
     work: Work, args: RotateWaitpointHmacSecretAllArgs
 ) -> RotateWaitpointHmacSecretAllResult:
-    """Rotate all key rings; a store has only one. A conflict is returned in the ring's entry, not raised."""
+    """Rotate the signing key of every key ring, and return a result with one entry per ring.
+
+    A store has only one key ring. A ``RotationConflict`` is reported in the entry instead of being raised.
+    """
     result: RotateWaitpointHmacSecretOutcome | None = None
     error_code = None
     try:
