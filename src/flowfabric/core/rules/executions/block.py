@@ -59,9 +59,10 @@ KIND_OF_REASON: Final[dict[str, BlockerKind]] = {
 """The blocker kind for each blocking reason that callers may set and remove manually."""
 
 ROUTE_CHECK_MS: Final = 5_000
-"""The delay before a route blocker is checked against the worker registry.
+"""The delay before the worker registry is searched for a worker that can run a route-blocked execution.
 
-It is long enough that a scheduler that disagrees with the registry causes no tight block/unblock loop.
+If a scheduler and the registry disagree, the delay keeps the execution from being blocked and unblocked in a
+tight loop.
 """
 
 
@@ -88,7 +89,10 @@ def block_execution(work: Work, args: BlockExecutionArgs) -> BlockExecutionResul
 
 
 def block_for_reason(work: Work, execution_id: str, reason: str, detail: str, code: str = "") -> Execution:
-    """Add the blocker for a manually set reason. ``code`` is the caller's own optional reason code."""
+    """Block a runnable execution for a reason that callers may set manually.
+
+    ``code`` is an optional reason code of the caller's choice.
+    """
     execution = work.execution(execution_id)
     if is_terminal(execution):
         raise not_active(execution)
@@ -159,7 +163,10 @@ def unblock_execution(work: Work, args: UnblockExecutionArgs) -> UnblockExecutio
 
 @rule(UnblockRouteArgs)
 def unblock_route(work: Work, args: UnblockRouteArgs) -> Settled:
-    """Remove a route blocker if a capable worker is registered. Otherwise record that its check is done."""
+    """Unblock an execution that is waiting for a capable worker, if such a worker is registered.
+
+    Otherwise record that the scheduled check of the worker registry has been done.
+    """
     execution = find_execution(work, args)
     blocker = None if execution is None else route_blocker(execution)
     if execution is None or blocker is None:
@@ -192,7 +199,9 @@ def route_blocker(execution: Execution) -> Blocker | None:
 
 @rule(PauseExecutionArgs, idempotent=False)
 def pause_execution(work: Work, args: PauseExecutionArgs) -> PauseExecutionResult:
-    """Pause an execution so that it is not claimed. A running or suspended execution pauses once runnable.
+    """Pause an execution so that it is not claimed.
+
+    If the execution is running or suspended, the pause takes effect when it next becomes runnable.
 
     Raises:
         ExecutionNotFound, ExecutionNotActive (already ended): checked in this order.

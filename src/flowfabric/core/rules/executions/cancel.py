@@ -92,7 +92,8 @@ def cancel(work: Work, execution: Execution, reason: str, source: str, *, rollba
     if rollback and roll_back_first(work, execution, TerminalOutcome.CANCELLED):
         return
     if is_stopping(execution):
-        execution.rollback = None  # nothing was undone, so a replay may keep the journal
+        # The rollback has not undone any step yet. Clear it, so that a replay may keep the journal.
+        execution.rollback = None
     end_attempt(
         work,
         execution,
@@ -147,7 +148,7 @@ def expire_execution(work: Work, args: ExpireExecutionArgs) -> ExpireExecutionRe
 
 
 def _is_due(work: Work, execution: Execution, reason: ExpireReason) -> bool:
-    """Return whether the deadline or timeout that a duty found is still set and has passed."""
+    """Return whether the execution's deadline or attempt timeout, as selected by ``reason``, has passed."""
     if is_terminal(execution):
         return False
     due_at = execution.deadline_at if reason is ExpireReason.EXECUTION_DEADLINE else _timeout_of(execution)
@@ -157,8 +158,8 @@ def _is_due(work: Work, execution: Execution, reason: ExpireReason) -> bool:
 def _timeout_of(execution: Execution) -> int | None:
     """Return when the attempt times out, or None if it has no timeout or its lease expires first.
 
-    Only leased time counts towards the timeout. After an outage, both times may have passed before the lease
-    has been marked as expired.
+    Only the time during which a lease is held counts towards the timeout. The two times must be compared
+    because, after an outage, both may have passed before the lease is marked as expired.
     """
     attempt, lease = execution.attempt, execution.lease
     if attempt is None or lease is None or attempt.timeout_at is None:

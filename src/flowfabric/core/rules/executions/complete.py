@@ -91,7 +91,8 @@ def fail_execution(work: Work, args: FailExecutionArgs) -> FailExecutionResult:
     lease, attempt = fenced(work, execution, args.fence, args.source, args.attempt_index)
     next_policy = parse_policy(args.next_attempt_policy_json)
     execution = work.edit(execution)
-    if execution.rollback is None:  # during a rollback, keep the details of the original failure
+    # During a rollback, the stored details of the original failure must not be overwritten.
+    if execution.rollback is None:
         _keep_failure_details(work, execution, args)
     policy = (
         None if execution.rollback or args.is_final else retry_policy_of(execution, args.retry_policy_json)

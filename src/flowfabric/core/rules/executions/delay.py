@@ -127,7 +127,10 @@ def promote_delayed(work: Work, args: PromoteDelayedArgs) -> PromoteDelayedResul
 
 @rule(RetryHeldBackArgs)
 def retry_held_back(work: Work, args: RetryHeldBackArgs) -> Settled:
-    """Unblock a held-back execution immediately for a worker that runs a different release."""
+    """Unblock a held-back execution immediately, so that a worker with different code can try it.
+
+    Do nothing if that worker runs the same release as the worker that held the execution back.
+    """
     execution = find_execution(work, args)
     if execution is None:
         return Settled(action="gone")

@@ -142,7 +142,7 @@ def read_execution_state(work: Work, args: ReadExecutionStateArgs) -> PublicStat
 
 
 def first_result(args: ExecutionCommand) -> tuple[Key, ...]:
-    """Return the key of the first generation's result, to prefetch it. Few executions are replayed."""
+    """Return the key of the result record to prefetch, assuming that the execution was never replayed."""
     return (key_for(ExecutionResult, f"{args.execution_id}/0"),)
 
 
