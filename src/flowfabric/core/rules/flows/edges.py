@@ -117,7 +117,8 @@ def stage_dependency_edge(work: Work, args: StageDependencyEdgeArgs) -> StageDep
     _hold_back(work, flow, edge.downstream_execution_id)
     upstream = work.read(Execution, edge.upstream_execution_id)
     if upstream is not None and is_terminal(upstream):
-        count_member(work, upstream)  # the upstream member is no longer a sink
+        # The upstream member now has an outgoing edge, so update how the flow counts its outcome.
+        count_member(work, upstream)
         resolve_later(work, upstream)
     return EdgeStaged(edge_id=args.edge_id, new_graph_revision=flow.graph_revision)
 
@@ -196,7 +197,10 @@ def _group(work: Work, flow: Flow, execution_id: str) -> EdgeGroup:
 
 
 def _hold_back(work: Work, flow: Flow, execution_id: str) -> None:
-    """Count a new edge in the member's join, which makes a satisfied all-of join pending again."""
+    """Add a new incoming edge to the total of the member's join, and make the member wait if necessary.
+
+    An all-of join that was already satisfied becomes pending again.
+    """
     group = _group(work, flow, execution_id)
     flow.short_joins -= is_short(group)
     group.total += 1
@@ -274,7 +278,8 @@ def add_edges(work: Work, args: AddEdgesArgs) -> AddEdgesResult:
     refuse_cycles(work, flow, added, FLOW_NODES_MAX)
     for edge in added:
         _hold_back(work, flow, edge.downstream_execution_id)
-        if edge.upstream_execution_id in ended:  # the upstream member is no longer a sink
+        # A finished upstream member now has an outgoing edge, so update how the flow counts its outcome.
+        if edge.upstream_execution_id in ended:
             count_member(work, ended[edge.upstream_execution_id])
     for edge in edges.values():
         if edge.applied_at is None:
@@ -284,7 +289,8 @@ def add_edges(work: Work, args: AddEdgesArgs) -> AddEdgesResult:
 
     for member in joins:
         group = get_record(work, EdgeGroup, member)
-        if is_short(group):  # the join could never be decided
+        # Reject a join that requires more successes than it has edges, because it could never be decided.
+        if is_short(group):
             limit = f"at most {group.total}, the incoming edges of {member}"
             raise errors.InvalidInput(
                 field="policy.k", value=str(required_successes(group.policy, group.total)), rule=limit

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from flowfabric.core.work import Work
 
 DROPPED: Final = "dropped"
-"""The counted outcome of a member that was cancelled because no join needed it any more."""
+"""The outcome under which a flow counts a member that was cancelled because no join needed it any more."""
 
 OPEN: Final = "open"
 RUNNING: Final = "running"
@@ -43,7 +43,7 @@ SUCCESSFUL_OUTCOMES: Final = frozenset({TerminalOutcome.SUCCESS, DROPPED})
 
 
 STEPS_LOADED_ALONE: Final = 16
-"""The depth to which the graph is loaded level by level, before all remaining nodes are loaded at once."""
+"""The number of levels that a graph traversal loads one at a time, before it loads all nodes together."""
 
 
 def flow_subject(command: Any) -> Key:
@@ -127,7 +127,10 @@ def require_open(work: Work, flow: Flow) -> None:
 
 
 def restart_retention(work: Work, flow: Flow) -> None:
-    """Bring forward the retention check of a closing flow, since idle retention no longer applies."""
+    """Move a flow's retention check forward to now, because the flow was sealed or cancelled.
+
+    The longer retention period for idle flows that can be reopened no longer applies.
+    """
     progress = progress_of(work, flow)
     if progress.retention_from is not None and progress.retention_from > work.now:
         work.edit(progress).retention_from = work.now
@@ -136,9 +139,10 @@ def restart_retention(work: Work, flow: Flow) -> None:
 def read_graph(
     work: Work, flow: Flow, record_type: type[AnyRecord], identities: list[str]
 ) -> list[AnyRecord | None]:
-    """Read a flow's member, node, edge or join records, deriving them if the graph is inline.
+    """Read a flow's member, node, edge or join records.
 
-    Call ``spill`` before modifying any of the records.
+    If the graph is inline (stored inside the flow record), these records are derived from it. Call ``spill``
+    before modifying any of them.
     """
     if flow.graph is not None and (progress := progress_of(work, flow)).is_inline:
         return list(map(derive(flow, progress, record_type).get, identities))
@@ -202,9 +206,9 @@ def edges_of(work: Work, flow: Flow, execution_id: str, *, outgoing: bool) -> li
 def refuse_cycles(work: Work, flow: Flow, edges: Sequence[Edge], nodes_max: int) -> None:
     """Raise if the new edges, which must already be linked into the graph's nodes, create a cycle.
 
-    An edge can be in a cycle only if its upstream has incoming edges and its downstream has outgoing edges,
-    so the search starts only from such edges. Most graphs are built from their sources one edge at a time,
-    and then reading the two nodes is enough.
+    An edge can be in a cycle only if its upstream member has incoming edges and its downstream member has
+    outgoing edges, so the search starts only from such edges. Most graphs are built one edge at a time, in
+    dependency order. For those, reading the two nodes of each new edge is enough.
 
     Raises:
         CycleDetected: the edges create a cycle, or more than ``nodes_max`` nodes are reachable from them.
@@ -235,7 +239,8 @@ def refuse_cycles(work: Work, flow: Flow, edges: Sequence[Edge], nodes_max: int)
 def _reachable(work: Work, flow: Flow, starts: set[str], nodes_max: int) -> dict[str, list[str]]:
     """Return the members reachable from ``starts``, each mapped to its direct successors.
 
-    Each level may cost a load and another run of the rule, so a deep graph is loaded all at once.
+    Each level of the graph may need another read from the store, after which the rule runs again. Beyond a
+    depth of ``STEPS_LOADED_ALONE``, all nodes of the flow are therefore loaded together.
     """
     reached: dict[str, list[str]] = {}
     frontier = list(starts)

@@ -77,7 +77,7 @@ SATISFIED: Final = "satisfied"
 IMPOSSIBLE: Final = "impossible"
 
 STAGED_GRACE_MS: Final = 15_000
-"""How long a staged edge with a finished upstream waits to be applied before it is resolved anyway."""
+"""How long a staged edge may stay unapplied before it is resolved anyway, if its upstream has ended."""
 
 JOIN_DECIDED: Final = "join_decided"
 """The cancellation source for an upstream member that no join needs any more."""
@@ -182,7 +182,10 @@ def _skip(work: Work, child: Execution) -> None:
 
 
 def _release_upstreams(work: Work, group: EdgeGroup) -> None:
-    """Queue an outbox message for each unfinished upstream member that the decided join no longer needs."""
+    """Queue an outbox message for each unfinished upstream member that a decided join no longer needs.
+
+    The message cancels the member unless another join still needs it.
+    """
     if isinstance(group.policy, AllOfEdges) or _lets_run(group.policy):
         return
     cause = f"unneeded/{group.execution_id}"
@@ -225,7 +228,8 @@ def follow_upstream(work: Work, upstream: Execution, links: tuple[Link, ...]) ->
         edge = stored_edge
         if edge.state == IMPOSSIBLE and not _ended_unsuccessfully(upstream):
             group = get_record(work, EdgeGroup, edge.downstream_execution_id)
-            if group.state is EdgeGroupState.PENDING:  # the upstream was replayed before the join was decided
+            # The upstream member was replayed. Reopen its edge only if the join is still undecided.
+            if group.state is EdgeGroupState.PENDING:
                 edge = _reopen_edge(work, edge, work.edit(group))
         if not has_ended or edge.state != PENDING:
             continue
@@ -245,7 +249,10 @@ def _downstream_keys(flow: str, link: Link) -> tuple[Key, ...]:
 
 
 def resolve_later(work: Work, upstream: Execution) -> None:
-    """Queue a delayed message that resolves a finished upstream's edges in case they are never applied."""
+    """Queue a delayed outbox message that resolves the outgoing edges of a finished member.
+
+    The message is a fallback for edges that were staged but are never applied.
+    """
     message = Message(
         execution_id=upstream.execution_id,
         about=CHANGED,
@@ -388,7 +395,8 @@ def reopen_join(work: Work, child: Execution) -> None:
         return
     if flow.cancelled_at is not None:
         raise errors.FlowAlreadyTerminal(flow_id=child.flow_id)
-    group = work.read(EdgeGroup, child.execution_id)  # an inline graph never has an impossible join
+    # Inline graphs have no stored join records, but their joins are never impossible either.
+    group = work.read(EdgeGroup, child.execution_id)
     if group is None or group.state is not EdgeGroupState.IMPOSSIBLE:
         return
     group = work.edit(group)

@@ -56,9 +56,10 @@ INLINE_SIZE_MAX: Final = 128
 
 
 def _read_keys(args: SubmitFlowArgs) -> tuple[Key, ...]:
-    """Return the keys to prefetch: new records, and the members' declarations, budgets and quota policies.
+    """Return the record keys to prefetch for ``submit_flow``.
 
-    Loading them on demand would run the rule once more for each member.
+    They cover the records to be created, and each member's handler declarations, budgets and quota policy.
+    Loading these on demand would make the rule run again for each member.
     """
     keys = list(_new_keys(args))
     for execution in args.executions:
@@ -110,7 +111,8 @@ def submit_flow(work: Work, args: SubmitFlowArgs) -> SubmitFlowResult:
         digests = [hashlib.sha256(submission.input_payload).digest() for submission in args.executions]
         if flow.submission_sha256 not in (
             submission_digest(args, digests, "digests"),
-            # Earlier releases wrote no payload marks, and the first release hashed the raw inputs.
+            # Also accept the digests of earlier releases. Their payloads had no class tags or other codec
+            # marks, and the first release hashed the inputs themselves instead of their digests.
             submission_digest(args, [hashlib.sha256(data).digest() for data in inputs], "digests"),
             submission_digest(args, inputs),
         ):
@@ -152,10 +154,10 @@ def _may_be_inline(args: SubmitFlowArgs) -> bool:
 
 
 def _inline_graph(args: SubmitFlowArgs, ids: tuple[str, ...], names: tuple[str, ...]) -> InlineGraph | None:
-    """Return the inline form of a graph that is eligible and trivially valid, else None.
+    """Return the graph in the inline form that is stored in the flow record, or None if it does not qualify.
 
-    A graph whose edges all lead from earlier to later members has no cycle. Any other graph is validated by
-    ``add_edges``.
+    The graph must be small and sealed, and have only all-of joins. Every edge must also lead from an earlier
+    to a later member, which rules out cycles. Any other graph is validated and stored by ``add_edges``.
     """
     joins = {edge.downstream_execution_id for edge in args.edges}
     if not _may_be_inline(args) or any(group.downstream_execution_id not in joins for group in args.groups):
