@@ -61,7 +61,10 @@ ATTEMPT_TYPE_OF: Final = {
 NO_ID: Final = "00000000-0000-0000-0000-000000000000"
 
 LOST_ALONE_MAX: Final = 5
-"""The number of consecutive process crashes, while running alone, after which an execution fails."""
+"""The number of consecutive worker crashes after which an execution fails.
+
+A crash counts only if the worker process was running no other execution.
+"""
 
 
 class Claimant(msgspec.Struct, frozen=True, kw_only=True):
@@ -126,7 +129,9 @@ def claim_candidate(work: Work, args: ClaimCandidateArgs) -> ClaimCandidateResul
         raise errors.ExecutionNotEligible(execution_id=args.execution_id, lane_id=execution.lane_id)
     version, offered = execution.version, args.versions.get(execution.execution_kind, 1)
     if args.kinds and (execution.execution_kind not in args.kinds or version > offered):
-        execution.set_version(version)  # also adds the kind requirement, which earlier releases omitted
+        # Setting the version also adds the kind to the execution's requirements. Earlier releases did not
+        # store that requirement.
+        execution.set_version(version)
         return CandidateLeft()
     if execution.rollback is not None and block_for_child_rollbacks(work, execution):
         return CandidateLeft()
@@ -204,7 +209,10 @@ def refuse_granted(work: Work, execution: Execution) -> None:
 
 
 def require_reclaimable(work: Work, execution: Execution) -> None:
-    """Raise ``ExecutionNotReclaimable`` if the lease is held or in its grace period, or a pause is set."""
+    """Raise ``ExecutionNotReclaimable`` unless another worker may take over the execution now.
+
+    The lease must be expired or revoked, its grace period must be over, and the execution must not be paused.
+    """
     lease = execution.lease
     if execution.phase is not LifecyclePhase.ACTIVE or lease is None or lease.state is LeaseState.HELD:
         raise errors.ExecutionNotReclaimable(execution_id=execution.execution_id)
@@ -361,7 +369,8 @@ def claimed_work(work: Work, execution: Execution, payload: Payload, *, resumed:
     lease, attempt = execution.lease, execution.attempt
     assert lease is not None
     assert attempt is not None
-    # Python passes more than 15 keywords through a dictionary, which takes three times as long.
+    # Set only the common fields in this call. With more than 15 keyword arguments, Python passes them through
+    # a dictionary, which takes three times as long.
     claim = ClaimedWork(
         execution_id=execution.execution_id,
         lease_id=lease.lease_id,

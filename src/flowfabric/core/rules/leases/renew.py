@@ -108,7 +108,9 @@ def revoke_lease(work: Work, args: RevokeLeaseArgs) -> RevokeLeaseResult:
     if lease.expires_at <= work.now:
         mark_lease_lost(work, execution, LeaseState.EXPIRED)
         return LeaseAlreadyGone(reason=GONE[LeaseState.EXPIRED])
-    if lease.reports_stop:  # a handler that is still running keeps its quota slot; a reclaim needs another
+    # The handler may still be running, so it keeps its quota slot until it stops. A worker that reclaims the
+    # execution in the meantime needs a second slot.
+    if lease.reports_stop:
         release_quota_slot(work, execution)
     mark_lease_lost(work, execution, LeaseState.REVOKED, reason=args.reason, by_operator=True)
     log_action(

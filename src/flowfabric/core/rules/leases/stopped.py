@@ -41,11 +41,12 @@ def report_stop(work: Work, args: ReportStopArgs) -> ReportStopResult:
     held_for = None if release is None else release.held_for
     if release is None or held_for is None or held_for.lease_id != args.fence.lease_id:
         return StopReported()
-    if release.due_at <= work.now:  # the slot may already have been reassigned
+    # If the release is already due, the slot may have been given to another execution.
+    if release.due_at <= work.now:
         return StopReported()
     lease = execution.lease
     if not args.has_stopped:
-        # Extend the hold only as often as a lease is renewed, to limit writes.
+        # To limit writes, postpone the release of the slot only as often as a lease would be renewed.
         if 3 * (release.due_at - work.now) <= 2 * held_for.ttl_ms:
             work.edit(release).due_at = work.now + held_for.ttl_ms
     elif lease is not None and lease.lease_id == held_for.lease_id:
