@@ -66,7 +66,10 @@ ADMISSION_GRACE_MS: Final = 30_000
 """How long an admission stays reserved for its claim before it is released as unused."""
 
 KEY_KEPT_MS: Final = 60_000
-"""How long a quota key's record outlives its window, so that a key in steady use is not recreated."""
+"""How long an idle quota key's record is kept after its rate-limit window has passed.
+
+This avoids repeatedly deleting and recreating the record of a key that is in steady use.
+"""
 
 
 class QuotaPolicyCommand(Protocol):
@@ -140,7 +143,9 @@ def has_concurrency_room(quota: QuotaPolicy) -> bool:
 
 
 def window_frees_at(work: Work, quota: QuotaPolicy, ahead: int = 0) -> int:
-    """Return the earliest time at which the rate limit allows an admission after ``ahead`` others.
+    """Return the earliest time at which the rate limit allows another admission.
+
+    ``ahead`` is the number of other admissions that are assumed to happen first.
 
     0 means immediately.
 
@@ -279,9 +284,12 @@ def check_admission(work: Work, args: CheckAdmissionArgs) -> CheckAdmissionResul
 
 
 def _copy_for_key(work: Work, args: CheckAdmissionArgs) -> QuotaPolicy:
-    """Build the record for a new quota key from its policy, without a version check on the busy policy."""
+    """Build the record for a new quota key as a copy of its policy.
+
+    The commit does not check the policy's version, because the policy record changes frequently.
+    """
     policy = work.read_unchecked(QuotaPolicy, quota_identity(args.quota_policy_id))
-    # A record in another namespace may have the same id.
+    # The key's id may already be in use by a record in another namespace.
     is_taken = work.read(QuotaPolicy, quota_identity(_target_quota_id(args))) is not None
     if policy is None or is_taken or work.envelope.namespace not in (None, policy.namespace):
         raise errors.QuotaPolicyNotFound(quota_policy_id=args.quota_policy_id)
@@ -384,7 +392,10 @@ def _remove_admission(work: Work, quota: QuotaPolicy, admission: Admission) -> N
     reads=lambda args: (key_for(PendingRelease, args.release_id),),
 )
 def apply_pending_release(work: Work, args: ApplyPendingReleaseArgs) -> Settled:
-    """Release the admission of a lease that has ended. A newer admission of the same execution is kept."""
+    """Release the quota admission that was held for a lease that has ended.
+
+    If the execution has been admitted again since then, the newer admission is kept.
+    """
     pending_release = work.read_unchecked(PendingRelease, args.release_id)
     if pending_release is None:
         return Settled(action="gone")
@@ -429,7 +440,8 @@ def settle_admission(work: Work, args: SettleAdmissionArgs) -> Settled:
     if admission.settle_at > work.now:
         return Settled(action="kept")
     execution = work.read(Execution, admission.admitted_id)
-    # Compare the policy too, because an ending execution releases only its own policy's admission.
+    # The admission must belong to the execution's own quota policy. An admission under any other policy would
+    # not be released when the execution ends.
     is_own = execution is not None and execution.quota_id == admission.quota_policy_id
     if (
         execution is not None

@@ -40,7 +40,10 @@ if TYPE_CHECKING:
 
 SETTINGS: Final = ("window_seconds", "max_requests", "max_concurrent")
 SECOND_PASS_MS: Final = 5_000
-"""The delay before a second update of all quota keys, for keys that copied the old limits mid-change."""
+"""The delay before a policy's changed limits are copied to all its quota keys a second time.
+
+The second pass reaches keys that were created with the old limits while the change was in progress.
+"""
 
 
 @rule(CreateQuotaPolicyArgs, subject=quota_subject)
@@ -159,7 +162,10 @@ def remove_quota_overrides(work: Work, args: RemoveQuotaOverridesArgs) -> Overri
 
 @rule(UpdateQuotaKeyArgs, subject=no_subject, reads=lambda args: (key_for(QuotaPolicy, args.quota_identity),))
 def update_quota_key(work: Work, args: UpdateQuotaKeyArgs) -> Settled:
-    """Copy a policy's current limits to a quota key's record, without a version check on the busy policy."""
+    """Copy a policy's current limits to the record of one of its quota keys.
+
+    The commit does not check the policy's version, because the policy record changes frequently.
+    """
     copy = work.read(QuotaPolicy, args.quota_identity)
     if copy is None or not copy.copy_of:
         return Settled(action="gone")
@@ -178,7 +184,11 @@ def update_quota_key(work: Work, args: UpdateQuotaKeyArgs) -> Settled:
     SettleQuotaKeysArgs, subject=no_subject, reads=lambda args: (key_for(QuotaPolicy, args.quota_identity),)
 )
 def settle_quota_keys(work: Work, args: SettleQuotaKeysArgs) -> Settled:
-    """Record an update pass over a policy's quota keys, unless its limits or due time changed meanwhile."""
+    """Record that a background duty has copied a policy's limits to all its quota keys.
+
+    After the first such pass, schedule a second. Do nothing if the policy's limits or ``keys_due_at`` changed
+    during the pass.
+    """
     quota = work.read(QuotaPolicy, args.quota_identity)
     if quota is None or (quota.limits_revision, quota.keys_due_at) != (args.limits_revision, args.due_at):
         return Settled(action="busy")
@@ -205,7 +215,8 @@ def _find_own(work: Work, args: CreateQuotaPolicyArgs) -> tuple[str, QuotaPolicy
 
 def _require_policy(work: Work, quota_policy_id: str) -> QuotaPolicy:
     quota = get_quota(work, quota_policy_id)
-    if quota.copy_of:  # a quota key has no settings of its own
+    # The record belongs to a quota key, which has no settings of its own.
+    if quota.copy_of:
         raise errors.QuotaPolicyNotFound(quota_policy_id=quota_policy_id)
     return quota
 
