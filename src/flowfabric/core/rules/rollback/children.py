@@ -32,12 +32,14 @@ def report_compensations(work: Work, child: Execution) -> None:
         if parent is None or parent.removing_since is not None:
             return
         if child_id(parent.execution_id, parent.created_at, number) != child.execution_id:
-            return  # the parent was deleted and its id reused
+            # The child's parent was deleted, and another execution has reused the parent's id.
+            return
         changed = work.edit(record or CompensatingChildren(execution_id=link.execution_id))
         changed.mark(number, counts=counts)
         if not changed.bits:
             work.remove(changed)
             continue_after_children(work, parent)
         elif record is not None:
-            return  # the parent already had compensating children, so its own status is unchanged
+            # The parent already had children with compensations, so its ancestors need no update.
+            return
         child = work.read(Execution, link.execution_id) or parent

@@ -125,7 +125,11 @@ def begin_rollback(work: Work, args: BeginRollbackArgs) -> BeginRollbackResult:
 
 
 def _make_claimable(work: Work, execution: Execution, *, is_lost: bool) -> None:
-    """Make the rollback claimable. It continues the current attempt, unless the attempt's worker was lost."""
+    """Make the execution runnable, so that a worker can claim it and run its rollback.
+
+    The rollback continues the current attempt. If ``is_lost`` is set because the attempt's worker was lost,
+    the rollback runs in a new attempt instead.
+    """
     if execution.phase is LifecyclePhase.ACTIVE:
         release_lease(work, execution, ROLLBACK)
         if is_lost:
@@ -167,7 +171,9 @@ def continue_after_children(work: Work, parent: Execution) -> None:
         mark_transition(work, parent)
     else:
         finish_rollback(work, parent)
-        parent.rollback = None  # none of its own steps were undone, so a replay may keep the journal
+        # None of the parent's own steps were undone. Clear the rollback, so that a replay may keep the
+        # journal.
+        parent.rollback = None
 
 
 def finish_rollback(work: Work, execution: Execution) -> None:
@@ -189,7 +195,8 @@ def fail_without_retry(
 ) -> None:
     """Fail an execution without a retry, rolling it back first unless the rollback itself has failed."""
     rollback = execution.rollback
-    if is_stopping(execution):  # the worker died before the rollback was first claimed
+    # A rollback that is still unclaimed at this point was requested before the worker died. Let it run.
+    if is_stopping(execution):
         _make_claimable(work, execution, is_lost=True)
         return
     if rollback is not None:
