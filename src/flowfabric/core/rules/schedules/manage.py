@@ -68,7 +68,7 @@ def schedule_subject(args: ScheduleCommand) -> Key:
 
 @rule(PauseScheduleArgs, subject=schedule_subject, idempotent=False)
 def pause_schedule(work: Work, args: PauseScheduleArgs) -> ScheduleUpdated:
-    """Pause a schedule, and discard its queued times and backfill."""
+    """Pause a schedule, and discard the runs that it has queued, including backfill runs."""
     schedule = get_schedule(work, args)
     if schedule.pause_reason == args.reason and not schedule.backfill.times:
         return UNCHANGED
@@ -95,7 +95,9 @@ def resume_schedule(work: Work, args: ResumeScheduleArgs) -> ScheduleUpdated:
 
 @rule(TriggerScheduleArgs, subject=schedule_subject, idempotent=False)
 def trigger_schedule(work: Work, args: TriggerScheduleArgs) -> ScheduledRun:
-    """Submit one run of a schedule now. The overlap policy treats it as a previous run from then on.
+    """Submit one run of a schedule now.
+
+    For the overlap policy of later scheduled runs, the triggered run counts as a previous run.
 
     Raises:
         ScheduleNotFound: the schedule does not exist.
@@ -150,7 +152,10 @@ def backfill_schedule(work: Work, args: BackfillScheduleArgs) -> BackfillQueued:
 
 @rule(DeleteScheduleArgs, subject=schedule_subject)
 def delete_schedule(work: Work, args: DeleteScheduleArgs) -> ScheduleUpdated:
-    """Delete a schedule, even if a deployment has ended it. Do nothing if it does not exist."""
+    """Delete a schedule. Do nothing if it does not exist.
+
+    A schedule that has ended, because its handler no longer declares it, can be deleted too.
+    """
     schedule = find_schedule(work, args)
     if schedule is None:
         return UNCHANGED

@@ -95,7 +95,8 @@ def declare_schedule(work: Work, args: DeclareScheduleArgs) -> ScheduleUpdated:
     else:
         template, values = _template(args, args.submission, args.delay_ms), _values(args.timing)
         digest = overrides.digest_of(values, template)
-    # A higher handler version is always newer, so ignore the lower version's declaration history.
+    # A declaration from a higher handler version always counts as newer, so ignore the declaration history of
+    # the lower version.
     known = before if version == schedule.version else replace(before, digest=None, history=(), workers=())
     declarer = args.declarer if version == schedule.version else replace(args.declarer, is_renewal=False)
     after = overrides.declare(work, known, values, digest=digest, namespace=args.namespace, declarer=declarer)
@@ -122,9 +123,10 @@ def declare_schedule(work: Work, args: DeclareScheduleArgs) -> ScheduleUpdated:
         log_schedule_action(work, "schedule_ended", args, old=old, version=version)
     else:
         if not args.by_handler:
-            # Do not validate the input: the workers that accept it may be deployed after this process.
+            # The input is not validated, because the workers that accept it may not be deployed yet.
             require_budgets_and_quota(work, template.submission.policy, args.namespace)
-        # A renewing worker has declared the schedule throughout, so the times since it ended are due.
+        # If a running worker's renewal restores an ended schedule, that worker has declared the schedule all
+        # along. The scheduled times since the schedule ended are therefore due.
         is_return = args.declarer.is_renewal and args.by_handler
         _apply(work, schedule, after, template, since=schedule.ended_at if is_return else None)
         log_schedule_action(
@@ -150,7 +152,8 @@ def _result_if_ignored(
         is_same = _is_declared_as(work, existing, _values(args.timing), template)
         return ScheduleUpdated(changed=False, is_accepted=is_same, overrides=existing.overrides)
     if existing is None:
-        # Most handlers have neither a schedule nor an earlier version whose schedule must be ended.
+        # Write nothing for a renewal, or for the common case of a version 1 handler without a schedule, which
+        # has no earlier version whose schedule must be ended.
         is_needless = args.declarer.is_renewal or (args.timing is None and args.version == 1)
         return UNCHANGED if is_needless else None
     if not args.by_handler:
@@ -201,9 +204,10 @@ def remove_schedule_overrides(work: Work, args: RemoveScheduleOverridesArgs) -> 
 def _apply(
     work: Work, schedule: Schedule, settings: Settings, template: ScheduleTemplate, since: int | None = None
 ) -> None:
-    """Apply a schedule's settings and template from ``since`` (default: now).
+    """Apply new settings and a new submission template to a schedule.
 
-    Times that are already due are first queued under the old timing.
+    If the timing changes, the runs that are already due are first queued under the old timing. The new timing
+    starts at ``since``, which defaults to now.
     """
     old, timing = schedule.timing, _timing(settings.in_force)
     if timing != old:
@@ -276,7 +280,8 @@ def _template(args: ScheduleCommand, submission: CreateExecutionArgs, delay_ms: 
 def _is_declared_as(
     work: Work, schedule: Schedule, values: dict[str, SettingValue], template: ScheduleTemplate
 ) -> bool:
-    # Also match a template stored by an earlier release: no payload marks, and different declared parts.
+    # Also match a template stored by an earlier release. Its input has no class tags or other codec marks,
+    # and its ``declared_parts`` differ.
     submission = replace(
         template.submission, declared_parts=template_of(work, schedule).submission.declared_parts
     )

@@ -49,7 +49,9 @@ QUEUE_MAX: Final = 10_000
 TIMES_PER_TICK: Final = 5_000
 """The maximum number of scheduled times computed per tick. If more are due, another tick follows at once."""
 PAGES_PER_CHANGE: Final = 100
-"""The maximum number of batches of ``TIMES_PER_TICK`` due times that a change or a pause processes.
+"""The maximum number of batches of overdue times that are processed when a schedule is changed or paused.
+
+Each batch has ``TIMES_PER_TICK`` scheduled times.
 
 This covers about a year without ticks for a schedule that runs every minute.
 """
@@ -83,7 +85,8 @@ def tick(work: Work, schedule: Schedule) -> None:
     schedule.queue, ready = _submit_queued(work, schedule, schedule.queue, overlaps=overlaps)
     schedule.backfill, also_ready = _submit_queued(work, schedule, schedule.backfill, overlaps=False)
     if ready or also_ready:
-        # Due immediately, but with a different index row than before, because only a new row wakes the duty.
+        # More runs are ready, so the next tick is due immediately. Use a different ``due_at`` than before,
+        # because only a new index row wakes the background duty.
         schedule.due_at = work.now - ready - also_ready
     else:
         schedule.due_at = None if schedule.next_at is None else _with_jitter(schedule, schedule.next_at)
@@ -99,7 +102,9 @@ def queue_due_times(work: Work, schedule: Schedule, *, ignore_jitter: bool = Fal
     due = len(times) if ignore_jitter else _count_due(schedule, times, work.now)
     lost = max(0, late - CAUGHT_UP[timing.catch_up])
     omit(work, schedule, MISSED, times[:lost], NO_PROCESS_RUNNING)
-    if lost and len(times) == TIMES_PER_TICK:  # more times may be due, so these may not be the latest
+    # The batch is full, so later times may be due too. Only the latest missed times are caught up, so leave
+    # the rest of the batch to the next tick.
+    if lost and len(times) == TIMES_PER_TICK:
         due = lost
     schedule.next_at = time_after(timing, times[due - 1] if due else schedule.next_at - 1)
     new = tuple(at for at in times[lost:due] if not has_run(schedule.served, at))
@@ -108,7 +113,8 @@ def queue_due_times(work: Work, schedule: Schedule, *, ignore_jitter: bool = Fal
 
     waiting, running = schedule.queue.times, still_running(work, schedule.queue)
     catches_up_all = timing.catch_up is CatchUp.ALL
-    # Another process may tick while the handler's workers are down. Treat that as an outage, not an overlap.
+    # Another process may tick the schedule while the handler's workers are down. A previous run that is only
+    # waiting for a worker then indicates an outage, and does not count as an overlapping run.
     lacks_worker = catches_up_all and any(
         _waits_for_worker(work.execution(running_id)) for running_id in running
     )
@@ -151,7 +157,10 @@ def stop(work: Work, schedule: Schedule, reason: str) -> None:
 
 
 def _waits_for_worker(execution: Execution) -> bool:
-    """Return whether the execution lacks only a worker: it is claimable, lost its lease or is unroutable."""
+    """Return whether the execution is only waiting for a worker.
+
+    This is the case if it is claimable, has lost its lease, or is blocked only because no worker can run it.
+    """
     if execution.lease is not None:
         return execution.lease.state is not LeaseState.HELD
     return is_eligible(execution) or {blocker.kind for blocker in execution.blockers} == {BlockerKind.ROUTE}
@@ -172,7 +181,8 @@ def _submit_queued(
         if running and not overlaps:
             break
         times = times[1:]
-        if has_run(schedule.served, at):  # queued twice, because the clock was set back
+        # The same scheduled time can be queued twice if the clock was set back.
+        if has_run(schedule.served, at):
             continue
         try:
             run = submit_run(work, schedule, at)
@@ -201,7 +211,8 @@ def submit_run(work: Work, schedule: Schedule, at: int, execution_id: str = "") 
     run = ScheduledRun(execution_id=execution_id or _execution_id(schedule, at), scheduled_at=at)
     tags = {SCHEDULE_TAG: schedule.name, SCHEDULED_AT_TAG: local_time(schedule.timing, at).isoformat()}
     existing = work.read_new(Execution, run.execution_id)
-    if existing is not None and existing.namespace != schedule.namespace:  # the id is predictable
+    # The execution id is predictable, so another namespace may have taken it. Use a random id in that case.
+    if existing is not None and existing.namespace != schedule.namespace:
         return submit_run(
             work, schedule, at, _execution_id(schedule, 0, f"{run.execution_id}/{work.envelope.random}")
         )
@@ -212,7 +223,8 @@ def submit_run(work: Work, schedule: Schedule, at: int, execution_id: str = "") 
         delay_until=min(work.now + template.delay_ms, SAFE_INTEGER_MAX),
     )
     submission = with_declaration(work, as_scheduled(submission))
-    # A tick can access every namespace, but the schedule's creator must be limited to the schedule's own.
+    # A tick has access to every namespace, but the schedule's creator may not. Allow only budgets and quota
+    # policies from the schedule's own namespace.
     require_budgets_and_quota(work, submission.policy, schedule.namespace)
     create_execution(work, submission)
     schedule.runs = (run, *schedule.runs)[:HISTORY]
@@ -275,7 +287,10 @@ def template_of(work: Work, schedule: Schedule) -> ScheduleTemplate:
 
 
 def _count_due(schedule: Schedule, times: Sequence[int], instant: int) -> int:
-    """Return how many of the leading ``times`` are due by ``instant``, including their jitter."""
+    """Return how many of the sorted ``times`` are due by ``instant``, once jitter is added to each.
+
+    Counting stops at the first time that is not due.
+    """
     count = bisect_right(times, instant - schedule.timing.jitter_ms)
     while count < len(times) and _with_jitter(schedule, times[count]) <= instant:
         count += 1
