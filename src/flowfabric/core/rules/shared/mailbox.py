@@ -111,7 +111,10 @@ def move_to_mailbox(
 
 
 def pin_answer(work: Work, execution: Execution, waitpoint: Waitpoint, *, was_open: bool) -> None:
-    """Pin a mailbox answer to its withdrawn question, so that it cannot answer the next question."""
+    """Reserve an answer in the mailbox for the withdrawn question that it was meant for.
+
+    Otherwise the answer could be delivered to the next question with the same name.
+    """
     name = None if waitpoint.question is None or is_approval(waitpoint) else waitpoint.question.name
     for signal in unread_signals(work, execution):
         is_for_question = was_open or signal.waitpoint_key == waitpoint.waitpoint_key

@@ -70,7 +70,7 @@ def log_engine_act(work: Work, args: LogActArgs) -> ActLogged:
 def format_amounts(values: dict[str, int]) -> str:
     """Format a mapping as ``name=value`` pairs, sorted by name.
 
-    >>> spelled({"tokens": 5, "cents": 7})
+    >>> format_amounts({"tokens": 5, "cents": 7})
     'cents=7 tokens=5'
     """
     return " ".join(f"{name}={values[name]}" for name in sorted(values))

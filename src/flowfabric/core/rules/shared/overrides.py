@@ -31,7 +31,10 @@ if TYPE_CHECKING:
 
 HISTORY_MAX: Final = 8
 WORKERS_MAX: Final = 3
-"""The number of workers tracked for the current declaration; more than one, in case a worker stops."""
+"""The maximum number of workers that are recorded as having sent the current declaration.
+
+Several are recorded, because any one of them may stop.
+"""
 ABSENT: Final = b""
 """The digest that stands for a handler declaring no schedule."""
 INHERITED: Final = "differed from the declaration when the store was upgraded"
@@ -79,7 +82,8 @@ def declare(
     is_newer = (is_unseen and not declarer.is_renewal) or (
         _rank(settings, digest) > _rank(settings, settings.digest)
     )
-    # If the current declaration lists no workers, it came from a process that started after this worker.
+    # If the current declaration lists no workers, it came from a process that started after the renewing
+    # worker. It therefore takes priority over the renewal.
     is_from_later_start = declarer.is_renewal and not settings.workers
     if not is_newer and (is_from_later_start or _living_workers(work, settings, namespace)):
         return None
@@ -101,7 +105,10 @@ def declare(
 
 
 def override(work: Work, settings: Settings, changes: Mapping[str, SettingValue], reason: str) -> Settings:
-    """Return the settings with an operator's overrides. Restoring a declared value removes its override."""
+    """Return the settings with an operator's ``changes`` applied as overrides.
+
+    Changing a setting back to its declared value removes its override.
+    """
     overrides, in_force = {entry.setting: entry for entry in settings.overrides}, settings.in_force
     for setting, value in changes.items():
         declared = settings.declared.get(setting)
@@ -124,7 +131,9 @@ def override(work: Work, settings: Settings, changes: Mapping[str, SettingValue]
 def remove_overrides(
     settings: Settings, names: Sequence[str], is_setting: Callable[[str], bool]
 ) -> tuple[Settings, tuple[Override, ...]]:
-    """Return the settings without the named overrides (all, if ``names`` is empty), and the removed ones.
+    """Return the settings without the named overrides, together with the overrides that were removed.
+
+    If ``names`` is empty, all overrides are removed.
 
     Raises:
         InvalidInput: one of the names is not a setting.

@@ -51,7 +51,7 @@ ENDED: dict[TerminalOutcome, tuple[AttemptLifecycle, str]] = {
 """The final attempt state and the stream close reason for each execution outcome."""
 
 CHANGED: Final = "changed"
-"""The ``about`` value of outbox messages that report that a flow member has ended or was replayed."""
+"""The ``about`` value of the outbox message sent when a flow member or a child ends or is replayed."""
 
 MEMBER_ENDED: Final = "ended"
 """The ``cause`` of the outbox message that reports that a flow member has ended."""
@@ -66,7 +66,11 @@ SUSPECT_LOSSES: Final = 2
 From then on, the execution runs alone in its process.
 """
 LOSS_PAUSE_MS: Final = 5_000
-"""The reclaim delay after the first lost lease beyond ``SUSPECT_LOSSES``. Each further loss doubles it."""
+"""The initial delay before reclaiming an execution that keeps losing its lease.
+
+It applies once the execution has lost more than ``SUSPECT_LOSSES`` leases in a row, and doubles with each
+further loss.
+"""
 LOSS_PAUSE_MS_MAX: Final = 3_600_000
 
 
@@ -79,7 +83,10 @@ def publish(
     /,
     **data: str | int | None,
 ) -> None:
-    """Publish an event about an execution. The event data is ``named`` if given, else the keywords."""
+    """Publish an event about an execution.
+
+    Pass the event's data either as the dictionary ``named`` or as keyword arguments.
+    """
     work.events.append(
         Event(
             family=family,
@@ -167,7 +174,8 @@ def cancel_children(
 def keep_shared_effects(work: Work, completed: Execution) -> None:
     """Record that an execution with shared compensations has completed, so that they never run.
 
-    The mark is stored on the root original, where it survives the replay or deletion of ``completed``.
+    The completion is recorded on the first original, from which all the forks descend. There it survives a
+    replay or deletion of ``completed``.
     """
     root = work.read(Execution, completed.first_original_id or completed.execution_id)
     if root is not None and completed.journal_id not in root.completed_journals:
@@ -207,8 +215,8 @@ def add_blocker(execution: Execution, blocker: Blocker) -> None:
     others = [other for other in execution.blockers if other.kind is not blocker.kind]
     for index, other in enumerate(others):
         if other.kind is BlockerKind.ROUTE and other.until_ms is None and other.check_at is None:
-            # A registering worker misses executions that also have another blocker, so check again once the
-            # route blocker is the only one left.
+            # A newly registered worker does not find an execution that has another blocker besides its route
+            # blocker. Check the worker registry again once only the route blocker is left.
             others[index] = replace(other, check_at=execution.last_transition_at)
     execution.blockers = (*others, blocker)
 
@@ -315,7 +323,10 @@ def mark_lease_lost(
 
 
 def _pause_after_losses_ms(losses: int) -> int:
-    """Return the reclaim delay after ``losses`` consecutive lost leases. The first two have no delay."""
+    """Return how long to delay the reclaim of an execution that has lost ``losses`` leases in a row.
+
+    The first ``SUSPECT_LOSSES`` losses cause no delay.
+    """
     if losses <= SUSPECT_LOSSES:
         return 0
     return min(LOSS_PAUSE_MS << min(losses - SUSPECT_LOSSES - 1, 16), LOSS_PAUSE_MS_MAX)
@@ -537,7 +548,8 @@ def reopen_execution(work: Work, execution: Execution, *, keep_journal: bool) ->
     execution.retry_reason = f"replayed by {work.envelope.actor}" if work.envelope.actor else "replayed"
     execution.failure_reason = execution.failure_category = ""
     if not keep_journal or (execution.rollback is not None and execution.rollback.is_finished):
-        keep_journal = False  # the journal records steps that have been undone
+        # The journal is also discarded after a finished rollback, because its steps have been undone.
+        keep_journal = False
         execution.compensations, execution.rollback, execution.is_undone_elsewhere = 0, None, False
     if execution.rollback is None:
         execution.cancellation_reason = execution.cancelled_by = ""
