@@ -171,9 +171,10 @@ def buffer_signal(work: Work, args: BufferSignalArgs) -> BufferSignalResult:
 
 
 def _send_keys(args: SendSignalArgs) -> tuple[Key, ...]:
-    """Return the keys that ``send_signal`` probably needs, to prefetch them.
+    """Return the keys of the records that ``send_signal`` probably needs, to prefetch them.
 
-    These are the first wait for the signal's name, and its idempotency key in the first journal generation.
+    These are the suspension and waitpoint of the handler's first wait for this signal name, and the
+    deduplication record for the signal's idempotency key in the first journal generation.
     """
     wait = f"{args.execution_id}/{first_wait_id(args.execution_id, args.signal_name)}"
     keys = key_for(Suspension, wait), key_for(Waitpoint, wait)
@@ -200,7 +201,8 @@ def send_signal(work: Work, args: SendSignalArgs) -> DeliverSignalResult:
         SignalLimitExceeded: the execution has reached its signal limit, or its mailbox is full.
     """
     execution = work.execution(args.execution_id)
-    if execution.suspension_id is None:  # a cached copy probably predates the wait, so force a reload
+    # If the execution is not suspended, this may be a cached copy from before the wait began. Force a reload.
+    if execution.suspension_id is None:
         work.read_unchecked(Execution, args.execution_id)
     work.load(*wait_keys(execution))
     incoming = _incoming(args)
@@ -352,7 +354,11 @@ def observe_signals(work: Work, args: ObserveSignalsArgs) -> ObservedSignals:
 
 
 def _receive_with_token(work: Work, args: DeliverSignalArgs | BufferSignalArgs) -> DeliverSignalResult:
-    """Check the sender's token and receive the signal. A personal token proves identity and works once."""
+    """Check the sender's token, then receive the signal at the waitpoint.
+
+    A personal token, issued to one approver, proves the sender's identity and can be used for only one
+    answer.
+    """
     execution, incoming = work.execution(args.execution_id), _incoming(args)
     addressed = find_waitpoint(work, args.execution_id, args.waitpoint_id)
     token, person = args.waitpoint_token, args.source_identity
