@@ -54,7 +54,10 @@ def fits(work: Work, execution: Execution, signal: BufferedSignal, waitpoint: Wa
 
 
 def put_aside(work: Work, execution: Execution, signal: Signal, reason: str) -> None:
-    """Set an accepted signal aside: publish the reason, and free its idempotency key for a correction."""
+    """Set aside a signal that was accepted but cannot be used, and publish an event with the reason.
+
+    The signal's idempotency key is freed, so that the sender can send a corrected signal with the same key.
+    """
     holders = (
         mailbox_identity(execution.execution_id, execution.journal_generation),
         f"{execution.execution_id}/{signal.waitpoint_id}",

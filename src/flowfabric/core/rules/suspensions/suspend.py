@@ -174,7 +174,10 @@ def _put_unreadable_aside(
 def unreadable_signal(
     work: Work, execution: Execution, unreadable: UnreadableSignal, suspension: Suspension
 ) -> Signal | None:
-    """Return the signal that the handler could not decode, and give ``suspension`` the previous deadline."""
+    """Return the signal that the handler could not decode.
+
+    If that signal ended the previous suspension, the new ``suspension`` inherits its deadline.
+    """
     previous = None
     if execution.resumed_suspension_id is not None:
         previous = work.read(Suspension, f"{execution.execution_id}/{execution.resumed_suspension_id}")
