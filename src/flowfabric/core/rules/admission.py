@@ -75,7 +75,10 @@ wake the remaining waiters.
 """
 
 WINDOW_STEP_MS: Final = 20
-"""The minimum interval between checks of a rate-limit window that frees capacity continuously."""
+"""The minimum interval between checks of a rate-limited quota's waiters.
+
+A rate-limit window can free capacity continuously, which would otherwise cause constant checks.
+"""
 
 BUDGET_BREACHED: Final = "budget_exceeded"
 
@@ -85,9 +88,9 @@ def require_budgets_and_quota(
 ) -> tuple[str, ...]:
     """Raise if a policy refers to a budget or quota missing from the namespace, to catch typos early.
 
-    Budgets and quotas are never deleted, so the commit does not check their versions, which any claim may
-    change. With ``may_share``, shareable budgets from another namespace are accepted, and their ids are
-    returned.
+    The commit does not check the versions of these records: any claim may change them, and they are never
+    deleted. With ``may_share``, shareable budgets from another namespace are accepted too, and the ids of
+    those budgets are returned.
     """
     if policy is None:
         return ()
@@ -109,7 +112,9 @@ def require_budgets_and_quota(
 
 
 def admit(work: Work, execution: Execution) -> None:
-    """Check budgets and quota for a claim, and record its admission. ``execution`` must be editable.
+    """Check that the budgets and the quota allow a claim, and record the quota admission on the execution.
+
+    ``execution`` must be an editable copy.
 
     Raises:
         BudgetNotFound, BudgetExceeded, QuotaPolicyNotFound, AdmissionMissing: checked in this order.
@@ -140,7 +145,11 @@ def require_headroom(work: Work, execution: Execution) -> None:
 
 
 def closed_budget_ids(work: Work, execution: Execution) -> tuple[str, ...]:
-    """Return the ids of the execution's closed budgets, for a claim that was allowed despite them."""
+    """Return the ids of the execution's closed budgets.
+
+    A claim can succeed despite closed budgets, for example if the execution has an open approval. The claim's
+    result then lists those budgets.
+    """
     if execution.policy is None or not execution.policy.budget_ids or execution.is_undoing:
         return ()
     budgets = work.read_all(Budget, map(budget_identity, execution.policy.budget_ids))
@@ -156,8 +165,8 @@ def open_approvals(work: Work, execution: Execution) -> list[Waitpoint]:
 def _is_closed_for(work: Work, execution: Execution, budget: Budget) -> bool:
     """Return whether a budget is closed for this execution.
 
-    If an ancestor holds a lasting reservation, it may be waiting for this child, so reservations alone do not
-    close the budget for the child.
+    An ancestor may hold a lasting reservation (one that stays open during waits) while it waits for this
+    execution. In that case the budget counts as closed only if settled spending alone has exhausted it.
     """
     if budget.closed_at is None:
         return False
@@ -213,7 +222,10 @@ def _require_admission(work: Work, execution: Execution, quota_policy_id: str) -
 
 @rule(BlockForHeadroomArgs)
 def block_for_headroom(work: Work, args: BlockForHeadroomArgs) -> BlockedForHeadroom:
-    """Block an execution if its budgets or quota have no headroom, until headroom becomes available."""
+    """Block an execution until its budgets and its quota have headroom again.
+
+    Do nothing if they already have headroom.
+    """
     execution = work.execution(args.execution_id)
     held = work.edit(execution)
     adopt_policy(held, args.policies.get(held.execution_kind))
@@ -242,7 +254,10 @@ def block_for_headroom(work: Work, args: BlockForHeadroomArgs) -> BlockedForHead
 
 
 def _refusal_of(work: Work, execution: Execution) -> errors.FlowFabricError | None:
-    """Return the error that would refuse a claim, or None if there is headroom or no admission yet."""
+    """Return the budget or quota error that a claim of the execution would raise, or None.
+
+    ``AdmissionMissing`` is ignored, because it only means that the quota has not admitted the execution yet.
+    """
     try:
         require_headroom(work, execution)
     except errors.AdmissionMissing:
@@ -268,7 +283,10 @@ def _blocker_detail(refusal: errors.FlowFabricError, label: str, subject_id: str
 
 @rule(UnblockWaiterArgs)
 def unblock_waiter(work: Work, args: UnblockWaiterArgs) -> Settled:
-    """Wake or unblock an execution that waits for a specific budget or quota, keeping its other blockers."""
+    """Wake or unblock an execution that is waiting for headroom in the given budget or quota.
+
+    If the execution is also blocked for other reasons, it stays blocked for those.
+    """
     execution = find_execution(work, args)
     if execution is not None and any(wait.budget_id == args.waits_for for wait in execution.awaited_headroom):
         if _must_cancel_waiter(work, execution, args.waits_for):
@@ -287,9 +305,11 @@ def unblock_waiter(work: Work, args: UnblockWaiterArgs) -> Settled:
 
 
 def _must_cancel_waiter(work: Work, execution: Execution, budget_id: str) -> bool:
-    """Return whether a closed ``CANCEL`` budget can never fit this waiter's reservation.
+    """Return whether an execution that is waiting to reserve usage from a budget must be cancelled.
 
-    The waiter must then be cancelled directly, because it cannot be claimed to retry the reservation.
+    This is the case if the budget is closed, its ``on_hard_limit`` is ``CANCEL``, and the amount would not
+    fit even after all open reservations were settled. The closed budget prevents a claim, so the handler
+    cannot retry the reservation, and the execution must be cancelled directly.
     """
     if execution.policy is None or budget_id not in (execution.policy.budget_ids or ()):
         return False
@@ -321,7 +341,10 @@ def cancel_for_budget(work: Work, args: CancelForBudgetArgs) -> Settled:
     SettleBudgetHeadroomArgs, subject=no_subject, reads=lambda args: (key_for(Budget, args.budget_identity),)
 )
 def settle_budget_headroom(work: Work, args: SettleBudgetHeadroomArgs) -> Settled:
-    """Mark a budget's wake-up or cancellation pass as done, unless another was requested since it began."""
+    """Record that a background duty has finished waking or cancelling a budget's executions.
+
+    Do nothing if the budget has requested another such pass since this pass began.
+    """
     budget = work.read(Budget, args.budget_identity)
     if budget is None or budget.turn != args.turn:
         return Settled(action="busy")
@@ -366,10 +389,10 @@ def read_room(work: Work, args: ReadRoomArgs) -> RoomLeft:
     reads=lambda args: (key_for(QuotaPolicy, args.quota_identity),),
 )
 def settle_quota_headroom(work: Work, args: SettleQuotaHeadroomArgs) -> Settled:
-    """Record a pass that unblocked a quota's waiters, and schedule the next pass.
+    """Record that a background duty has unblocked a quota's waiters, and schedule the duty's next pass.
 
-    If no waiters seem to be left, clear ``waiting`` and schedule one final pass. No execution is blocked on
-    the quota after that commit, so the final pass cannot miss any.
+    If no waiters seem to be left, clear the quota's ``waiting`` flag and schedule one final pass. Executions
+    can be blocked on the quota only while the flag is set, so the final pass cannot miss any.
     """
     quota = work.read(QuotaPolicy, args.quota_identity)
     if quota is None or quota.turn != args.turn:

@@ -112,9 +112,9 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class NotFlagged(Exception):
-    """Raised when executions must first be flagged as awaited.
+    """Raised when a handler waits for other executions whose ``is_awaited`` flag is not set yet.
 
-    The engine flags them and retries the command.
+    The engine sets the flag on those executions and retries the command.
     """
 
     def __init__(self, execution_ids: list[str]) -> None:
@@ -123,7 +123,10 @@ class NotFlagged(Exception):
 
 
 def _branch_keys(args: SuspendBranchesArgs) -> tuple[Key, ...]:
-    """Return the keys to prefetch for ``suspend_branches``, assuming the usual first journal generation."""
+    """Return the record keys to prefetch for ``suspend_branches``.
+
+    The journal keys are for the first journal generation, which most executions never leave.
+    """
     execution_id, is_single = args.execution_id, args.is_single_wait
     return (
         *([key_for(Keyring, KEYRING_ID)] if args.waits else []),
@@ -146,7 +149,10 @@ def _branch_keys(args: SuspendBranchesArgs) -> tuple[Key, ...]:
 
 
 def _new_keys(args: SuspendBranchesArgs) -> tuple[Key, ...]:
-    """Return the keys of a single wait's records, which are new unless an earlier run created them."""
+    """Return the keys of the records that the command probably creates, if it contains a single wait.
+
+    The records exist only if an earlier run of the handler has reached the same wait.
+    """
     if not args.is_single_wait or not isinstance(args.waits[0].waitpoints[0], FreshWaitpoint):
         return ()
     return _branch_keys(args)[1:]
@@ -189,7 +195,8 @@ def suspend_branches(work: Work, args: SuspendBranchesArgs) -> SuspendBranchesRe
         for waitpoint in waiting:
             waitpoint.state = WaitpointState.PENDING
         if not (finished or work.events) and execution.open_waitpoint_ids == before:
-            work.discard()  # avoid a write on every poll
+            # Nothing has changed, so discard the edit. Otherwise every poll would write the execution.
+            work.discard()
         return BranchesAnswered(
             entries=tuple(map(journal_entry, finished)),
             child_groups=decided,
@@ -240,7 +247,10 @@ def child_group(work: Work, parent: Execution, first: int) -> ChildGroup:
 
 
 def has_headroom(work: Work, execution: Execution, wanted: HeadroomWait) -> bool:
-    """Return whether a budget waiter should try again. The budget's busy records are not version-checked."""
+    """Return whether an execution that is waiting for budget headroom should try again.
+
+    The commit does not check the versions of the budget's records, because they change frequently.
+    """
     identity = budget_identity(wanted.budget_id)
     work.load(key_for(Budget, identity), key_for(BudgetUsage, identity))
     budget, usage = work.read_unchecked(Budget, identity), work.read_unchecked(BudgetUsage, identity)
@@ -268,7 +278,10 @@ def ended_executions(work: Work, waiter: Execution, execution_ids: tuple[str, ..
 
 
 def _ready_waits(work: Work, execution: Execution, queued: tuple[QueuedWait, ...]) -> tuple[str, ...]:
-    """Return the waitpoint ids of the queued waits that already have a signal or have timed out."""
+    """Return the waitpoint ids of the queued waits that already have a signal or have timed out.
+
+    A wait is queued if the handler has more concurrent waits than one command can open.
+    """
     mailbox = find_mailbox(work, execution)
     kept = Counter(
         signal.signal_name for signal in (mailbox.buffered if mailbox else ()) if not signal.only_for
@@ -314,7 +327,7 @@ def _entry(work: Work, execution: Execution, wait: BranchWait) -> JournalRecord 
 
 
 def _draft_suspension(work: Work, execution: Execution, wait: BranchWait) -> Suspension:
-    """Build an unsaved suspension in which a single wait's condition can be evaluated."""
+    """Build a temporary, unsaved suspension record, used to evaluate one wait's resume condition."""
     return Suspension(
         execution_id=execution.execution_id,
         suspension_id="",
@@ -337,7 +350,10 @@ def _draft_suspension(work: Work, execution: Execution, wait: BranchWait) -> Sus
 def _end_or_wait(
     work: Work, execution: Execution, wait: BranchWait, draft: Suspension, waiting: list[Waitpoint]
 ) -> JournalRecord | None:
-    """Journal and return a wait's outcome if it has ended. Otherwise add its waitpoints to ``waiting``."""
+    """If a wait has ended, write its outcome to the journal and return the journal entry.
+
+    Otherwise add the wait's waitpoints to ``waiting``, and return None.
+    """
     if wait.instead_of is not None:
         _put_unreadable_aside(work, execution, wait.instead_of, wait.waitpoints[0], draft)
     waitpoints = []
@@ -359,7 +375,8 @@ def _end_or_wait(
         draft.close_reason = TIMED_OUT
     is_checked = all(waitpoint.payload_schema for waitpoint in waitpoints)
     journal_wait(work, execution, draft, is_checked=is_checked)
-    for waitpoint in waitpoints:  # keep this wait's unused signals for later waits
+    # Keep the signals that this wait did not use, so that later waits can receive them.
+    for waitpoint in waitpoints:
         waitpoint.state = WaitpointState.PENDING
         waitpoint.buffered = tuple(
             signal for signal in waitpoint.buffered if signal.sequence not in draft.satisfier_signals
@@ -379,7 +396,7 @@ def _put_unreadable_aside(
     binding: WaitpointBinding,
     draft: Suspension,
 ) -> None:
-    """Set aside the undecodable signal that ended the previous wait, when the replacement wait begins."""
+    """Set aside a signal that the handler could not decode, so that the handler can wait for another."""
     signal = unreadable_signal(work, execution, unreadable, draft)
     waitpoint = find_waitpoint(work, execution.execution_id, binding.waitpoint_id)
     if signal is None or (waitpoint is not None and waitpoint.state != WaitpointState.CLOSED):
@@ -405,7 +422,10 @@ def _open_waitpoint(
 def _single_wait_suspension(
     work: Work, execution: Execution, draft: Suspension, waitpoints: list[Waitpoint]
 ) -> Suspension:
-    """Turn a single wait's draft into its suspension, keeping the signals that partly met the condition."""
+    """Turn a draft suspension into the real suspension of an execution that has only one wait.
+
+    Signals that have already met part of the resume condition still count towards it.
+    """
     draft.policy = _encode(ResumePolicy())
     draft.timeout_at, draft.timeout_behavior = suspension_deadline(
         work, execution, draft.timeout_at, TimeoutBehavior.AUTO_RESUME_WITH_TIMEOUT_SIGNAL
@@ -442,7 +462,8 @@ def _suspend(
     suspension: Suspension,
 ) -> None:
     """Store the suspension, link its waitpoints, and release the lease."""
-    # Reuse the waitpoint's id, so that a sender can load both records together; see ``first_wait_id``.
+    # For a single wait, the suspension gets the id of its waitpoint, so that the rule that delivers a signal
+    # can load both records together. See ``first_wait_id``.
     own_id = waitpoints[0].waitpoint_id
     is_free = args.is_single_wait and work.read(Suspension, f"{execution.execution_id}/{own_id}") is None
     suspension_id = suspension.suspension_id = own_id if is_free else args.suspension_id

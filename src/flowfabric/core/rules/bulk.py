@@ -19,9 +19,12 @@ if TYPE_CHECKING:
     from flowfabric.core.work import Work
 
 NEXT_ROUND_MS: Final = 1_000
-"""The delay before the duty runs a bulk action's next round, unless another process runs it first."""
+"""The delay before the background duty processes the next batch of a bulk action.
+
+Another process may continue the action sooner.
+"""
 ROUND_MS: Final = 10_000
-"""The delay before the duty takes over a round of a bulk action that has begun but not finished."""
+"""How long a process has to finish a batch of a bulk action before the background duty takes over."""
 KEPT_MS: Final = 7 * DAY_MS
 
 
@@ -64,7 +67,10 @@ def start_bulk(work: Work, args: StartBulkArgs) -> BulkView:
 
 @rule(SaveBulkArgs, subject=no_subject, reads=_reads)
 def save_bulk(work: Work, args: SaveBulkArgs) -> bool:
-    """Save a bulk action's progress, or delete the action after its retention. Return True if saved."""
+    """Save a bulk action's progress, and return whether it was saved.
+
+    If the action has ended and its retention period has passed, delete its record instead.
+    """
     bulk = _find(work, args.bulk_id)
     if bulk is None or bulk.revision != args.revision:
         return False

@@ -85,7 +85,7 @@ PARENT_CASCADE: Final = "parent_cascade"
 QUEUE_SPACING_MS: Final = 100
 """The offset between the queue positions of consecutive children in a group.
 
-Spacing them out keeps work that is submitted after ten thousand children from waiting for all of them.
+Without the offset, an execution submitted after ten thousand children would have to wait for all of them.
 """
 
 JOURNALLED_RESULT_BYTES_MAX: Final = 16 * 1024
@@ -97,7 +97,9 @@ RESULTS_PER_PAGE: Final = 100
 
 @rule(SubmitChildrenArgs, subject=no_subject, reads=lambda args: (execution_subject(args),))
 def submit_children(work: Work, args: SubmitChildrenArgs) -> SubmitChildrenResult:
-    """Submit the next batch of a group's children. A batch with any other offset is ignored.
+    """Submit the next batch of children in a child group.
+
+    The batch is ignored unless its ``offset`` is the position that the group expects next.
 
     Raises:
         ExecutionNotFound, ExecutionNotActive, LeaseRevoked, StaleLease: the caller does not hold the parent's
@@ -121,7 +123,8 @@ def submit_children(work: Work, args: SubmitChildrenArgs) -> SubmitChildrenResul
         group.submitted = group.started = 0
         group.has_failures = False
         group.ended, group.failed, group.abandoned_in, group.is_stopped = b"", None, None, False
-    if group.lease_epoch != parent.lease_epoch:  # an earlier lease may already have created the children
+    # Some of the children may already have been created under an earlier lease, so load them together.
+    if group.lease_epoch != parent.lease_epoch:
         work.read_all(Execution, ids)
     for position, (execution_id, creation) in enumerate(zip(ids, args.children, strict=True), args.offset):
         child = work.read_new(Execution, execution_id)
@@ -227,7 +230,8 @@ def _replay(work: Work, group: ChildGroup, child: Execution) -> None:
     with suppress(errors.MaxReplaysExhausted):
         try:
             replay_execution(work, ReplayExecutionArgs(execution_id=child.execution_id, keep_journal=True))
-        except errors.ReplayNotAllowed:  # the journalled steps were rolled back
+        except errors.ReplayNotAllowed:
+            # A rollback has undone the journalled steps, so replay the child without its journal.
             replay_execution(work, ReplayExecutionArgs(execution_id=child.execution_id))
 
 
@@ -251,7 +255,10 @@ def _submit_from(parent: Execution, group: ChildGroup, *, resumes: bool) -> int 
 
 
 def _runs_again(parent: Execution, group: ChildGroup, *, resumes: bool) -> bool:
-    """Return whether the group must be resubmitted, after a parent's replay or after it was abandoned."""
+    """Return whether the parent must submit a child group's children again.
+
+    This can be necessary after the parent was replayed, or after its handler abandoned the group.
+    """
     has_succeeded = group.is_decided and group.failed is None and not group.has_failures
     if (
         group.is_final
@@ -285,12 +292,16 @@ def _depth(execution: Execution) -> int:
 
 
 def follow_child(work: Work, child: Execution) -> None:
-    """Record a child's end or replay in its group, and wake the parent if that decides the group."""
+    """Record in a child's group that the child has ended or was replayed.
+
+    If this determines the outcome of the group, wake the parent.
+    """
     link = child.parent
     group = None if link is None else work.read(ChildGroup, f"{link.execution_id}/{link.group}")
     if link is None or group is None or link.position >= group.submitted:
         return
-    if group.child_id(link.position) != child.execution_id:  # the parent was deleted and its id reused
+    # The ids differ if the child's parent was deleted and another execution has reused the parent's id.
+    if group.child_id(link.position) != child.execution_id:
         return
     if link.is_wanted_again and is_terminal(child):
         child = work.edit(child)
@@ -308,7 +319,8 @@ def follow_child(work: Work, child: Execution) -> None:
     if parent is None or is_terminal(parent):
         return
     if group.result_name and _has_succeeded(child) and group.generation >= parent.journal_generation:
-        # Journal the result, or each re-run of a handler that calls n children in a row would read n results.
+        # Copy the child's result into the parent's journal. Otherwise, a handler that calls n children in a
+        # row would have to read n child results on every re-run.
         view = _view_for_parent(work, child)
         data = b"null" if view.result is None else view.result
         if len(data) <= JOURNALLED_RESULT_BYTES_MAX:
@@ -389,7 +401,9 @@ def _start_next(work: Work, group: ChildGroup) -> None:
     query=True,
 )
 def read_child_group(work: Work, args: ReadChildGroupArgs) -> ChildGroupView:
-    """Return the next position to submit in a child group and, once it is decided, the outcomes.
+    """Return the position of the next child that the parent must submit in a child group.
+
+    If results are requested and the group's outcome is known, also return the outcomes of the children.
 
     Raises:
         ExecutionNotFound: the parent does not exist.
@@ -416,7 +430,8 @@ def read_child_group(work: Work, args: ReadChildGroupArgs) -> ChildGroupView:
     ]
     if len(children) < len(ids):
         raise errors.InvalidInput(field="group", value=args.group, rule="one whose children are still kept")
-    if not (args.with_open or all(map(_has_ended, children))):  # a child has just been replayed
+    # If a child has not ended, it has just been replayed, so the outcomes are not available yet.
+    if not (args.with_open or all(map(_has_ended, children))):
         return ChildGroupView(submit_from=submit_from)
     work.read_all(ExecutionResult, [f"{child.execution_id}/{child.replay_count}" for child in children])
     views = tuple(_view_for_parent(work, child) for child in children)
@@ -448,7 +463,10 @@ def cancel_child_group(work: Work, args: CancelChildrenArgs) -> CancelChildrenRe
 
 
 def cancel_child_batch(work: Work, message: Message) -> int | None:
-    """Cancel an outbox message's next batch of children. Return the next child number, or None if done."""
+    """Cancel the next batch of the children that an outbox message asks to cancel.
+
+    Return the number of the child at which the next batch starts, or None if no children are left.
+    """
     parent, cancellation = work.read(Execution, message.execution_id), message.cancellation
     if parent is None or cancellation is None:
         return None

@@ -48,9 +48,15 @@ if TYPE_CHECKING:
     from flowfabric.core.work import Work
 
 UNSERVED_MAX: Final = 8
-"""The maximum number of declarations per kind that are kept without a worker. The newest are kept."""
+"""The maximum number of declarations per kind that are kept although no worker serves them.
+
+The newest declarations are kept.
+"""
 WORKERS_MAX: Final = 256
-"""The maximum number of workers listed per declaration. Further workers are listed as others stop."""
+"""The maximum number of workers that are listed as serving one declaration.
+
+Once the list is full, another worker can be added only after a listed worker has stopped.
+"""
 
 
 # Submitting by name
@@ -98,10 +104,11 @@ def without_input_check(args: CreateExecutionArgs) -> CreateExecutionArgs:
 
 
 def as_scheduled(args: CreateExecutionArgs) -> CreateExecutionArgs:
-    """Choose the declared parts to apply to a scheduled run: always the policy, never the input check.
+    """Return a scheduled run's submission, adjusted to use the declared policy and skip input validation.
 
-    Templates store no signal schemas, so each run takes them from the declaration. The input is not
-    validated, so that no run is lost when a deployment makes it invalid; the worker holds such a run back.
+    A schedule's template stores no signal schemas, so each run takes them from the policy in the handler
+    declaration. The input is not validated, so that no run is lost when a deployment makes the input invalid.
+    The worker holds such a run back instead.
     """
     inherited = (part for part in args.declared_parts if part in (DeclaredPart.LANE, DeclaredPart.PRIORITY))
     return replace(args, declared_parts=(DeclaredPart.POLICY, *inherited))
@@ -190,14 +197,17 @@ def _read(work: Work, namespace: str, kind: str) -> tuple[list[StoredDeclaration
 
 
 def _alive(work: Work, namespace: str, workers: list[ServingWorker], caller: str) -> list[ServingWorker]:
-    """Return the workers that are live in the registry, or that published too recently to need checking."""
+    """Return the given workers, without those whose registration is missing or has expired.
+
+    The caller, and workers that published their declaration recently, are assumed to be alive.
+    """
     doubtful = [
         worker
         for worker in workers
         if worker.since + WORKER_TTL_MS <= work.now and worker.worker_instance_id != caller
     ]
     identities = [worker_identity(namespace, worker.worker_instance_id) for worker in doubtful]
-    # Skip the version check, or every heartbeat would cause a conflict.
+    # Read the registrations without a version check. Otherwise every heartbeat would cause a conflict.
     registrations = work.read_all(WorkerRegistration, identities, unchecked=True)
     dead = {
         worker
@@ -210,7 +220,10 @@ def _alive(work: Work, namespace: str, workers: list[ServingWorker], caller: str
 def _store(
     work: Work, namespace: str, kind: str, entries: list[StoredDeclaration], workers: list[ServingWorker]
 ) -> None:
-    """Write the records that changed. An unserved declaration is dropped for a later one of its version."""
+    """Store a kind's declarations and the list of workers that serve them, if either has changed.
+
+    A declaration that no worker serves is dropped if there is a later declaration with the same version.
+    """
     served = {worker.number for worker in workers}
     kept: list[StoredDeclaration] = []
     last_served = 0 if served else next((entry.number for entry in entries if entry.is_served), 0)

@@ -136,7 +136,9 @@ def _create_fork(work: Work, original: Execution, args: CopyJournalArgs) -> Exec
     )
     create_execution(work, creation)
     fork = work.edit(work.execution(args.fork_id))
-    fork.priority = original.priority  # creation replaces an operator's priority of 0 with the policy's
+    # An operator may have set the priority to 0, which ``create_execution`` replaces with the policy's
+    # priority.
+    fork.priority = original.priority
     fork.deadline_at = renewed_deadline(original, work.now)
     if original.submitted_deadline_at is not None:
         fork.submitted_deadline_at = fork.deadline_at
@@ -148,7 +150,8 @@ def _create_fork(work: Work, original: Execution, args: CopyJournalArgs) -> Exec
         if (notes := notes_of(work, original)) is not None:
             fork.notes_version = 1
             work.add(Notes(execution_id=args.fork_id, document=notes))
-    # The fork reads or shares records of the original, so retention must keep the original for the fork.
+    # If the fork reads or shares records of the original, list the fork on the original, so that retention
+    # does not delete the original too early.
     may_share = original.next_child or original.compensations or FORKED_FROM_TAG in original.tags
     if fork.inputs_of or (args.entries and may_share):
         work.edit(original).fork_ids = (*original.fork_ids, args.fork_id)

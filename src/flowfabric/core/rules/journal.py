@@ -57,14 +57,15 @@ _encode_json = msgspec.json.Encoder().encode
 
 
 def _reads(args: RecordStepArgs | RecordSleepArgs) -> tuple[Key, ...]:
-    # The generation is stored in the execution, which is not loaded yet. It is almost always the first, so
-    # prefetch that entry. For a later generation, the rule loads the right entry on demand.
+    # The journal generation is stored in the execution, which is not loaded yet. Most executions are in their
+    # first generation, so prefetch the entry for that generation. Otherwise the rule loads the right entry on
+    # demand.
     first = journal_identity(args.execution_id, 0, args.name, args.ordinal)
     return key_for(Execution, args.execution_id), key_for(JournalRecord, first)
 
 
 def _new_keys(args: RecordStepArgs | RecordSleepArgs) -> tuple[Key, ...]:
-    """Return the key of the journal entry, which is new unless an earlier run recorded it."""
+    """Return the key of the journal entry, which exists only if an earlier run of the handler recorded it."""
     return _reads(args)[1:]
 
 
@@ -290,7 +291,10 @@ def journal_once(
     is_checked: bool = False,
     fingerprint: int = 0,
 ) -> bool:
-    """Journal a step's (bytes, encoding) or a wait's signals. Return False if the key has an entry."""
+    """Write a journal entry unless ``journal_key`` already has one, and return whether it was written.
+
+    ``value`` is a step's result as a ``(bytes, encoding)`` pair, or the signals that a wait received.
+    """
     record = JournalRecord(
         execution_id=execution.execution_id,
         generation=execution.journal_generation,

@@ -63,7 +63,8 @@ def set_lane_state(work: Work, args: SetLaneStateArgs) -> SetLaneStateResult:
         changed_by=work.envelope.actor,
         reason=args.reason,
     )
-    if lane is not None:  # keep the stored results of earlier requests
+    # Carry over the stored results of earlier requests, so that retries of those requests stay idempotent.
+    if lane is not None:
         changed.last_request, changed.earlier_requests = lane.last_request, lane.earlier_requests
     work.add(changed)
     log_action(

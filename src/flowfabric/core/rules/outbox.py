@@ -87,13 +87,16 @@ def _propagate_to_flow(work: Work, message: Message, member: Execution) -> None:
     identity = flow_identity(member.flow_id)
     try:
         progress = get_record(work, FlowProgress, identity)
-    except Missing:  # load the records for both inline and stored graphs at once
+    except Missing:
+        # It is not known yet whether the graph is inline, so load the records for both cases together.
         work.load(key_for(Flow, identity), *counting_keys(member))
         raise
     if progress.is_inline:
         flow = get_record(work, Flow, identity)
         if flow.removing_since is not None:
-            return  # all members succeeded; records written now for deleted members would never be removed
+            # The flow is being deleted, and all its members have succeeded. Write no records for deleted
+            # members, because those records would never be removed.
+            return
         if member.outcome is TerminalOutcome.SUCCESS and not member.replay_count:
             _succeed_inline(work, flow, progress, member.flow_position)
             return
@@ -133,8 +136,9 @@ def _mark_members(work: Work, message: Message) -> None:
     end = min(message.position + PER_DELIVERY, flow.node_count)
     identities = [f"{flow.identity}/{position}" for position in range(message.position, end)]
     for member in work.read_all(FlowMember, identities):
-        # Mark members that are counted as ended too, because a message about their replay may be pending. Do
-        # not read executions here: one corrupt record would prevent the others from being marked.
+        # Mark every member, even if the flow counts it as ended: it may have been replayed, with the outbox
+        # message about the replay still pending. Do not read the members' executions to find out, because one
+        # corrupt record would prevent the other members from being marked.
         if member is not None:
             work.edit(member).cancel_requested_at = work.now
     if end < flow.node_count:

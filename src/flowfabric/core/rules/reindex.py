@@ -16,7 +16,10 @@ if TYPE_CHECKING:
 
 @rule(IndexExecutionArgs, subject=no_subject, reads=lambda args: (execution_subject(args),))
 def index_execution(work: Work, args: IndexExecutionArgs) -> bool:
-    """Create the index rows of an execution and its flow. Return False if it is missing or indexed."""
+    """Create the missing index rows of an execution and of its flow.
+
+    Return False if the execution does not exist or is already indexed.
+    """
     execution = find_execution(work, args)
     if execution is None or execution.indexed:
         return False

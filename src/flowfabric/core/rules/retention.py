@@ -47,11 +47,17 @@ if TYPE_CHECKING:
 
 FRAMES_PER_STEP: Final = 1_000
 POSTPONED_FROM_MS: Final = 300_000
-"""An execution's retention check is rescheduled only if its deletion is due more than this far ahead."""
+"""The threshold for rescheduling an execution's retention check.
+
+The check is rescheduled only if the execution must be kept for more than this much longer.
+"""
 
 GONE, KEPT, REMOVING, REMOVED = "gone", "kept", "removing", "removed"
 MAY_BE_NEEDED: Final = "may_be_needed"
-"""The result for an execution that is due for deletion, but needs an index check for dependants first."""
+"""The result for an execution that is past its retention, but that other executions may still need.
+
+The caller must search the indexes for such executions before the deletion can begin.
+"""
 
 
 def _execution_reads(args: RemoveExecutionArgs) -> tuple[Key, ...]:
@@ -60,7 +66,10 @@ def _execution_reads(args: RemoveExecutionArgs) -> tuple[Key, ...]:
 
 @rule(RemoveExecutionArgs, subject=no_subject, reads=_execution_reads)
 def remove_execution(work: Work, args: RemoveExecutionArgs) -> RetentionSettled:
-    """Delete a batch of records of an execution past its retention, and finally the execution itself."""
+    """Delete one batch of the records that belong to an execution whose retention period has passed.
+
+    The last batch also deletes the execution record itself.
+    """
     execution = work.read(Execution, args.execution_id)
     if execution is None or work.envelope.namespace not in (None, execution.namespace):
         return RetentionSettled(action=GONE)
@@ -89,8 +98,9 @@ def _is_deletable(work: Work, execution: Execution, args: RemoveExecutionArgs) -
     due_at = _due_at(work, execution, args)
     if due_at <= work.now:
         return True
-    # An execution with its own keep-until time is checked at that time. Any other is checked one retention
-    # period after ``retention_from``.
+    # If the stream policy or an idempotency key gives the execution a minimum lifetime (``kept_until``), it
+    # is checked when that lifetime ends. Otherwise it is checked one retention period after
+    # ``retention_from``.
     grace_ms = 0 if until > completed_at else args.retention_ms
     check_at = max(execution.retention_from or work.now, until) + grace_ms
     if check_at <= work.now < due_at - POSTPONED_FROM_MS:
@@ -99,13 +109,18 @@ def _is_deletable(work: Work, execution: Execution, args: RemoveExecutionArgs) -
 
 
 def _due_at(work: Work, execution: Execution, args: RemoveExecutionArgs) -> int:
-    """Return when an execution may be deleted: not before the ancestors and forks that may read it."""
+    """Return the earliest time at which an execution may be deleted.
+
+    Its ancestors and forks may still read it, so the time is never earlier than their own deletion times. If
+    the time is not known yet, return when to check again.
+    """
     if args.is_needed:
         return look_again_at(work.now, args.retention_ms)
     due_at, holders = 0, [execution]
     while holders:
         holder = holders.pop()
-        # In these cases, the deletion time cannot be derived from the execution's own record.
+        # The deletion time cannot be derived from the execution's own record if the execution is a flow
+        # member, is awaited, or has cost limits that apply to its descendants.
         may_stay = holder.flow_id is not None or holder.is_awaited or bounds_others(holder)
         is_open = not is_terminal(holder) or _has_open_submitter(work, holder)
         if is_open or (may_stay and holder is not execution):
@@ -119,7 +134,10 @@ def _due_at(work: Work, execution: Execution, args: RemoveExecutionArgs) -> int:
 
 
 def _has_open_submitter(work: Work, execution: Execution) -> bool:
-    """Return whether this is a detached child whose submitter, or a fork of the submitter, is unfinished."""
+    """Return whether the execution is a detached child that an unfinished execution may still read.
+
+    The possible readers are the execution that submitted the child, and the forks of that execution.
+    """
     link = execution.parent
     readers = [] if link is None or link.depth else [link.execution_id]
     while readers:
@@ -131,7 +149,7 @@ def _has_open_submitter(work: Work, execution: Execution) -> bool:
 
 
 def look_again_at(now: int, retention_ms: int) -> int:
-    """Return when to recheck a record that other executions need for an unknown time."""
+    """Return the time of the next retention check for a record that other executions still need."""
     return min(now + max(retention_ms, 2 * POSTPONED_FROM_MS), SAFE_INTEGER_MAX)
 
 
@@ -190,7 +208,10 @@ def _flow_reads(args: RemoveFlowArgs) -> tuple[Key, ...]:
 
 @rule(RemoveFlowArgs, subject=no_subject, reads=_flow_reads)
 def remove_flow(work: Work, args: RemoveFlowArgs) -> RetentionSettled:
-    """Delete a batch of records of a flow past its retention, and finally the flow itself."""
+    """Delete one batch of the records that belong to a flow whose retention period has passed.
+
+    The last batch also deletes the flow record itself.
+    """
     flow = work.read(Flow, args.flow_identity)
     progress = work.read(FlowProgress, args.flow_identity)
     if flow is None or progress is None or work.envelope.namespace not in (None, flow.namespace):
@@ -212,7 +233,9 @@ def _is_flow_deletable(work: Work, flow: Flow, progress: FlowProgress, args: Rem
     own_due_at = flow_due_at(flow, progress, args)
     due_at = None if own_due_at is None else max(own_due_at, args.members_kept_until)
     if due_at is not None and due_at <= work.now:
-        return own_due_at == args.members_checked_for  # otherwise the next sweep checks the members first
+        # Delete the flow only if its members were checked for this due time. Otherwise the next retention
+        # sweep checks them first.
+        return own_due_at == args.members_checked_for
     again_at = work.now if due_at is None else max(work.now, due_at - args.retention_ms)
     if progress.retention_from is not None and again_at > progress.retention_from:
         work.edit(progress).retention_from = again_at

@@ -41,9 +41,11 @@ if TYPE_CHECKING:
 PATCH_KIND: Final = "json-merge-patch"
 SUMMARY_WINDOW: Final = 64
 LIVE_HORIZON: Final = 2
-"""Live frames are kept for this multiple of their TTL."""
+"""The factor by which a live frame's TTL is multiplied to get the time for which the frame is kept."""
 SLACK_DIVISOR: Final = 100
-"""A default window may exceed its size by ``size // SLACK_DIVISOR`` frames.
+"""The divisor that determines how far a stream may grow past its limit before it is trimmed.
+
+A window whose size the caller did not set explicitly may hold ``size // SLACK_DIVISOR`` extra frames.
 
 This way, a large window is trimmed occasionally instead of on every append.
 """
@@ -58,7 +60,10 @@ class Window(NamedTuple):
     size: int | None
     slack: int = 0
     reports_removals: bool = False
-    """Whether readers see a gap marker for trimmed frames. False for live frames and explicit windows."""
+    """Whether readers see a gap marker in place of trimmed frames.
+
+    This is true only for durable frames whose limit comes from the execution's stream policy.
+    """
 
 
 def stream_identity(execution_id: str, attempt_index: int) -> str:
@@ -105,7 +110,8 @@ def append_frame(work: Work, args: AppendFrameArgs) -> AppendFrameResult:
         work.read(StreamMeta, stream_identity(args.execution_id, args.attempt_index))
         or StreamMeta(execution_id=args.execution_id, attempt_index=args.attempt_index, created_at=work.now)
     )
-    position = max((work.now, 0), (stream.last_ms, stream.last_seq + 1))  # even if the clock went back
+    # Entry ids must increase strictly, even if the clock was set back.
+    position = max((work.now, 0), (stream.last_ms, stream.last_seq + 1))
     stream.last_ms, stream.last_seq = position
     stream.frame_count += 1
     stream.total_bytes += size
@@ -172,7 +178,7 @@ def frames_kept(execution: Execution) -> int:
 
 
 def _live_window(work: Work, stream: StreamMeta, mode: BestEffortMode) -> Window:
-    """Size the window for live frames from their measured rate and their retention time."""
+    """Return the retention window for live frames, sized from their measured rate and their TTL."""
     if mode.maxlen_floor > mode.maxlen_ceiling:
         raise errors.InvalidInput(
             field="mode.maxlen_floor", value=mode.maxlen_floor, rule="at most mode.maxlen_ceiling"
@@ -182,7 +188,8 @@ def _live_window(work: Work, stream: StreamMeta, mode: BestEffortMode) -> Window
     horizon_ms = mode.ttl_ms * LIVE_HORIZON
     if stream.live_rate_hz is None or stream.live_last_at is None:
         stream.live_rate_hz = mode.maxlen_floor * 1_000 / horizon_ms
-    else:  # an exponential moving average
+    else:
+        # Estimate the frame rate with an exponential moving average.
         sample = 1_000 / max(work.now - stream.live_last_at, 1)
         stream.live_rate_hz = mode.ema_alpha * sample + (1 - mode.ema_alpha) * stream.live_rate_hz
     stream.live_last_at = work.now
@@ -221,9 +228,9 @@ def _retain(work: Work, stream: StreamMeta, part: str, window: Window) -> None:
         stream.removed += retained - window.size if window.reports_removals else 0
         _trim(work, stream, part, window.size)
     elif stream.trimmed_at == work.now:
-        # A commit trims after all its appends, and the last trim of a part wins. If an earlier command in
-        # this batch trimmed the part, trim again with the new count, so that this frame does not displace
-        # another.
+        # A commit applies its trims after all its appends, and only the last trim of each stream part counts.
+        # An earlier command in the same commit may have requested a trim. Repeat it with the new frame count,
+        # so that the new frame does not push out an older frame.
         _trim(work, stream, part, retained)
     else:
         setattr(stream, f"{part}_retained", retained)

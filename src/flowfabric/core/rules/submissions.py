@@ -49,10 +49,13 @@ if TYPE_CHECKING:
     from flowfabric.core.work import Work
 
 RESERVATION_GRACE_MS: Final = 30_000
-"""How long a key reservation waits for its execution before it is closed, and again before it is freed.
+"""The length of each of the two grace periods before an unused idempotency key reservation is freed.
 
-The key and the execution may be in different partitions, whose versions are checked one after the other. A
-key is therefore freed in two stages. An execution created concurrently had its key checked before the
+If the key's execution has not been created after the first period, the reservation is closed. If the
+execution still does not exist after the second period, the key is freed.
+
+Two stages are needed because the key and the execution may be in different partitions, whose versions are
+checked one after the other. An execution that is being created concurrently had its key checked before the
 reservation was closed, so it exists long before the second stage looks for it.
 """
 
@@ -182,7 +185,10 @@ def _deadline(now: int, args: CreateExecutionArgs) -> int | None:
 
 
 def _keyed_until(now: int, args: CreateExecutionArgs) -> int | None:
-    """Return the provisional end of the idempotency key's window, which restarts when the execution ends."""
+    """Return when the submission's idempotency key provisionally expires, or None if there is no key.
+
+    The time is provisional because the key's window restarts when the execution ends.
+    """
     if not args.idempotency_key:
         return None
     return min(now + idempotency_window_ms(args.policy), SAFE_INTEGER_MAX)
@@ -256,9 +262,9 @@ def _reserving_keys(args: ReserveIdempotencyKeyArgs) -> tuple[Key, ...]:
 def reserve_idempotency_key(work: Work, args: ReserveIdempotencyKeyArgs) -> KeyReserved:
     """Bind an idempotency key to an execution id, or return the id to which it is already bound.
 
-    A submission by name matches an earlier submission if they are equal either as sent or with their
-    declarations applied. A key therefore finds its execution after a deployment, and also when a caller that
-    has the handler submits it.
+    A submission by name matches an earlier submission if the two are equal as sent, or equal once the handler
+    declaration has been applied. A repeated key therefore still finds its execution after a deployment has
+    changed the declaration, or if one caller submits by name and another has the handler's code.
     """
     work.require_namespace(args.namespace)
     identity = reservation_identity(args.namespace, args.idempotency_key)
@@ -337,7 +343,8 @@ def settle_reservation(work: Work, args: SettleReservationArgs) -> Settled:
         if until <= work.now:
             work.remove(reservation)
             return Settled(action="expired")
-        # Check a long-lived execution less and less often. Its own record keeps the key bound in between.
+        # The longer the execution lives, the less often its reservation is checked. Between checks, the
+        # execution's own record keeps the key bound.
         age_ms = work.now - reservation.created_at
         outlived = work.edit(reservation)
         outlived.expires_at = min(until, work.now + max(age_ms, IDEMPOTENCY_WINDOW_MS))

@@ -1,4 +1,4 @@
-"""Saving and deleting the hourly tallies of a process."""
+"""Saving and deleting tallies: one process's hourly counts of completed and failed executions."""
 
 from __future__ import annotations
 
@@ -18,7 +18,10 @@ def _reads(args: SaveTallyArgs | ForgetTallyArgs) -> tuple[Key, ...]:
 
 @rule(SaveTallyArgs, subject=no_subject, reads=_reads)
 def save_tally(work: Work, args: SaveTallyArgs) -> bool:
-    """Replace one process's totals for an hour. Return False if equal or newer totals are already stored."""
+    """Replace one process's completion and failure counts for an hour.
+
+    Return False, and change nothing, if equal or newer counts are already stored.
+    """
     work.require_namespace(args.namespace)
     saved = work.read(Tally, spread_identity(args.tally_id))
     if saved is not None and sum(row.count for row in saved.rows) >= sum(row.count for row in args.rows):
@@ -29,7 +32,7 @@ def save_tally(work: Work, args: SaveTallyArgs) -> bool:
 
 @rule(ForgetTallyArgs, subject=no_subject, reads=_reads)
 def forget_tally(work: Work, args: ForgetTallyArgs) -> bool:
-    """Delete a tally. Return False if it does not exist."""
+    """Delete one process's completion and failure counts for an hour. Return False if none are stored."""
     tally = work.read(Tally, spread_identity(args.tally_id))
     if tally is None or work.envelope.namespace not in (None, tally.namespace):
         return False

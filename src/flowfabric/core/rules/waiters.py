@@ -54,7 +54,10 @@ def wake_if_any_ended(work: Work, waiter: Execution) -> None:
 
 @rule(SettleWaitersArgs, subject=no_subject, reads=lambda args: (execution_subject(args),))
 def settle_waiters(work: Work, args: SettleWaitersArgs) -> Settled:
-    """Mark a finished execution's waiters as woken, unless it was replayed after they were read."""
+    """Record that all executions waiting for a finished execution have been woken.
+
+    Do nothing if the finished execution has been replayed since its waiters were read.
+    """
     execution = find_execution(work, args)
     if execution is None or execution.waiters_due_at is None:
         return Settled(action="gone")

@@ -198,7 +198,11 @@ def revoke_dead_workers_lease(work: Work, args: RevokeDeadWorkersLeaseArgs) -> S
 
 
 def _outlives(lease: Lease, args: RevokeDeadWorkersLeaseArgs) -> bool:
-    """Return whether the lease was granted after the worker's death, or renewed while heartbeats failed."""
+    """Return whether a lease must be kept although its worker was recorded as dead.
+
+    This is the case if the lease was granted after the death, or if the worker renewed the lease while its
+    heartbeats were failing.
+    """
     if lease.acquired_at > args.died_at:
         return True
     last_seen_at = lease.last_renewed_at or lease.acquired_at
