@@ -1,8 +1,9 @@
-"""The ASGI application: the access middleware and the routes behind it.
+"""The ASGI application, made of the access middleware and the routes that it protects.
 
 Access is denied by default. Every route is an entry in the route table with its required roles, and a request
-without a known token is rejected unless its route is explicitly open. The web page checks its own sessions.
-Host, origin and parameters are validated here, using the route's entry, and never by a route's function.
+without a known token is rejected unless its route explicitly requires no token. The web page checks its own
+sessions. This module validates a request's host, origin and parameters against the route's entry, so a
+route's function never has to.
 """
 
 from __future__ import annotations
@@ -67,7 +68,7 @@ def make_app(service: Service) -> Starlette:
         lifespan=lifespan,
     )
     app.router.redirect_slashes = False
-    # Middleware is added innermost first.
+    # Each middleware wraps the ones added before it, so the innermost middleware is added first.
     app.add_middleware(AccessMiddleware, service=service, routes=app.routes)
     if service.options.cors_origins:
         app.add_middleware(
@@ -87,7 +88,9 @@ class ApiRoute(Route):
     """A Starlette route for one entry of the route table, named after the entry's function."""
 
     def __init__(self, row: routing.Route, service: Service) -> None:
-        path = row.path.replace("{key}", "{key:path}")  # only an idempotency key may have slashes
+        # The {key} parameter is an idempotency key, which is the only path parameter that may contain
+        # slashes.
+        path = row.path.replace("{key}", "{key:path}")
         super().__init__(path, self.respond, methods=[row.method], name=row.endpoint.__name__)
         self.row = row
         self._service = service
@@ -95,7 +98,7 @@ class ApiRoute(Route):
     async def respond(self, http: Request) -> Response:
         """Handle a request, converting any exception to an error response.
 
-        Internal details are only logged.
+        The details of a server fault are logged, and are not sent to the client.
         """
         row, principal = self.row, http.scope["principal"] or NOBODY
         http.scope[TEMPLATE] = row.template
@@ -112,10 +115,13 @@ class ApiRoute(Route):
 
 
 class AccessMiddleware:
-    """Middleware that authenticates and dispatches each request, holding a tenant slot until it completes.
+    """Middleware that authenticates each request and dispatches it to its route.
+
+    An authenticated request holds one of its tenant's concurrency slots until it completes.
 
     FlowFabric's own routes are called directly, because Starlette's router would try every route in turn and
-    wrap the match in two more layers. That router only handles unknown paths and routes added by users.
+    wrap the matching route in two more layers. That router only handles unknown paths and routes added by
+    users.
     """
 
     def __init__(self, app: ASGIApp, service: Service, routes: list[BaseRoute]) -> None:
@@ -137,7 +143,10 @@ class AccessMiddleware:
                 scope[SLOT].release()
 
     def _admit(self, scope: Scope) -> ASGIApp:
-        """Return the ASGI app for a request: the web page, an error response, an API route or the router."""
+        """Check a request's access, and return the ASGI app that should handle the request.
+
+        That app is the web page's router, an API route, a redirect, an error response, or Starlette's router.
+        """
         service, headers = self._service, dict(scope["headers"])
         path = service.site.route_path(scope, headers)
         is_http = scope["type"] == "http"
@@ -165,7 +174,10 @@ class AccessMiddleware:
         return route
 
     def _authenticate(self, scope: Scope, *, is_open: bool) -> None:
-        """Store the principal in the ASGI scope, plus the grant and a slot if the route requires a token.
+        """Authenticate a request, and store the caller's principal in the ASGI scope.
+
+        Unless ``is_open`` is set, the route requires a token. The request's ``Grant`` and a newly acquired
+        concurrency slot are then stored in the scope too.
 
         Raises:
             Refused: there is no valid token, or the token's tenant has no free slot.

@@ -37,7 +37,10 @@ BEARER: Final = b"Bearer "
 RECHECK_MS: Final = 5_000
 """How often a waiting request rechecks its token's expiry, since the wall clock can jump."""
 SECONDS_MAX: Final = 100_000_000_000
-"""Timestamps below this are read as seconds. It is the year 5138 in seconds, and 1973 in milliseconds."""
+"""The threshold below which a timestamp is read as seconds instead of milliseconds.
+
+This number is in the year 5138 when read as seconds, and in 1973 when read as milliseconds.
+"""
 
 
 class Role(StrEnum):
@@ -87,7 +90,10 @@ def _effective_roles(held: frozenset[Role]) -> frozenset[Role]:
 ANYONE: Final = Principal("anonymous", None, frozenset({Role.ADMIN}))
 """The principal of every request when the server has no tokens configured. It has full access."""
 NOBODY: Final = Principal("nobody", None, frozenset())
-"""The principal of an unauthenticated request to a server with tokens. It may only use open routes."""
+"""The principal of an unauthenticated request to a server that has tokens configured.
+
+This principal may only use the routes that require no token.
+"""
 
 
 class TokenEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -111,7 +117,7 @@ class TokenEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Grant(msgspec.Struct, frozen=True):
-    """The token that admitted a request, and the expiry of its web session, if any."""
+    """The token that a request was authenticated with, and the expiry of its web session, if any."""
 
     entry: TokenEntry
     ends_at: int | None = None
@@ -166,18 +172,21 @@ class Tokens:
         return None if entry is None else entry.principal
 
     def holds(self, grant: Grant | None) -> bool:
-        """Return whether a grant is still valid. None, meaning that no token was required, always is."""
+        """Return whether the access that ``grant`` gave to a request is still valid.
+
+        A ``grant`` of None means that no token was required, and is always valid.
+        """
         return grant is None or self._remaining_ms(grant) > 0
 
     async def until_ended(self, grant: Grant | None) -> None:
-        """Wait until a grant becomes invalid."""
+        """Wait until ``grant`` becomes invalid, for example because its token expires or is removed."""
         while self.holds(grant):
             with suppress(TimeoutError):
                 async with asyncio.timeout(None if grant is None else self._remaining_ms(grant) / 1_000):
                     await self._replaced.wait()
 
     def _remaining_ms(self, grant: Grant) -> int:
-        """Return how long a grant is certain to stay valid, unless the tokens are replaced."""
+        """Return how long ``grant`` is certain to stay valid, unless the accepted tokens are replaced."""
         entry = self._entries.get(bytes.fromhex(grant.entry.sha256))
         if entry is None or entry.principal != grant.entry.principal:
             return 0

@@ -1,6 +1,7 @@
 """Answer forms: building form fields from a JSON Schema, and a payload from the submitted values.
 
-A value that cannot be converted is passed on as text, and the engine reports the validation error.
+A submitted value that cannot be converted to its field's type is put into the payload as text, so that the
+engine reports the validation error.
 """
 
 from __future__ import annotations
@@ -59,15 +60,22 @@ class _Input(msgspec.Struct):
 
 
 def form_fields(schema: str, *, is_approval: bool = False) -> list[FormField]:
-    """Return the form fields for a schema. An approval omits ``approved``, which its buttons supply."""
+    """Return the form fields for a JSON Schema.
+
+    The form of an approval has no ``approved`` field, because the form's buttons supply that value.
+    """
     return [form_input.field for form_input in _inputs(schema, is_approval=is_approval)]
 
 
 def form_payload(schema: str, submitted: Mapping[str, str], *, approved: bool | None = None) -> bytes:
-    """Return the JSON payload for a submitted form. Inputs that were not sent, or stayed empty, are omitted.
+    """Return the JSON payload for a submitted form.
+
+    An input that is missing or empty is usually omitted from the payload. However, an unticked box becomes
+    false, an empty nullable input becomes null, and a text input whose default was cleared becomes an empty
+    string.
 
     Raises:
-        InvalidInput: an input's default was cleared, and its type has no empty value.
+        InvalidInput: the user cleared an input's default, and the input's type has no empty value.
     """
     values: dict[str, Any] = {}
     for form_input in _inputs(schema, is_approval=approved is not None):

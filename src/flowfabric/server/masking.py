@@ -1,8 +1,10 @@
-"""Masking of waitpoint tokens in responses. A token lets its holder answer, so readers must not see it.
+"""Masking of waitpoint tokens in responses.
 
-A handler may put a token, or a link containing one, into anything that it records, emits or returns, so the
-outcomes of all routes are scanned. Long texts are truncated when stored or listed, so a truncated token or
-link is masked too.
+A waitpoint token lets its holder answer the waitpoint, so callers with read-only access must not see it.
+
+A handler may put a token, or a link containing a token, into anything that it records, emits or returns, so
+the outcomes of all routes are scanned. Long texts are truncated when stored or listed, so a truncated token
+or link is masked too.
 """
 
 from __future__ import annotations
@@ -22,12 +24,15 @@ _TOKEN_LIKE: Final = re.compile(f":{MAC_PATTERN}|#{LINK_PATTERN}".encode())
 
 
 def may_hold_tokens(outcome: Any) -> bool:
-    """Return whether an outcome contains text that looks like a token or link. Few outcomes do."""
+    """Return whether an outcome contains text that looks like a waitpoint token or an answer link.
+
+    This is rarely the case, so most outcomes need no masking.
+    """
     return _TOKEN_LIKE.search(pack(outcome, MSGPACK)) is not None
 
 
 def without_tokens(outcome: R, kind: Any, kids: Iterable[str]) -> R:
-    """Return the outcome with waitpoint tokens, and the fragments of links, replaced by asterisks.
+    """Return the outcome with waitpoint tokens, and the secret part of answer links, replaced by asterisks.
 
     Args:
         outcome: the outcome to mask.

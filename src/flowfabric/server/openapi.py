@@ -67,7 +67,10 @@ def openapi_document() -> dict[str, Any]:
 
 
 def _rows_of(route: Route) -> Iterator[tuple[Route, str]]:
-    """Yield a route with its operation id, expanding an ``{operation}`` path into one route per command."""
+    """Yield the routes to document for ``route``, each with its OpenAPI operation id.
+
+    A route whose path has an ``{operation}`` parameter is expanded into one route per command.
+    """
     if route.path_operations is None:
         yield route, route.endpoint.__name__
         return
@@ -127,7 +130,7 @@ def _operation(route: Route, name: str, schemas: Schemas) -> Schema:
 
 
 def _with_optional_fields(schema: Schema, fields: set[str], schemas: Schemas) -> Schema:
-    """Return a body schema in which the given path fields are no longer required."""
+    """Return a request body's schema, changed so that ``fields``, which the path supplies, are optional."""
     resolved = dict(schemas.found[schema["$ref"].rpartition("/")[2]]) if "$ref" in schema else {}
     if fields.isdisjoint(resolved.get("properties", ())):
         return schema

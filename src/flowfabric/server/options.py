@@ -14,33 +14,39 @@ class ServerOptions(msgspec.Struct, frozen=True, kw_only=True):
     tokens: tuple[TokenEntry, ...] = ()
     """The accepted tokens. If empty, requests need no token."""
     insecure: bool = False
-    """Whether other machines may reach the server without tokens.
+    """Whether other machines may reach the server although it has no tokens.
 
-    If so, every response has a warning header.
+    If they may, every response has a warning header.
     """
     cors_origins: tuple[str, ...] = ()
-    """The origins whose web pages may call the server (CORS). None by default."""
+    """The origins whose web pages may call the server (CORS). By default, no other origin may call it."""
     allowed_hosts: tuple[str, ...] = ()
-    """Additional host names accepted by a server without tokens.
+    """Additional names that a server without tokens accepts in the ``Host`` header.
 
-    ``*.example.com`` and ``*`` are wildcards.
+    Wildcards such as ``*.example.com`` and ``*`` are allowed.
     """
     public_url: str | None = None
-    """The server's external URL, which adds an accepted host name and sets the web page's path prefix."""
+    """The server's external URL.
+
+    The server accepts the URL's host name, and uses the URL's path as the path prefix of the web page.
+    """
     streams_max: int = 64
-    """The maximum number of concurrent stream reads and tails."""
+    """The maximum number of concurrent requests that read or wait for an attempt's frames."""
     body_timeout_ms: int = 30_000
     """How long a request's body may take to arrive."""
     live_max: int = 256
     """The maximum number of concurrent live streams (server-sent events)."""
     requests_per_namespace_max: int = 256
-    """The maximum number of concurrent active requests per namespace."""
+    """The maximum number of concurrent requests per namespace, not counting requests that are waiting."""
     waits_per_namespace_max: int = 512
-    """The maximum number of waiting requests per namespace, including live streams."""
+    """The maximum number of waiting requests, such as long polls and live streams, per namespace."""
     waits_max: int = 750
-    """The maximum number of waiting requests in total, so that other requests can still get a connection."""
+    """The maximum number of waiting requests across all namespaces.
+
+    This limit leaves connections free for requests that do not wait.
+    """
     heartbeat_ms: int = 15_000
-    """The longest silence on a live stream before a heartbeat is sent. Proxies close idle connections."""
+    """How long a live stream may be idle before a heartbeat is sent, which keeps proxies from closing it."""
     send_timeout_ms: int = 30_000
     """How long a live stream's client may take to receive a message before it is disconnected."""
     hmac_grace_ms: int = constants.DEFAULT_HMAC_GRACE_MS

@@ -1,4 +1,7 @@
-"""Validation of query parameters, form fields and headers. Undeclared or repeated ones are rejected."""
+"""Validation of query parameters, form fields and headers.
+
+Undeclared or repeated parameters and fields are rejected, as are conflicting values for certain headers.
+"""
 
 from __future__ import annotations
 
@@ -19,9 +22,10 @@ SINGLE_HEADERS: Final = frozenset(
 )
 """Headers that must not be repeated, because a proxy and the server might read different values."""
 MAY_BE_EMPTY: Final = frozenset({"after", "cursor", "from", "reason", "to", "wait"})
-"""Query parameters that may be empty.
+"""The query parameters whose value may be empty.
 
-For the rest, empty usually means an unset variable, and would match everything.
+An empty value for any other parameter usually comes from an unset variable in the caller's script, and would
+match everything if it were accepted.
 """
 
 
@@ -41,7 +45,8 @@ def check_query(route: Route, query: bytes) -> None:
     for name, value in parameters.items():
         if name not in route.query:
             raise _unknown("query", name, route.query)
-        is_number = route.query[name].schema.get("type") == "integer"  # query_number() rejects empty values
+        # An integer parameter needs no check for an empty value, because query_number() rejects that later.
+        is_number = route.query[name].schema.get("type") == "integer"
         if not (value or is_number or route.is_page or name in MAY_BE_EMPTY):
             raise refused(400, f"invalid query: {name} is empty; give it a value, or leave it out")
 

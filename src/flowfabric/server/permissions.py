@@ -31,7 +31,10 @@ _SIGNALS: Final = frozenset({Role.SIGNAL})
 _OPERATES: Final = frozenset({Role.OPERATOR})
 
 _CREATIONS: Final = (CreateBudgetArgs, CreateQuotaPolicyArgs, CreateScheduleArgs, DeclareScheduleArgs)
-"""Creation commands that a submit-only token may send, but only to confirm that the object already exists."""
+"""The commands that create a budget, a quota policy or a schedule.
+
+A token with only the ``submit`` role may send them, but only to confirm that the object already exists.
+"""
 
 STORE_WIDE: Final = frozenset(
     {
@@ -180,7 +183,8 @@ _GROUPS: Final[dict[frozenset[Role], tuple[str, ...]]] = {
         "declare_quota_policy",
         "declare_schedule",
     ),
-    _WORKS | _OPERATES: ("expire_execution",),  # harmless: it has no effect before the deadline
+    # Workers may expire an execution too, because the command has no effect before the execution's deadline.
+    _WORKS | _OPERATES: ("expire_execution",),
     _SIGNALS: ("answer_question", "buffer_signal", "deliver_signal", "send_signal"),
     _READS | _SIGNALS: ("find_run", "list_questions"),
     _OPERATES: (
@@ -252,7 +256,9 @@ def roles_for(operation: str) -> frozenset[Role]:
 
 
 def as_principal(principal: Principal, command: C) -> C:
-    """Return the command restricted to the principal's rights. Only operators may act for other people.
+    """Return ``command``, adjusted so that it does no more than the principal is allowed to do.
+
+    For example, only operators may act in another person's name.
 
     Raises:
         Unauthorized: the command answers for another person, lists another person's inbox without the role
@@ -273,7 +279,10 @@ def as_principal(principal: Principal, command: C) -> C:
 
 
 def _confirming_only(command: C) -> C:
-    """Set ``existing_only`` on a creation or declaration command. Return other commands unchanged."""
+    """Restrict a command that creates or declares an object to confirming that the object already exists.
+
+    This sets the command's ``existing_only`` field. Other commands are returned unchanged.
+    """
     if isinstance(command, DeclareBudgetArgs):
         return replace(command, budget=_confirming_only(command.budget))
     if isinstance(command, DeclareQuotaPolicyArgs):

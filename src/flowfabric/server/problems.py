@@ -1,9 +1,10 @@
 """HTTP error responses: the mapping from error codes to statuses, and the JSON error envelope.
 
-The envelope always has ``error``, which holds the code and its detail. Some classes of error add ``kind``
-and ``retryable``. ``code``, ``message`` and ``details`` let the Python client re-raise the original error.
+The envelope always has the field ``error``, which holds the error code and sometimes a short explanation.
+Some classes of error add ``kind`` and ``retryable``. The fields ``code``, ``message`` and ``details`` let the
+Python client re-raise the original error.
 
-- Refusals, contention, exceeded limits and faults are reported distinctly from each other.
+- A client can distinguish between refused commands, contention, exceeded limits and server faults.
 - A store's own error text never reaches a client. A server fault is reported with its code and default
   message only.
 """
@@ -42,7 +43,10 @@ OWN_KINDS: Final = frozenset(
 )
 """Error codes that are also used as the response's ``kind``."""
 SATISFIED: Final = ("already_satisfied", "stream_already_closed", "lease_expired", "lease_revoked")
-"""Error codes reported with the kind ``already_satisfied``: the requested state holds, or has ended."""
+"""The error codes that are reported with the kind ``already_satisfied``.
+
+Either the requested state has already been reached, or the stream or lease in question has already ended.
+"""
 CONTENDED: Final = (
     "execution_not_active",
     "execution_not_eligible",
@@ -91,7 +95,8 @@ class Problem(msgspec.Struct, frozen=True):
 def problem_of(error: errors.FlowFabricError) -> Problem:
     """Return the error response for a FlowFabric error."""
     if isinstance(error, errors.StoreReplaced):
-        # This process exits, and its replacement will open the new store, so clients should wait and retry.
+        # This process is about to exit, and the restarted server will open the new store. Report the store as
+        # unreachable, so that clients wait and retry.
         error = errors.StoreUnreachable()
     status, kind, retryable = _classify(error)
     body: dict[str, Any] = {"error": _headline(error)}
@@ -103,7 +108,8 @@ def problem_of(error: errors.FlowFabricError) -> Problem:
     message = error.message if status < FAULT_STATUS_MIN else error.default_message
     code = error.code
     if isinstance(error, errors.StoreUnreachable) and code != errors.StoreUnreachable.code:
-        # Send the generic code, so that clients that lack the specific one still see a retryable error.
+        # Send the generic code, so that a client that does not recognise the more specific code still sees a
+        # retryable error.
         body["fault"], code = code, errors.StoreUnreachable.code
     return Problem(status, {**body, "code": code, "message": message, "details": details})
 
@@ -126,7 +132,10 @@ def report(error: Exception, action: str, *, log_known: bool = True) -> Problem:
 
 
 def _classify(error: errors.FlowFabricError) -> tuple[int, str | None, bool | None]:
-    """Return an error's status, kind and retryable flag, from the first matching row."""
+    """Return the HTTP status, the ``kind`` and the ``retryable`` flag of an error's response.
+
+    The conditions are tried in order, and the first match decides.
+    """
     code = error.code
     rows = (
         (code in OWN_KINDS, 409, code, False),

@@ -1,4 +1,4 @@
-"""The readiness check for writes, needed because a store can serve reads while its commits fail."""
+"""The part of the readiness check that tests writes, since a store can serve reads while commits fail."""
 
 from __future__ import annotations
 
@@ -18,13 +18,19 @@ log = logging.getLogger("flowfabric.server")
 FRESH_S: Final = 2.0
 """How long a successful commit counts as proof that the store is writable."""
 PATIENCE_S: Final = 1.5
-"""How long a probe waits for the test commit. A slower commit keeps running for the next probe."""
+"""How long a readiness request waits for the test commit.
+
+A commit that takes longer keeps running, so that the next readiness request can use its result.
+"""
 FULL_S: Final = 10.0
-"""How long the store counts as full after a ``StoreFull`` error, since an empty commit may still succeed."""
+"""How long the store is considered full after a ``StoreFull`` error.
+
+A test commit cannot detect this condition, because an empty commit may succeed on a full store.
+"""
 
 
 class CommitCheck:
-    """Tracks whether commits succeed. An idle server tests this with an empty commit."""
+    """Tracks whether the store accepts commits. If there was no recent commit, it makes an empty one."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
@@ -45,7 +51,7 @@ class CommitCheck:
         return monotonic() < self._proven_until
 
     def note_failure(self, error: Exception) -> None:
-        """Forget the last successful commit if a request failed with a store error."""
+        """Record a request's error. After a store error, earlier commits no longer prove that writes work."""
         if isinstance(error, errors.StoreError):
             self._proven_until = 0.0
         if isinstance(error, errors.StoreFull):

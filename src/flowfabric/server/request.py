@@ -64,23 +64,33 @@ SUBMITTER_READS: Final = (
     ReadSummaryArgs,
     ReadNotesArgs,
 )
-"""Reads in which submitters also see waitpoint tokens, since a handler may give them a link to forward."""
+"""The read commands whose results also show waitpoint tokens to the ``submit`` role.
+
+A handler may return or stream an answer link for its submitter to forward.
+"""
 SLOT: Final = "flowfabric.slot"
-"""The ASGI scope key under which the access middleware stores the request's slot."""
+"""The ASGI scope key under which the access middleware stores the request's concurrency slot."""
 GRANT: Final = "flowfabric.grant"
 """The ASGI scope key under which the access middleware stores the request's ``Grant``."""
 BODY_ARRIVED: Final = "flowfabric.body_arrived"
-"""The ASGI scope key that is set once the whole body is in memory, so that reading needs no timeout."""
+"""The ASGI scope key that is set once the whole request body is in memory.
+
+Reading the body then needs no timeout.
+"""
 NO_STORE: Final = {"Cache-Control": "no-store"}
 TOLERATED_MEMBERS: Final = ("now", "attempt_index")
-"""Members accepted in any command, because clients add their clock and attempt index to every command."""
+"""The JSON fields that are accepted in any command, even if the command does not declare them.
+
+Clients add their current time and their attempt index to every command.
+"""
 _REQUEST_ID: Final = re.compile(r"[ -~]{0,256}")
 
 
 def invalid_number(message: str, route: Route) -> Refused:
     """Return the 400 error for a malformed number in the query or the path.
 
-    Public-form routes send this error as plain text, which third-party clients expect.
+    Routes that use the public JSON format (``Form.PUBLIC``) send this error as plain text, because
+    third-party clients expect that.
     """
     return Refused(Problem(400, {"error": message}, is_plain=route.form is Form.PUBLIC))
 
@@ -109,7 +119,10 @@ class ApiRequest:
 
     @property
     def namespace(self) -> str | None:
-        """The namespace that the request is confined to: the token's, or else the requested one, if any.
+        """The namespace that the request is confined to, or None if it may see all namespaces.
+
+        This is the namespace that the token is bound to, or otherwise the namespace that the caller
+        requested.
 
         Raises:
             Unauthorized: the requested namespace differs from the token's.
@@ -126,19 +139,22 @@ class ApiRequest:
 
     @property
     def slot(self) -> Slot:
-        """The concurrency slot that this request holds. Requests to open routes hold none."""
+        """The concurrency slot that this request holds.
+
+        A request to a route that needs no token has no slot.
+        """
         slot: Slot = self.http.scope[SLOT]
         return slot
 
     @property
     def grant(self) -> Grant | None:
-        """The grant that admitted the request, or None if no token was required."""
+        """The ``Grant`` for the token that authenticated the request, or None if no token was required."""
         grant: Grant | None = self.http.scope.get(GRANT)
         return grant
 
     @property
     def prefix(self) -> str:
-        """The URL-encoded path prefix of a proxy or a mount."""
+        """The URL-encoded path prefix under which a proxy or a parent application serves this server."""
         return quote(self.http.scope.get("root_path", "").rstrip("/"))
 
     def report(self, error: Exception, action: str, *, log_known: bool = True) -> Problem:
@@ -161,12 +177,18 @@ class ApiRequest:
         return await self.service.until_closing(work, self.grant)
 
     async def execute(self, command: Command[R]) -> R:
-        """Execute a command with the caller's rights, masking tokens that the caller may not see."""
+        """Execute a command with the caller's rights, and return its outcome.
+
+        Waitpoint tokens in the outcome are masked, unless the caller may see them.
+        """
         outcome = await self.execute_internal(as_principal(self.principal, command))
         return outcome if self.principal.may(TOKEN_VIEWER_ROLES) else await self.masked(command, outcome)
 
     def execute_internal(self, command: Command[R]) -> Awaitable[R]:
-        """Execute a command without restricting or masking it. The outcome must not be sent to the caller."""
+        """Execute a command without restricting it to the caller's rights or masking waitpoint tokens.
+
+        The outcome must not be sent to the caller.
+        """
         return self.service.engine.execute(
             command, request_id=self.request_id, namespace=self.namespace, actor=self.principal.name
         )
@@ -230,7 +252,8 @@ class ApiRequest:
             raise errors.InvalidInput(field="Idempotency-Key", rule="up to 256 printable ASCII characters")
         if len(self.headers) < len(scope["headers"]):
             check_headers(scope["headers"])
-        _ = self.namespace  # rejects a foreign namespace even if the route never reads it
+        # Reading the property rejects a namespace other than the token's, even if the route never uses it.
+        _ = self.namespace
         if scope["query_string"]:
             check_query(self.route, scope["query_string"])
         length, limit = self.headers.get(b"content-length", b"0"), self.route.body_bytes_max
@@ -328,14 +351,16 @@ class ApiRequest:
     def unpacked(
         self, data: bytes | msgspec.Raw, kind: type[T], form: str, permit: Callable[[T], T] | None = None
     ) -> T:
-        """Decode a body, or part of a body, from plain JSON or msgpack as ``kind``.
+        """Decode a body, or part of a body, from plain JSON or msgpack into the type ``kind``.
 
-        Only msgpack may contain unknown members, because the Python client sends every field that its release
-        has.
-        ``permit`` may reject or adjust the value, and runs before the check for unknown members.
+        Unknown fields are rejected in JSON. They are ignored in msgpack, because the Python client sends
+        every field that exists in its own release.
+
+        The callback ``permit`` may reject or adjust the decoded value. It runs before the check for unknown
+        fields.
 
         Raises:
-            Refused, InvalidInput: the data does not match ``kind``, or has a repeated or unknown member.
+            Refused, InvalidInput: the data does not match ``kind``, or has a repeated or unknown field.
         """
         decoded = None
         if form == JSON:
@@ -376,9 +401,10 @@ class ApiRequest:
     # Building the response
 
     async def relay(self, created: type | None = None, **fields: Any) -> Response:
-        """Execute the command in the body, with the path's ids.
+        """Execute the command in the request body, and respond with its outcome.
 
-        An outcome of type ``created`` gives a 201.
+        The ids in the path are added to the command. The status is 201 if the outcome's type is ``created``,
+        and 200 otherwise.
         """
         for name in self.http.path_params:
             fields[name] = self.path_id(name)
@@ -386,21 +412,27 @@ class ApiRequest:
         return self.respond(outcome, 201 if type(outcome) is created else 200)
 
     def respond(self, value: Any, status: int = 200, headers: dict[str, str] | None = None) -> Response:
-        """Return a JSON response in the route's format."""
+        """Return ``value`` as a JSON response, in the JSON format (public or plain) that the route uses."""
         content = msgspec.json.encode(to_wire(value) if self.route.form is Form.PUBLIC else value)
         return Response(content, status, headers, JSON)
 
 
 _DIGITS_MAX: Final = 18
 _INTEGER_DIGITS_MAX: Final = 308
-"""The most digits that fit in a double, which is the only number type of many JSON parsers."""
+"""The maximum number of digits in a JSON integer.
+
+A longer integer may overflow a double, which is the only number type of many JSON parsers.
+"""
 _DIGITS_AS_ZEROS: Final = bytes.maketrans(b"123456789", b"000000000")
 _PAYLOAD_NAME: Final = re.compile(rb'payload": ?(?=\[)')
 _decode_numbers: Final = msgspec.json.Decoder(list[int]).decode
 
 
 def _split_payload(data: bytes) -> tuple[bytes, dict[str, bytes]]:
-    """Extract the payload's byte array from a JSON object, so that the bulk of the body is parsed only once.
+    """Extract a payload, sent as an array of byte values, from a JSON object.
+
+    Return the JSON with that array emptied, and the payload's bytes keyed by field name. The payload is
+    usually most of the body, and is parsed only once this way.
 
     The data is returned unchanged unless the payload is an array of bytes in the outermost object.
 
@@ -412,7 +444,9 @@ def _split_payload(data: bytes) -> tuple[bytes, dict[str, bytes]]:
         return data, {}
     start, end = match.end(), data.find(b"]", match.end()) + 1
     try:
-        *_, name = msgspec.json.decode(data[:start] + b"[]}")  # fails if the payload is nested
+        # Close the object right after the payload's name. This fails to parse unless the payload is a field
+        # of the outermost object.
+        *_, name = msgspec.json.decode(data[:start] + b"[]}")
         payload = bytes(bytearray(_decode_numbers(memoryview(data)[start:end])))
     except (ValueError, msgspec.DecodeError, RecursionError):
         return data, {}
@@ -420,7 +454,10 @@ def _split_payload(data: bytes) -> tuple[bytes, dict[str, bytes]]:
 
 
 def _decoded(data: bytes) -> Any:
-    """Decode JSON, returning None if it is malformed. The typed decoder reports that error later."""
+    """Decode JSON without a type, or return None if it is malformed.
+
+    Malformed JSON is reported later, when the same data is decoded into its expected type.
+    """
     try:
         return msgspec.json.decode(data)
     except (msgspec.DecodeError, UnicodeError, RecursionError):
@@ -430,7 +467,8 @@ def _decoded(data: bytes) -> Any:
 def _require_unambiguous(data: bytes, decoded: Any) -> None:
     """Reject JSON that other parsers may read differently: huge integers and repeated member names."""
     if b"0" * (_INTEGER_DIGITS_MAX + 1) in data.translate(_DIGITS_AS_ZEROS):
-        with suppress(ValueError, RecursionError):  # the caller reports malformed JSON itself
+        # Ignore syntax errors, because the calling function reports malformed JSON itself.
+        with suppress(ValueError, RecursionError):
             _NUMBERS.decode(data.decode())
     if (name := repeated_member(data, decoded)) is not None:
         raise refused(400, "invalid JSON: Bad Request", detail=f"the name {name[:64]!r} appears twice")
@@ -453,7 +491,7 @@ def parse_unsigned(text: str, maximum: int) -> int | None:
 
 
 def read_as(kind: type[T], raw: dict[str, Any]) -> T:
-    """Convert decoded public-form JSON to a contract type.
+    """Convert decoded JSON in the public format (``Form.PUBLIC``) to the contract type ``kind``.
 
     Raises:
         Refused: the JSON does not match the type. The message names the field.

@@ -29,15 +29,15 @@ Endpoint: TypeAlias = "Callable[[Any], Awaitable[Response]]"
 
 
 class PlainText:
-    """Marks a plain-text response in ``Route.statuses``."""
+    """The marker type for a plain-text response in ``Route.statuses``."""
 
 
 class PageText:
-    """Marks an HTML, JavaScript or CSS response in ``Route.statuses``."""
+    """The marker type for an HTML, JavaScript or CSS response in ``Route.statuses``."""
 
 
 class EventText:
-    """Marks a stream of server-sent events in ``Route.statuses``."""
+    """The marker type for a stream of server-sent events in ``Route.statuses``."""
 
 
 class Parameter(msgspec.Struct, frozen=True):
@@ -69,19 +69,32 @@ class Route(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     form: Form = Form.PUBLIC
     """The JSON format of the request and response bodies."""
     path_operations: Callable[[], dict[str, Any]] | None = None
-    """For a path with an ``{operation}`` parameter: returns the command types by operation name."""
+    """A function that returns the command types that the route accepts, keyed by operation name.
+
+    It is set only for a route whose path has an ``{operation}`` parameter.
+    """
     body_bytes_max: int = 0
     fields: dict[str, tuple[str, ...]] = {}
-    """The fields of a web page form, each with its allowed values, if restricted.
+    """The fields that a web page's form may submit, each with its allowed values, or ``()`` for any value.
 
-    ``limit.*`` matches a prefix.
+    A name such as ``limit.*`` matches every field whose name starts with ``limit.``.
     """
     is_probe: bool = False
-    """Whether host and origin checks are skipped, as health checks require. A probe must expose no data."""
+    """Whether the route is a health check, for which the host and origin checks are skipped.
+
+    Such a route must therefore expose no data.
+    """
     ignores_query: bool = False
-    """Whether any query string is accepted and ignored, since mail clients and probes append their own."""
+    """Whether the route accepts and ignores any query string.
+
+    Mail clients and health checkers append query parameters of their own.
+    """
     ignores_members: bool = False
-    """Whether a plain-form JSON body may have unknown members. A public-form body always may."""
+    """Whether unknown fields in a JSON body are ignored instead of rejected.
+
+    This matters only for routes with ``Form.PLAIN``. Routes with ``Form.PUBLIC`` always ignore unknown
+    fields.
+    """
 
     @cached_property
     def is_page(self) -> bool:
@@ -124,13 +137,15 @@ def route(
     creates: bool = False,
     **fields: Any,
 ) -> Callable[[Endpoint], Endpoint]:
-    """Register the decorated coroutine function as a route. Its docstring's first line is the summary.
+    """Register the decorated coroutine function as a route.
+
+    The first line of the function's docstring becomes the route's summary in the generated documentation.
 
     Args:
         method: the HTTP method.
         path: the path, with path parameters in braces.
-        operation: the main operation that the route executes. The permissions table gives its roles.
-            With None and no ``roles``, the route needs no token.
+        operation: the main operation that the route executes. The route allows the roles that may execute
+            this operation. If both ``operation`` and ``roles`` are None, the route needs no token.
         roles: a subset of the operation's roles, or the roles of a route that has no operation.
         body_bytes_max: the size limit of the body. Defaults to ``BODY_BYTES`` for POST, PUT and PATCH.
         creates: whether the route may respond with 201 as well as 200. Ignored if ``statuses`` is given.
@@ -167,7 +182,7 @@ def route_roles(operation: str | None, roles: Iterable[Role] | None = None) -> f
         return frozenset(roles or ())
     permitted = roles_for(operation)
     allowed = permitted if roles is None else frozenset(roles)
-    # An empty set would open the route to requests without a token.
+    # Reject an empty set of roles too, because it would open the route to requests without a token.
     if not allowed or not allowed <= permitted:
         raise ValueError(f"A route for {operation} may only allow some of: {', '.join(sorted(permitted))}.")
     return allowed

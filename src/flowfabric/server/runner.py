@@ -35,12 +35,18 @@ log = logging.getLogger("flowfabric.server")
 
 HEAD_BYTES_MAX: Final = 64 * 1_024
 BODY_IN_FIRST_READ: Final = 256 * 1_024
-"""How many body bytes may arrive in the same read as the headers, on top of the header size limit."""
+"""The allowance, in bytes, that is added to the size limit of request headers.
+
+The start of the body may arrive in the same socket read as the headers, and is counted with them.
+"""
 VERSIONS: Final = ("1.0", "1.1")
 
 
 class CorkedTransport:
-    """A transport that sends a response's headers and body in one packet. uvicorn writes them separately."""
+    """A transport that combines a response's headers and body, which uvicorn writes separately.
+
+    Both can then be sent in one packet.
+    """
 
     def __init__(self, transport: asyncio.Transport, loop: asyncio.AbstractEventLoop) -> None:
         self._transport = transport
@@ -74,9 +80,8 @@ class CorkedTransport:
 class GuardedProtocol(HttpToolsProtocol):
     """An HTTP protocol that limits the size of request headers and the time that they take to arrive.
 
-    If a request is rejected before its body has arrived, the rest of the body gets the same timeout as
-    headers,
-    so a client cannot hold a connection by sending forever.
+    If a request is rejected before its body has arrived, the rest of the body must arrive within the timeout
+    for headers, so that a client cannot keep a connection open by sending forever.
     """
 
     head_timeout_s: ClassVar[float]
@@ -106,11 +111,14 @@ class GuardedProtocol(HttpToolsProtocol):
                 self._reject("431 Request Header Fields Too Large")
                 return
         super().data_received(data)
-        if self._is_in_head:  # headers nearly always arrive in one piece, and then need no timer
+        # Start the header timeout only if the headers are still incomplete. They nearly always arrive in one
+        # piece.
+        if self._is_in_head:
             self._expect_head()
         elif not self._is_arriving and self.cycle is not None and self.cycle.response_complete:
-            # The data was blank lines or the rest of a rejected body. uvicorn has cancelled its keep-alive
-            # timer, and no response follows that would restart it.
+            # The data consisted of blank lines or the rest of a rejected request's body. uvicorn cancelled
+            # its keep-alive timer on receiving the data, and no response follows that would restart the
+            # timer, so restart it now.
             self.timeout_keep_alive_task = self.loop.call_later(self.timeout_keep_alive, self.transport.close)
 
     def on_message_begin(self) -> None:
@@ -270,7 +278,7 @@ def make_server(
         limit_concurrency=settings.connections_max,
         timeout_keep_alive=max(1, settings.idle_timeout_ms // 1_000),
     )
-    # uvicorn annotates this as whole seconds, but only uses it as a timeout, so a float works.
+    # uvicorn annotates the shutdown timeout as an integer number of seconds, but a float works too.
     config.timeout_graceful_shutdown = settings.shutdown_timeout_ms / 1_000  # type: ignore[assignment]
     path = settings.tokens_file
     file = None if path is None else TokensFile(path, service.tokens, settings.fixed_tokens)

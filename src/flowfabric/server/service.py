@@ -30,9 +30,11 @@ T = TypeVar("T")
 
 
 class Changes:
-    """A change counter that lets clients wait for any new event without seeing its content.
+    """A change counter that lets clients wait for any new event without seeing the event's content.
 
-    A mark is valid only in the server process that issued it. A mark from another process counts as a change.
+    Clients receive the counter's value as an opaque string, called a mark, and send it back to wait for the
+    next change. A mark is valid only in the server process that issued it. A mark from another process is
+    treated as out of date, so its client is notified of a change.
     """
 
     def __init__(self, notifier: Notifier) -> None:
@@ -42,7 +44,7 @@ class Changes:
         self._counting: asyncio.Task[None] | None = None
 
     async def next(self, after: str | None, wait_ms: int) -> str:
-        """Return the latest mark as soon as it differs from ``after``, or when ``wait_ms`` has passed."""
+        """Return the counter's current value as soon as it differs from ``after``, or after ``wait_ms``."""
         if self._counting is None or self._counting.done():
             self._counting = asyncio.create_task(self._keep_counting(), name="flowfabric changes")
             await asyncio.sleep(0)
@@ -146,7 +148,7 @@ class Service:
 
     @contextmanager
     def interruptions(self, grant: Grant | None) -> Iterator[list[asyncio.Future[Any]]]:
-        """Yield futures that complete when the server shuts down or the grant becomes invalid."""
+        """Yield futures that complete when the server shuts down or the request's token becomes invalid."""
         futures: list[asyncio.Future[Any]] = [asyncio.ensure_future(self._closing.wait())]
         if grant is not None:
             futures.append(asyncio.ensure_future(self.tokens.until_ended(grant)))
@@ -158,14 +160,16 @@ class Service:
 
     @contextmanager
     def exclusive(self, name: str, **error_fields: str) -> Iterator[None]:
-        """Allow only one call of a kind at a time, for expensive calls such as audits of the whole store.
+        """Reject concurrent calls with the same ``name`` while the block runs.
+
+        This protects the server from expensive calls, such as audits of the whole store.
 
         Args:
-            name: the kind of call.
+            name: the name of the call, which also appears in the error message.
             error_fields: extra fields for the error response.
 
         Raises:
-            Refused: another call of this kind is in progress.
+            Refused: another call with this name is in progress.
         """
         if name in self._exclusive:
             message = f"too many concurrent {name} calls (server max: 1); retry with backoff"

@@ -43,7 +43,10 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     log_level: str
     traces: bool
     intervals: dict[str, int | None]
-    """The maximum pause of each duty that has one configured. None disables the duty."""
+    """The maximum interval between runs of each background duty, keyed by the duty's name.
+
+    Only duties with a configured interval are included. A value of None disables the duty.
+    """
 
 
 def read_settings(flags: Mapping[str, Any], environment: Mapping[str, str], file: Path | None) -> Settings:
@@ -56,7 +59,7 @@ def read_settings(flags: Mapping[str, Any], environment: Mapping[str, str], file
     path = None if values["tokens"] is None else Path(values["tokens"])
     fixed = (entry_for(values["api_token"], "api-token", (Role.ADMIN,), None),) if values["api_token"] else ()
     tokens = [*([] if path is None else read_tokens(path)), *fixed]
-    # Reload only a regular file: a pipe can be read only once.
+    # The tokens file is reloaded only if it is a regular file, because a pipe can be read only once.
     values.update(tokens_file=path if path is not None and path.is_file() else None, fixed_tokens=fixed)
     for name in values["allowed_hosts"]:
         if not _HOST.fullmatch(host_name(name) or ""):
@@ -82,7 +85,8 @@ def read_settings(flags: Mapping[str, Any], environment: Mapping[str, str], file
             value=values["listen"],
             rule="a loopback address while no token is set; set tokens, or pass --insecure",
         )
-    # Each waiting request holds a connection, so reserve a quarter of them for active requests.
+    # Each waiting request holds a connection, so reserve a quarter of the connections for requests that do
+    # not wait.
     values.update(
         tokens=tuple(tokens), insecure=insecure, waits_max=max(1, values["connections_max"] * 3 // 4)
     )

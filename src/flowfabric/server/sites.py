@@ -1,8 +1,8 @@
 """The server's public identity: its host names, its origin and the path prefix of a proxy.
 
-Without tokens, network access is the only credential, and every page in a local browser has that access. A
-server without tokens therefore accepts only its own host names, which prevents DNS rebinding, and only its
-own origin, which prevents cross-site requests.
+If a server has no tokens, any client that can reach it over the network has full access, including every web
+page that is open in a local browser. Such a server therefore accepts only its own host names, which prevents
+DNS rebinding, and only its own origin, which prevents cross-site requests.
 """
 
 from __future__ import annotations
@@ -52,7 +52,8 @@ class Site:
                 it.
         """
         host = headers.get(b"host")
-        # With an in-process test client, scope["server"] holds the base URL's host; otherwise an IP address.
+        # scope["server"] normally holds an IP address. With an in-process test client, it holds the host name
+        # of the client's base URL, which is accepted too.
         if host is not None and not self._is_own(host, (scope.get("server") or ("",))[0]):
             raise Unauthorized(
                 f"This server has no tokens, so it rejects the host {host[:100].decode('latin-1')!r}. "
@@ -65,25 +66,31 @@ class Site:
             )
 
     def is_same_origin(self, headers: Mapping[bytes, bytes]) -> bool:
-        """Return whether the request is same-origin. Over plain HTTP, browsers send only ``Origin``."""
+        """Return whether a request comes from one of this server's own pages.
+
+        This uses the ``Sec-Fetch-Site`` header. Browsers omit that header over plain HTTP, in which case
+        ``Origin`` is used instead.
+        """
         if b"sec-fetch-site" in headers:
             return headers[b"sec-fetch-site"] == b"same-origin"
         host, origin = (headers.get(name, b"").decode("latin-1") for name in (b"host", b"origin"))
         return origin in (f"http://{host}", f"https://{host}", self._origin)
 
     def route_path(self, scope: Scope, headers: Mapping[bytes, bytes]) -> str:
-        """Return the path without the prefix of a mount or proxy, and store that prefix in ``root_path``.
+        """Return the request's path without the prefix of a proxy or a parent application.
 
-        A proxy may strip its prefix or pass it on. ``X-Forwarded-Prefix`` affects only the links in the
-        response to
-        the request that carries it.
+        The prefix is stored in the ASGI scope as ``root_path``. A proxy may either strip its prefix from the
+        path or leave it in. An ``X-Forwarded-Prefix`` header affects only the links in the response to that
+        one request.
         """
         path: str = scope["path"]
         root = scope.get("root_path", "").rstrip("/")
         if not root:
             forwarded = headers.get(b"x-forwarded-prefix", b"").decode("latin-1").rstrip("/")
             root = forwarded if forwarded and _PREFIX.fullmatch(forwarded) else self._prefix
-            if root in _OWN_SEGMENTS:  # ambiguous with our own paths, so assume the proxy stripped it
+            # If the prefix is also the start of one of the server's own paths, it is impossible to tell
+            # whether the proxy stripped it. Assume that the proxy did.
+            if root in _OWN_SEGMENTS:
                 path = root + path
         if not root:
             return path
@@ -98,7 +105,8 @@ class Site:
             return False
         if name in self._names or name == server_name.lower() or _is_address(name):
             return True
-        # Containers use dotless names. Only the local network can define them, and it has access anyway.
+        # Accept host names without a dot, which containers use. Only the local network can define such names,
+        # and that network already has access to the server.
         if self._is_exposed and "." not in name:
             return True
         return any(own and own.startswith("*") and name.endswith(own[1:]) for own in self._names)
@@ -110,7 +118,8 @@ class Site:
             return not (is_allowed or self.is_same_origin(headers))
         if headers.get(b"sec-fetch-site") not in (b"cross-site", b"same-site"):
             return False
-        # Allow following a link from an email or a chat, but not loading as another site's image or script.
+        # Allow a user to follow a link from an email or a chat, but do not let another site load the URL as
+        # an image or a script.
         is_read = scope.get("method") in ("GET", "HEAD")
         return not (is_read and headers.get(b"sec-fetch-mode", b"navigate") == b"navigate")
 

@@ -1,11 +1,11 @@
 """Concurrency limits that keep one tenant from using all of a server's capacity.
 
-Each request holds a slot that counts against its tenant: the token's namespace, or the token itself if it is
-bound to no namespace. A request over the tenant's limit is rejected at once, before its body is read, so it
-does not affect other tenants. The namespace in a request's header is ignored here, because an unbound token
-could name any namespace.
+Each request holds a slot that counts against its tenant's limit. The tenant is the token's namespace, or the
+token itself if it is not bound to a namespace. A request over the limit is rejected immediately, before its
+body is read, so it does not affect other tenants. The namespace in a request's header does not determine the
+tenant, because an unbound token could name any namespace.
 
-Active and waiting requests have separate limits, since waiting is cheap but lasts long.
+Active requests and waiting requests have separate limits, since waiting is cheap but lasts a long time.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 
 class Tenant(msgspec.Struct, frozen=True):
-    """The unit that slots are counted for: a namespace, or a token that is bound to no namespace."""
+    """The owner of concurrency slots: a namespace, or a token that is not bound to a namespace."""
 
     namespace: str | None
     token: str
@@ -37,12 +37,12 @@ class Tenant(msgspec.Struct, frozen=True):
 
 
 class ConcurrencyLimit:
-    """A pool of slots with a total limit, a per-tenant limit, or both.
+    """A pool of concurrency slots with a total limit, a per-tenant limit, or both.
 
     Args:
         label: the name of the limited resource, for error messages.
-        per_tenant: the limit per tenant. If None, a namespace may use half of ``total``, and an unbound token
-            all of it.
+        per_tenant: the limit per tenant. If None, each namespace may use half of ``total``, and a token that
+            is not bound to a namespace may use all of ``total``.
         total: the limit for all tenants together, or None for no total limit.
     """
 
@@ -68,7 +68,9 @@ class ConcurrencyLimit:
             raise _too_many(f"too many concurrent {self._label} (server max: {self._total})")
         share = self._per_tenant
         if share is None and self._total is not None and tenant.namespace is not None:
-            share = max(1, self._total // 2)  # only an unbound token may use all slots
+            # A namespace may use half of the slots. Only a token that is not bound to a namespace may use
+            # all.
+            share = max(1, self._total // 2)
         if share is not None and self._taken.get(tenant, 0) >= share:
             tenant_kind = "token" if tenant.namespace is None else "namespace"
             raise _too_many(f"too many concurrent {self._label} of one {tenant_kind} (max: {share})")
@@ -92,7 +94,11 @@ class ConcurrencyLimit:
 
 
 class Slot:
-    """The slot that one request holds: first in the active pool, and in the waiting pool once it waits."""
+    """The concurrency slot that one request holds.
+
+    The slot starts in the pool for active requests, and moves to the pool for waiting requests when the
+    request begins to wait.
+    """
 
     def __init__(self, tenant: Tenant, working: ConcurrencyLimit, waiting: ConcurrencyLimit) -> None:
         self.tenant = tenant

@@ -50,7 +50,8 @@ class TelemetryMiddleware:
         service, method, status, began = self._service, scope["method"], CLIENT_GONE, time.perf_counter()
         request_id = dict(reversed(list(scope["headers"]))).get(REQUEST_ID)
         if request_id is None or not _FITS_A_LOG_LINE.fullmatch(request_id):
-            request_id = b"%016x" % random.getrandbits(64)  # only a label, so it need not be unpredictable
+            # The request id is only a label for logs, so it need not be cryptographically random.
+            request_id = b"%016x" % random.getrandbits(64)
 
         def send_with_headers(message: Message) -> Awaitable[None]:
             nonlocal status

@@ -19,14 +19,19 @@ log = logging.getLogger("flowfabric.server")
 
 POLL_S: Final = 1.0
 SETTLE_S: Final = 0.2
-"""How long the file must be unchanged: a token truncated before its ``namespace`` would get full scope."""
+"""How long the tokens file must stay unchanged before its content is applied.
+
+This avoids applying a partly written file, in which an entry that is cut off before its ``namespace`` line
+would be valid in all namespaces.
+"""
 
 
 class TokensFile:
     """Keeps a server's tokens in sync with a file.
 
     Args:
-        path: the tokens file. It is reopened on every read, so it may be replaced or be a retargeted symlink.
+        path: the tokens file. It is reopened on every read, so the file may be replaced, or the path may be
+            a symlink whose target changes.
         tokens: the token set to update.
         others: the tokens that do not come from the file.
     """
@@ -39,12 +44,14 @@ class TokensFile:
         self._is_broken = False
 
     def reload_soon(self) -> None:
-        """Read the file without waiting for the next poll, and log the result even if nothing changed."""
+        """Trigger a reload before the next poll is due. The result is logged even if nothing changed."""
         self._reload_requested.set()
 
     async def watch(self) -> None:
         """Reload the file whenever its content changes, until cancelled."""
-        seen: object = object()  # the file may have changed since the server first read it
+        # Start with a value that equals no content, so that the first poll reloads the file. The file may
+        # have changed since the server first read it.
+        seen: object = object()
         while True:
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._reload_requested.wait(), POLL_S)
@@ -58,9 +65,10 @@ class TokensFile:
                 self._apply(entries)
 
     def _content(self) -> bytes | None:
-        """Return the file's bytes.
+        """Return the file's bytes, or None if the file cannot be read.
 
-        Comparing mtimes would miss two changes in one tick, and a restored copy.
+        Changes are detected by comparing content. Comparing modification times would miss a second change
+        within one clock tick, or a copy that was restored with its old timestamp.
         """
         try:
             return self._path.read_bytes()

@@ -24,7 +24,10 @@ if TYPE_CHECKING:
     from flowfabric.server.request import ApiRequest
 
 VERDICT_S: Final = 3.0
-"""How long a form waits for the handler. An answer that is not rejected by then counts as received."""
+"""How long the submission of a form waits for the handler to validate the answer.
+
+An answer that the handler has not rejected by then is reported as received.
+"""
 POLL_MS: Final = 100
 
 
@@ -36,7 +39,9 @@ def has_validators(schema: str) -> bool:
 async def send_answer(
     request: ApiRequest, answer: DeliverSignalArgs | AnswerQuestionArgs, schema: str
 ) -> DeliverSignalResult:
-    """Deliver an answer. If it resumes a handler whose payload type has validators, wait for their verdict.
+    """Deliver an answer, and wait briefly to see whether the handler rejects it.
+
+    The wait happens only if the answer resumes the execution and the payload type has its own validators.
 
     Raises:
         InvalidInput: the answer does not match the schema, or the handler rejected it.
@@ -47,7 +52,8 @@ async def send_answer(
     outcome = await request.execute(answer)
     if isinstance(outcome, SignalAccepted) and outcome.effect is SignalEffect.RESUME_CONDITION_SATISFIED:
         reason = None
-        with suppress(errors.FlowFabricError):  # the answer is stored even if these reads fail
+        # The answer is already stored, so a failure to read the handler's verdict must not fail the request.
+        with suppress(errors.FlowFabricError):
             reason = await _refusal(request, answer.execution_id, outcome.signal_id, position)
         if reason is not None:
             raise errors.InvalidInput(field="payload", rule=reason)
@@ -55,7 +61,10 @@ async def send_answer(
 
 
 async def _refusal(request: ApiRequest, execution_id: str, signal_id: str, position: int) -> str | None:
-    """Return why the handler rejected a signal, or None if it accepted it or did not read it in time."""
+    """Return the reason why the handler rejected a signal.
+
+    Return None if the handler accepted the signal or did not read it in time.
+    """
     loop = asyncio.get_running_loop()
     deadline = loop.time() + VERDICT_S
     with request.engine.notifier.subscribe(execution_topic(execution_id)) as changes:

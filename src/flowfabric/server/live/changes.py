@@ -16,7 +16,10 @@ PAUSE_S: Final = 2.0
 
 
 class ChangeSource:
-    """An endless source of change notifications, starting from a mark or from now."""
+    """An endless source of notifications that the store may have changed.
+
+    It reports changes after ``mark``, a value of the server's change counter, or from now if that is None.
+    """
 
     def __init__(self, changes: Changes, mark: str | None) -> None:
         self._changes = changes

@@ -1,13 +1,13 @@
 """The streaming response that sends server-sent events.
 
-- Each message's id is a cursor. A client that reconnects with it in ``Last-Event-ID`` misses nothing that is
-  still stored, even on another server, because cursors come from the store.
-- Nothing is queued for a client: the next page is read only after the previous page was sent. A client that
-  reads too slowly is disconnected.
-- An idle stream sends heartbeats. They carry the cursor too, so that trimming the event log does not
-  overtake an idle client.
-- When the token becomes invalid, the stream ends with an ``error`` message.
-- A finished stream's last message has the id ``end``. A request to resume from there gets status 204, which
+- Each message's id is a cursor. A client that reconnects with that cursor in ``Last-Event-ID`` misses nothing
+  that is still stored, even on another server, because cursors come from the store.
+- Nothing is queued for a client: the next page of messages is read only after the previous page was sent. A
+  client that reads too slowly is disconnected.
+- An idle stream sends heartbeats. They carry the current cursor too, so that an idle client's cursor does not
+  fall into the part of the event log that has been trimmed.
+- When the request's token becomes invalid, the stream ends with an ``error`` message.
+- A finished stream's last message has the id ``end``. A request to resume from that id gets status 204, which
   stops browsers from reconnecting.
 """
 
@@ -52,7 +52,11 @@ class Source(Protocol):
 
 
 class LiveResponse(Response):
-    """A response that streams until its source ends, the client leaves, or the server or token ends."""
+    """A response that streams server-sent events from a source.
+
+    The stream ends when the source is finished, the client disconnects, the server shuts down, or the
+    request's token becomes invalid.
+    """
 
     def __init__(self, source: Source, first: list[Message], request: ApiRequest) -> None:
         super().__init__(
@@ -65,7 +69,7 @@ class LiveResponse(Response):
         self._tenant = request.slot.tenant
         self._grant = request.grant
         self._sent_cursor = ""
-        """The cursor after the last message sent. The source may be further ahead."""
+        """The cursor after the last message that was sent to the client. The source may have read further."""
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Stream messages until the response ends or is interrupted."""
@@ -85,7 +89,9 @@ class LiveResponse(Response):
                 await asyncio.gather(sending, disconnect, return_exceptions=True)
             if not sending.cancelled():
                 sending.result()
-            elif disconnect.cancelled():  # end the response cleanly, so that the client reconnects
+            elif disconnect.cancelled():
+                # A shutdown or an invalid token interrupted the stream. End the response cleanly, so that the
+                # client reconnects.
                 await self._send(scope, send, b"" if service.closing else self._token_error(), is_last=True)
 
     async def _send_messages(self, scope: Scope, send: Send) -> None:
@@ -98,7 +104,8 @@ class LiveResponse(Response):
             self._sent_cursor = source.cursor
             try:
                 messages = await source.poll(options.heartbeat_ms)
-            except errors.FlowFabricError as error:  # send it as the last message, with the same cursor
+            except errors.FlowFabricError as error:
+                # Send the error as the stream's last message, without advancing the cursor.
                 messages, source.is_finished = [Message("error", problem_of(error).body, source.cursor)], True
             opening = b""
         await self._send(scope, send, self._token_error(), is_last=True)

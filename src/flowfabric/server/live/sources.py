@@ -1,7 +1,7 @@
 """The sources of live streams: the event log, an attempt's frames, an execution and a flow.
 
-A source returns the next messages on request, and keeps little besides its cursor. Commits wake it, so it
-reports a change without a polling delay.
+A source returns its next messages when it is polled, and holds little state besides its cursor. A waiting
+source is woken by commits to the store, so it reports a change without a polling delay.
 """
 
 from __future__ import annotations
@@ -103,7 +103,8 @@ class FrameSource:
             self.is_finished = True
             closed = {"closed_at": page.closed_at, "closed_reason": page.closed_reason}
             return [Message("closed", closed, END)]
-        # If the execution ends before this attempt starts, the attempt's stream is never closed.
+        # The stream of an attempt that never starts is never closed, so check whether the execution has ended
+        # without reaching the requested attempt.
         view = await self._call.execute(ReadRunArgs(execution_id=self._execution_id))
         if view.public_state not in ENDED or self._attempt_index < view.total_attempt_count:
             return []
@@ -112,7 +113,7 @@ class FrameSource:
 
 
 class ExecutionSource(RunSource):
-    """A source of an execution's updates: those of ``Run.follow``, plus events and steps."""
+    """A source of the updates that ``Run.follow`` yields for an execution, plus its events and steps."""
 
     def __init__(
         self, request: ApiRequest, execution_id: str, cursor: ExecutionCursor, families: frozenset[Family]
@@ -121,7 +122,11 @@ class ExecutionSource(RunSource):
         self._call = request
         self._families = families
         self._sent_steps: set[StepInfo] = set()
-        """The steps sent from the latest millisecond, which is read again because it may gain more steps."""
+        """The steps that were already sent and share the latest recording time, in milliseconds.
+
+        That millisecond is read again, because more steps may be recorded in it. This set prevents
+        duplicates.
+        """
 
     async def poll(self, block_ms: int) -> list[Message]:
         """Return the execution's next state changes, events, frames and steps.
@@ -142,7 +147,9 @@ class ExecutionSource(RunSource):
         try:
             return [*await self._events(), *await super()._history(view), *await self._steps()]
         except errors.FlowFabricError:
-            self._position = before  # the error carries the cursor, which must not skip unsent messages
+            # Restore the position: the error message carries the cursor, which must not skip the messages
+            # that were read but not sent.
+            self._position = before
             raise
 
     async def _events(self) -> list[Message]:

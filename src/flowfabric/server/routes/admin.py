@@ -57,7 +57,10 @@ async def read_openapi(request: ApiRequest) -> Response:
 
 @cache
 def _document() -> bytes:
-    """Return the encoded OpenAPI document. It is cached because it is large and needs no token."""
+    """Return the encoded OpenAPI document.
+
+    The result is cached, because the document is large and callers can request it without a token.
+    """
     from flowfabric.server.openapi import openapi_document  # noqa: PLC0415 - needs the complete route table
 
     return msgspec.json.encode(openapi_document())

@@ -58,7 +58,7 @@ class Revocation(msgspec.Struct, forbid_unknown_fields=True):
     },
 )
 async def list_approvals(request: ApiRequest) -> Response:
-    """List open approvals. A token with only the signal role sees those that wait for its own name."""
+    """List open approvals. A token with only the signal role sees only approvals that wait for its owner."""
     limit = request.query_number("limit", QUESTIONS_PAGE, QUESTIONS_PAGE_MAX)
     command = ListQuestionsArgs(
         of=request.query("of"), approvals_only=True, cursor=request.query("cursor"), limit=limit
@@ -118,7 +118,10 @@ async def revoke_approver(request: ApiRequest) -> Response:
     body_bytes_max=SIGNAL_BODY_BYTES,
 )
 async def signal_run_by_key(request: ApiRequest) -> Response:
-    """Send the body as a signal to the run with this key. Idempotency-Key deduplicates the signal."""
+    """Send the body as a signal to the run that was submitted with the idempotency key in the path.
+
+    The ``Idempotency-Key`` header deduplicates the signal.
+    """
     if request.content_type != JSON:
         raise refused(415, f"send Content-Type: {JSON}")
     payload = await request.body() or None
@@ -137,6 +140,7 @@ async def signal_run_by_key(request: ApiRequest) -> Response:
         payload_encoding=None if payload is None else "json",
         idempotency_key=request.request_id,
     )
-    # Do not use the header as the request id: a different body with the same key must be a conflict.
+    # The Idempotency-Key header is deliberately not passed as the command's request id: sending a different
+    # body with the same key must be reported as a conflict.
     signal = as_principal(request.principal, signal)
     return received(await request.engine.execute(signal, namespace=namespace, actor=request.principal.name))

@@ -75,7 +75,8 @@ class BatchReply(msgspec.Struct):
     answers: list[CommandReply]
 
 
-# OpenAPI schemas are named after their classes, and generated clients depend on the released names.
+# Restore the class names of earlier releases. OpenAPI schemas are named after their classes, and generated
+# clients depend on those names.
 CommandEntry.__name__, CommandBatch.__name__ = "Asked", "ManyAsked"
 CommandReply.__name__, BatchReply.__name__ = "Told", "ManyTold"
 
@@ -148,7 +149,9 @@ async def execute_commands(request: ApiRequest) -> Response:
 
     replies = []
     for position, outcome in sorted(outcomes.items()):
-        if isinstance(outcome, Exception):  # not raised, since other commands in the batch may have run
+        if isinstance(outcome, Exception):
+            # Report the error in this command's reply instead of raising it, because other commands in the
+            # batch may have run.
             problem = request.report(outcome, "a command", log_known=False)
             replies.append(CommandReply(status=problem.status, problem=problem.body))
         else:
@@ -185,7 +188,7 @@ async def claim_work(request: ApiRequest) -> Response:
     },
 )
 async def wait_for_change(request: ApiRequest) -> Response:
-    """Wait for any change, without learning its content. Also available as text/event-stream."""
+    """Wait until anything changes, without learning what changed. Also available as text/event-stream."""
     if EVENT_STREAM in request.http.headers.get("accept", ""):
         return await live_response(request, lambda mark: ChangeSource(request.service.changes, mark))
     wait_ms = request.query_number("wait_ms", 0, WAIT_MS_MAX)
@@ -194,7 +197,11 @@ async def wait_for_change(request: ApiRequest) -> Response:
 
 
 async def _await_outcome(request: ApiRequest, work: Coroutine[Any, Any, R], commands: Iterable[object]) -> R:
-    """Await the commands' outcome. At shutdown, blocking commands are interrupted and others finish."""
+    """Await ``work``, which executes ``commands``, and return its outcome.
+
+    A server shutdown interrupts the work if any of the commands can block. Otherwise the work is allowed to
+    finish.
+    """
     if any(isinstance(command, BLOCKING_COMMANDS) for command in commands):
         return await request.wait_for(work)
     return await work
@@ -205,7 +212,9 @@ async def _claim(request: ApiRequest, args: ClaimBatchArgs, wait_ms: int) -> Cla
     deadline = loop.time() + wait_ms / 1_000
     with request.engine.notifier.subscribe(EVENTS) as subscription:
         while True:
-            if await request.http.is_disconnected():  # claimed work would idle until its lease expired
+            # Claim nothing for a client that has disconnected: the claimed executions would sit idle until
+            # their leases expired.
+            if await request.http.is_disconnected():
                 return ClaimBatchResult(claims=())
             result = await request.execute(args)
             remaining_ms = (deadline - loop.time()) * 1_000
@@ -227,7 +236,8 @@ def _command_of(
     """Decode a command, and restrict it to the caller's rights."""
 
     def permit(command: Command[Any]) -> Command[Any]:
-        # A worker may act only on its own leases. Acting without a fence requires the operator role.
+        # A worker may act only on its own leases, which it proves with the lease's fencing token. An override
+        # without a fencing token requires the operator role.
         if getattr(command, "fence", ...) is None and getattr(command, "source", "") == OPERATOR_OVERRIDE:
             request.principal.require(frozenset({Role.OPERATOR}))
         return as_principal(request.principal, command)

@@ -118,7 +118,7 @@ async def read_answer_style(request: ApiRequest) -> Response:
     return _file("css")
 
 
-# Unknown members are ignored: clients send everything in the link, and this route changes nothing.
+# Unknown JSON fields are ignored, because clients send every field of the link and this route only reads.
 @plain_route("POST", "/w/question", None, body=HeldLink, returns=Question, ignores_members=True)
 async def read_question(request: ApiRequest) -> Response:
     """Read the question of an open waitpoint, using the waitpoint's token."""
@@ -166,7 +166,8 @@ async def answer_waitpoint(request: ApiRequest) -> Response:
     try:
         return received(await send_answer(request, signal, schema))
     except (errors.NotFound, errors.MissingToken, errors.InvalidToken, errors.TokenExpired) as error:
-        raise _invalid_link() from error  # reveal nothing to a caller without a valid token
+        # Raise the same error in all these cases, so that a caller without a valid token learns nothing.
+        raise _invalid_link() from error
 
 
 def received(outcome: DeliverSignalResult) -> Response:
@@ -181,7 +182,9 @@ def _file(extension: str) -> Response:
 
 
 async def _read_link(request: ApiRequest, kind: type[Any]) -> Any:
-    """Decode the link credentials in the body. Only JSON is accepted, which cross-site forms cannot send.
+    """Decode the credentials of a waitpoint link from the request body.
+
+    Only JSON is accepted, because a form on another site cannot send JSON.
 
     Raises:
         Refused: the body is not JSON, or its ids are malformed.
@@ -198,7 +201,9 @@ async def _read_link(request: ApiRequest, kind: type[Any]) -> Any:
 async def _open_waitpoint(
     request: ApiRequest, link: HeldLink
 ) -> tuple[PendingWaitpointInfo, QuestionInfo | None]:
-    """Return a link's waitpoint and question. Every failure raises the same error, so as to leak nothing.
+    """Return the open waitpoint that a link refers to, and the waitpoint's question, if it has one.
+
+    Every failure raises the same error, so that the caller cannot learn which waitpoints exist.
 
     Raises:
         Refused: the waitpoint does not exist or is closed, or the token is wrong.

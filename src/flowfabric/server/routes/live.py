@@ -124,7 +124,7 @@ def families_of(request: ApiRequest) -> frozenset[Family]:
 async def live_response(request: ApiRequest, source_from: Callable[[str | None], Source]) -> Response:
     """Return a response that streams from a source, starting at the client's cursor.
 
-    The source is read once first, so that an invalid request fails before the response starts.
+    The source is polled once before the response starts, so that an invalid request gets an error status.
 
     Raises:
         Refused: too many live streams are open, or the server is shutting down.

@@ -130,7 +130,8 @@ class GraphDocument(FlowDocument, forbid_unknown_fields=True, kw_only=True):
 async def submit_run(request: ApiRequest) -> Response:
     """Submit a run, and optionally wait for it to end."""
     command = await _creation(request, await request.document(RunDocument))
-    _prepare_wait(request)  # reject a request that cannot wait before submitting anything
+    # Reserve the waiting slot first, so that a request that is not allowed to wait submits nothing.
+    _prepare_wait(request)
     outcome = await request.execute(command)
     duplicate = isinstance(outcome, ExecutionDuplicate)
     view = await _wait_for_run(request, outcome.execution_id)
@@ -162,9 +163,9 @@ async def submit_runs(request: ApiRequest) -> Response:
     )
     replies = []
     for outcome in outcomes:
-        if isinstance(
-            outcome, Exception
-        ):  # not raised, since other runs in the batch may have been submitted
+        if isinstance(outcome, Exception):
+            # Report the error in this run's reply instead of raising it, because other runs in the batch may
+            # have been submitted.
             problem = request.report(outcome, "a submission", log_known=False)
             replies.append(Submitted(problem.status, problem=problem.body))
         else:
@@ -218,11 +219,11 @@ async def _require_fitting_inputs(request: ApiRequest, members: Sequence[CreateE
 
 
 def _idempotency_key(request: ApiRequest, key: str | None, position: int = 0) -> str | None:
-    """Return a submission's idempotency key: its own, or else one derived from the request id.
+    """Return ``key`` if it is given, or otherwise an idempotency key derived from the request id, if any.
 
-    A retried request therefore submits nothing twice, although it generates new execution ids. The derived
-    key
-    includes the token's name, because different clients may choose the same request id.
+    With the derived key, a retried request submits nothing twice, although the server generates new execution
+    ids for it. The derived key includes the token's name, because different clients may choose the same
+    request id.
     """
     if key is not None or not request.request_id:
         return key
@@ -263,9 +264,10 @@ async def submission_of(
 
 
 async def _wait_for_run(request: ApiRequest, execution_id: str) -> RunView:
-    """Wait until a run ends, ``wait_ms`` passes or the server stops, and return the run's current view.
+    """Wait until a run ends, ``wait_ms`` elapses or the server stops, and return the run's current view.
 
-    A submission gets its response even if its token becomes invalid, so that the client does not resubmit it.
+    If the request submitted the run, it gets a normal response even if its token becomes invalid during the
+    wait, so that the client does not submit the run again.
     """
     loop = asyncio.get_running_loop()
     deadline = loop.time() + _prepare_wait(request) / 1_000
@@ -284,7 +286,7 @@ async def _wait_for_run(request: ApiRequest, execution_id: str) -> RunView:
 
 
 def _prepare_wait(request: ApiRequest) -> int:
-    """Return the query's ``wait_ms``. If it is not zero, move the request's slot to the waiting pool.
+    """Return the ``wait_ms`` query parameter. If it is not zero, count the request as a waiting request.
 
     Raises:
         Refused: ``wait_ms`` is invalid, or no waiting slot is available.
@@ -311,7 +313,8 @@ def _run_answer(view: RunView, *, duplicate: bool = False) -> RunAnswer:
     if view.public_state is PublicState.COMPLETED and view.result is not None:
         answer.result_base64 = view.result
         if view.result_encoding in (None, JSON):
-            with suppress(ValueError, msgspec.DecodeError, RecursionError):  # result has NaN or is not JSON
+            # If the result is not valid JSON, for example because it contains NaN, it is returned as base64.
+            with suppress(ValueError, msgspec.DecodeError, RecursionError):
                 answer.result, answer.result_base64 = (
                     msgspec.json.decode(without_class_tags(view.result)),
                     None,

@@ -148,9 +148,10 @@ def view(path: str, kind: type[Command[Any]], summary: str, **defaults: Any) -> 
 
 
 def _tags(parameter: str | None) -> dict[str, str]:
-    """Parse the ``tag`` query parameter. A comma is part of a value unless a key follows it.
+    """Parse the ``tag`` query parameter, a comma-separated list of ``key=value`` pairs.
 
-    If the first key has a dot, only dotted keys are recognised, so a value such as ``cn=a,ou=b`` stays whole.
+    A comma separates two pairs only if a key follows it; otherwise it is part of the value. If the first key
+    contains a dot, only keys with a dot are recognised, so a value such as ``cn=a,ou=b`` stays whole.
     """
     if parameter is None:
         return {}

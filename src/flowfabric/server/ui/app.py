@@ -54,7 +54,8 @@ class WebPage:
         """The ASGI router for the page's routes, built on first use."""
         rows = sorted(ROUTES, key=lambda row: row.path.endswith(":path}"))
         routes = [StarletteRoute("/ui/static/{name:path}", serve_asset), *map(self._starlette_route, rows)]
-        # Starlette raises a 405 as an exception, which nothing above this router would catch.
+        # Starlette's router reports status 405 by raising an exception. No outer middleware would catch it,
+        # so ExceptionMiddleware converts it to a response.
         return ExceptionMiddleware(Router(routes, redirect_slashes=False))
 
     def _starlette_route(self, row: Route) -> StarletteRoute:
@@ -86,10 +87,10 @@ async def _admit(request: PageRequest) -> Response:
             )
         principal = ANYONE if grant is None else grant.entry.principal
         request.principal = http.scope["principal"] = principal
-        _ = request.namespace  # rejects a namespace other than the token's
-        if request.route.path == "/ui/" and not principal.may(
-            roles
-        ):  # a signal-only token sees just the inbox
+        # Reading the property rejects a namespace other than the one that the token is bound to.
+        _ = request.namespace
+        # A token with only the signal role may not view the overview, so redirect it to the inbox.
+        if request.route.path == "/ui/" and not principal.may(roles):
             return RedirectResponse(request.url("inbox"), 303)
         principal.require(roles)
         http.scope[SLOT] = request.service.slot_for(principal)
@@ -103,8 +104,8 @@ async def _admit(request: PageRequest) -> Response:
 async def ask_for_token(request: PageRequest) -> Response:
     """Show the sign-in form, or redirect if the user is already signed in.
 
-    Following a link from another site, such as a chat, omits the ``SameSite=Strict`` cookie. The form then
-    reloads itself once, and the browser sends the cookie with that reload.
+    When the user follows a link from another site, such as a chat, the browser omits the ``SameSite=Strict``
+    session cookie. The form then reloads itself once, and the browser sends the cookie with that reload.
     """
     if not request.service.tokens or await grant_of(request.service, request.http) is not None:
         return RedirectResponse(request.back, 303)

@@ -30,7 +30,11 @@ def asset_path(name: str) -> str:
 
 
 async def serve_asset(request: Request) -> Response:
-    """Serve a static file. A request for another release's hash, as during a deployment, is not cached."""
+    """Serve a static file.
+
+    If the URL has the content hash of another release, as can happen during a deployment, the browser is
+    instructed not to cache the response.
+    """
     name = request.path_params["name"]
     if name not in ASSETS:
         return Response(status_code=404)

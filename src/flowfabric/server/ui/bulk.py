@@ -38,7 +38,10 @@ async def cancel_all(request: PageRequest) -> Dialog:
 
 
 async def _bulk_dialog(request: PageRequest, bulk_act: BulkAct, text: str) -> Dialog:
-    """Build a bulk action's dialog. The action covers only executions that existed when it was opened."""
+    """Build the confirmation dialog of a bulk action.
+
+    The action covers only the executions that existed when the dialog was opened.
+    """
     as_of = request.query_number("as_of", request.now)
     conditions = filter_of(request).at(as_of)
     preview = await request.read(PreviewBulkArgs(act=bulk_act, filter=conditions))
@@ -91,7 +94,7 @@ async def _progress(request: PageRequest) -> BulkView:
 
 @page("bulk/{bulk_id}", "bulk", "describe_bulk", probe=_progress)
 async def bulk(request: PageRequest) -> Context:
-    """Show a bulk action's progress and refusals."""
+    """Show a bulk action's progress, and the executions for which the action was refused."""
     progress = await _progress(request)
     return {
         "bulk": progress,

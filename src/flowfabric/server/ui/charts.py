@@ -1,4 +1,7 @@
-"""Bar charts of tallies: failures upwards and completions downwards, each on its own scale."""
+"""Bar charts of the numbers of failed and completed executions over time.
+
+Failures are drawn upwards and completions downwards, each on its own scale.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,7 @@ class Bars(NamedTuple):
 
 
 def bars_of(series: TallySeries, minutes: int, points: Iterable[TallyPoint]) -> Bars:
-    """Sum tally points into bars of ``minutes`` each, covering the whole time range of ``series``."""
+    """Sum the counts in ``points`` into bars of ``minutes`` each, over the time range of ``series``."""
     width_ms = minutes * MINUTE_MS
     first = series.since // width_ms
     count = max(1, series.until // width_ms - first + 1)

@@ -35,17 +35,26 @@ from flowfabric.server.ui.timeline import Bar, timeline
 
 STEPS_SHOWN: Final = 100
 EVENTS_READ: Final = 500
-"""How many events to read. This is high because most are lease renewals, which are not shown."""
+"""How many events the execution page reads.
+
+The number is high because most events are lease renewals, which the page does not show.
+"""
 ATTEMPTS_SHOWN: Final = 20
 CHILDREN_SHOWN: Final = 50
 SUBTREES_SHOWN: Final = 10
-"""How many descendants are expanded to show their first children. The rest show only a child count."""
+"""How many descendants the execution page expands to list their first few children.
+
+For the other descendants, the page shows only the number of children.
+"""
 OUTPUT_CHARS_MAX: Final = 100_000
 OUTPUT_READS_MAX: Final = 30
 
 
 async def _progress(request: PageRequest) -> object:
-    """Read the data that changes without an event: the children, and a running execution's progress."""
+    """Read the page's data that can change without an event, so that the live stream can detect changes.
+
+    This data is the execution's children and, while the execution is running, its progress.
+    """
     execution_id = request.execution_id
     run = await request.read(ReadRunArgs(execution_id=execution_id))
     children = await request.read(ListChildrenArgs(execution_id=execution_id, limit=CHILDREN_SHOWN))
@@ -99,7 +108,10 @@ async def execution(request: PageRequest) -> Context:
 
 
 async def _history(request: PageRequest, run: RunView, created_at: int) -> Context:
-    """Build the timeline of the latest steps, or of the steps before the position in ``steps=``."""
+    """Build the template context for the timeline of an execution's latest steps.
+
+    If the ``steps`` query parameter is given, the timeline ends at that position in the journal instead.
+    """
     entries = (await request.read(ReadJournalArgs(execution_id=run.execution_id))).entries
     end = request.query_number("steps", len(entries))
     start = max(0, end - STEPS_SHOWN)
@@ -125,7 +137,10 @@ async def _history(request: PageRequest, run: RunView, created_at: int) -> Conte
 
 
 async def _output(request: PageRequest, attempt: int) -> tuple[str, str, bool]:
-    """Return an attempt's output after ``frame=``, the last frame's id, and whether more may follow."""
+    """Return an attempt's output text, the id of the last frame read, and whether more output may follow.
+
+    The output starts after the frame that the ``frame`` query parameter names, if it is given.
+    """
     text, after = "", request.query("frame") or BEGINNING.value
     for _ in range(OUTPUT_READS_MAX):
         frames = await read_frames(request, attempt, after)
@@ -138,7 +153,11 @@ async def _output(request: PageRequest, attempt: int) -> tuple[str, str, bool]:
 
 
 async def _tree(request: PageRequest) -> dict[str, ChildrenPage]:
-    """Return a page of children, and the first children of the nearest descendants, by parent id."""
+    """Return the execution's tree of descendants, as a page of children for each parent id.
+
+    The tree has one page of the execution's own children, and the first few children of its nearest
+    descendants.
+    """
     pending = [
         ListChildrenArgs(
             execution_id=request.execution_id, after=request.query("cursor"), limit=CHILDREN_SHOWN

@@ -1,4 +1,4 @@
-"""The execution list. Its filter is in the query string, which bulk actions share."""
+"""The page that lists executions. Its filter is in the query string, where bulk actions also read it."""
 
 from __future__ import annotations
 
@@ -33,7 +33,10 @@ FILTERS: Final = (
     "open",
 )
 ROWS_COUNTED: Final = 200
-"""How many executions a count scans when no index narrows the filter. Beyond that it is marked inexact."""
+"""The maximum number of executions that are scanned to count them when no index narrows the filter.
+
+If there are more executions, the count is marked as inexact.
+"""
 _FIELDS: Final = {"why": "reason_id", "flow": "flow_id"}
 
 
@@ -76,7 +79,8 @@ async def executions(request: PageRequest) -> Context:
     )
     counts = {"": total(counted.states.values()), **counted.states, "retrying": counted.retrying}
     is_complete = cursor is None and listed.next_cursor is None
-    if is_complete or counts[state].count < len(listed.executions):  # keep the count consistent with the rows
+    # Use the number of listed rows as the count if the list is complete, or if the count is lower than that.
+    if is_complete or counts[state].count < len(listed.executions):
         counts[state] = CappedCount(count=len(listed.executions), exact=is_complete)
     kinds = {kind for worker in (await request.read(WORKERS)).workers for kind in worker.kinds}
     return {
@@ -91,7 +95,10 @@ async def executions(request: PageRequest) -> Context:
 
 @route("GET", "search", "list_execution_summaries", query=(*FILTERS, "q"))
 async def search(request: PageRequest) -> Response:
-    """Redirect a search for an execution id, a tag such as ``order.id=7``, or part of a reason."""
+    """Redirect a search to the execution with that id, or to a filtered list of executions.
+
+    A search term that is not an id is read as a tag, such as ``order.id=7``, or else as part of a reason.
+    """
     term, filters = (request.query("q") or "").strip(), filter_query(request)
     try:
         return RedirectResponse(request.execution_url(parse_any_execution_id(term)), 303)

@@ -22,7 +22,10 @@ from flowfabric.server.ui.request import FlashMessage, PageRequest
 from flowfabric.server.ui.routing import JOURNAL, Context, Dialog, action, page
 
 BOXES_MAX: Final = 60
-"""Above this many boxes, the graph is simplified to one box per kind in each layer."""
+"""The maximum number of boxes in a flow's detailed graph.
+
+A graph with more boxes is simplified to one box per execution kind at each dependency depth.
+"""
 _URGENCY: Final = {state: rank for rank, state in enumerate(STATES)}
 
 
@@ -43,7 +46,10 @@ async def flows(request: PageRequest) -> Context:
 
 @page("flows/{flow_id}", "flow", "read_flow_graph", query=("box",))
 async def flow(request: PageRequest) -> Context:
-    """Show a flow with its members and edges. ``box=`` selects the box whose members are listed."""
+    """Show a flow's graph, in which similar members are grouped into boxes.
+
+    The ``box`` query parameter selects the box whose members are listed.
+    """
     snapshot = await request.read(DescribeFlowArgs(flow_id=request.path_id("flow_id")))
     graph = await request.read(ReadFlowGraphArgs(flow_id=snapshot.flow_id))
     boxes = boxes_of(graph)
@@ -64,7 +70,10 @@ async def flow(request: PageRequest) -> Context:
 
 
 def boxes_of(graph: FlowGraph) -> list[Box]:
-    """Group members with the same kind and neighbours into boxes, in topological order."""
+    """Group a flow's members into the boxes of its graph, and return the boxes in topological order.
+
+    Members share a box if they have the same kind, the same upstream members and the same downstream members.
+    """
     members = {member.execution_id: member for member in graph.members}
     upstreams: dict[str, set[str]] = {key: set() for key in members}
     downstreams: dict[str, set[str]] = {key: set() for key in members}

@@ -14,7 +14,10 @@ from flowfabric.server.ui.routing import Context, page, route
 from flowfabric.server.verdicts import send_answer
 
 FIELD_PREFIX: Final = "answer."
-"""The prefix of an answer's input names, which keeps them apart from the form's own fields."""
+"""The prefix of the HTML input names that hold the fields of an answer.
+
+The prefix prevents clashes with the form's other inputs, such as ``by``.
+"""
 
 
 @page("inbox", "inbox", "list_questions", query=("cursor",))
@@ -36,7 +39,11 @@ def fields_of(question: QuestionInfo) -> list[FormField]:
     fields={"pressed": (), "by": (), f"{FIELD_PREFIX}*": ()},
 )
 async def answer(request: PageRequest) -> Response:
-    """Answer a question by waitpoint id, so that a later question of the same name is never answered."""
+    """Submit the user's answer to an open question.
+
+    The question is identified by its waitpoint id, so that the answer can never go to a later question with
+    the same name.
+    """
     lookup = ListQuestionsArgs(
         execution_id=request.execution_id, waitpoint_id=request.path_id("waitpoint_id")
     )

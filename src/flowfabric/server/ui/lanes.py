@@ -22,7 +22,7 @@ OPEN_WORK: Final = CountStatesArgs(filter=ExecutionFilter(open=True))
 WORKERS: Final = ListWorkersArgs(limit=200)
 BAR_MINUTES: Final = 5
 EXPLAINED_MAX: Final = 8
-"""The maximum number of queues for which a page looks up the reason that they are waiting."""
+"""The maximum number of queues for which a page looks up why their executions are waiting."""
 NEEDS_OPERATOR: Final = frozenset(
     {
         WaitingReason.PAUSED_BY_OPERATOR,
@@ -52,7 +52,10 @@ class StalledQueue(NamedTuple):
 
 
 async def live_workers(request: PageRequest) -> object:
-    """Return the status of each worker. Pages poll this because workers change without an event."""
+    """Return the status of each worker.
+
+    Pages poll this function, because a worker's status changes without an event being logged.
+    """
     return [
         (worker.worker_instance_id, worker.alive, worker.draining)
         for worker in (await request.read(WORKERS)).workers
@@ -60,7 +63,11 @@ async def live_workers(request: PageRequest) -> object:
 
 
 async def stalled_queues(request: PageRequest) -> list[StalledQueue]:
-    """Return the stalled queues among the oldest queues, judging each by its first execution."""
+    """Return the queues that are stalled until an operator intervenes.
+
+    Only the queues that have waited longest are checked. A queue is considered stalled if its first execution
+    is waiting for an operator.
+    """
     by_age = sorted((await request.read(OPEN_WORK)).lanes, key=lambda lane: lane.oldest_waiting_since or 0)
     states = (PublicState.WAITING, PublicState.RATE_LIMITED)
     queues = [(lane, state) for lane in by_age for state in states if lane.states[state].count]
@@ -76,12 +83,16 @@ async def stalled_queues(request: PageRequest) -> list[StalledQueue]:
 
 @page("lanes", "lanes", "list_lanes", probe=live_workers, query=("cursor", "versions"))
 async def lanes(request: PageRequest) -> Context:
-    """Show lanes, workers and schedules. Versions are counted only on request, as that is expensive."""
+    """Show lanes, workers and schedules.
+
+    Executions are counted by handler version only if the user asks for it, because that count is expensive.
+    """
     listed = await request.read(ListLanesArgs(limit=LANES_MAX))
     workers = await request.read(ListWorkersArgs(limit=WORKERS.limit, count_leases=True))
     series = await request.read(ReadTalliesArgs(by=TallyGrouping.LANE, minutes=BAR_MINUTES))
     loads = {(lane.namespace, lane.lane_id): lane for lane in (await request.read(OPEN_WORK)).lanes}
-    # Count failures directly, because the tallies still include failures that have since been replayed.
+    # Count the failed executions themselves, because the aggregated counts (tallies) still include failures
+    # that have since been replayed.
     failures = await request.read(
         CountStatesArgs(filter=ExecutionFilter(state=PublicState.FAILED, since="1h"))
     )

@@ -1,7 +1,8 @@
 """A page's live stream, which reports when the page is stale and delivers an execution's output.
 
-A page passes the position at which it was rendered, so a page that is still current is never refetched. The
-stream sleeps until a commit wakes it, and checks for changes at most every two seconds.
+When a page opens its stream, it sends the event log position at which it was rendered, so a page that is
+still current is never refetched. The stream sleeps until a commit wakes it, and checks for changes at most
+every two seconds.
 """
 
 from __future__ import annotations
@@ -33,7 +34,11 @@ TEXT_FRAME_TYPES: Final = frozenset({"token", "text", "delta", "chunk"})
 
 
 class PageSource:
-    """A source of ``changed`` messages, and of ``output`` after the URL's ``attempt`` and ``frame``."""
+    """The source of a page's live stream, which sends a ``changed`` message when the page is stale.
+
+    For an execution's page, it also sends new frames as ``output`` messages. The query parameters ``attempt``
+    and ``frame`` give the attempt to read and the frame to start after.
+    """
 
     is_finished = False
 
@@ -66,7 +71,8 @@ class PageSource:
                     break
                 await commits.wait(((deadline if is_due else self._compare_at) - monotonic()) * 1_000)
                 await asyncio.sleep(OUTPUT_S)
-        # Refresh once more: workers write their tallies a few seconds after the work, without an event.
+        # A page that shows aggregated counts (tallies) is refreshed once more after a change, because workers
+        # write those counts a few seconds after the work, without logging an event.
         messages = [Message("changed", {}, self.cursor)] if self._awaits_tallies else []
         self._awaits_tallies = False
         return messages
@@ -83,7 +89,8 @@ class PageSource:
         log = await self._request.execute(_events_after(self._request, cursor))
         if len(log.events) == EVENTS_READ or not all(map(is_renewal, log.events)):
             return True
-        self.cursor = f"{log.next_cursor}.{digest}"  # one read may not have reached the end of the log
+        # Continue after the last event read, because that read may not have reached the end of the event log.
+        self.cursor = f"{log.next_cursor}.{digest}"
         return False
 
     async def _output(self) -> list[Message]:
@@ -97,7 +104,11 @@ class PageSource:
 
 
 async def position_of(request: PageRequest, probe: Probe | None) -> str:
-    """Return a page's position: the cursor at the end of the event log and a digest of the probe's result."""
+    """Return a string that identifies the state that a page shows, for detecting later changes.
+
+    It consists of the cursor at the end of the event log and a digest of the result of ``probe``, which reads
+    the page's data that can change without an event.
+    """
     log = await request.execute(_events_after(request, FROM_NOW))
     probed = None if probe is None else await probe(request)
     return f"{log.next_cursor}.{hashlib.sha256(msgspec.msgpack.encode(probed)).hexdigest()[:12]}"

@@ -19,7 +19,10 @@ if TYPE_CHECKING:
 def removal_dialog(
     request: PageRequest, name: str, overrides: Sequence[Override], command: Command[Any]
 ) -> Dialog:
-    """Build the dialog that removes the override named by ``setting=``, or all overrides without it."""
+    """Build the dialog that removes the override named by the ``setting`` query parameter.
+
+    If that parameter is absent, the dialog removes all overrides.
+    """
     setting = request.query("setting")
     effects = [
         f"The setting {override.setting} changes from {override.value} to {override.declared or 0}."

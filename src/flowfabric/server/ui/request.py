@@ -39,7 +39,10 @@ _OWN_ADDRESS: Final = re.compile(r"(?!/)[\w/:-]*(\?[!-~]*)?", re.ASCII)
 
 
 class FlashMessage(msgspec.Struct, frozen=True):
-    """The message shown after an action. It travels in a cookie, so a crafted link cannot inject it."""
+    """The message that is shown after an action.
+
+    It is passed in a cookie instead of the URL, so that a crafted link cannot inject a message.
+    """
 
     text: str
     undo: str = ""
@@ -91,7 +94,10 @@ class PageRequest(ApiRequest):
         return await super().execute(command)
 
     async def read(self, command: Command[R | None]) -> R:
-        """Execute a read, raising a 404 error for None. It is cached, so that a page is self-consistent."""
+        """Execute a read command and return its result, raising a 404 error if the result is None.
+
+        Results are cached for this request, so that all parts of a page show the same data.
+        """
         key = repr(command)
         if key not in self._reads:
             self._reads[key] = await self.execute(command)
@@ -130,7 +136,7 @@ class PageRequest(ApiRequest):
 
     @property
     def root(self) -> str:
-        """The path of the overview as the browser sees it, and the prefix of all page URLs."""
+        """The overview page's path as the browser sees it, which is also the prefix of all page URLs."""
         return f"{self.prefix}/ui/"
 
     def asset(self, name: str) -> str:
@@ -157,7 +163,11 @@ class PageRequest(ApiRequest):
 
     @property
     def back(self) -> str:
-        """The URL to return to: the ``back`` parameter if it is one of our pages, or else the overview."""
+        """The URL to return to after an action.
+
+        This is the ``back`` query parameter if it points to one of this server's pages, and otherwise the
+        overview page.
+        """
         back = self.query("back") or ""
         return back if self._is_own(back) else self.url()
 
@@ -167,7 +177,10 @@ class PageRequest(ApiRequest):
     # Responses
 
     def render(self, template: str, status: int = 200, /, **context: Any) -> Response:
-        """Render a template with the pending flash message. A background refresh does not consume it."""
+        """Render a template as a response, showing and then clearing any pending flash message.
+
+        A background refresh of the page neither shows nor clears the message.
+        """
         is_refresh = "flowfabric-refresh" in self.http.headers
         flash = None if is_refresh else self._read_flash()
         html = (
@@ -190,7 +203,11 @@ class PageRequest(ApiRequest):
         return response
 
     def set_cookie(self, response: Response, name: str, value: str, seconds: int) -> None:
-        """Set an HttpOnly, SameSite=Strict cookie. Behind a proxy, TLS is detected from ``Origin``."""
+        """Set an HttpOnly, SameSite=Strict cookie.
+
+        The cookie is marked Secure if the browser uses HTTPS. That is read from the ``Origin`` header if
+        present, so that it also works behind a proxy.
+        """
         is_tls = self.http.headers.get("origin", self.http.scope["scheme"]).startswith("https")
         response.set_cookie(
             name, value, seconds, path=self.root.rstrip("/"), secure=is_tls, httponly=True, samesite="strict"

@@ -28,7 +28,7 @@ ROUTES: Final[list[Route]] = []
 JOURNAL: Final = {"journal": ("keep", "clear")}
 """The form field of the replay dialogs, which chooses whether to keep the journal."""
 RECENT: Final = "1h"
-"""The default time range of the overview and of its failure count in the navigation bar."""
+"""The default time range of the overview page. The navigation bar counts failures over the same range."""
 
 
 class Dialog(msgspec.Struct, frozen=True, kw_only=True):
@@ -38,7 +38,7 @@ class Dialog(msgspec.Struct, frozen=True, kw_only=True):
     text: str = ""
     button: str
     act: Callable[[str], Awaitable[FlashMessage]]
-    """Performs the action, given the reason for the operator log."""
+    """The function that performs the action. It receives the user's reason, for the operator log."""
     template: str = "dialog"
     context: Context = {}
 
@@ -52,9 +52,10 @@ def route(
     fields: Fields | None = None,
     ignores_query: bool = False,
 ) -> Callable[[View], View]:
-    """Register a route under ``/ui/`` with the roles of ``operation``. With None, it needs no sign-in.
+    """Register a route under ``/ui/`` for the roles that may execute ``operation``.
 
-    The route accepts only the query parameters ``ns``, ``back`` and ``query``, and only the form ``fields``.
+    If ``operation`` is None, the route needs no sign-in. The route accepts only the query parameters ``ns``,
+    ``back`` and those listed in ``query``, and only the form fields listed in ``fields``.
     """
 
     def register(view: View) -> View:
@@ -92,10 +93,13 @@ def page(
     def register(read: Page) -> Page:
         @route("GET", path, operation, query=query)
         async def show(request: PageRequest) -> Response:
-            # Take the position first, so that changes made while the page is being read are not missed.
+            # Read the event log position before the page's data, so that the live stream reports changes that
+            # are made while the data is being read.
             position = await position_of(request, probe) if request.may("tail_events") else None
             context = await read(request)
-            live_query = context.pop("live", {})  # None if the page can no longer change
+            # "live" holds the query parameters of the page's live stream, or None if the page can no longer
+            # change.
+            live_query = context.pop("live", {})
             if position is not None and live_query is not None:
                 context["live"] = request.url(
                     f"live/{path.format(**request.http.path_params)}", after=position, **live_query

@@ -1,7 +1,8 @@
 """Web sessions: a signed cookie that stands in for an API token for twelve hours.
 
-The cookie does not contain the token. Its signature is made with the store's key and covers the token's
-digest, so all servers of a store accept it, and removing the token ends the session and its open streams.
+The cookie does not contain the token. The cookie's signature is made with the store's signing key, so all
+servers that share the store accept the cookie. The signature covers the token's digest, so removing the token
+ends the session and its open streams.
 """
 
 from __future__ import annotations

@@ -32,7 +32,7 @@ class Bar(msgspec.Struct, kw_only=True):
     start: int
     end: int
     branch: str = ""
-    """The branch or step that contains this bar's entry."""
+    """The name of the branch or step that contains the journal entry that this bar shows."""
     journal_key: str = ""
     """The step's journal key, under which its costs are listed."""
     detail: str = ""
@@ -46,7 +46,9 @@ class Bar(msgspec.Struct, kw_only=True):
 def timeline(
     entries: Sequence[JournalEntry], attempts: Sequence[AttemptInfo], now: int, current: Bar | None
 ) -> list[tuple[AttemptInfo | None, list[Bar]]]:
-    """Return the bars grouped by attempt. Entries older than all attempts come first, with attempt None.
+    """Return the bars of an execution's timeline, grouped by attempt.
+
+    Journal entries that are older than all of ``attempts`` form a first group, whose attempt is None.
 
     Args:
         entries: a slice of the journal, in recorded order.
@@ -101,7 +103,8 @@ def lay_out(bars: Sequence[Bar]) -> None:
     idle = sum(min(length, room) for length, is_work in spans if not is_work)
     widths = [length if is_work else min(length, room) * room / max(room, idle) for length, is_work in spans]
     offsets = dict(zip(instants, accumulate(widths, initial=0.0), strict=False))
-    scale = 99 / (sum(widths) or 1)  # leave room for the minimum bar width of 1 %
+    # Scale to 99 % of the axis, which leaves room for a final bar with the minimum width of 1 %.
+    scale = 99 / (sum(widths) or 1)
     for bar in bars:
         bar.left = round(offsets[bar.start] * scale, 1)
         bar.width = max(1, round((offsets[bar.end] - offsets[bar.start]) * scale, 1))
@@ -116,7 +119,10 @@ def _group_by_branch(bars: list[Bar]) -> list[Bar]:
 
 
 def _bars_of(entry: JournalEntry, default_start: int, now: int) -> list[Bar]:
-    """Return the bars for a journal entry. Most auxiliary entries are bookkeeping and produce none."""
+    """Return the timeline bars for a journal entry.
+
+    Most of the entries that the engine records for its own bookkeeping produce no bar.
+    """
     branch, _, name = entry.name.rpartition(" > ")
     journal_key = f"{entry.name}[{entry.ordinal}]"
     bar = Bar(
@@ -166,6 +172,7 @@ def _bars_of(entry: JournalEntry, default_start: int, now: int) -> list[Bar]:
 def _result(entry: JournalEntry) -> str:
     try:
         data, _ = msgspec.msgpack.decode(entry.value or b"", type=tuple[bytes, str])
-    except (msgspec.DecodeError, UnicodeDecodeError):  # workers in other languages may record any bytes
+    except (msgspec.DecodeError, UnicodeDecodeError):
+        # A worker written in another language may record arbitrary bytes, so use the value undecoded.
         data = entry.value or b""
     return "" if data == b"null" else payload(data, RESULT_CHARS_MAX)
