@@ -36,7 +36,9 @@ def main(argv: Sequence[str] | None = None) -> int:
 
     def run_verb() -> int:
         verb = getattr(import_module(module), name)
-        if argv is None:  # we own the process: exempt the loaded modules from garbage collection
+        # Without argv, this is the command's own process, so it is safe to exempt the loaded modules from
+        # garbage collection.
+        if argv is None:
             gc.freeze()
         code = verb(arguments)
         if isinstance(code, int):

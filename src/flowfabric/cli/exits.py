@@ -60,12 +60,15 @@ def needing_extra(extra: str) -> Iterator[None]:
 def run_guarded(run_verb: Callable[[], int]) -> int:
     """Run a subcommand, converting any exception to an error message and an exit code."""
     for stream in (sys.stdout, sys.stderr):
-        if isinstance(stream, TextIOWrapper):  # the terminal's encoding may lack some characters
+        # Escape characters that the terminal's encoding cannot represent, instead of failing on them.
+        if isinstance(stream, TextIOWrapper):
             stream.reconfigure(errors="backslashreplace")
     try:
         code = run_verb()
         sys.stdout.flush()
-    except BrokenPipeError:  # the reader closed the pipe, which is not an error; discard further output
+    except BrokenPipeError:
+        # The program reading the output has closed the pipe. That is not an error, so discard any further
+        # output.
         devnull = os.open(os.devnull, os.O_WRONLY)
         os.dup2(devnull, sys.stdout.fileno())
         os.close(devnull)
@@ -92,7 +95,11 @@ def print_failure(error: Exception, *, subject: str = "") -> None:
 
 
 def _codes_of(error: Exception) -> tuple[str, int]:
-    """Return an exception's error code and exit code. Non-engine errors get a code of the command line."""
+    """Return the error code to print for an exception, and the process's exit code.
+
+    An exception that is not a FlowFabric error gets the error code ``usage``, ``timeout`` or
+    ``internal_error``.
+    """
     from flowfabric.errors import FlowFabricError, StoreError
 
     if isinstance(error, UsageError):

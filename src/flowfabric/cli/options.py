@@ -1,4 +1,8 @@
-"""Checks for options that argparse would silently ignore: repeated options, and options of another action."""
+"""Checks for mistakes that argparse would silently ignore.
+
+These are an option that is repeated with different values, and an option that belongs to a different action
+of the same subcommand.
+"""
 
 from __future__ import annotations
 
@@ -13,13 +17,20 @@ class ActionSpec(NamedTuple):
     positionals: dict[str, str]
     """The help text of each positional argument, keyed by its spelling in the usage line."""
     options: dict[str, str | None]
-    """The action's options. A value other than None replaces the option's general help text."""
+    """The flags that the action accepts, each with its help text for this action.
+
+    None means that the option's general help text is used.
+    """
     strict: bool
     """Whether ``misplaced_option`` rejects the options of other actions."""
 
 
 class CheckedOption(argparse.Action):
-    """An argparse action that stores an option and rejects conflicting values for it or for one key."""
+    """An argparse action that stores an option's value, and rejects conflicting repetitions.
+
+    It is an error to give a single-valued option two different values, or to give two different values for
+    one key of a ``KEY=VALUE`` option.
+    """
 
     def __call__(
         self,

@@ -29,14 +29,19 @@ COLUMN_WIDTH_MIN: Final = 8
 
 
 def print_result(arguments: Namespace, outcome: Any, *lines: str, note: str = "") -> int:
-    """Print ``outcome`` as JSON with ``--json``, or else print ``lines`` and ``note``; return exit code 0."""
+    """Print a subcommand's result, and return exit code 0.
+
+    With ``--json``, ``outcome`` is printed as JSON. Otherwise, ``lines`` are printed to standard output and
+    ``note`` to standard error.
+    """
     return print_each(arguments, [outcome], *lines, note=note)
 
 
 def print_each(arguments: Namespace, outcomes: Iterable[Any], *lines: str, note: str = "") -> int:
-    """Print one line of JSON per outcome with ``--json``, or else print ``lines`` and ``note``.
+    """Print several results, and return exit code 0.
 
-    The note goes to standard error. Returns exit code 0.
+    With ``--json``, each of ``outcomes`` is printed as one line of JSON. Otherwise, ``lines`` are printed to
+    standard output and ``note`` to standard error.
     """
     if arguments.json:
         for outcome in outcomes:

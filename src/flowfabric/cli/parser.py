@@ -36,7 +36,10 @@ ENVIRONMENT: Final = {
 }
 
 _POSITIONAL: Final = argparse.SUPPRESS
-"""The help text of an ``ActionParser``'s positional arguments, which each action describes separately."""
+"""The placeholder help text for the positional arguments of an ``ActionParser``.
+
+It hides the argument, because each action supplies its own help text for it.
+"""
 _APP: Final = "the FlowFabric app as module:attribute, such as app:ff"
 _JSON: Final = "JSON text, @file, or - for stdin"
 _KIND: Final = "execution kind, which is the handler's name"
@@ -95,8 +98,8 @@ class Parser(argparse.ArgumentParser):
 class ActionParser(Parser):
     """The parser of a subcommand that has actions, such as ``schedule create`` and ``schedule list``.
 
-    One flat parser reads the arguments of all actions, because an option may precede the action, which
-    argparse's subparsers do not allow. Help is rendered from the nested parsers of ``help_parser``.
+    A single parser reads the arguments of all actions, because an option may precede the action, which
+    argparse's subparsers do not allow. Help is rendered by separate parsers, which ``help_parser`` builds.
     """
 
     def __init__(self, **options: Any) -> None:
@@ -119,9 +122,10 @@ class ActionParser(Parser):
         Args:
             name: the action's name.
             summary: the action's one-line help text.
-            options: flags that were added with ``add``.
-            takes: help texts, keyed by the usage spelling of a positional argument, or by a further flag
-                whose general help text does not fit this action.
+            options: the flags that the action accepts. They must have been added with ``add``.
+            takes: further arguments that the action accepts, each mapped to its help text for this action. A
+                key is either a positional argument as spelled in the usage line, or a flag whose general help
+                text does not fit this action.
             strict: whether to reject the options of other actions.
         """
         texts = takes or {}
@@ -154,7 +158,11 @@ class ActionParser(Parser):
 
 
 class _ActionHelp(argparse.Action):
-    """``--help`` of an ``ActionParser``: the help of the preceding action, or else the list of actions."""
+    """The ``--help`` option of an ``ActionParser``.
+
+    It prints the help of the action named before it on the command line, or the list of actions if there is
+    none.
+    """
 
     def __call__(self, parser: argparse.ArgumentParser, namespace: argparse.Namespace, *_: Any) -> NoReturn:
         assert isinstance(parser, ActionParser)
@@ -206,7 +214,8 @@ def build_parser() -> Parser:
         required=True,
         parser_class=cast("type[Parser]", _verb_parser),
     )
-    verbs.type = str  # this converter also sees the subcommand's arguments; allow empty values here
+    # argparse also applies this converter to the subcommand's own arguments, so it must accept empty values.
+    verbs.type = str
     _running_verbs(verbs)
     _reading_verbs(verbs)
     _operating_verbs(verbs)
@@ -392,8 +401,8 @@ def _signal_verbs(verbs: Any) -> None:
 
     verb = _verb(verbs, "signal", "send a signal to an execution", "signals:send_signal")
     verb.add("ID", "the execution's full id; omit it with --key", dest="execution_id")
-    # NAME is the optional argument here. With [ID], argparse would parse an id that precedes an option as
-    # the name.
+    # NAME is declared optional, although the user omits ID. If ID were declared as [ID], argparse would parse
+    # an id that is followed by an option as the signal's name.
     verb.add("NAME", "the signal's name").required = False
     verb.add("--key KEY", "identify the execution by the idempotency key it was submitted with")
     verb.add("--payload JSON", f"the signal's payload: {_JSON}")
@@ -421,7 +430,8 @@ def _signal_verbs(verbs: Any) -> None:
 
 def _budget_verb(verbs: Any) -> None:
     verb = _verb_with_actions(verbs, "budget", "manage budgets and show their usage", "budgets:manage_budget")
-    # Not [NAME]: argparse would then reject a name that follows an option.
+    # NAME is made optional this way because, if it were declared as [NAME], argparse would reject a name that
+    # follows an option.
     verb.add("NAME", _POSITIONAL).required = False
     verb.add("--reason TEXT", _REASON, str, default="")
     verb.add("--setting NAME...", "remove only the override of this setting, such as hard.tokens; repeatable")
@@ -543,7 +553,8 @@ def _declarations_verb(verbs: Any) -> None:
     verb.add("[KIND]", _POSITIONAL)
     verb.add("--reason TEXT", _REASON, str, default="")
 
-    # Not strict: manage_declarations checks --reason itself, and accepts an empty reason with any action.
+    # The list and show actions do not reject other actions' options. manage_declarations checks --reason
+    # itself, and accepts an empty reason with any action.
     kind, only_kind = {"KIND": _KIND}, {"[KIND]": "only the declarations of this execution kind"}
     verb.add_action("list", "list handler declarations", takes=only_kind, strict=False)
     verb.add_action("show", "show a kind's declarations with their schemas", takes=kind, strict=False)
@@ -699,7 +710,11 @@ def _verb_with_actions(verbs: Any, name: str, summary: str, implementation: str)
 
 
 def _verb_parser(parser_class: type[Parser], **options: Any) -> Parser:
-    """Create a subcommand's parser. argparse takes a single class for all subcommands, so this dispatches."""
+    """Create a subcommand's parser as an instance of ``parser_class``.
+
+    argparse accepts only one parser class for all subcommands. Passing this function as that class lets each
+    subcommand choose its own.
+    """
     return parser_class(**options)
 
 

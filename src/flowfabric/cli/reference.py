@@ -27,13 +27,13 @@ Durations are numbers with units: `500ms`, `30s`, `5m`, `2h`, `1d`, `1h30m`.
 
 
 def render_cli_reference() -> str:
-    """Render the reference page as Markdown, independently of the terminal and the Python version."""
+    """Render the command reference as Markdown. The result is the same for any terminal or Python version."""
     parser = build_parser()
     common = [argument for argument in _arguments(parser) if argument.option_strings]
     parts = [INTRODUCTION, "## Global options\n", _table("option", _help_texts(common))]
     parts += ["## Environment\n", _table("variable", ENVIRONMENT)]
     parts += ["## Exit codes\n", _table("code", EXIT_CODES)]
-    # --version is also a filter of some subcommands.
+    # Some subcommands have their own --version option, a filter, which must stay in their argument tables.
     common_names = {argument.dest for argument in common} - {"version"}
     for verb in verb_parsers(parser).values():
         actions = verb_parsers(verb)

@@ -1,7 +1,8 @@
 """The worker of ``flowfabric dev``: a child process that is restarted whenever a Python file changes.
 
-The child runs in its own session, so Ctrl-C reaches only the parent. The child drains when its pipe from
-the parent closes. That also happens if the parent is killed, so no worker with old code is left running.
+The child runs in its own process session, so Ctrl-C reaches only the parent. The child shuts down gracefully
+when its pipe from the parent closes. The pipe also closes if the parent is killed, so no worker with old code
+is left running.
 """
 
 from __future__ import annotations
@@ -47,7 +48,7 @@ class ReloadingWorker:
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
-        """Keep a worker running during the block, and drain it on exit."""
+        """Keep a worker running during the block, and shut it down gracefully on exit."""
         async with asyncio.TaskGroup() as group:
             reloading = group.create_task(self._reload_for_ever())
             yield
@@ -67,7 +68,9 @@ class ReloadingWorker:
                     await asyncio.sleep(POLL_S)
                 changed = sorted({path for path, _ in current.items() ^ watched.items()})
                 print(f"{changed[0].relative_to(self._folder)} changed: reloading", file=sys.stderr)
-            for path in changed:  # cached bytecode looks current after a same-length edit within a second
+            # Delete the cached bytecode of the changed files. Python would consider it current after an edit
+            # that kept the file's size and happened within the same second.
+            for path in changed:
                 with suppress(OSError):
                     await asyncio.to_thread(os.unlink, cache_from_source(str(path)))
             watched = current
@@ -80,7 +83,8 @@ class ReloadingWorker:
             *command, env=self._environment, pass_fds=[read_end], start_new_session=True
         )
         try:
-            # Pass the arguments by pipe: on the command line, other users could see a password in the URL.
+            # Send the arguments through the pipe, because other users can read a process's command line, and
+            # the store's URL may contain a password.
             os.write(write_end, json.dumps([str(self._folder), self.app, *self._options]).encode() + b"\n")
             yield child
         finally:
@@ -101,13 +105,17 @@ def source_files(folder: Path) -> dict[Path, int]:
     for parent, folders, names in islice(os.walk(folder), FOLDERS_MAX):
         folders[:] = sorted(name for name in folders if name[0] != "." and name not in NOT_WATCHED)
         for path in (Path(parent, name) for name in names if name.endswith(".py")):
-            with suppress(OSError):  # an editor may be replacing the file
+            # Skip a file that has just disappeared, as happens while an editor replaces it.
+            with suppress(OSError):
                 mtimes[path] = path.stat().st_mtime_ns
     return mtimes
 
 
 def import_app_module(folder: Path, name: str) -> ModuleType | None:
-    """Import the user's module; if that fails, print the user's part of the traceback and return None."""
+    """Import the user's module and return it.
+
+    If the import fails, print the part of the traceback that is in the user's code, and return None.
+    """
     sys.path.insert(0, str(folder))
     try:
         return import_module(name)

@@ -37,7 +37,8 @@ def run(work: Coroutine[Any, Any, T]) -> T:
 def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:
     try:
         import uvloop
-    except ImportError:  # only return here: errors raised in this block would chain the ImportError
+    except ImportError:
+        # Do not run the subcommand inside this except block: its errors would be chained to the ImportError.
         return None
     return uvloop.new_event_loop
 
@@ -96,7 +97,11 @@ async def read_with_time(arguments: Namespace, command: Command[T]) -> tuple[T, 
 
 
 async def pages(engine: AnyEngine, command: Command[T], field: str = "cursor") -> AsyncIterator[T]:
-    """Yield every page of a paginated query, passing each page's ``next_<field>`` as the next ``field``."""
+    """Yield every page of a paginated query.
+
+    ``field`` names the command's cursor field. Each page's ``next_<field>`` attribute is the cursor for the
+    next page.
+    """
     while True:
         yield (page := await engine.execute(command))
         if (cursor := getattr(page, f"next_{field}")) is None:
@@ -114,7 +119,9 @@ def user_name() -> str:
 
 
 def stop_on_signals(stop: Callable[[], None]) -> list[signal.Signals]:
-    """Install signal handlers: the first SIGTERM or SIGINT calls ``stop``, the second cancels this task.
+    """Install handlers for SIGTERM and SIGINT.
+
+    The first signal calls ``stop``, and the second signal cancels the asyncio task that called this function.
 
     Args:
         stop: a function that starts a graceful shutdown.

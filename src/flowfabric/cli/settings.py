@@ -37,7 +37,7 @@ def settings_file(arguments: Namespace) -> Path | None:
 
 
 def settings_flags(arguments: Namespace) -> dict[str, Any]:
-    """Return the value of each setting that has a flag, or None where the flag is absent."""
+    """Return the settings given as command-line flags, by name. The value is None for an omitted flag."""
     flags = {**vars(arguments), "url": arguments.url_given, "namespace": arguments.namespace_given}
     return {setting.name: flags.get(setting.name) for setting in EVERYTHING if setting.has_flag}
 

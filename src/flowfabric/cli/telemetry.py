@@ -41,7 +41,9 @@ def make_tracing() -> Tracing:
 def exposing(
     metrics: Metrics | None, engine: Engine | None, duties: Iterable[Duty], listen: str | None
 ) -> Iterator[Exposed | None]:
-    """Serve the metrics on the separate address ``listen``, if both are given.
+    """Serve the metrics on the separate address ``listen`` during the block.
+
+    Nothing is served if ``metrics`` or ``listen`` is None.
 
     Yields the metrics exporter, which a server may also mount, or None if there are no metrics.
 

@@ -40,7 +40,8 @@ def since(text: str) -> str:
     from flowfabric.contracts.filters import parse_since
     from flowfabric.errors import InvalidInput
 
-    if text.isdigit():  # a bare number is a forgotten unit, not a timestamp in 1970
+    # A bare number is most likely a duration whose unit was forgotten, not a timestamp in 1970.
+    if text.isdigit():
         raise ArgumentTypeError(f"{text!r} has no unit; write {text}h or {text}d")
     try:
         parse_since(text, 0)
@@ -182,7 +183,8 @@ def json_lines(path: str) -> list[bytes]:
 
     lines = [line.strip() for line in _file_bytes(path).splitlines()]
     for number, line in enumerate(lines, 1):
-        # An oversized line is rejected on submission, without affecting the other lines.
+        # Oversized lines are not parsed. Each is rejected when it is submitted, without affecting the other
+        # lines.
         if 0 < len(line) <= PAYLOAD_BYTES_MAX and (fault := _json_error(line)) is not None:
             raise UsageError(f"{_source_of(path)}, line {number} {fault[1]}. Nothing was submitted.")
     return [line for line in lines if line]
@@ -212,7 +214,8 @@ def _source_of(path: str) -> str:
 def _file_bytes(path: str, bytes_max: int | None = None) -> bytes:
     """Read a file or standard input, and return its text as UTF-8 without a byte-order mark.
 
-    If the input certainly exceeds ``bytes_max``, return only a prefix that also exceeds it.
+    If the input is so large that it exceeds ``bytes_max`` in any encoding, only its beginning is read and
+    returned. That part still exceeds ``bytes_max``, so the caller's size check fails.
 
     Raises:
         UsageError: the input is unreadable, or its text encoding cannot be determined.
@@ -220,7 +223,9 @@ def _file_bytes(path: str, bytes_max: int | None = None) -> bytes:
     from flowfabric.errors import InvalidInput
     from flowfabric.util.textfiles import decode_text, read_bytes
 
-    size = -1 if bytes_max is None else 4 * (bytes_max + 2)  # UTF-32 needs 4 bytes per character, plus a BOM
+    # Read enough bytes for the largest encoding, UTF-32, which has 4 bytes per character and a byte-order
+    # mark.
+    size = -1 if bytes_max is None else 4 * (bytes_max + 2)
     try:
         data = sys.stdin.buffer.read(size) if path == "-" else read_bytes(path, size)
         return data if len(data) == size else decode_text(data, _source_of(path)).encode()

@@ -1,4 +1,7 @@
-"""The ``check`` subcommand, which finds the unfinished executions that an app's code would hold back."""
+"""The ``check`` subcommand, which finds unfinished executions whose journals do not fit an app's code.
+
+A worker running that code would hold those executions back.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +49,7 @@ async def _check_all(app: FlowFabric, arguments: Namespace) -> int:
         try:
             async with slots:
                 return await dry_run(engine, app.handlers, arguments.namespace, row.execution_id)
-        except ExecutionNotFound:  # the execution has since ended and been deleted
+        except ExecutionNotFound:  # The execution was deleted after it was listed.
             return None
 
     async with open_engine(arguments) as engine:

@@ -88,7 +88,9 @@ def dev(arguments: Namespace) -> int:
     if is_server(url):
         raise UsageError("the app uses a server, and `dev` starts its own. Name a store with --url.")
     with ExitStack() as stack:
-        if is_in_memory(url):  # two processes cannot share an in-memory store
+        # The server and the worker are separate processes and cannot share an in-memory store, so use a
+        # temporary SQLite file.
+        if is_in_memory(url):
             url = f"sqlite:///{stack.enter_context(TemporaryDirectory(prefix='flowfabric-'))}/dev.db"
         listener = stack.enter_context(_listen(settings, PORTS_TRIED if arguments.listen is None else 1))
         host = f"[{settings.host}]" if ":" in settings.host else settings.host
@@ -155,7 +157,8 @@ async def _serve(
 
     async with Engine(store_for(url)) as engine:
         await seed_signing_key(engine)
-        # Leave retention to the worker, which has the app's retention settings.
+        # The server deletes no old executions. That is left to the worker, which has the app's retention
+        # settings.
         duty_loop = DutyRunner(engine, duties(retention_ms=None))
         server = make_server(engine, settings, duty_loop)
         stop_on_signals(server.stop)

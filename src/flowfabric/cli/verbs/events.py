@@ -39,7 +39,7 @@ RETRY_DELAY_S: Final = 1.0
 
 
 async def log(arguments: Namespace) -> int:
-    """Run ``flowfabric log``, which is ``events`` restricted to the operator family."""
+    """Run ``flowfabric log``, which is ``flowfabric events`` showing only the actions of operators."""
     arguments.family, arguments.tag = (Family.OPERATOR,), None
     return await events(arguments)
 

@@ -1,4 +1,7 @@
-"""The ``cancel``, ``replay``, ``pause`` and ``unpause`` subcommands, which take ids or a filter; ``fork``."""
+"""The ``cancel``, ``replay``, ``pause``, ``unpause`` and ``fork`` subcommands.
+
+All of them except ``fork`` take either execution ids or a filter.
+"""
 
 from __future__ import annotations
 
@@ -64,7 +67,9 @@ def operate(arguments: Namespace) -> int:
     fields = {name: getattr(arguments, name) for name in ("reason", "keep_journal") if name in arguments}
     if getattr(arguments, "no_rollback", False):
         if not ids:
-            raise UsageError("--no-rollback takes ids, not a filter: you must undo their effects by hand.")
+            raise UsageError(
+                "--no-rollback takes ids, not a filter: you must undo each execution's effects by hand."
+            )
         fields["rollback"] = False
     if bool(ids) == (selection != ExecutionFilter()):
         raise UsageError(f"{arguments.verb} takes either ids or a filter, such as --kind invoice.")
@@ -107,7 +112,10 @@ def _act_on_filter(arguments: Namespace, selection: ExecutionFilter) -> int:
 
 
 async def _prepare(arguments: Namespace, selection: ExecutionFilter) -> tuple[StartBulkArgs, int, int]:
-    """Return the bulk command, the number of executions that it would affect, and the oldest one's time."""
+    """Return the command that starts the bulk action, and a preview of the executions that it would affect.
+
+    The preview consists of the number of executions and the timestamp of the oldest execution.
+    """
     async with open_engine(arguments) as engine:
         now = await engine.now()
         request = StartBulkArgs(
@@ -132,7 +140,7 @@ async def _complete(arguments: Namespace, request: StartBulkArgs) -> BulkView:
         try:
             return await complete_bulk(engine, request)
         except asyncio.CancelledError:
-            # Stop the bulk action on Ctrl-C, or the workers would finish it.
+            # On Ctrl-C, stop the bulk action explicitly. Otherwise the workers would continue it to the end.
             await engine.execute(StopBulkArgs(bulk_id=request.bulk_id, reason="interrupted"))
             raise
 

@@ -62,7 +62,8 @@ def manage_flows(arguments: Namespace) -> int:
 
 async def _submit(arguments: Namespace) -> int:
     path = arguments.subject
-    # Allow more than the submission limit, because the file also contains indentation and escapes.
+    # The file may be larger than the size limit of a submission, because it also contains indentation and
+    # escape sequences.
     data = json_payload(path if path == "-" else f"@{path}", "the flow", 4 * SUBMIT_BYTES_MAX)
     try:
         flow = read_flow(data, creator="cli")

@@ -19,9 +19,9 @@ _BETWEEN_PARTS: Final = re.compile(r"(?<=[0-9\]]) > ")
 
 
 def journal_rows(entries: Sequence[JournalEntry]) -> list[list[str]]:
-    """Return a table row for each entry.
+    """Return the table rows for an execution's journal entries.
 
-    A branch's entries are grouped at the position of its first entry.
+    The entries of a branch are listed together, starting at the position of the branch's first entry.
     """
     first_seen: dict[tuple[str, ...], int] = {}
     ordered = []

@@ -20,7 +20,8 @@ async def list_executions(arguments: Namespace) -> int:
     selection, cursor, rows = filter_of(arguments), arguments.cursor, list[ExecutionSummary]()
     async with open_engine(arguments) as engine:
         now = await engine.now()
-        # Each query scans a bounded range, so keep going: an empty list must mean that nothing matches.
+        # Each query scans only a limited number of rows, and may return an empty page although later rows
+        # match. Keep reading, so that an empty list means that no execution matches.
         while len(rows) < arguments.limit:
             page = await engine.execute(
                 ListExecutionSummariesArgs(

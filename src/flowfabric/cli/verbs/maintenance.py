@@ -31,7 +31,8 @@ async def run_audit(arguments: Namespace) -> int:
     """Run ``flowfabric audit``."""
     async with open_engine(arguments, everywhere=arguments.everywhere) as engine:
         if is_server(arguments.url):
-            # Only the server can reach the store. Import late, because the HTTP client is optional.
+            # The audit must run on the server, because only the server can reach the store. The HTTP client
+            # is imported late because it is an optional dependency.
             from flowfabric.remote import HttpEngine
 
             assert isinstance(engine, HttpEngine)

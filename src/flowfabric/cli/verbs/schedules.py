@@ -163,7 +163,7 @@ async def _operate(arguments: Namespace) -> None:
 def _when(
     arguments: Namespace, expression: str | None, current: ScheduleTiming | None = None
 ) -> Cron | Every:
-    """Build the timing that the arguments describe, taking omitted options from ``current``."""
+    """Build a schedule's timing from the command line. Omitted options keep their values in ``current``."""
     flags, every_ms = given_options(arguments), arguments.every
     if current is not None and expression is None and every_ms is None and flags & _TIMING_OPTIONS:
         expression, every_ms = current.cron or None, current.every_ms or None
@@ -178,7 +178,9 @@ def _when(
     with invalid_as_usage():
         if expression is None:
             return Every(every_ms / 1_000, **options)
-        with warnings.catch_warnings(action="ignore"):  # printed below, without a source line
+        # Suppress Python's warning, which would include a line of source code. Its text is printed
+        # afterwards.
+        with warnings.catch_warnings(action="ignore"):
             cron = Cron(expression, tz=arguments.tz or current.tz, **options)
     if warning := cron.timing.warning:
         print_note(f"warning: {warning}")

@@ -41,9 +41,9 @@ if TYPE_CHECKING:
 log = logging.getLogger("flowfabric.cli")
 
 YOUNG_OBJECTS_MAX: Final = 10_000
-"""The garbage collection threshold.
+"""The server's garbage collection threshold for the youngest generation.
 
-Every batch of requests exceeds Python's default, yet leaves no garbage.
+Python's default is so low that every batch of requests would trigger a collection that finds no garbage.
 """
 
 
@@ -57,7 +57,10 @@ def serve(arguments: Namespace) -> int:
 
 
 def make_token(arguments: Namespace) -> int:
-    """Run ``flowfabric new-token``, which prints the token once, and its digest for the tokens file."""
+    """Run ``flowfabric new-token``, which prints a new token and its entry for the tokens file.
+
+    The token is shown only this once, because the entry contains only its digest.
+    """
     from flowfabric.server.auth import Role, entry_for, new_token
 
     token = new_token()
@@ -116,7 +119,11 @@ async def _serve(arguments: Namespace, settings: Settings, server_duties: tuple[
 
 
 def _reload_on_hangup(server: Server, settings: Settings) -> None:
-    """Reload the tokens file on SIGHUP. Without that file, a server in a terminal still exits on SIGHUP."""
+    """Install a SIGHUP handler that reloads the tokens file.
+
+    If there is no tokens file and the server runs in a terminal, no handler is installed, so SIGHUP still
+    ends the server.
+    """
 
     def reload() -> None:
         if server.tokens_file is None:
@@ -129,9 +136,9 @@ def _reload_on_hangup(server: Server, settings: Settings) -> None:
 
 
 async def _stop(duty_loop: DutyRunner, timeout_ms: int, metrics: Metrics | None) -> None:
-    """Stop the duties, waiting at most ``timeout_ms`` for their commands in flight.
+    """Stop the background duties, waiting at most ``timeout_ms`` for their running commands to finish.
 
-    Interrupted work is repeated by the duties of another server, or after a restart.
+    Interrupted work is repeated by another server, or by this server after a restart.
     """
     try:
         async with asyncio.timeout(timeout_ms / 1_000):

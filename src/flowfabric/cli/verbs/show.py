@@ -69,9 +69,9 @@ ENTRY_FIELDS: Final = (
     "compensation",
     "process",
 )
-"""The journal entry fields to show.
+"""The fields of a journal entry that ``flowfabric show`` prints.
 
-The value is omitted, because a step may have returned a waitpoint token.
+The entry's recorded value is omitted, because a step may have returned a waitpoint token.
 """
 
 
@@ -147,7 +147,9 @@ async def _read(engine: AnyEngine, execution_id: str) -> Report:
     events: list[AnyEvent] = []
     async for page in pages(engine, ListEventsArgs(execution_id=execution_id, limit=PAGE_ROWS_MAX)):
         events += page.events
-        if len(events) >= EVENTS_READ_MAX:  # the log can only be read forwards
+        # The event log can only be read from oldest to newest, so limit how far to read for the latest
+        # events.
+        if len(events) >= EVENTS_READ_MAX:
             break
     timeline = [
         {"cursor": event.cursor, "family": family_of(event), "name": name, "at_ms": event.at_ms, "data": data}
@@ -212,7 +214,7 @@ def _fields(report: Report, now: int) -> list[tuple[str, object]]:
 
 
 def _tables(report: Report) -> list[tuple[str, list[str], list[list[str]]]]:
-    """Return the title, headers and rows of each table."""
+    """Return the title, column headers and rows of each table that ``flowfabric show`` prints."""
     attempts = [
         [
             str(attempt.attempt_index),

@@ -1,7 +1,8 @@
 """The ``approve``, ``refuse``, ``approvals``, ``signal``, ``token`` and ``link`` subcommands.
 
-Without ``--token``, the waitpoint token is looked up, which operators and anyone with direct access to
-the store may do. With ``--token`` there is no lookup, so a wrong token is rejected as for any other sender.
+Without ``--token``, the subcommand looks up the waitpoint's token. Operators may do that, as may anyone with
+direct access to the store. With ``--token``, the given token is sent as it is, and is rejected if it is
+wrong.
 """
 
 from __future__ import annotations
@@ -69,7 +70,10 @@ def approve(arguments: Namespace) -> int:
 
 
 async def _approve(arguments: Namespace, answer: bytes, payload: bytes) -> int:
-    """Answer the approval request named by ``--signal``. If none is open, send ``payload`` as a signal."""
+    """Answer the approval request named by ``--signal``.
+
+    If no such request is open, send ``payload`` as an ordinary signal with that name instead.
+    """
     has_token = is_server(arguments.url) and variable("FF_TOKEN")
     by = arguments.identity or ("" if has_token else user_name())
     async with open_engine(arguments) as engine:
@@ -112,7 +116,8 @@ async def send_signal(arguments: Namespace) -> int:
         raise UsageError(f"{error}. For an idempotency key, add --key.") from error
     fields: dict[str, Any] = {
         "signal_id": new_signal_id(),
-        "signal_name": arguments.name or arguments.execution_id,  # with --key, the name is the first argument
+        # With --key, the signal's name is the first positional argument, which is parsed as execution_id.
+        "signal_name": arguments.name or arguments.execution_id,
         "signal_category": "",
         "source_type": "operator" if arguments.token is None else "external",
         "source_identity": arguments.identity or user_name(),
@@ -170,7 +175,10 @@ async def link(arguments: Namespace) -> int:
 async def find_waitpoint(
     engine: AnyEngine, execution_id: ExecutionId, signal_name: str | None
 ) -> PendingWaitpointInfo:
-    """Return the open waitpoint that accepts a signal, preferring a waitpoint that requires it by name.
+    """Return the execution's open waitpoint that accepts a signal with the given name.
+
+    A waitpoint that lists that name among its required signals is preferred. If ``signal_name`` is None,
+    every open waitpoint matches.
 
     Raises:
         WaitpointNotFound: no open waitpoint accepts the signal.

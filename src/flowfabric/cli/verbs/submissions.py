@@ -80,7 +80,8 @@ async def _submit_many(arguments: Namespace, payloads: list[bytes]) -> int:
                     codes.append(print_refusal(arguments, outcome))
                     continue
                 submitted.append(outcome.execution_id)
-                if not arguments.wait:  # with --wait, the final result is printed instead
+                # With --wait, each execution's final result is printed later, instead of its id now.
+                if not arguments.wait:
                     print_result(arguments, outcome, outcome.execution_id)
             print_progress(f"submitted {len(submitted)} of {len(payloads)}")
         end_progress()
