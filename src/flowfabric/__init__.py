@@ -77,7 +77,8 @@ __all__ = [
 
 install_aliases()
 
-if not TYPE_CHECKING:  # type checkers would accept any name if they saw __getattr__
+# Hide __getattr__ from type checkers, which would otherwise accept any attribute name on this package.
+if not TYPE_CHECKING:
     _HOMES: Final = (
         "handlers.exceptions",
         "errors",

@@ -1,8 +1,10 @@
-"""The settings of servers and workers, read from flags, environment variables or a file, in that order.
+"""The settings of servers and workers.
+
+A flag takes precedence over an environment variable, which takes precedence over the settings file.
 
 Settings are declared as data, from which the validation and the reference page are derived. One file can
-serve every process of a deployment: each process reads the settings that apply to it, and rejects keys that
-are not settings at all.
+serve every process of a deployment: each process reads the settings that apply to it, ignores those of other
+processes, and rejects unknown keys.
 """
 
 from __future__ import annotations
@@ -26,16 +28,19 @@ DEFAULT_URL: Final = constants.DEFAULT_URL
 PORT_MAX: Final = 65_535
 DIGITS_MAX: Final = 15
 UNSET: Final = msgspec.UNSET
-"""The marker of an unset value, for settings in which None has a meaning."""
+"""The sentinel for a setting that was not given, used where None is itself a meaningful value."""
 INTERVAL_MS_MIN: Final = 100
-"""The shortest interval of a background duty."""
+"""The shortest interval that can be configured between two runs of a background duty."""
 
 
 class Setting(msgspec.Struct, frozen=True, kw_only=True):
     """The declaration of one setting."""
 
     name: str
-    """The key in the settings file. With hyphens for underscores, it is also the flag, if there is a flag."""
+    """The setting's key in the settings file.
+
+    If the setting has a flag, the flag is this name with hyphens instead of underscores.
+    """
     variable: str
     summary: str
     read: Callable[[str], Any]
@@ -49,7 +54,10 @@ class Setting(msgspec.Struct, frozen=True, kw_only=True):
     may_be_empty: bool = False
     """Whether an empty string is a valid value, instead of meaning unset."""
     rejects_empty: bool = False
-    """Whether an empty string is an error, because ignoring it could open access, or lose or move data."""
+    """Whether an empty string is an error, instead of meaning that the setting is unset.
+
+    This is true where falling back to the default could allow unintended access, or lose or move data.
+    """
 
     @property
     def flag(self) -> str:
@@ -123,9 +131,9 @@ def one_of(*words: str) -> Callable[[str], str]:
 
 
 def interval_ms(unit_ms: int) -> Callable[[str], int | None]:
-    """Return a parser for a duty's interval, given in units of ``unit_ms``.
+    """Return a parser for the interval of a background duty.
 
-    An interval of 0 disables the duty.
+    The parser reads a whole number of units of ``unit_ms`` milliseconds. An interval of 0 disables the duty.
     """
 
     def read(text: str) -> int | None:
@@ -459,7 +467,10 @@ INTERVALS: Final = {
     "FF_DEPENDENCY_RECONCILER_INTERVAL_S": (SECOND, ("message_delivery",)),
     "FF_CANCEL_RECONCILER_INTERVAL_S": (SECOND, ("flow_cancellation",)),
 }
-"""The variables that set maximum intervals between duty runs, each with its unit and its duties."""
+"""The environment variables that set the maximum interval between runs of background duties.
+
+Each variable maps to its unit in milliseconds and the names of the duties that it applies to.
+"""
 
 
 DUTIES: Final = tuple(
@@ -488,7 +499,7 @@ OTHERS: Final = {
     "FF_BENCH_DIR": "The folder in which benchmarks create their databases. Default: the temporary folder.",
     "FF_BENCH_HISTORY": "The number of waiting and of ended executions in `bench growth`. Default: 1000000.",
 }
-"""The environment variables that are read, but are not server or worker settings."""
+"""The environment variables that FlowFabric reads in addition to the server and worker settings."""
 
 _ONE_URL: Final = "Use `FF_URL`, which describes any store in a single URL."
 _NO_DRIFT: Final = (
@@ -525,10 +536,16 @@ REPLACED: Final = {
     "FF_EDGE_CANCEL_DISPATCHER_INTERVAL_S": _BY_MESSAGE,
     "FF_EDGE_CANCEL_RECONCILER_INTERVAL_S": _BY_MESSAGE,
 }
-"""The environment variables of similar engines that FlowFabric ignores, each with advice on a replacement."""
+"""The environment variables that similar engines use and FlowFabric ignores.
+
+Each variable maps to advice on how to configure FlowFabric instead.
+"""
 
 CHOOSES_THE_STORE: Final = ("FF_BACKEND", "FF_HOST", "FF_POSTGRES_URL", "FF_SQLITE_PATH")
-"""The ignored variables that, if set without a URL, show that the user does not mean the default store."""
+"""The environment variables that select a store in similar engines, and that FlowFabric ignores.
+
+If one of them is set and no URL is given, the user evidently does not intend to use the default store.
+"""
 
 
 # Loading settings
@@ -617,14 +634,20 @@ def _as_text(value: object) -> str:
 
 
 def fill_environment(file: Mapping[str, str], environment: MutableMapping[str, str]) -> None:
-    """Copy the file's settings into unset variables, for code that reads only the environment."""
+    """Copy the settings file's values into the environment variables that are not set yet.
+
+    This makes the values available to code that reads only the environment.
+    """
     for setting in EVERYTHING:
         if setting.name in file and not environment.get(setting.variable):
             environment[setting.variable] = file[setting.name]
 
 
 def require_chosen_store(environment: Mapping[str, str], url: str | None) -> None:
-    """Raise ``InvalidInput`` if there is no URL, but an ignored variable like ``FF_HOST`` names a store."""
+    """Raise ``InvalidInput`` if the user tried to select a store with a variable that FlowFabric ignores.
+
+    That is the case if a variable such as ``FF_HOST`` is set, but no store URL is given.
+    """
     for name in CHOOSES_THE_STORE:
         if environment.get(name) and not url:
             raise InvalidInput(field=name, rule=f"a variable that is read. {REPLACED[name]}")
