@@ -27,14 +27,19 @@ lease_id epoch worker_id worker_instance_id acquired_at expires_at ttl_ms attemp
 attempt_type state ended_at stream_closed_at stream_closed_reason operation journal_format
 """
 SHORT_NAMES: Final = dict(zip(_FREQUENT_FIELDS.split(), ascii_letters, strict=False))
-"""One-letter stored names for common execution fields, whose full names would take half the record.
+"""One-letter names under which the common fields of an execution are stored.
+
+The full names would take up half of the record.
 
 The letters are assigned by position, so only ever append to ``_FREQUENT_FIELDS``.
 """
 
 
 class LastRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A request that changed a record, with its encoded outcome, kept to answer repeated requests."""
+    """A request that changed a record, with its encoded outcome.
+
+    If the same request is sent again, the engine returns this outcome instead of applying the request twice.
+    """
 
     request_id: str
     outcome: bytes
@@ -56,7 +61,10 @@ class Record(msgspec.Struct, kw_only=True, omit_defaults=True, gc=False):
 
     last_request: LastRequest | None = None
     earlier_requests: tuple[LastRequest, ...] = ()
-    """Earlier non-idempotent requests, oldest first, kept so that repeating them has no second effect."""
+    """Non-idempotent requests that changed the record before ``last_request``, oldest first.
+
+    They are stored so that a repeated request is recognised and is not applied twice.
+    """
 
     def __init_subclass__(cls) -> None:
         RECORD_TYPES.setdefault(cls.KIND, cls)
@@ -103,7 +111,8 @@ def decode_record(key: Key, data: bytes) -> Record:
     decoder: msgspec.msgpack.Decoder[Record] = decoder_of(RECORD_TYPES[key.partition("/")[0]])
     try:
         return decoder.decode(data)
-    except msgspec.ValidationError:  # format 1 records keep full field names until they are rewritten
+    # Records written in store format 1 have full field names until they are next written.
+    except msgspec.ValidationError:
         return decoder.decode(encode_record(_with_short_names(kind_of(key), msgspec.msgpack.decode(data))))
 
 
@@ -122,7 +131,10 @@ def key_for(record_type: type[Record], identity: str) -> Key:
 
 
 def spread_identity(name: str) -> str:
-    """Return the identity of a standalone record, in the partition that its name hashes to."""
+    """Return the identity of a record that belongs to no execution or flow.
+
+    The identity is ``name``, prefixed with the tag of the partition that ``name`` hashes to.
+    """
     return f"{Partition(index=partition_index(name.encode())).key}:{name}"
 
 

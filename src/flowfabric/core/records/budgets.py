@@ -18,7 +18,7 @@ from flowfabric.core.records.overrides import Settings
 
 
 class Budget(Record):
-    """A budget's limits, and whether its executions may be claimed.
+    """A budget's limits, and whether the executions that use the budget may currently be claimed.
 
     The usage counters are in a separate record, because every claim reads this record and must not conflict
     with usage reports.
@@ -44,26 +44,41 @@ class Budget(Record):
     last_reset_at: int | None = None
     next_reset_at: int | None = None
     oldest_period: int = 0
-    """The oldest period that may still have ledgers."""
+    """The oldest budget period for which ``BudgetLedger`` records may still exist."""
     joining_at: int | None = None
     """When the ledgers of deleted executions are next merged into one ledger."""
     closed_at: int | None = None
     """When the budget closed. While it is closed, its executions are not claimed."""
     closed_dimension: str = ""
     cancelling_at: int | None = None
-    """If set, the budget's executions created up to this time still have to be cancelled."""
+    """A cutoff time, set while the budget's executions still have to be cancelled.
+
+    Only executions that were created up to this time are cancelled.
+    """
     waking_at: int | None = None
-    """Set while executions that wait for headroom still have to be unblocked."""
+    """When the executions that wait for headroom in this budget became due to be unblocked.
+
+    None if no unblocking is pending.
+    """
     largest_wanted: dict[str, int] = {}
-    """The largest reservation that ever had to wait, by dimension. If these fit, no execution is waiting."""
+    """The largest amount that an execution ever had to wait to reserve, by dimension.
+
+    If the budget has room for all these amounts, no execution needs to keep waiting.
+    """
     turn: int = 0
     """A counter incremented whenever the budget's waiting executions need to be processed again."""
     settings: Settings | None = None
-    """The declared values and overrides. None in format 1 or 2 records until declared or changed."""
+    """The budget's declared values and operator overrides.
+
+    None in a record from store format 1 or 2, until the budget is next declared or changed.
+    """
 
     @property
     def is_shareable(self) -> bool:
-        """Whether unrestricted callers, such as low-level clients, may use the budget in any namespace."""
+        """Whether executions of any namespace may use this budget, if the caller is unrestricted.
+
+        An unrestricted caller, such as a low-level client, is not bound to one namespace.
+        """
         return self.namespace == DEFAULT_NAMESPACE and not self.name
 
     @property
@@ -104,7 +119,7 @@ class BudgetUsage(Record):
 
 
 class UsageReservation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
-    """Amounts reserved for a paid call and not yet settled."""
+    """Budget amounts that were reserved before a paid call whose actual cost is not yet reported."""
 
     reservation_id: str
     amounts: dict[str, int]
@@ -112,9 +127,15 @@ class UsageReservation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
     known_dimensions_only: bool = False
     step: str = ""
     has_lapsed: bool = False
-    """Whether the reservation's lease has ended, so that the amounts are reported as spent."""
+    """Whether the reservation was left unsettled when its lease or attempt ended.
+
+    The reserved amounts are then reported as spent.
+    """
     attempt_index: int | None = None
-    """Set if the reservation outlives its lease. It then stays open until this attempt ends."""
+    """The index of the attempt until whose end the reservation stays open.
+
+    None if the reservation stays open only as long as the lease under which it was made.
+    """
 
     @property
     def is_lasting(self) -> bool:
@@ -123,7 +144,11 @@ class UsageReservation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
 
 
 class ExecutionCost(Record):
-    """An execution's spent and reserved amounts, stored separately to avoid conflicts with lease writes."""
+    """The amounts that an execution has spent and reserved.
+
+    They are stored apart from the execution record, so that updating them does not conflict with writes to
+    the lease.
+    """
 
     KIND = "cost"
 
@@ -131,7 +156,11 @@ class ExecutionCost(Record):
     namespace: str
     parent_id: str | None = None
     limits: dict[str, int] = {}
-    """The execution's limits, copied like ``parent_id`` so that reserving reads one record per ancestor."""
+    """A copy of the execution's spending limits.
+
+    Because the limits and ``parent_id`` are copied here, a reservation has to read only one record for each
+    ancestor.
+    """
     own: dict[str, int] = {}
     tree: dict[str, int] = {}
     steps: dict[str, dict[str, int]] = {}
@@ -143,7 +172,7 @@ class ExecutionCost(Record):
 
 
 class BudgetLedger(Record):
-    """The amounts that one spender has charged to a budget in one period."""
+    """The amounts that one spender, usually an execution, has charged to a budget in one period."""
 
     KIND = "budget_ledger"
 
@@ -158,7 +187,10 @@ class BudgetLedger(Record):
     lease_expires_at: int = 0
     """When to check whether the spender still holds the lease under which it made its reservations."""
     is_ranked: bool = False
-    """Whether the ledger is in the spenders index. Ledgers written by earlier releases are not."""
+    """Whether the ledger is listed in the ``spenders`` index, which ranks ledgers by amount spent.
+
+    False for ledgers written by earlier releases.
+    """
 
     @property
     def open_reservations(self) -> tuple[UsageReservation, ...]:

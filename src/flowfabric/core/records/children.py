@@ -20,7 +20,10 @@ class ChildGroup(Record):
     """The id of the parent execution."""
     parent_created_at: int
     first: int
-    """The number of the group's first child among all the parent's children."""
+    """The child number of the group's first child.
+
+    A parent numbers its children consecutively across all of its groups.
+    """
     size: int
     lease_epoch: int
     """The parent's lease epoch when it created the group."""
@@ -40,11 +43,17 @@ class ChildGroup(Record):
     is_stopped: bool = False
     """Whether the group's children are being cancelled, so that no more may start."""
     abandoned_in: int | None = None
-    """The parent's attempt count when its handler cancelled the group."""
+    """The parent's attempt count at the time when the parent's handler cancelled the group.
+
+    None if the handler has not cancelled the group.
+    """
     replays_failures: bool = False
-    """Whether resubmitting the group re-runs failed children as well as those the parent cancelled."""
+    """Whether failed children run again when the parent resubmits the group.
+
+    Children that the parent cancelled run again in either case.
+    """
     is_final: bool = False
-    """Whether the group is final, so that the parent never re-runs its children."""
+    """Whether the group's outcome is final, so that the parent never runs these children again."""
 
     @property
     def identity(self) -> str:
@@ -79,7 +88,10 @@ class ChildGroup(Record):
 
 
 class CompensatingChildren(Record):
-    """The set of an execution's attached children that have compensations. Stored only while non-empty."""
+    """The set of an execution's children that have compensations, excluding detached children.
+
+    The record exists only while the set is not empty.
+    """
 
     KIND = "compensating_children"
 

@@ -12,7 +12,7 @@ from flowfabric.core.records.base import Record, spread_identity
 
 
 class StoredDeclaration(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
-    """One published handler declaration of a kind."""
+    """One handler declaration that a worker has published for an execution kind."""
 
     number: int
     """The declaration's sequence number within its kind, in order of publication."""
@@ -22,9 +22,10 @@ class StoredDeclaration(msgspec.Struct, frozen=True, kw_only=True, omit_defaults
 
 
 class KindDeclarations(Record):
-    """The handler declarations of one kind.
+    """The handler declarations of one execution kind.
 
-    Every submission by name reads this record, so it changes only when the declarations change.
+    Every submission by name reads this record. To avoid conflicts with those submissions, the record is
+    written only when the declarations change.
     """
 
     KIND = "declarations"
@@ -34,7 +35,10 @@ class KindDeclarations(Record):
     entries: tuple[StoredDeclaration, ...]
     """The declarations, highest version first and then most recently published first. Never empty."""
     last_served: int = 0
-    """The number of the declaration that was current when the last worker stopped, while none is running."""
+    """The number of the declaration that was current when the kind's last worker stopped.
+
+    The value is 0 while any worker serves the kind.
+    """
 
     @property
     def identity(self) -> str:
@@ -42,14 +46,20 @@ class KindDeclarations(Record):
 
     @property
     def in_force(self) -> list[HandlerDeclaration]:
-        """The served declarations, newest first, or the last served declaration if no worker runs."""
+        """The declarations that running workers serve, newest first.
+
+        If no worker is running, the list holds only the declaration that was served last.
+        """
         served = [entry.declaration for entry in self.entries if entry.is_served]
         last = next((entry for entry in self.entries if entry.number == self.last_served), self.entries[0])
         return served or [last.declaration]
 
 
 class ServingWorker(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A worker, the number of the declaration that it serves, and when it began serving it."""
+    """A worker that runs a kind's handler, with the number of its handler declaration.
+
+    ``since`` is the time when the worker began to serve that declaration.
+    """
 
     worker_instance_id: str
     number: int
@@ -57,7 +67,10 @@ class ServingWorker(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class KindWorkers(Record):
-    """The workers that serve one kind. Each worker start or stop changes it, so submissions never read it."""
+    """The workers that run the handler of one execution kind.
+
+    This record changes whenever such a worker starts or stops, so submissions never read it.
+    """
 
     KIND = "declaration_workers"
 
@@ -72,5 +85,8 @@ class KindWorkers(Record):
 
 @lru_cache(1_024)
 def kind_identity(namespace: str, kind: str) -> str:
-    """Return the identity of a kind's records. It is a digest, as the names may be too long for an index."""
+    """Return the identity of the records that belong to an execution kind.
+
+    The identity is a digest, because the namespace and the kind's name may be too long for an index.
+    """
     return spread_identity(hashlib.sha256(f"{len(namespace)}/{namespace}/{kind}".encode()).hexdigest()[:32])

@@ -30,13 +30,16 @@ class Blocker(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=
     reason: BlockingReason
     detail: str = ""
     until_ms: int | None = None
-    """When the blocker is removed automatically. Always set for a time blocker."""
+    """When the block ends automatically, if it does. Always set if ``kind`` is ``TIME``."""
     waits_for: str = ""
-    """The id of the budget or quota policy that must have headroom for the blocker to be removed."""
+    """The id of the budget or quota policy in which the blocked execution is waiting for headroom."""
     code: str = ""
     """The caller's free-form reason code, if it differs from ``reason``."""
     check_at: int | None = None
-    """When to search the worker registry, once, for a capable worker that would lift this route blocker."""
+    """When to check, once, whether a worker that can run the execution has registered.
+
+    This applies only if ``kind`` is ``ROUTE``. If such a worker exists, the execution is unblocked.
+    """
 
 
 class Lease(msgspec.Struct, rename=SHORT_NAMES, frozen=True, kw_only=True, omit_defaults=True, gc=False):
@@ -56,13 +59,16 @@ class Lease(msgspec.Struct, rename=SHORT_NAMES, frozen=True, kw_only=True, omit_
     reclaimable_at: int | None = None
     revoke_reason: str = ""
     alone: bool = False
-    """Whether the holder's process runs only this execution."""
+    """Whether this is the only execution that the lease holder's process is running."""
     reports_stop: bool = False
-    """Whether the lease holds a quota slot and its holder will report when the handler has stopped."""
+    """Whether the lease holder will report when the handler has stopped running.
+
+    True only if the lease occupies a quota slot.
+    """
 
 
 class ReleasedLease(msgspec.Struct, rename=SHORT_NAMES, frozen=True, kw_only=True, gc=False):
-    """The fence of a released lease, and the outcome that was returned to its holder."""
+    """The fencing token of a released lease, and the outcome that was returned to the lease holder."""
 
     lease_id: str
     epoch: int
@@ -106,7 +112,7 @@ class Attempt(msgspec.Struct, rename=SHORT_NAMES, frozen=True, kw_only=True, omi
     resumed_at: int | None = None
     suspended_at: int | None = None
     suspension_id: str = ""
-    """Identifies the cause of the attempt's interruption: a suspension, a delay or a wait for children."""
+    """The id of the wait that interrupted the attempt: a suspension, a delay or a wait for children."""
     stream_closed_at: int | None = None
     stream_closed_reason: str | None = None
     failure_reason: str = ""
@@ -114,17 +120,20 @@ class Attempt(msgspec.Struct, rename=SHORT_NAMES, frozen=True, kw_only=True, omi
     failure_step: str = ""
     previous_attempt_index: int | None = None
     cause: str = ""
-    """Why a retry, reclaim or replay attempt was opened."""
+    """The reason why this attempt was started, if it is a retry, a reclaim or a replay."""
     policy_json: str = ""
     timeout_ms: int | None = None
-    """The leased time that the attempt may still use. Time already used is subtracted at each release."""
+    """The running time that remains before the attempt times out.
+
+    Only time under a lease counts. The time used is subtracted whenever the lease is released.
+    """
     timeout_at: int | None = None
     """When the attempt times out; set only while its lease is held."""
     generation: int = 0
 
 
 class ChildSuccess(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """When a child succeeded, and the generation and attempt count that identify its result."""
+    """The time of a child's success, and the generation and attempt count that identify its result."""
 
     generation: int
     attempt_count: int
@@ -140,14 +149,27 @@ class ParentLink(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, 
     depth: int
     """The child's number of ancestors, or 0 if it is detached."""
     lease_epoch: int
-    """The parent's lease epoch when it last submitted the child, which ignores older cancellations."""
+    """The parent's lease epoch when the parent last submitted this child.
+
+    The child ignores cancellations that the parent requested under an earlier epoch.
+    """
     queue_lag_ms: int = 0
     is_wanted_again: bool = False
-    """Whether to replay the child after its rollback, because the parent resubmitted it meanwhile."""
+    """Whether the parent resubmitted the child while the child was rolling back.
+
+    If so, the child is replayed when its rollback finishes.
+    """
     first_success: ChildSuccess | None = None
-    """The child's first success, set when it is replayed. The parent keeps seeing that result."""
+    """The child's first successful completion, recorded when the child is replayed.
+
+    The parent continues to see the result of that first success.
+    """
     compensation_depth: int = 0
-    """1 for a child submitted during a rollback, 2 for its children, and so on. Otherwise 0."""
+    """How many levels the child is below an ancestor that is rolling back.
+
+    The value is 1 for a child submitted during its parent's rollback, 2 for that child's children, and so on.
+    It is 0 for a child that is not part of a rollback.
+    """
 
 
 class Rollback(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
@@ -180,7 +202,11 @@ class PastAttempt(Record):
 
 
 class Traceback(Record):
-    """A failed attempt's traceback, stored separately because list queries load the attempt."""
+    """A failed attempt's traceback.
+
+    It is stored apart from the attempt, so that queries that list attempts or executions do not have to load
+    it.
+    """
 
     KIND = "traceback"
     LARGE = True
@@ -225,9 +251,12 @@ class Execution(Record, rename=SHORT_NAMES):
     reclaim_count: int = 0
     replay_count: int = 0
     lost_leases: int = 0
-    """The number of consecutive workers lost while running this execution without making progress."""
+    """How many times in a row the execution has lost its worker without making progress."""
     lost_alone: int = 0
-    """How many of ``lost_leases`` ran only this execution, which is therefore the likely cause."""
+    """How many of the ``lost_leases`` were lost by a process that was running no other execution.
+
+    In those cases, this execution probably caused the process to die.
+    """
     signal_count: int = 0
 
     grant: Grant | None = None
@@ -235,49 +264,87 @@ class Execution(Record, rename=SHORT_NAMES):
     retry_reason: str = ""
     policy: ExecutionPolicy | None = None
     required_capabilities: tuple[str, ...] = ()
-    """The requirements for a worker: a handler for the kind (see ``handler_for``), then capabilities.
+    """The requirements that a worker must meet to claim the execution.
 
-    Releases that predate routing by kind treat the first entry as a capability that no worker offers.
-    Executions that they created lack that entry until a worker without a matching handler tries to claim
-    them.
+    The first entry requires a handler for the execution's kind (see ``handler_for``), and the other entries
+    are capabilities. Releases that predate routing by kind treat the first entry as a capability that no
+    worker offers. Executions created by those releases lack the entry until a worker without a matching
+    handler tries to claim them.
     """
     requirement: str = ""
-    """A digest that replaces the required capabilities in the ``eligible`` index if they are too long."""
+    """A digest that stands for the required capabilities in the ``eligible`` index.
+
+    Empty unless the capability list is too long for the index.
+    """
     tags: dict[str, str] = {}
     flow_id: str | None = None
     flow_position: int = -1
     """The execution's position among the members of its flow."""
     parent: ParentLink | None = None
     child_count: int = 0
-    """The number of attached children in the execution's journal."""
+    """The number of children recorded in the execution's journal, excluding detached children."""
     next_child: int = 0
     """The number that the execution's next child gets. Child numbers are never reused."""
     awaited_signals: tuple[str, ...] = ()
-    """Signal names that wake the execution even though their waits did not fit in its suspension."""
+    """The names of signals that the handler awaits but that did not fit in the execution's suspension.
+
+    A signal with one of these names still wakes the execution.
+    """
     awaited_groups: tuple[int, ...] = ()
-    """The child groups that the execution waits for. It wakes when any of them is decided."""
+    """The child groups that the execution waits for.
+
+    The execution wakes when the outcome of any of these groups is known.
+    """
     awaited_headroom: tuple[HeadroomWait, ...] = ()
-    """The reservations that the execution waits for. It wakes when any of them fits its budget."""
+    """The budget reservations that the execution is waiting to make.
+
+    The execution wakes when any of these reservations fits in its budget.
+    """
     awaited_executions: tuple[str, ...] = ()
     """The other executions that this execution waits for. It wakes when any of them ends."""
     retained_executions: tuple[str, ...] = ()
-    """The executions most recently awaited. Retention keeps them so that their results can still be read."""
+    """The ids of the executions that this execution most recently waited for.
+
+    They are not deleted by retention, so that this execution can still read their results.
+    """
     is_awaited: bool = False
     """Whether another execution has ever waited for this execution to end."""
     waiters_due_at: int | None = None
-    """The execution's end time, set until the executions that await it have been woken."""
+    """The execution's end time, if other executions that await its end still have to be woken.
+
+    Otherwise None.
+    """
     shared_budget_ids: tuple[str, ...] = ()
-    """Budgets from another namespace that an unrestricted caller attached to the execution."""
+    """The ids of the execution's budgets that belong to another namespace.
+
+    Only a caller that is not restricted to one namespace can attach such budgets.
+    """
     adopts_budgets: bool = False
-    """Whether the execution has only its parent's budgets, so that its handler's must still be added."""
+    """Whether the budgets in the handler's policy still have to be added to the execution.
+
+    True for a child that so far has only the budgets inherited from its parent.
+    """
     fork_ids: tuple[str, ...] = ()
-    """Forks that read this execution's child or upstream results, or that share its compensations."""
+    """The ids of the forks that still depend on this execution.
+
+    Such a fork reads the results of this execution's children or upstreams, or shares its compensations.
+    """
     first_original_id: str | None = None
-    """The root of the execution's fork tree. Set once the execution shares compensations."""
+    """The id of the first original in the chain of forks that this execution belongs to.
+
+    None until the execution shares compensations with a fork or an original.
+    """
     completed_journals: tuple[str, ...] = ()
-    """In the root of a fork tree: the sharing journals that completed, whose effects must not be undone."""
+    """The ids of the journals that share compensations and whose executions have completed.
+
+    The steps of these journals must not be undone. The list is stored only in the execution at the root of
+    the fork tree.
+    """
     is_undone_elsewhere: bool = False
-    """Whether a fork or the original ran one of this execution's compensations after it had ended."""
+    """Whether another execution ran one of this execution's compensations after this execution ended.
+
+    The other execution is a fork or an original that shares the compensation.
+    """
     deadline_at: int | None = None
     submitted_deadline_at: int | None = None
     """The absolute deadline given at submission. Replays and forks derive their deadlines from it."""
@@ -288,19 +355,34 @@ class Execution(Record, rename=SHORT_NAMES):
     open_waitpoint_ids: tuple[str, ...] = ()
     """The ids of the execution's pending and active waitpoints."""
     published_waitpoint_ids: tuple[str, ...] = ()
-    """The waitpoints that were published through the journal and whose waits have no outcome yet."""
+    """The ids of the waitpoints that the handler has published and whose waits have no outcome yet.
+
+    Only waitpoints that were published through the journal are listed.
+    """
     resumed_suspension_id: str | None = None
     """The suspension from which the current or next claim resumes."""
     resumption_journalled: bool = False
-    """Whether the resumed suspension's outcome is journalled. Earlier releases leave that to the claim."""
+    """Whether the outcome of the resumed suspension is already recorded in the journal.
+
+    False if an earlier release ended the suspension. The next claim then records the outcome.
+    """
     failure_reason: str = ""
     failure_category: str = ""
     reason_id: str = ""
-    """The id of the failure group. It is stored so that index rows survive changes to the grouping rules."""
+    """The id of the group of similar failures that this execution's failure belongs to.
+
+    The id is stored, not recomputed, so that index rows stay valid if the grouping rules change.
+    """
     indexed: bool = False
-    """Whether the execution has rows in the tag and failure indexes. Earlier releases wrote none."""
+    """Whether the execution is listed in the tag and failure indexes.
+
+    False for executions written by earlier releases, which did not have these indexes.
+    """
     inputs_of: str | None = None
-    """For a fork of a flow member: the id of that member, whose upstream results the fork reads."""
+    """The id of the flow member whose upstream results this execution reads.
+
+    Set only if this execution is a fork of that member.
+    """
     restarted_at: int | None = None
     """When the execution was first claimed after its latest replay."""
     cancellation_reason: str = ""
@@ -318,33 +400,63 @@ class Execution(Record, rename=SHORT_NAMES):
     journal_generation: int = 0
     quota_key: str = ""
     compensations: int = 0
-    """The number of compensations in the journal. If there are any, only success skips the rollback."""
+    """The number of compensations registered in the journal.
+
+    If there are any, the execution rolls back before it ends with any outcome other than success.
+    """
     rollback: Rollback | None = None
     admitted_round: int | None = None
-    """The lease epoch that the quota policy admitted, set while the execution holds that admission."""
-    stopping_round: int | None = None
-    """The latest admission still held by a handler that had not stopped. Later claims cannot reuse it."""
-    held_back: bool = False
-    """Whether the execution found no headroom at the head of its queue. Cleared by the next claim."""
-    held_back_count: int = 0
-    """How many consecutive times workers' code could not continue the execution. The delay grows with it."""
-    held_back_by: str = ""
-    """The release that most recently could not continue the execution."""
-    pause_reason: str | None = None
-    """Set while an operator's pause is pending. The pause applies once the execution is runnable again."""
-    keyed_until: int | None = None
-    """The end of the idempotency window, until which the execution's key must still resolve to it.
+    """The lease epoch of the claim for which the quota policy has admitted the execution.
 
-    The window restarts when the execution ends. Before that, the key always resolves.
+    None while the execution holds no admission.
+    """
+    stopping_round: int | None = None
+    """The lease epoch of the latest quota admission whose handler was still running after losing its lease.
+
+    That handler may still occupy the quota slot, so later claims cannot reuse the admission.
+    """
+    held_back: bool = False
+    """Whether the execution reached the front of its queue but its budget or quota had no headroom.
+
+    The next claim clears this flag.
+    """
+    held_back_count: int = 0
+    """How many times in a row the execution was held back because a worker's code could not continue it.
+
+    The delay before the next try grows with this count.
+    """
+    held_back_by: str = ""
+    """The release of the worker code that most recently could not continue the execution."""
+    pause_reason: str | None = None
+    """The operator's reason for a pause that has been requested but has not taken effect yet.
+
+    The pause takes effect when the execution next becomes runnable. None if no pause is pending.
+    """
+    keyed_until: int | None = None
+    """The end of the window in which the idempotency key must still refer to this execution.
+
+    The window starts again when the execution ends. The key never expires while the execution is unfinished.
     """
     retention_from: int | None = None
-    """The start of the retention period: the end time, or later if a retention check postponed it."""
+    """The time from which the execution's retention period is counted.
+
+    This is the execution's end time, unless a retention check has postponed the deletion.
+    """
     removing_since: int | None = None
-    """Set once deletion has begun. From then on, the execution is treated as nonexistent."""
+    """When the deletion of the execution began, or None.
+
+    From that time on, the execution is treated as nonexistent.
+    """
     resumed_entry: str = ""
-    """The ordinal and name of the journal entry that ended the latest wait. Only a prefetch hint."""
+    """The ordinal and name of the journal entry that ended the execution's latest wait.
+
+    The value is used only as a hint for prefetching that entry.
+    """
     journal_format: int = 2
-    """The store format version that determines branch names in the journal. Set by its first claim."""
+    """The store format version whose rules for naming concurrent branches the journal follows.
+
+    The version is set when the execution is first claimed with this journal.
+    """
 
     def __post_init__(self) -> None:
         if self.tags:
@@ -371,9 +483,9 @@ class Execution(Record, rename=SHORT_NAMES):
 
     @property
     def is_undoing(self) -> bool:
-        """Whether the execution is rolling back or serves an ancestor's rollback.
+        """Whether the execution is rolling back, or was submitted as part of an ancestor's rollback.
 
-        Budgets then never block it.
+        Budgets never block such an execution.
         """
         return self.rollback is not None or (self.parent is not None and self.parent.compensation_depth > 0)
 
@@ -398,13 +510,19 @@ class Execution(Record, rename=SHORT_NAMES):
 
     @property
     def quota_id(self) -> str | None:
-        """The id of the quota record that admits the execution: its quota key's record, if it has a key."""
+        """The id of the quota record that limits this execution, or None if it has no quota policy.
+
+        If the execution has a quota key, this is the id of the per-key copy of the policy.
+        """
         policy_id = None if self.policy is None else self.policy.quota_policy_id
         return None if policy_id is None else quota_key_id_of(policy_id, self.quota_key)
 
     @property
     def counts_in_window(self) -> bool:
-        """Whether the next claim counts in the quota's rate window. With a quota key, resuming does not."""
+        """Whether the execution's next claim counts towards its quota's rate limit.
+
+        Every claim counts, except one that resumes an execution that has a quota key.
+        """
         return not self.quota_key or self.continuation is not Continuation.RESUME
 
     def begin_journal(self, version: int) -> None:
@@ -414,11 +532,11 @@ class Execution(Record, rename=SHORT_NAMES):
             self.set_version(version)
 
     def set_version(self, version: int) -> None:
-        """Require a handler of this version or later. With 0, the next claim sets the version.
+        """Require a handler of this version or later. If ``version`` is 0, the next claim sets the version.
 
-        The version is part of the handler requirement, so it determines the index scope in which workers find
-        the execution. It is omitted where the attempt implies it, so that unversioned handlers use a single
-        scope.
+        The version is stored in the first entry of ``required_capabilities``, so it determines the part of
+        the ``eligible`` index in which workers find the execution. It is left out if it can be inferred from
+        the attempt, so that all executions of an unversioned handler stay in the same part of the index.
         """
         handler, capabilities = handler_for(self.execution_kind), self.capabilities
         self.required_capabilities = (handler, *capabilities)
@@ -427,13 +545,19 @@ class Execution(Record, rename=SHORT_NAMES):
 
 
 HANDLER: Final = " "
-"""The prefix of a handler requirement. It sorts before all capabilities, which cannot contain spaces."""
+"""The prefix of the entry in ``required_capabilities`` that names the required handler.
+
+The prefix is a space, so the entry sorts before all capabilities, which cannot contain spaces.
+"""
 
 VERSION_MARK: Final = "\x1e"
 """The separator between a required handler and its version. Names cannot contain control characters."""
 
 KIND_BYTES_MAX: Final = 64
-"""Kind names longer than this are replaced by a digest in requirements, which must fit in an index."""
+"""The maximum size of a kind's name in a handler requirement.
+
+A longer name is replaced by a digest, because the requirement must fit in an index row.
+"""
 
 
 def handler_for(kind: str) -> str:
@@ -497,11 +621,20 @@ class Reservation(Record):
     expires_at: int
     confirmed: bool = False
     closing_at: int | None = None
-    """When the key was marked for release. No execution may be created under it until it is bound again."""
+    """When the key was marked for release because its execution had not been created in time.
+
+    No execution may be created with the key until the key is reserved again.
+    """
     outlived: bool = False
-    """Whether the execution outlasted the key's first window. ``expires_at`` is then the next check time."""
+    """Whether the key had to stay bound to its execution beyond the original expiry time.
+
+    If so, ``expires_at`` is the time at which the reservation is next checked.
+    """
     declared_digest: bytes = b""
-    """The digest of a submission by name after applying its declaration, if it differs from ``digest``."""
+    """The digest of the request after the handler declaration was applied, for a submission by name.
+
+    Empty if it would equal ``digest``.
+    """
 
     @property
     def identity(self) -> str:

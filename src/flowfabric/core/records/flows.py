@@ -46,7 +46,7 @@ class Flow(Record):
     node_count: int = 0
     edge_count: int = 0
     short_joins: int = 0
-    """The number of joins that require more successes than they currently have upstreams."""
+    """The number of joins that require more successful upstreams than they have incoming edges so far."""
     submission_sha256: bytes = b""
     """A digest of the command that submitted the whole flow. Empty if the flow was built step by step."""
     sealed_at: int | None = None
@@ -56,9 +56,12 @@ class Flow(Record):
     cancel_reason: str | None = None
     cancellation_policy: str | None = None
     indexed: bool = False
-    """Whether the flow has a row in the creation-time index. Earlier releases wrote none."""
+    """Whether the flow is listed in the index of flows by creation time.
+
+    False for flows written by earlier releases, which did not have this index.
+    """
     removing_since: int | None = None
-    """Set once deletion has begun. From then on, the flow is treated as nonexistent."""
+    """When the deletion of the flow began, or None. From that time on, the flow is treated as nonexistent."""
     graph: InlineGraph | None = None
 
     def __post_init__(self) -> None:
@@ -75,7 +78,11 @@ class Flow(Record):
 
     @property
     def ends_when_idle(self) -> bool:
-        """Whether this is an open flow made by ``create_flow``, whose low-level clients may never seal it."""
+        """Whether the flow counts as finished whenever all of its members have ended.
+
+        This applies to a flow that was made by ``create_flow`` and is neither sealed nor cancelled, because
+        low-level clients may never seal their flows.
+        """
         return not self.submission_sha256 and not self.is_closed
 
 
@@ -97,7 +104,10 @@ class FlowProgress(Record):
     counted_at: int | None = None
     """When a member's outcome was last counted."""
     retention_from: int | None = None
-    """The earliest start of the flow's retention period. A retention check that is too early postpones it."""
+    """The earliest time from which the flow's retention period can be counted.
+
+    If a retention check finds that the flow cannot be deleted yet, it moves this time later.
+    """
     lost_sinks: int = 0
     """The number of sinks (members without dependents) that ended without success."""
     is_inline: bool = False
@@ -124,7 +134,10 @@ class FlowMember(Record):
     lost_sink: bool = False
     """Whether the member is counted in ``FlowProgress.lost_sinks``."""
     cancel_requested_at: int | None = None
-    """Set while the flow is cancelled and this member's cancellation is still pending."""
+    """When the flow's cancellation requested that this member be cancelled.
+
+    None unless that request is still pending.
+    """
 
     @property
     def identity(self) -> str:
@@ -139,7 +152,7 @@ class Link(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class FlowNode(Record):
-    """A member's incoming and outgoing edges, in the order in which they were staged."""
+    """A flow member's incoming and outgoing edges, in the order in which they were added."""
 
     KIND = "flow_node"
 
@@ -154,7 +167,7 @@ class FlowNode(Record):
 
 
 class Edge(Record):
-    """One dependency: the downstream waits for the success of the upstream."""
+    """A dependency in a flow: the downstream execution waits for the upstream execution to succeed."""
 
     KIND = "edge"
 
@@ -177,7 +190,7 @@ class Edge(Record):
     """
     upstream_outcome: str = ""
     upstream_generation: int = 0
-    """The replay generation of the upstream that resolved the edge."""
+    """The upstream execution's replay generation at the time when its outcome resolved the edge."""
 
     @property
     def identity(self) -> str:

@@ -9,22 +9,31 @@ from flowfabric.core.vocabulary import ShareState
 
 
 class Share(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
-    """One journal's share in a shared compensation."""
+    """The state of a shared compensation for one of the journals that contain it."""
 
     journal: str
     """The id of the journal that holds the share. See ``Execution.journal_id``."""
     origin: str
-    """The journal that registered the compensation. Different origins mean different compensations."""
+    """The id of the journal in which the compensation was originally registered.
+
+    Two shares refer to the same compensation only if they have the same origin.
+    """
     state: ShareState = ShareState.HELD
 
 
 class SharedCompensation(Record):
-    """The journals in one fork tree that share the compensations at one journal key."""
+    """A list of the journals that share the compensation at one journal key.
+
+    The journals belong to one fork tree: an original execution and its direct and indirect forks.
+    """
 
     KIND = "shared_compensation"
 
     execution_id: str
-    """The execution at the root of the fork tree, which is retained as long as its forks are."""
+    """The id of the execution at the root of the fork tree.
+
+    That execution is not deleted while any of its forks exist.
+    """
     name: str
     ordinal: int
     shares: tuple[Share, ...] = ()

@@ -22,7 +22,7 @@ class JournalRecord(Record):
     wake_at: int | None = None
     timed_out: bool = False
     position: int = 0
-    """In a fork: the entry's position among the entries copied from the original."""
+    """The entry's position among the entries that a fork copied from its original. Used only in forks."""
     is_checked: bool = False
     failed_try: FailedTry | None = None
     compensation: CompensationState | None = None

@@ -10,7 +10,11 @@ from flowfabric.core.records.base import Record
 
 
 class SigningKey(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
-    """One HMAC key. ``expires_at`` is None for the current key and fixed once it is rotated out."""
+    """An HMAC key for signing waitpoint tokens.
+
+    ``expires_at`` is None for the current key. It is set when another key replaces this key, and never
+    changes afterwards.
+    """
 
     kid: str
     secret: bytes
@@ -22,7 +26,10 @@ class SigningKey(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, 
 
 
 class RetiredKey(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A removed signing key. A digest of its secret is kept so that the id cannot get a different secret."""
+    """A signing key that was removed from the keyring.
+
+    A digest of the secret is stored so that the key id cannot be reused with a different secret.
+    """
 
     kid: str
     secret_digest: bytes

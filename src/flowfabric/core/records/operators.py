@@ -1,4 +1,4 @@
-"""Records for operator features: lane states, bulk actions and tallies."""
+"""Records for operator features: lane states, bulk actions, and counts of completions and failures."""
 
 from __future__ import annotations
 
@@ -48,9 +48,9 @@ class BulkProgress(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     passes: int = 0
     """The number of times that the cursor has reached the end of the matching executions."""
     batch: dict[str, int] = {}
-    """The executions in the current batch, each with its replay generation when it was selected."""
+    """The ids of the executions in the current batch, mapped to their replay generations when selected."""
     in_flight: tuple[str, ...] = ()
-    """The replayed executions that count against the ``at_once`` limit."""
+    """The ids of the replayed executions that count towards the concurrency limit, ``at_once``."""
     done: int = 0
     refused: int = 0
     refusals: tuple[BulkRefusal, ...] = ()
@@ -67,7 +67,7 @@ class Bulk(Record):
     started_by: str
     started_at: int
     due_at: int
-    """When the background duty processes the next batch or deletes this record."""
+    """When the bulk action next needs background processing: to run a batch or to delete this record."""
     state: BulkState = BulkState.RUNNING
     ended_at: int | None = None
     progress: BulkProgress = msgspec.field(default_factory=BulkProgress)
@@ -93,7 +93,7 @@ class TallyRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Tally(Record):
-    """The completions and failures that one process committed in one namespace and hour."""
+    """Counts of the completions and failures that one process committed in one namespace and hour."""
 
     KIND = "tally"
 

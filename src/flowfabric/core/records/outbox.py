@@ -18,7 +18,10 @@ class ChildCancellation(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
 
 class Message(Record):
-    """An outbox message: a commit's deferred effect on records in its partition. Delivery deletes it."""
+    """An outbox message, which describes a change that a commit left to be applied later.
+
+    The change affects records in the same partition. The message is deleted when it is delivered.
+    """
 
     KIND = "message"
 
@@ -31,11 +34,11 @@ class Message(Record):
     - ``unneeded``: a join no longer needs the execution.
     - ``cancelled``: the flow's members must be cancelled.
     - ``children``: the children described by ``cancellation`` must be cancelled.
-    - ``headroom``: a reservation that the execution started waiting for may already fit.
-    - ``executions``: an execution that it started waiting for may already have ended.
+    - ``headroom``: the execution began to wait for a budget reservation, which may already fit.
+    - ``executions``: the execution began to wait for another execution, which may already have ended.
     """
     cause: str
-    """Identifies the change that caused the message, which makes the message's identity unique."""
+    """A string that identifies the change that caused the message. It makes the message's identity unique."""
     due_at: int
     position: int = 0
     """The number of outgoing edges or flow members that earlier deliveries have already processed."""

@@ -18,13 +18,19 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc
     overrides: tuple[Override, ...] = ()
     """The operator overrides, sorted by setting name."""
     may_hide_overrides: bool = False
-    """True if ``declared`` was taken from a record of format 1 or 2 that an operator may have changed."""
+    """Whether ``declared`` may include values that an operator set, rather than only values from code.
+
+    This can happen if the values were copied from a record in store format 1 or 2.
+    """
     digest: bytes | None = None
-    """The digest of the declaration in force: empty if it declares no schedule, None if it is unknown."""
+    """The digest of the current declaration of these settings, or None if the declaration is unknown.
+
+    The digest is empty if the handler currently declares no schedule.
+    """
     history: tuple[bytes, ...] = ()
     """The digests of the latest declarations, in the order in which each was first seen."""
     workers: tuple[str, ...] = ()
-    """The instance ids of a sample of the workers that sent the declaration in force."""
+    """The instance ids of some of the workers that sent the current declaration of these settings."""
 
     @property
     def in_force(self) -> dict[str, SettingValue]:

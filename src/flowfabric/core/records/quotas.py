@@ -27,18 +27,30 @@ class QuotaPolicy(Record):
     """The maximum number of concurrent admissions, or 0 for no limit."""
     name: str = ""
     quota_key: str = ""
-    """Set in a per-key copy of the policy. Such a copy exists only while its key is in use."""
+    """The quota key that this record limits, if the record is a per-key copy of a policy.
+
+    A per-key copy exists only while its key is in use.
+    """
     copy_of: str = ""
     forget_at: int | None = None
-    """The earliest time to delete a per-key copy, provided that no execution is running or waiting."""
+    """The earliest time at which this per-key copy of a policy may be deleted.
+
+    The copy is not deleted while any execution with its key is running or waiting.
+    """
     admitted: int = 0
     """The total number of admissions ever granted."""
     window_offset: int = 0
-    """The number of admissions granted before the window was resized, which have no slot in its ring."""
+    """The number of admissions that were granted before the rate window was last resized.
+
+    These admissions have no entry in the ring buffer of admission times (see ``QuotaWindow``).
+    """
     active: int = 0
     """The number of stored admissions, each of which holds a quota slot."""
     excess: int = 0
-    """The number of admissions above ``concurrent_max``, because the limit was lowered while they ran."""
+    """The number of active admissions in excess of ``concurrent_max``.
+
+    An excess arises when the limit is lowered while admitted executions are running.
+    """
     revision: int = 0
     """A counter incremented on every change to ``active``."""
     waiting: bool = False
@@ -48,19 +60,23 @@ class QuotaPolicy(Record):
     turn: int = 0
     """A counter incremented whenever the quota's waiting executions need to be processed again."""
     settings: Settings | None = None
-    """The declared values and overrides.
+    """The quota policy's declared values and operator overrides.
 
-    None in a per-key copy, and in a format 1 or 2 record until it is declared or changed.
+    None in a per-key copy. Also None in a record from store format 1 or 2, until the policy is next declared
+    or changed.
     """
     limits_revision: int = 0
     """A counter incremented when the limits change. A per-key copy with a lower value is out of date."""
     keys_due_at: int | None = None
-    """When to propagate changed limits to the per-key copies."""
+    """When the policy's changed limits are due to be written to its per-key copies, if any are pending."""
     is_first_key_pass: bool = False
 
     @property
     def window_position(self) -> int:
-        """The next admission's position in the window's ring buffer, before taking it modulo the limit."""
+        """The position of the next admission in the ring buffer of admission times.
+
+        Take the value modulo ``requests_max`` to get an index into the buffer.
+        """
         return self.admitted - self.window_offset
 
     @property
@@ -110,9 +126,12 @@ class Admission(Record):
     """The lease epoch of the claim that this admission permits."""
     admitted_at: int
     settle_at: int | None = None
-    """When to check whether a claim used the admission. None once that is confirmed."""
+    """When to check whether a claim has used the admission. None once a claim is known to have used it."""
     is_superseded: bool = False
-    """Whether the execution was admitted again while this admission's handler was still stopping."""
+    """Whether the execution was admitted again while the handler admitted earlier was still stopping.
+
+    The flag is set on the earlier admission.
+    """
 
     @property
     def identity(self) -> str:
@@ -135,17 +154,21 @@ class PendingRelease(Record):
     round: int
     due_at: int
     lease_epoch: int | None = None
-    """The epoch of a lease taken from its holder. After a reclaim, it differs from ``round``.
+    """The epoch of the lease, if the lease was taken away from its holder.
 
-    The holder's stop report identifies the release by this epoch, because the holder never sees ``round``.
+    After a reclaim, this epoch differs from ``round``. The holder does not know ``round``, so it uses this
+    epoch to identify the record when it reports that the handler has stopped.
     """
     held_for: Lease | None = None
-    """The lost lease, while its handler may still be running. It holds the quota slot until ``due_at``."""
+    """The lease that was lost, if its handler may still be running.
+
+    In that case the quota slot stays occupied until ``due_at``.
+    """
 
     @property
     def identity(self) -> str:
         return f"{self.execution_id}/{self.lease_epoch or self.round}"
 
     def is_held(self, now: int) -> bool:
-        """Return whether the release must wait because the handler may still be running."""
+        """Return whether the quota slot must stay occupied because the handler may still be running."""
         return self.held_for is not None and self.due_at > now

@@ -18,14 +18,17 @@ from flowfabric.core.records.overrides import Settings
 
 
 class RunQueue(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
-    """A schedule's queued times, and the executions that must end before the first of those times runs."""
+    """The scheduled times that are waiting to run, and the executions that must end before they can."""
 
     times: tuple[int, ...] = ()
     running: tuple[str, ...] = ()
 
 
 class Schedule(Record):
-    """A schedule's timing and progress. The executions that it submits are in the same partition."""
+    """A schedule's timing and progress.
+
+    The schedule's executions are stored in the same partition as this record.
+    """
 
     KIND = "schedule"
 
@@ -37,9 +40,9 @@ class Schedule(Record):
     version: int = 0
     """The version of the handler that declares the schedule, or 0 if a command created the schedule."""
     ended: bool = False
-    """Whether the handler no longer declares the schedule.
+    """Whether the handler has stopped declaring this schedule.
 
-    The record keeps its version, pause and overrides.
+    The record of an ended schedule still stores its version, its paused state and its overrides.
     """
     ended_at: int | None = None
     pause_reason: str | None = None
@@ -56,7 +59,10 @@ class Schedule(Record):
     runs: tuple[ScheduledRun, ...] = ()
     omissions: tuple[ScheduleOmission, ...] = ()
     settings: Settings | None = None
-    """The declared values and overrides. None in format 1 or 2 records until declared or changed."""
+    """The schedule's declared values and operator overrides.
+
+    None in a record from store format 1 or 2, until the schedule is next declared or changed.
+    """
 
     @property
     def overrides(self) -> tuple[Override, ...]:
@@ -69,7 +75,11 @@ class Schedule(Record):
 
 
 class ScheduleTemplate(Record):
-    """The submission that a schedule repeats, stored separately so that ticks do not rewrite its input."""
+    """The submission that a schedule makes at each scheduled time.
+
+    It is stored apart from the ``Schedule`` record, so that advancing the schedule does not rewrite the
+    input.
+    """
 
     KIND = "schedule_template"
     LARGE = True

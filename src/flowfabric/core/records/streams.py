@@ -26,7 +26,10 @@ class StreamMeta(Record):
     trimmed_at: int | None = None
     """When frames of any mode were last trimmed."""
     removed: int = 0
-    """The number of durable frames removed by the stream's length limit, which is reported to readers."""
+    """The number of durable frames that were deleted to keep the stream within its length limit.
+
+    Readers of the stream are given this number.
+    """
     live_rate_hz: float | None = None
     live_last_at: int | None = None
     live_expires_at: int | None = None
@@ -38,7 +41,7 @@ class StreamMeta(Record):
 
 
 class StreamSummary(Record):
-    """The rolling document of a stream in summary mode, as JSON."""
+    """The JSON summary document of a stream, which each frame in summary mode updates."""
 
     KIND = "summary"
     LARGE = True

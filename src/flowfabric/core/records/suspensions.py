@@ -20,7 +20,7 @@ class Suspension(Record):
     lane_id: str
     attempt_index: int
     waitpoint_ids: tuple[str, ...]
-    """The suspension's waitpoints in binding order. The first is the primary waitpoint."""
+    """The ids of the suspension's waitpoints, in the order given. The first is the primary waitpoint."""
     waitpoint_keys: tuple[str, ...]
     reason_code: str
     requested_by: str
@@ -63,11 +63,17 @@ class BufferedSignal(msgspec.Struct, frozen=True, array_like=True, gc=False):
     waitpoint_key: str = ""
     """The key of the waitpoint that held the signal, if the execution ended while it was buffered there."""
     only_for: str = ""
-    """The waitpoint whose question the signal answers, if no other waitpoint may consume it."""
+    """The id of the only waitpoint that may consume the signal, which answers that waitpoint's question.
+
+    Empty if the signal is not restricted to one waitpoint.
+    """
 
 
 class Vote(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A person's latest answer to an approval. Its payload is in the signal with this sequence number."""
+    """A person's latest answer to an approval request.
+
+    ``sequence`` is the number of the signal that holds the answer's payload.
+    """
 
     by: str
     approved: bool
@@ -75,14 +81,14 @@ class Vote(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Question(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
-    """A question that a waitpoint asks people. If it has ``terms``, it is an approval."""
+    """A question that people answer through a waitpoint. If ``terms`` is set, it is an approval request."""
 
     namespace: str
     name: str
     asked_at: int
     text: str = ""
     choices: tuple[tuple[str, str], ...] = ()
-    """Pairs of a choice's label and the JSON payload that selecting it sends."""
+    """The possible answers, as pairs of a label and the JSON payload that is sent for that answer."""
     deadline: int | None = None
     terms: ApprovalTerms | None = None
     place: tuple[str, int] = ("", 0)
@@ -123,7 +129,10 @@ class Waitpoint(Record):
     buffered: tuple[BufferedSignal, ...] = ()
     """Signals that arrived while the waitpoint was pending, or that are kept for its next suspension."""
     groups: tuple[str, ...] = ()
-    """The handler's branch groups that contain this waitpoint. It closes when any of them ends."""
+    """The groups of concurrent branches in the handler that this waitpoint belongs to.
+
+    The waitpoint is closed when any of these groups ends.
+    """
 
     @property
     def identity(self) -> str:
@@ -154,7 +163,10 @@ class Signal(Record):
     idempotency_key: str | None = None
     created_at: int | None = None
     only_for: str = ""
-    """The waitpoint whose question the signal answers, if no other waitpoint may consume it."""
+    """The id of the only waitpoint that may consume the signal, which answers that waitpoint's question.
+
+    Empty if the signal is not restricted to one waitpoint.
+    """
 
     @property
     def identity(self) -> str:

@@ -38,7 +38,7 @@ class WorkerRegistration(Record):
 
 
 class WorkerDeath(Record):
-    """A dead worker whose leases must be revoked. The record is deleted once they are."""
+    """A dead worker whose leases must be revoked. The record is deleted after the last revocation."""
 
     KIND = "worker_death"
 
@@ -47,9 +47,17 @@ class WorkerDeath(Record):
     died_at: int
     reason: str
     silent_ms: int | None = None
-    """Set if the worker only missed heartbeats. A lease renewed within this period proves it is alive."""
+    """The period without heartbeats after which the worker was presumed dead.
+
+    None if the worker is known to be dead for another reason. A lease that was renewed within this period
+    before ``died_at`` shows that the worker is alive, and is not revoked.
+    """
     last_heartbeat_at: int | None = None
-    """Used in the identity, which must not depend on the clock. None in records of format 2 and earlier."""
+    """The time of the worker's last heartbeat.
+
+    It is part of the record's identity, which must not depend on when the death was noticed. None in records
+    from store format 2 and earlier.
+    """
 
     @property
     def identity(self) -> str:
