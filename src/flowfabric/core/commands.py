@@ -1,4 +1,7 @@
-"""Internal commands that the engine sends to itself. They have ordinary rules but no wire encoding."""
+"""Internal commands that the engine sends to itself.
+
+They are executed by rules, like public commands, but clients cannot send them: they have no wire encoding.
+"""
 
 from __future__ import annotations
 
@@ -26,9 +29,10 @@ from flowfabric.core.records import BulkProgress, TallyRow
 
 
 class Settled(Outcome, tag="Settled"):
-    """The result of a background command: a verb such as ``expired``, or the reason it had no effect.
+    """The result of a background command.
 
-    ``gone`` means that no work was left, ``kept`` that the work is not due, and ``busy`` that the record
+    ``action`` is either a verb that names the change made, such as ``expired``, or the reason why nothing
+    changed: ``gone`` if no work was left, ``kept`` if the work is not due yet, or ``busy`` if the record
     changed concurrently. Paginated commands return ``more`` or ``done``.
     """
 
@@ -36,7 +40,10 @@ class Settled(Outcome, tag="Settled"):
 
 
 class KeyReserved(Outcome, tag="Reserved"):
-    """The idempotency key belongs to this execution, which may or may not exist yet."""
+    """The result of reserving an idempotency key: the id of the execution that the key is bound to.
+
+    That execution may not have been created yet.
+    """
 
     execution_id: ExecutionId
 
@@ -50,17 +57,23 @@ class ReserveIdempotencyKeyArgs(Command[KeyReserved]):
     digest: bytes
     window_ms: int
     by_name: CreateExecutionArgs | None = None
-    """The submission, if it depends on a handler declaration. A rejected input does not bind the key."""
+    """The full submission, if it names its handler and so depends on a published handler declaration.
+
+    If the declaration rejects the submission's input, the idempotency key is not reserved.
+    """
 
 
 class SettleReservationArgs(Command[Settled]):
-    """Confirm a key reservation if its execution exists, or free it if it was orphaned or has expired."""
+    """Confirm the reservation of an idempotency key if its execution exists.
+
+    Free the key instead if its execution was never created, or if the reservation has expired.
+    """
 
     reservation_id: str
 
 
 class CandidateEnded(Outcome, tag="Ended"):
-    """The claim candidate exceeded its reclaim limit and has failed permanently."""
+    """The result of a claim whose candidate execution exceeded its reclaim limit and failed permanently."""
 
     execution_id: ExecutionId
     reclaim_count: int
@@ -73,9 +86,9 @@ class CandidateClaimed(Outcome, tag="Claimed"):
 
 
 class CandidateLeft(Outcome, tag="Left"):
-    """The candidate was moved out of this worker's queues without being claimed.
+    """The result of a claim that removed the execution from the worker's queues without claiming it.
 
-    Either the worker lacks its handler, or its children must roll back first.
+    Either the worker has no handler for the execution, or the execution's children must roll back first.
     """
 
 
@@ -102,11 +115,17 @@ class ClaimCandidateArgs(Command[ClaimCandidateResult]):
     kinds: frozenset[str] = frozenset()
     """The execution kinds that the worker has handlers for. Empty if it accepts every kind."""
     versions: dict[str, int] = msgspec.field(default_factory=dict)
-    """The worker's handler versions by kind. The default is 1."""
+    """The worker's handler versions by execution kind. A kind that is not listed has version 1."""
     policies: dict[str, ExecutionPolicy] = msgspec.field(default_factory=dict)
-    """The worker's policies by execution kind, applied to executions that have no policy of their own."""
+    """The policies of the worker's handlers, by execution kind.
+
+    A handler's policy fills in the fields that the execution's own policy leaves unset.
+    """
     reports_stops: bool = False
-    """Whether the worker sends ``ReportStopArgs``. Only then can a quota slot outlast its lease."""
+    """Whether the worker reports, with ``ReportStopArgs``, when a handler has stopped running.
+
+    Only for such a worker does a quota slot stay occupied after the lease is lost.
+    """
 
 
 class TickScheduleArgs(Command[ScheduleUpdated]):
@@ -116,7 +135,7 @@ class TickScheduleArgs(Command[ScheduleUpdated]):
 
 
 class ExpireLiveFramesArgs(Command[Settled]):
-    """Delete a stream's best-effort frames once they have expired. A background duty sends this."""
+    """Delete a stream's best-effort frames once they have expired. The engine sends this periodically."""
 
     stream_id: str
     """The identity of the stream's record, as listed in the ``due_live_frames`` index."""
@@ -129,7 +148,7 @@ class EndReclaimGraceArgs(Command[Settled]):
 
 
 class ExpireWaitpointArgs(Command[Settled]):
-    """Close a pending waitpoint that no suspension has used in time."""
+    """Close a pending waitpoint that has expired before any suspension used it."""
 
     waitpoint_identity: str
 
@@ -151,7 +170,7 @@ class CopyJournalArgs(Command[bool]):
 
 
 class SaveBulkArgs(Command[bool]):
-    """Save a bulk action's progress, unless it has changed since ``revision``."""
+    """Save a bulk action's progress, unless the stored record has changed since ``revision``."""
 
     bulk_id: BulkId
     revision: int
@@ -169,7 +188,7 @@ class SaveTallyArgs(Command[bool]):
 
 
 class ForgetTallyArgs(Command[bool]):
-    """Delete a tally that is past its retention period."""
+    """Delete an hourly record of completion and failure counts that is past its retention period."""
 
     tally_id: Name
 
@@ -181,7 +200,10 @@ class ForgetDedupArgs(Command[Settled]):
 
 
 class ExpireLeaseArgs(Command[MarkLeaseExpiredResult]):
-    """Mark a lease as expired and apply the deployment's reclaim grace. A background duty sends this."""
+    """Mark a lease as expired, and start the configured grace period before it can be reclaimed.
+
+    The background task that looks for expired leases sends this command.
+    """
 
     execution_id: ExecutionId
     reclaim_grace_ms: int = 0
@@ -219,7 +241,7 @@ class SettleWaitersArgs(Command[Settled]):
 
     execution_id: ExecutionId
     generation: int
-    """The finished execution's replay count before its waiters were read."""
+    """The finished execution's replay count, as read before the executions that await it were listed."""
 
 
 class RetentionSettled(Outcome, tag="Settled"):
@@ -249,7 +271,10 @@ class RemoveExecutionArgs(Command[RetentionSettled]):
     last: bool = False
     """True if ``keys`` and the execution record itself are the execution's last remaining records."""
     is_needed: bool | None = None
-    """Whether the execution has waiters or limits an unfinished descendant. None if not checked."""
+    """Whether other executions still need this execution, or None if that has not been checked.
+
+    An execution is needed if others await it, or if its spending limits apply to an unfinished descendant.
+    """
 
 
 class TrimFlowArgs(Command[RetentionSettled]):
@@ -268,7 +293,10 @@ class RemoveFlowArgs(Command[RetentionSettled]):
     failed_retention_ms: int | None = None
     members_kept_until: int = 0
     members_checked_for: int | None = None
-    """The flow's due time when its members were checked. Deletion starts only if it is unchanged."""
+    """The time at which the flow was due for deletion when the sender checked the flow's members.
+
+    Deletion starts only if the flow is still due at exactly this time.
+    """
     keys: tuple[str, ...] = ()
     last: bool = False
 
@@ -345,29 +373,32 @@ class CorrectBudgetUsageArgs(Command[Settled]):
 
 
 class CorrectQuotaCounterArgs(Command[Settled]):
-    """Set a quota policy's counter to the number of its admissions."""
+    """Set a quota policy's count of active admissions to the number of its stored admission records."""
 
     quota_policy_id: QuotaPolicyId
     revision: int
-    """The revision of the policy while the admissions were counted."""
+    """The revision that the quota policy had when its admissions were counted."""
     active: int
 
 
 class LapseReservationsArgs(Command[Settled]):
-    """Check whether the lease under which a ledger's reservations were made is still held."""
+    """Mark a budget ledger's open reservations as spent if their lease or attempt has ended."""
 
     ledger_id: str
 
 
 class ForgetLedgersArgs(Command[Settled]):
-    """Delete a batch of a past period's ledgers, or merge current ledgers into the ``FORGOTTEN`` ledger."""
+    """Delete a batch of budget ledgers from a past period, or merge a batch from the current period.
+
+    Merged ledgers are added to the ``FORGOTTEN`` ledger, which holds the usage of deleted executions.
+    """
 
     budget_identity: str
     period: int
     ledger_ids: tuple[str, ...]
     """The ledgers to process. For the current period, only ledgers of deleted executions are listed."""
     last: bool
-    """Whether the period has no more ledgers to delete or, for now, to merge."""
+    """Whether this is the last batch: the period has no other ledgers to delete or to merge at present."""
 
 
 class PruneLedgersArgs(Command[Settled]):
@@ -410,7 +441,7 @@ class SettleAdmissionArgs(Command[Settled]):
 
 
 class ApplyPendingReleaseArgs(Command[Settled]):
-    """Free the quota slot of an execution that has released the lease it was admitted for."""
+    """Free an execution's quota slot after the lease that occupied the slot has been released."""
 
     release_id: str
 
@@ -422,7 +453,11 @@ class ForgetPendingReleaseArgs(Command[Settled]):
 
 
 class BlockedForHeadroom(Outcome, tag="Settled"):
-    """The result of a headroom check: ``blocked``, ``later`` (reclaim postponed) or ``room`` (may run)."""
+    """The result of checking whether an execution's budgets and quota have headroom.
+
+    ``action`` is ``blocked`` if the execution was blocked, ``later`` if its reclaim was postponed, or
+    ``room`` if it may run.
+    """
 
     action: str
     subject: str = ""
@@ -434,7 +469,10 @@ class BlockForHeadroomArgs(Command[BlockedForHeadroom]):
 
     execution_id: ExecutionId
     policies: dict[str, ExecutionPolicy] = msgspec.field(default_factory=dict)
-    """The worker's policies by execution kind, applied to executions that have no policy of their own."""
+    """The policies of the worker's handlers, by execution kind.
+
+    A handler's policy fills in the fields that the execution's own policy leaves unset.
+    """
 
 
 class UnblockWaiterArgs(Command[Settled]):
@@ -445,14 +483,17 @@ class UnblockWaiterArgs(Command[Settled]):
 
 
 class RetryHeldBackArgs(Command[Settled]):
-    """Unblock an execution that workers of another release could not continue."""
+    """Unblock a held-back execution, so that a worker that runs ``release`` can try to continue it.
+
+    The command has no effect if this same release held the execution back.
+    """
 
     execution_id: ExecutionId
     release: str = ""
 
 
 class UnblockRouteArgs(Command[Settled]):
-    """Unblock an execution that waits for a capable worker, if one is registered."""
+    """Unblock an execution that no worker could run, if a worker that can run it is now registered."""
 
     execution_id: ExecutionId
     has_worker: bool = False
@@ -476,7 +517,10 @@ class SettleBudgetHeadroomArgs(Command[Settled]):
 
 
 class RoomLeft(Outcome, tag="RoomLeft"):
-    """A quota policy's free capacity, capped at one page, and whether executions may be waiting for it."""
+    """The number of executions that a quota policy can admit now, and whether any may be waiting.
+
+    The number is capped at the page size of the request.
+    """
 
     room: int
     turn: int
@@ -484,7 +528,10 @@ class RoomLeft(Outcome, tag="RoomLeft"):
     due: bool
     """Whether the waiting executions are due to be unblocked now."""
     room_to_resume: int | None = None
-    """For a quota key: the free capacity for resuming executions, which the rate window does not limit."""
+    """The number of resuming executions that a quota key can admit now.
+
+    The rate limit does not apply to such executions. None unless the record is a per-key copy of a policy.
+    """
 
 
 class ReadRoomArgs(Command[RoomLeft]):
@@ -495,7 +542,7 @@ class ReadRoomArgs(Command[RoomLeft]):
 
 
 class SettleQuotaHeadroomArgs(Command[Settled]):
-    """Record how many waiters of a quota were unblocked, and whether others are left."""
+    """Record how many executions waiting for a quota were unblocked, and whether others still wait."""
 
     quota_identity: str
     turn: int

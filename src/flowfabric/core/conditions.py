@@ -1,7 +1,8 @@
 """Evaluation of resume conditions, one signal at a time.
 
-- A node's *satisfiers*, the signals, waitpoints or sources counted for it, are stored under its path (``""``
-  for the root, then ``members[0]``, ``members[0].members[1]``), so equal nodes never share their counts.
+- A condition is a tree of nodes. A node's *satisfiers* are the signals, waitpoints or sources counted for it.
+- Satisfiers are stored under the node's path (``""`` for the root, then ``members[0]``,
+  ``members[0].members[1]``), so two equal nodes never share their counts.
 - Whether a node is met is computed bottom-up, from the satisfiers alone.
 - A node is satisfied only by signals on the waitpoints that it names. No signal satisfies
   ``OperatorOnly`` or ``TimeoutOnly``.
@@ -36,10 +37,16 @@ Satisfiers = dict[str, tuple[str, ...]]
 ROOT: Final = ""
 OPERATOR_ONLY_NAME: Final = "__operator_only__"
 TIMEOUT_ONLY_NAME: Final = "__timeout_only__"
-"""A display name for a condition that accepts no signals. It is never compared with signal names."""
+"""The signal name displayed for a wait that only a timeout can end.
+
+It is never compared with the names of real signals.
+"""
 
 SOURCE_SEPARATOR: Final = "\x1f"
-"""Joins a source's type and identity. Neither may contain control characters, so the result is unique."""
+"""The separator between a signal source's type and its identity.
+
+Neither part may contain control characters, so the joined string is unambiguous.
+"""
 
 
 class Arrival(msgspec.Struct, frozen=True, kw_only=True):
@@ -54,7 +61,7 @@ class Arrival(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Applied(msgspec.Struct, frozen=True, kw_only=True):
-    """The effect of a signal on a condition, with the updated satisfiers."""
+    """The effect of a signal on a resume condition, with the signals, waitpoints or sources now counted."""
 
     effect: SignalEffect
     satisfiers: Satisfiers
@@ -66,9 +73,9 @@ class Applied(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def apply_signal(condition: ResumeCondition, satisfiers: Satisfiers, arrival: Arrival) -> Applied:
-    """Apply one signal to a condition, and return the effect and new satisfiers.
+    """Apply one signal to a resume condition, and return its effect and the updated ``satisfiers``.
 
-    Arguments are not mutated.
+    The arguments are not mutated.
     """
     candidates = [
         (path, node) for path, node in signal_nodes(condition) if arrival.waitpoint_key in _keys_of(node)
@@ -116,7 +123,7 @@ def awaits(condition: ResumeCondition, satisfiers: Satisfiers, arrival: Arrival)
 
 
 def is_met(condition: ResumeCondition, satisfiers: Satisfiers, path: str = ROOT) -> bool:
-    """Return whether the node at ``path`` is satisfied, evaluating its members recursively."""
+    """Return whether the condition node at ``path`` is satisfied, checking its subconditions recursively."""
     if isinstance(condition, Single):
         return path in satisfiers
     if not isinstance(condition, Composite):
@@ -163,7 +170,7 @@ def unmet_nodes(condition: ResumeCondition, satisfiers: Satisfiers) -> Iterator[
 
 
 def required_signal_names(condition: ResumeCondition, waitpoint_key: str) -> tuple[str, ...]:
-    """Return the signal names that count on one waitpoint. An empty tuple means that any name counts."""
+    """Return the signal names that the condition accepts on one waitpoint, or ``()`` if it accepts any."""
     if isinstance(condition, OperatorOnly):
         return (OPERATOR_ONLY_NAME,)
     if isinstance(condition, TimeoutOnly):

@@ -16,7 +16,10 @@ if TYPE_CHECKING:
     from flowfabric.contracts.schedules import ScheduleTiming
 
 Spans: TypeAlias = tuple[tuple[int, int], ...]
-"""Sorted ``(first, last)`` ranges of scheduled times that have run. They outlive the executions."""
+"""The scheduled times that have already run, as sorted ``(first, last)`` ranges.
+
+The ranges remain stored after the executions for those times have been deleted.
+"""
 
 SPANS_MAX: Final = 256
 
@@ -44,13 +47,15 @@ def _cron_times(timing: ScheduleTiming, after: int) -> Iterator[int]:
             yield round(moment.timestamp()) * 1_000
         return
 
-    # Yield every instant whose wall-clock time matches. With a time zone, cronsim steps by whole hours and
-    # misses times where the clocks change by half an hour or not on the hour.
+    # Yield every instant whose wall-clock time matches. cronsim is given no time zone, because with a zone it
+    # steps by whole hours and misses times around clock changes that are half an hour long or do not happen
+    # on the hour.
     repeated = (start.utcoffset() or timedelta()) - (start.replace(fold=1).utcoffset() or timedelta())
     second_passes: deque[int] = deque()
     for wall in CronSim(" ".join(fields), start.replace(tzinfo=None) - repeated):
         first, second = (round(wall.replace(tzinfo=zone, fold=fold).timestamp()) * 1_000 for fold in (0, 1))
-        if first > second:  # a clock change skips this wall-clock time
+        # This wall-clock time does not exist, because a clock change skips it.
+        if first > second:
             continue
         while second_passes and second_passes[0] < first:
             yield second_passes.popleft()
@@ -91,10 +96,10 @@ def has_run(spans: Spans, at: int) -> bool:
 
 
 def with_run(timing: ScheduleTiming, spans: Spans, at: int) -> Spans:
-    """Return the spans with the scheduled time ``at`` added.
+    """Return the ranges of scheduled times that have run, with the time ``at`` added.
 
-    Above ``SPANS_MAX`` spans, the narrowest gap is closed. A backfill then skips that gap, so no time runs
-    twice.
+    If there would be more than ``SPANS_MAX`` ranges, the two closest ranges are merged. The times between
+    them then count as having run, so a backfill skips them. No time can run twice.
     """
     place = bisect_right(spans, (at, at))
     before, after = list(spans[:place]), list(spans[place:])

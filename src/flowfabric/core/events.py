@@ -17,7 +17,7 @@ __all__ = ["UNTRIMMED_FAMILIES", "Event", "Family", "StoredEvent"]
 UNTRIMMED_FAMILIES: Final = frozenset({Family.OPERATOR})
 """The event families that ordinary log trimming skips, because they have their own longer retention.
 
-A ``log_trimmed`` event, which is kept, records which events were deleted.
+When such events are eventually deleted, a ``log_trimmed`` event stays in the log to record which ones.
 """
 
 

@@ -1,6 +1,7 @@
-"""Explains why an execution is not running: the first reason that applies, and how it can proceed.
+"""Explanations of why an execution is not running, and of the change that would let it proceed.
 
-These are pure functions of the facts that ``engine.operations.explain`` collects.
+If several reasons apply, only the first is reported. The functions in this module are pure: they use only the
+facts that ``engine.operations.explain`` collects.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ if TYPE_CHECKING:
     from flowfabric.core.conditions import Unmet
 
 NAMES_SHOWN_MAX: Final = 20
-"""The maximum number of upstreams, workers or capabilities that an explanation lists."""
+"""The maximum number of upstream executions, workers or capabilities that an explanation lists."""
 
 
 class Facts(msgspec.Struct, frozen=True, kw_only=True):
@@ -185,7 +186,7 @@ def _ended(facts: Facts) -> Reason:
     )
 
 
-# Active: running, or with an expired or revoked lease
+# Explanations for active executions: those that are running, or whose lease has expired or was revoked
 
 
 def _active(facts: Facts) -> Reason:
@@ -285,7 +286,10 @@ def _suspended(facts: Facts) -> Reason:
 
 
 def _awaiting_answers(facts: Facts, open_questions: list[Question], details: dict[str, Detail]) -> Reason:
-    """Explain a wait for human answers. The suspension's timeout is omitted, as it may be only a reminder."""
+    """Explain why an execution is waiting for people to answer.
+
+    The suspension's own timeout is left out of the explanation, because it may only trigger a reminder.
+    """
     missing = [questions.in_words(question, facts.now) for question in open_questions]
     for waitpoint in facts.waitpoints:
         if waitpoint.question is None:
@@ -401,7 +405,7 @@ def _capable_workers(facts: Facts) -> list[WorkerRegistration]:
 
 
 def _fewest_missing(facts: Facts) -> tuple[str, ...]:
-    """Return the missing capabilities of the worker that lacks the fewest."""
+    """Return the required capabilities that the best-matching worker does not offer."""
     required = facts.execution.capabilities
     lacking = [missing_capabilities(required, worker.capabilities) for worker in _workers_with_handler(facts)]
     return min(lacking, key=len, default=required)
@@ -426,7 +430,7 @@ def _worker_details(facts: Facts) -> dict[str, Detail]:
 _WINDOWS: Final = {1: "a second", 60: "a minute", 3_600: "an hour", 86_400: "a day"}
 
 UNBLOCK_IT: Final = "An operator unblocks it."
-"""The remedy for a blocker that was set manually."""
+"""The remedy that an explanation suggests for an execution that was blocked manually."""
 
 
 def _blocked(facts: Facts, blocker: Blocker) -> Reason:

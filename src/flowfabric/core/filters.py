@@ -51,9 +51,10 @@ def matches(execution: Execution, criteria: ExecutionFilter) -> bool:
 
 
 def _contains(reason: str, part: str) -> bool:
-    """Return whether ``reason`` contains ``part``, matching possible tokens only as a whole.
+    """Return whether ``reason`` contains ``part``. Text that looks like a secret token matches only in full.
 
-    Otherwise a caller could recover a token one character at a time through repeated searches.
+    If part of a token could match, a caller could recover the token one character at a time through repeated
+    searches.
     """
     if part not in reason.casefold():
         return False
@@ -63,7 +64,10 @@ def _contains(reason: str, part: str) -> bool:
 
 
 def ended_or_created_at(execution: Execution) -> int:
-    """Return the time that a filter's ``since`` is compared with."""
+    """Return the execution's end time, or its creation time if it is unfinished.
+
+    A filter's ``since`` is compared with this time.
+    """
     return execution.completed_at or execution.created_at
 
 
@@ -89,19 +93,25 @@ def digest(*parts: str) -> str:
 
 
 def reason_of(execution: Execution) -> str:
-    """Return why the execution failed, was cancelled or is being retried, or else an empty string."""
+    """Return why the execution failed, was cancelled or is being retried; ``""`` if none of these applies."""
     retried = execution.retry_reason if is_retrying(execution) else ""
     return execution.failure_reason or execution.cancellation_reason or retried
 
 
 def failure_step_of(execution: Execution) -> str:
-    """Return the step whose failure ended the execution or its latest attempt, or else an empty string."""
+    """Return the name of the step whose failure ended the execution's latest attempt.
+
+    Return an empty string if no step's failure did.
+    """
     attempt = execution.attempt
     return attempt.failure_step if attempt and attempt.generation == execution.replay_count else ""
 
 
 def reason_id_of(execution: Execution) -> str:
-    """Return the id shared by similar failures, or an empty string unless the execution failed or expired."""
+    """Return the id of the group of similar failures that the execution belongs to.
+
+    Return an empty string if the execution has neither failed nor expired.
+    """
     if execution.outcome not in FAILURES:
         return ""
     return execution.reason_id or digest(
@@ -126,7 +136,7 @@ def generalize(reason: str) -> str:
 
 
 def text_prefix(data: bytes, size: int) -> str:
-    """Decode the first ``size`` bytes as text, dropping a token that would be cut off.
+    """Decode the first ``size`` bytes as text. If the cut would split a secret token, omit the whole token.
 
     >>> text_prefix(b"see k1:" + b"a" * 64, 70), text_prefix(b"at 12:30", 7)
     ('see k1:', 'at 12:3')

@@ -1,11 +1,13 @@
 """The index rows of each record, derived from the record by a pure function.
 
-A row is ``(index, scope, sort, member)``. A store keeps an index's rows ordered by scope, sort and member,
-and updates them from the difference between a record's old and new rows.
+A row is ``(index, scope, sort, member)``. The *scope* names a section of the index, such as one lane; *sort*
+is the number that orders the rows of a scope; and *member* identifies the record. A store keeps an index's
+rows ordered by scope, sort and member, and updates them from the difference between a record's old and new
+rows.
 
 ``eligible`` holds claimable executions in claim order, which combines priority and waiting time. Its scope
-ends with the required capabilities, so a worker reads only the scopes that it can serve and never has to
-skip executions that it cannot run.
+ends with the required capabilities, so a worker reads only the scopes that it can serve and never has to skip
+executions that it cannot run.
 
 ``attached`` holds the unfinished executions that a budget is attached to. ``waiting`` holds, in claim order,
 the executions that wait for headroom in a budget or quota policy. Both use the budget or quota id as scope.
@@ -59,22 +61,25 @@ if TYPE_CHECKING:
 IndexRow = tuple[str, str, int, str]
 
 SEPARATOR: Final = "\x1f"
-"""The separator between the parts of a scope. Names cannot contain control characters."""
+"""The separator between the parts of an index scope.
+
+It is a control character, which names cannot contain.
+"""
 
 INDEXED_BYTES_MAX: Final = 2_600
 """The maximum size of a key or of a whole index row. PostgreSQL has the lowest limit, 2,704 bytes."""
 
 REQUIREMENT_BYTES_MAX: Final = 1_024
-"""Capability lists longer than this are replaced by a digest in the index."""
+"""The maximum size of a capability list in an index row. A longer list is replaced by a digest."""
 
 DIGEST_MARK: Final = ","
 """The prefix of a digest that replaces a capability list. Capabilities cannot contain a comma."""
 
 EVERYWHERE: Final = ""
-"""The scope that covers all namespaces. No namespace has an empty name."""
+"""The index scope that covers all namespaces. It is empty, so it cannot clash with a namespace's name."""
 
 AGEING_MS_PER_DOUBLING: Final = 2 * 3_600_000
-"""The waiting time that is equivalent to doubling ``priority + 1``.
+"""The waiting time that moves an execution as far up the queue as doubling ``priority + 1`` does.
 
 Priority 1 overtakes priority 0 executions that have waited up to two hours longer, and priority 9000
 overtakes those that have waited up to 26 hours longer. Low-priority executions therefore never starve.
@@ -95,7 +100,10 @@ LAPSED: Final = "lapsed"
 WAITPOINTS: Final = "waitpoints"
 QUESTIONS: Final = "questions"
 ASKED: Final = "asked"
-"""The index of open questions, by namespace and each person yet to answer, or ``ANYBODY``."""
+"""The index of open questions, by namespace and by each person who has yet to answer.
+
+A question that anyone may answer is listed under ``ANYBODY``.
+"""
 ANYBODY: Final = ""
 LANES: Final = "lanes"
 JOURNAL: Final = "journal"
@@ -111,14 +119,20 @@ WANTED: Final = "wanted"
 """The index of executions waiting to reserve usage, by budget and dimension, smallest amount first."""
 SPENDERS: Final = "spenders"
 QUOTA_QUEUE: Final = "quota_queue"
-"""The index of executions that have a quota key and no other blocker, in the order they should start."""
+"""The index of executions that have a quota key and are blocked by nothing except that quota.
+
+They are sorted in the order in which they should start.
+"""
 QUOTA_KEYS: Final = "quota_keys"
-"""The index of a quota policy's keys in use, busiest last."""
+"""The index of the keys in use under each quota policy, sorted so that the busiest key is last."""
 DUE_QUOTA_KEY: Final = "due_quota_key"
 DUE_QUOTA_LIMITS: Final = "due_quota_limits"
 QUOTAS: Final = "quotas"
 RESUMING: Final = "/resuming"
-"""The suffix of the ``waiting`` scope for executions that do not count in their quota's rate window."""
+"""A suffix that gives resuming executions their own scope in the ``waiting`` index.
+
+These executions do not count towards their quota's rate limit.
+"""
 WORKERS: Final = "workers"
 WORKER_LANES: Final = "worker_lanes"
 
@@ -137,7 +151,7 @@ TALLIES: Final = "tallies"
 DUE_TALLY: Final = "due_tally"
 
 DUE_EXECUTION: Final = "due_execution"
-"""The index of executions by their earliest timer."""
+"""The index of executions that have pending timers, sorted by the time when the first timer is due."""
 DUE_SUSPENSION: Final = "due_suspension"
 DUE_WAITPOINT: Final = "due_waitpoint"
 DUE_RESERVATION: Final = "due_reservation"
@@ -153,7 +167,10 @@ DUE_HEADROOM: Final = "due_headroom"
 DUE_ADMISSION: Final = "due_admission"
 DUE_PENDING_RELEASE: Final = "due_given_back"
 RETENTION: Final = "retention"
-"""The index of finished executions by end time. Those with a custom retention date use ``OWN_SCOPE``."""
+"""The index of finished executions by end time, used to delete them after their retention period.
+
+Executions that must be stored until a specific time are listed separately, under ``OWN_SCOPE``.
+"""
 FLOW_RETENTION: Final = "flow_retention"
 
 OWN_SCOPE: Final = "own"
@@ -169,10 +186,18 @@ DUE_WORKER: Final = "due_worker"
 DUE_WORKER_DEATH: Final = "due_worker_death"
 
 OUTBOX: Final = frozenset({DUE_MESSAGE, DUE_MEMBER_CANCEL, DUE_PENDING_RELEASE, DUE_HEADROOM, DUE_WAITERS})
-"""The outbox indexes. The committing process dispatches new rows; duties only handle leftover rows."""
+"""The indexes that list follow-up work left by a commit (the outbox).
+
+The process that commits a row dispatches the work itself. Background duties handle only the rows that are
+left over.
+"""
 
 PRIMARY: Final = frozenset({ELIGIBLE, DELAYED, BLOCKED, ACTIVE, SUSPENDED, TERMINAL})
-"""The primary state indexes. Each execution is in exactly one, plus ``eligible`` if its lease expired."""
+"""The indexes that list executions by state.
+
+Each execution is in exactly one of them, except that an execution whose lease has expired is also in
+``eligible``.
+"""
 
 NAMES: Final = PRIMARY | {
     CREATED,
@@ -238,7 +263,9 @@ def scope_of(*parts: str) -> str:
 
 @cache
 def head_start_ms(priority: int) -> int:
-    """Return the head start in the queue for a priority: a fixed time per doubling, linear in between.
+    """Return how much earlier than its arrival an execution of this priority is placed in the queue.
+
+    The head start grows by a fixed time whenever ``priority + 1`` doubles, and linearly in between.
 
     >>> [head_start_ms(priority) // 3_600_000 for priority in (0, 1, 3, 7, 9000)]
     [0, 2, 4, 6, 26]
@@ -249,19 +276,22 @@ def head_start_ms(priority: int) -> int:
 
 
 HEAD_START_MS_MAX: Final = head_start_ms(PRIORITY_MAX) + AGEING_MS_PER_DOUBLING
-"""The largest head start, that of a returning execution at the highest priority.
+"""The largest possible head start in the claim queue.
 
-No execution is overtaken by another that became eligible more than this much later.
+It applies to an execution of the highest priority that returns to the queue (see ``claim_order``). An
+execution is never overtaken by another execution that became eligible more than this many milliseconds later.
 """
 
 
 def claim_order(priority: int, eligible_since: int, *, returns: bool = False) -> int:
-    """Return the sort value for ``eligible``: the time of becoming eligible, minus a head start.
+    """Return an execution's sort value in ``eligible``: the time it became eligible, minus a head start.
 
-    The value is fixed while the execution waits, so ageing needs no writes: later arrivals have larger
-    values, and eventually even the highest priority sorts after it. An execution *returns* if it resumes,
-    lost its worker or found no headroom at the head of the queue. It gets one extra doubling as a head start,
-    so that it does not go through the whole queue again after each wait.
+    The value does not change while the execution waits, so ageing needs no writes. Later arrivals get larger
+    values, and eventually even an arrival of the highest priority sorts after the waiting execution.
+
+    ``returns`` is true for an execution that is returning to the queue: it is resuming, has lost its worker,
+    or found no budget or quota headroom when it reached the front. Its head start is increased by
+    ``AGEING_MS_PER_DOUBLING``, so that it does not go through the whole queue again after each wait.
     """
     head_start = head_start_ms(priority) + (AGEING_MS_PER_DOUBLING if returns else 0)
     return eligible_since + HEAD_START_MS_MAX - head_start
@@ -274,13 +304,15 @@ def index_rows(record: Record | None) -> set[IndexRow]:
 
 
 def eligible_scope(execution: Execution) -> str:
-    """Return the ``eligible`` scope in which workers look for this execution.
+    """Return the scope (section) of the ``eligible`` index in which workers look for this execution.
 
     Each capability is followed by the separator, which sorts before every character allowed in a name. A
-    lane's scopes therefore sort like their capability lists, which the scan over scopes relies on.
+    lane's scopes therefore sort in the same order as their capability lists. The search for the scopes that a
+    worker can serve relies on this order.
     """
     required = execution.required_capabilities
-    if execution.requirement:  # the handler requirement, then a digest of the capabilities
+    # Keep the entry that names the required handler, and replace the capabilities with their digest.
+    if execution.requirement:
         required = (*required[: len(required) - len(execution.capabilities)], execution.requirement)
     return SEPARATOR.join((execution.namespace, execution.lane_id, *required, ""))
 
@@ -309,10 +341,11 @@ def eligible_row(execution: Execution) -> IndexRow:
 
 
 def quota_queue_row(execution: Execution) -> IndexRow | None:
-    """Return an execution's row in its quota key's queue, or None unless the quota is all it waits for.
+    """Return the execution's row in the queue of its quota key, or None if it does not belong there.
 
-    The scope includes the ``eligible`` scope, so executions that no worker can run do not hold up other
-    executions.
+    An execution is not queued if it is resuming, or if anything other than the quota blocks it. There is a
+    separate queue for each lane and set of worker requirements, so executions that no worker can run do not
+    delay other executions.
     """
     if not execution.counts_in_window or any(
         blocker.waits_for != execution.quota_id for blocker in execution.blockers
@@ -380,7 +413,10 @@ def _execution_rows(execution: Execution) -> set[IndexRow]:
 
 
 def _awaiting_rows(execution: Execution) -> set[IndexRow]:
-    """Return the rows that locate the execution when awaited headroom frees up or awaited executions end."""
+    """Return the index rows of an execution that waits for budget headroom or for other executions.
+
+    The engine uses these rows to find the execution when it is time to wake it.
+    """
     member = execution.execution_id
     rows: set[IndexRow] = {
         (WANTED, scope_of(wait.budget_id, wait.dimension), wait.amount, member)
@@ -473,7 +509,10 @@ def _waitpoint_rows(waitpoint: Waitpoint) -> set[IndexRow]:
 
 
 def question_order(question: Question) -> int:
-    """Return a question's sort value in the inbox: by deadline, then those without a deadline by age."""
+    """Return a question's sort value in the inbox.
+
+    Questions with a deadline come first, sorted by deadline. The other questions follow, oldest first.
+    """
     return FOREVER + question.asked_at if question.deadline is None else question.deadline
 
 
@@ -569,7 +608,8 @@ def _quota_rows(quota: QuotaPolicy) -> set[IndexRow]:
         rows.add((DUE_QUOTA_KEY, "", quota.forget_at, quota.identity))
     if quota.keys_due_at is not None:
         rows.add((DUE_QUOTA_LIMITS, "", quota.keys_due_at, quota.identity))
-    if quota.settings is not None:  # earlier releases had no such index
+    # A policy without settings may have been written by an earlier release, which had no `quotas` index.
+    if quota.settings is not None:
         member = f"{quota.name} {quota.identity}"
         rows |= {(QUOTAS, scope, 0, member) for scope in (quota.namespace, EVERYWHERE)}
     if quota.copy_of:

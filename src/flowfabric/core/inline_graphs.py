@@ -1,8 +1,9 @@
 """Inline graphs: small flows that store no separate records for their members, edges and joins.
 
-As long as every join requires all its upstreams and members only succeed, those records can be derived on
-demand from the graph and the set of successful members. Any other change first *spills* the graph: the
-derived records are stored, and the flow continues like a flow that was built step by step.
+While every join requires all of its upstreams, and no member has ended without success, those records can be
+derived on demand from the graph and the set of successful members. Before any other change is made to the
+flow, the graph is *spilled*: the derived records are stored, and the flow continues like a flow that was
+built step by step.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ from flowfabric.core.work import Work
 
 
 def derive(flow: Flow, progress: FlowProgress, record_type: type[AnyRecord]) -> dict[str, AnyRecord]:
-    """Derive an inline flow's records of one type, by identity. Return ``{}`` if the flow is not inline."""
+    """Derive an inline flow's records of one type, keyed by identity. Return ``{}`` for any other flow."""
     if flow.graph is None or not progress.is_inline:
         return {}
     return {record.identity: record for record in _DERIVED[record_type](flow, flow.graph, progress)}
@@ -41,7 +42,7 @@ def derive_all(flow: Flow, progress: FlowProgress) -> list[Record]:
 
 
 def spill(work: Work, flow: Flow, progress: FlowProgress) -> None:
-    """Store the records of a graph that is still inline, so that they can be changed."""
+    """Store the derived member, edge and join records of an inline flow, so that they can be changed."""
     if not progress.is_inline:
         return
     for record in derive_all(flow, progress):
@@ -94,7 +95,8 @@ def _groups(flow: Flow, graph: InlineGraph, progress: FlowProgress) -> Iterator[
             total=total,
             satisfied=satisfied[position],
             state=EdgeGroupState.SATISFIED if is_decided else EdgeGroupState.PENDING,
-            decided_at=progress.counted_at if is_decided else None,  # an upper bound; never exposed
+            # The exact decision time is not stored, so use an upper bound. Users never see this value.
+            decided_at=progress.counted_at if is_decided else None,
         )
 
 

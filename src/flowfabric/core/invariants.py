@@ -82,7 +82,7 @@ Finding = tuple[str, str]
 """A violated invariant's name and a description of the violation."""
 
 PAUSABLE: Final = (LifecyclePhase.ACTIVE, LifecyclePhase.SUSPENDED)
-"""The phases in which a pause is deferred until the execution is runnable again."""
+"""The phases in which an execution can have a pending pause, which takes effect once it is runnable."""
 
 STARTED: Final = "started"
 INITIAL: Final = "initial"
@@ -109,19 +109,22 @@ class ExecutionRecords(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the result of the current generation is stored."""
     past_attempts: tuple[PastAttempt, ...]
     suspension: Suspension | None
-    """The open suspension, or else the suspension from which the attempt resumed."""
+    """The execution's open suspension or, if none is open, the suspension from which it last resumed."""
     waitpoints: tuple[Waitpoint, ...]
     signal_sequences: frozenset[int]
     """The sequence numbers of the stored signals."""
     events: tuple[Event, ...]
-    """The execution's retained events in order, as selected by ``latest_life``."""
+    """The execution's events that are still in the log, in order, from its latest ``created`` event on."""
     history_is_whole: bool = True
     """Whether ``events`` is complete. False if the log may have been trimmed."""
     has_compensating_children: bool = False
 
 
 def latest_life(events: list[Event]) -> tuple[Event, ...]:
-    """Return the events since the last ``created`` event, as a deleted execution may have had the same id."""
+    """Return the events from the last ``created`` event onwards.
+
+    Earlier events belong to a deleted execution that had the same id.
+    """
     created = [
         index
         for index, event in enumerate(events)
@@ -239,14 +242,15 @@ def _one_lease(records: ExecutionRecords) -> Iterator[str]:
         elif event.name in ("released", "expired", "revoked") and event_epoch == open_epoch:
             open_epoch = 0
         elif event.name == "renewed" and event_epoch == epoch:
-            open_epoch = epoch  # the holder renewed before another worker reclaimed the execution
+            # An expired lease is held again if its holder renews it before another worker reclaims it.
+            open_epoch = epoch
     lease = records.execution.lease
     if lease is not None and lease.state is LeaseState.HELD and open_epoch != lease.epoch:
         yield f"epoch {lease.epoch} is held, the log has {open_epoch or 'none'}"
 
 
 def _no_early_reclaim(records: ExecutionRecords) -> Iterator[str]:
-    """Check that no lease was marked as expired before its latest renewed expiry time."""
+    """Check that no lease was marked as expired before the expiry time set by its latest renewal."""
     expires_at: dict[int, int] = {}
     for event in _family(records, Family.LEASE):
         epoch = int(event.data.get("lease_epoch") or 0)
@@ -296,7 +300,10 @@ def _limits_hold(records: ExecutionRecords) -> Iterator[str]:
 
 
 def _one_completion(records: ExecutionRecords) -> Iterator[str]:
-    """Check that each finished generation has exactly one completion event, and an unfinished one none."""
+    """Check that each finished replay generation has exactly one completion event.
+
+    A generation that is still unfinished must have no completion event.
+    """
     if not records.history_is_whole:
         return
     execution = records.execution
@@ -437,7 +444,10 @@ class FlowRecords(msgspec.Struct, frozen=True, kw_only=True):
     groups: dict[str, EdgeGroup]
     edges: dict[str, Edge]
     with_messages: frozenset[str]
-    """The member ids, and the flow's own identity, for which an outbox message is undelivered."""
+    """The ids of the flow members that have an undelivered outbox message.
+
+    The set also contains the flow's identity if such a message concerns the whole flow.
+    """
 
 
 def _members_without_gaps(records: FlowRecords) -> Iterator[str]:
@@ -481,7 +491,10 @@ def _graph_is_acyclic(records: FlowRecords) -> Iterator[str]:
 
 
 def _edges_counted_once(records: FlowRecords) -> Iterator[str]:
-    """Check each join's counts against its edges, and the flow's count of joins with too few edges."""
+    """Check that each join's edge counts match the edge records.
+
+    Also check ``Flow.short_joins``, the number of joins that have too few incoming edges.
+    """
     short = sum(is_short(group) for group in records.groups.values())
     if records.flow.short_joins != short:
         yield f"{records.flow.short_joins} joins are short of edges, not {short}"
@@ -496,7 +509,10 @@ def _edges_counted_once(records: FlowRecords) -> Iterator[str]:
 
 
 def _ends_are_passed_on(records: FlowRecords) -> Iterator[str]:
-    """Check that each edge whose upstream has ended is resolved or has an undelivered outbox message."""
+    """Check that the end of every upstream execution reaches its edges.
+
+    Each such edge must either be resolved already, or be covered by an undelivered outbox message.
+    """
     for edge in records.edges.values():
         upstream = records.executions.get(edge.upstream_execution_id)
         ended = upstream is not None and upstream.phase is LifecyclePhase.TERMINAL
@@ -505,7 +521,7 @@ def _ends_are_passed_on(records: FlowRecords) -> Iterator[str]:
 
 
 def _one_verdict(records: FlowRecords) -> Iterator[str]:
-    """Check that each join's state matches its counts, and that its downstream execution matches the join."""
+    """Check that each join's state matches its edge counts and the state of its downstream execution."""
     for name, group in records.groups.items():
         child = records.executions.get(name)
         decided = group.decided_at is not None
@@ -520,14 +536,18 @@ def _one_verdict(records: FlowRecords) -> Iterator[str]:
             yield f"{name} is {child.phase} although its join is impossible"
         if not ended and child.unresolved_dependencies != open_dependencies(group):
             yield f"{name} waits for {child.unresolved_dependencies} of {open_dependencies(group)}"
-        must_wait = bool(child.unresolved_dependencies) and child.rollback is None  # a rollback never waits
+        # An execution that is rolling back never waits for its dependencies.
+        must_wait = bool(child.unresolved_dependencies) and child.rollback is None
         waits = any(blocker.kind is BlockerKind.DEPENDENCIES for blocker in child.blockers)
         if child.phase is LifecyclePhase.RUNNABLE and waits is not must_wait:
             yield f"{name} has {child.unresolved_dependencies} open dependencies and {child.blockers}"
 
 
 def _cancelled_with_its_members(records: FlowRecords) -> Iterator[str]:
-    """Check that each member that a cancelled flow must cancel has ended or has a pending cancellation."""
+    """Check that a flow's cancellation has reached every member that it applies to.
+
+    Each such member must have ended or have a pending cancellation.
+    """
     for member in records.members:
         execution = None if member is None else records.executions.get(member.execution_id)
         if records.flow.cancelled_at is None or member is None or execution is None:
@@ -604,7 +624,8 @@ def check_reservation(reservation: Reservation, execution: Execution | None, now
     is_due = reservation.outlived or reservation.expires_at <= now
     if reservation.confirmed and execution is None and not is_due:
         yield "create_once", f"its execution {reservation.execution_id} is gone"
-    # An unconfirmed reservation may refer to an id that another namespace has used since.
+    # Only confirmed reservations are checked, because another namespace may since have used the execution id
+    # in an unconfirmed reservation.
     if reservation.confirmed and execution is not None and execution.namespace != reservation.namespace:
         yield "namespaces_agree", f"its execution is in {execution.namespace!r}"
 
@@ -650,7 +671,10 @@ def check_stream(
 def check_budget(
     budget: Budget, usage: BudgetUsage | None, ledgers: Iterable[BudgetLedger]
 ) -> Iterator[Finding]:
-    """Check that a budget's usage equals the sum of its ledgers, and that it is closed at a hard limit."""
+    """Check that a budget's usage equals the sum of its ledgers.
+
+    Also check that the budget is closed if its usage has reached a hard limit.
+    """
     if usage is None:
         yield "conservation", "its counters are gone"
         return
@@ -672,7 +696,7 @@ def check_budget(
 
 
 def check_quota(quota: QuotaPolicy, admissions: int, windows: Iterable[QuotaWindow]) -> Iterator[Finding]:
-    """Check that a quota's counter matches its stored admissions, and that its limits are respected."""
+    """Check that a quota's count of active admissions is correct, and that its limits are respected."""
     if quota.active != admissions:
         yield "quota", f"{quota.active} active, {admissions} admissions"
     if quota.concurrent_max and admissions > quota.concurrent_max + quota.excess:
@@ -695,8 +719,8 @@ def check_quota(quota: QuotaPolicy, admissions: int, windows: Iterable[QuotaWind
 def owner_key(row: IndexRow) -> Key:
     """Return the key of the record that an index row is derived from.
 
-    A suspension's rows contain the execution id, so they map to the execution, which refers to the
-    suspension.
+    For a row derived from a suspension, return the execution's key instead. Such a row contains only the
+    execution id, and the execution record refers to the suspension.
     """
     index, scope, _, member = row
     if index in (indexes.SCHEDULES, indexes.QUOTAS, indexes.DECLARATIONS):
@@ -704,7 +728,8 @@ def owner_key(row: IndexRow) -> Key:
     if index == indexes.WAITPOINTS:
         return key_for(Waitpoint, f"{scope}/{member}")
     if index == indexes.DUE_HEADROOM:
-        return member  # this index stores the full keys of budgets and quota policies
+        # The `due_headroom` index stores full record keys, because it lists both budgets and quota policies.
+        return member
     return key_for(_OWNERS.get(index, Execution), member)
 
 
@@ -760,7 +785,7 @@ def missing_row(row: IndexRow) -> Finding:
 
 
 def in_namespace(row: IndexRow, namespace: str) -> bool:
-    """Return whether a row's scope shows that it belongs to the namespace."""
+    """Return whether an index row belongs to the namespace, judging by the start of its scope field."""
     scope = row[1]
     return scope == namespace or scope.startswith(namespace + indexes.SEPARATOR)
 

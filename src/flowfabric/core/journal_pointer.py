@@ -14,7 +14,7 @@ from flowfabric.contracts.journal import JournalKind
 from flowfabric.contracts.limits import NAME_CHARS_MAX, U32_MAX
 
 TRY: Final = " try"
-"""The text that follows a step's journal key in the entry names of its failed tries."""
+"""The suffix of the journal entry names under which the failed tries of a step are recorded."""
 
 _POINTER: Final = re.compile(
     rf"journal:(?P<kind>wait|sleep):(?P<ordinal>[0-9]{{1,10}}):(?P<name>.{{1,{NAME_CHARS_MAX}}})"
@@ -39,7 +39,7 @@ def journal_pointer(kind: JournalKind, ordinal: int, name: str) -> str:
 
 
 def parse_journal_pointer(text: str | None) -> JournalPointer | None:
-    """Parse a journal pointer, or return None if the text is not one. Only waits and sleeps have pointers.
+    """Parse a journal pointer, or return None for any other text. Only waits and sleeps have pointers.
 
     >>> parse_journal_pointer("journal:wait:2:review:legal")
     JournalPointer(kind=<JournalKind.WAIT: 'wait'>, ordinal=2, name='review:legal')

@@ -43,7 +43,7 @@ def patch_document(document: bytes, patch: bytes) -> bytes:
 
 
 def merge(target: Any, patch: dict[str, Any], depth: int = 0) -> dict[str, Any]:
-    """Merge a patch into a value; a value that is not an object counts as an empty one.
+    """Merge a patch into ``target``. A target that is not a JSON object is treated as an empty object.
 
     Raises:
         InvalidInput: the patch is nested too deeply.

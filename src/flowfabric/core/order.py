@@ -18,15 +18,28 @@ class Flag(IntFlag):
     """Flags that describe one event in the delivery order."""
 
     CANCELLED = 1
-    """The call ended with ``CancelledError``, because its task was cancelled or its group was decided."""
+    """The call ended with ``CancelledError``.
+
+    Either its asyncio task was cancelled, or the outcome of its group of concurrent branches was already
+    decided.
+    """
     INTERRUPTED = 2
-    """The call's task was cancelled. Without ``CANCELLED``, the call still ended with a value or an error."""
+    """The asyncio task that made the call was cancelled.
+
+    Unless ``CANCELLED`` is also set, the call nevertheless ended with a value or an error.
+    """
     SEQUENTIAL = 4
-    """The last of a series of calls that ran without concurrent calls. The earlier calls are not listed."""
+    """The call is the last in a series of calls that ran one after another, with no concurrency.
+
+    The earlier calls of the series are not stored in the delivery order.
+    """
     OPTIONAL = 8
-    """A re-run may omit this call, such as a progress report, a note or a timer."""
+    """A re-run may omit this event. Examples are a progress report, a note and a timer."""
     HINT = 16
-    """The event followed a failure that will be retried, and may have depended on that failure."""
+    """The event is only a hint for a re-run, which need not repeat it.
+
+    The event came after a failure that will be retried, and may have depended on that failure.
+    """
 
 
 class Event(msgspec.Struct, array_like=True, omit_defaults=True, frozen=True, gc=False):
@@ -42,7 +55,10 @@ class Splice(msgspec.Struct, array_like=True, frozen=True):
     """One stored edit to the delivery order: it replaces ``removed`` events at ``start`` with ``events``."""
 
     writer: str
-    """A digest of the release and attempt that wrote the edit. Empty if written as a failed attempt ends."""
+    """A digest of the worker release and the attempt that wrote the edit.
+
+    Empty if the edit was written while a failed attempt was ending.
+    """
     start: int
     removed: int
     events: list[Event]

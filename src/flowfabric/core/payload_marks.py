@@ -1,7 +1,8 @@
 """Marks that Python senders add to a JSON payload to record information that JSON cannot express.
 
-A marked payload is still valid JSON, so other languages and earlier releases can read it. Digests ignore the
-marks, so an idempotency key stored by an earlier release still matches.
+A mark is a special sequence of whitespace, or an extra key that names a class. A marked payload is still
+valid JSON, so other languages and earlier releases can read it. Digests ignore the marks, so an idempotency
+key stored by an earlier release still matches.
 """
 
 from __future__ import annotations
@@ -11,17 +12,24 @@ import zlib
 from typing import Final
 
 UNSET: Final = b"\t \t"
-"""Whitespace between a key and its colon: this field of a Pydantic model was left to its default.
+"""The whitespace, placed between a key and its colon, that marks a Pydantic field as not explicitly set.
 
-Omitting the field instead would change digests, hide defaults from readers without the model, and run its
-``default_factory`` a second time. JSON strings contain no raw tabs, so no value can look like this mark.
+Omitting the field instead would change digests, hide the default from readers that lack the model, and run
+the field's ``default_factory`` a second time. JSON strings contain no raw tabs, so no value can look like
+this mark.
 """
 
 UNVALIDATED: Final = b"\t\t "
-"""Trailing whitespace that marks a result which a second validation would reject or alter."""
+"""The whitespace appended to a result's JSON if the result must be decoded without validation.
+
+It is used when validating the result again would reject or alter it.
+"""
 
 FIELDWISE: Final = b"\t" + UNVALIDATED
-"""Like ``UNVALIDATED``, for a result that Pydantic could not serialise and that was written by field."""
+"""The whitespace appended to a result's JSON if its Pydantic models were written field by field.
+
+It is used when Pydantic could not serialise the result. Like ``UNVALIDATED``, it turns validation off.
+"""
 
 CLASS_KEY: Final = b'"__flowfabric_class__"\t\t'
 """The first key of an object whose class cannot be inferred from its fields. Its value is the class name.
@@ -32,23 +40,24 @@ The trailing whitespace distinguishes it from the same key in user data.
 CLASS_TAG: Final = re.compile(rb"\{" + CLASS_KEY + rb':("(?:[^"\\]|\\.)*"),?')
 
 LABELLED: Final = b"\t\t\t  "
-"""The whitespace that ends a document's labels, which record the Python types of its values.
+"""The whitespace that ends the list of type labels appended to a JSON document.
 
-There is one label per value and key, in document order. A label holds a class name, ``@`` and a time zone,
-both, or neither. The labels are joined with commas, deflated, and appended to the document with a space for
-each 0 bit and a tab for each 1 bit. ``UNVALIDATED`` and ``FIELDWISE`` come after the labels.
+Labels record the Python types of the document's values. There is one label for each value and each key, in
+document order. A label is an optional class name, optionally followed by ``@`` and a time zone. The labels
+are joined with commas, deflated, and appended to the document with a space for each 0 bit and a tab for each
+1 bit. ``UNVALIDATED`` and ``FIELDWISE`` come after the labels.
 """
 
 LABELLED_ENDS: Final = (LABELLED, LABELLED + UNVALIDATED, LABELLED + FIELDWISE)
 LABELS_BYTES_MAX: Final = 16 * 1024 * 1024
-"""The maximum decompressed size of the labels. Longer labels are ignored."""
+"""The maximum decompressed size of a document's type labels. Anything beyond this size is ignored."""
 
 _TO_WHITESPACE: Final = bytes.maketrans(b"01", b" \t")
 _TO_BITS: Final = bytes.maketrans(b" \t", b"01")
 
 
 def with_labels(data: bytes, labels: list[str]) -> bytes:
-    """Return a JSON document with the given labels appended."""
+    """Return a JSON document with the given type labels appended, encoded as whitespace."""
     document = data.rstrip(b" \t")
     packed = zlib.compress(",".join(labels).encode(), wbits=-15)
     bits = f"{int.from_bytes(packed):0{8 * len(packed)}b}".encode()
@@ -56,7 +65,10 @@ def with_labels(data: bytes, labels: list[str]) -> bytes:
 
 
 def split_labels(data: bytes) -> tuple[bytes, list[str]]:
-    """Split a JSON document from its labels. The label list is empty if it is absent or unreadable."""
+    """Return a JSON document without its appended type labels, and the list of those labels.
+
+    The list is empty if the document has no labels or they cannot be decoded.
+    """
     if not data.endswith(LABELLED_ENDS):
         return data, []
     document = data.rstrip(b" \t")
@@ -75,7 +87,10 @@ def without_class_tags(data: bytes) -> bytes:
 
 
 def without_marks(data: bytes, encoding: str | None) -> bytes:
-    """Return an input or signal payload without any marks, for use in digests and comparisons."""
+    """Return an input or signal payload without the Python type information that the codec added.
+
+    The result is used in digests and comparisons.
+    """
     if encoding != "json":
         return data
     return without_class_tags(split_labels(data)[0].replace(UNSET + b":", b":"))

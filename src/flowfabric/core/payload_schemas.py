@@ -28,10 +28,13 @@ COERCING: Final = "x-coercing"
 """A top-level schema keyword meaning that the handler coerces types, as Pydantic reads ``"5"`` as 5."""
 
 UNCHECKED: Final = "x-unchecked"
-"""A keyword for a subschema that is stricter than the handler's type. Only the handler checks that part."""
+"""A schema keyword that marks a subschema as stricter than the handler's type.
+
+The engine does not validate values against such a subschema, and leaves them to the handler.
+"""
 
 VALIDATED: Final = "x-validated"
-"""A top-level schema keyword meaning that the handler's validators may reject values that match."""
+"""A top-level schema keyword meaning that the handler may reject even values that match the schema."""
 
 ALIASES: Final = "x-aliases"
 """An object schema keyword that maps field names to the aliases under which they may also be sent."""
@@ -84,7 +87,8 @@ def payload_misfit(schema: str, payload: bytes | None, encoding: str | None) -> 
     except RecursionError:
         return _TOO_DEEP
     except (ValueError, TypeError, AttributeError, LookupError):
-        return None  # the schema is invalid, or the payload is not JSON, which the handler may accept
+        # Either the schema is invalid or the payload is not JSON. The handler may still accept the payload.
+        return None
 
 
 def input_misfit(schema: str, payload: bytes, encoding: str | None) -> str | None:
@@ -139,7 +143,7 @@ def _parsed(schema: str) -> Schema:
 
 
 class _Comparison:
-    """The state of validating one payload: the root schema and the remaining step budget."""
+    """The state of validating one payload: the root schema, and how many comparisons are still allowed."""
 
     def __init__(self, root: Schema) -> None:
         self.root = root
@@ -147,10 +151,10 @@ class _Comparison:
         self._steps_left = STEPS_MAX
 
     def step(self) -> None:
-        """Count one comparison against the step budget.
+        """Count one comparison towards the limit of ``STEPS_MAX``.
 
         Raises:
-            ValueError: the step budget is exhausted.
+            ValueError: the limit is exceeded.
         """
         self._steps_left -= 1
         if self._steps_left < 0:
@@ -179,7 +183,9 @@ def _misfits(comparison: _Comparison, schema: Schema | bool, value: Any, path: s
         yield from () if schema else (f"{path}: no value is allowed",)
         return
     if "$ref" in schema:
-        comparison.resolved(schema)  # a circular $ref exhausts the step budget, not the stack
+        # Follow the references in a loop first, so that a circular $ref hits the comparison limit instead of
+        # overflowing the stack.
+        comparison.resolved(schema)
         yield from _misfits(comparison, comparison.referenced(schema), value, path)
     for part in schema.get("allOf", ()):
         yield from _misfits(comparison, part, value, path)
@@ -203,7 +209,11 @@ def _misfits(comparison: _Comparison, schema: Schema | bool, value: Any, path: s
 def _misfits_of_options(
     comparison: _Comparison, schema: Schema, options: list[Schema], value: Any, path: str
 ) -> Iterator[str]:
-    """Yield nothing if any option matches. Otherwise report the error of the most likely intended option."""
+    """Yield the schema violations of a value against the options of an ``anyOf`` or ``oneOf``.
+
+    Nothing is yielded if any option matches. Otherwise the violation refers to the option that the sender
+    most likely intended.
+    """
     misfits = [next(_misfits(comparison, option, value, path), None) for option in options]
     if None in misfits:
         return
@@ -239,7 +249,8 @@ def _misfits_of_fields(
         expected = _describe_range(minimum, schema.get("maxProperties"))
         yield f"{path}: expected {expected} fields, got {len(value)}"
     fields, others = schema.get("properties", {}), schema.get("additionalProperties", True)
-    if "patternProperties" in schema:  # a field that is not listed may match a pattern
+    # Patterns are not checked, so allow any unlisted field: it may match one of the patterns.
+    if "patternProperties" in schema:
         others = True
     for name, part in value.items():
         field_path = f"{path}.{name}" if name.isidentifier() else f"{path}[{json.dumps(name)}]"
@@ -288,7 +299,10 @@ _LIMITS: Final[tuple[tuple[str, Callable[[Any, Any], bool], str], ...]] = (
 
 
 def _has_format(text: str, name: str, *, coercing: bool) -> bool:
-    """Return whether text matches a format. Coercing types accept more spellings, so are checked loosely."""
+    """Return whether text matches a JSON Schema format, such as ``date``.
+
+    With ``coercing``, the check is looser, because a type that coerces values accepts more spellings.
+    """
     try:
         if not coercing:
             msgspec.convert(text, _FORMATS[name])

@@ -63,7 +63,8 @@ def retry_delay_ms(backoff: Backoff, retry_count: int, random: float) -> int:
     Args:
         backoff: the retry policy's backoff strategy.
         retry_count: the number of retries already made; 0 gives the first delay.
-        random: a number in [0, 1) for jitter, which at most doubles the delay and never exceeds the maximum.
+        random: a number in [0, 1) for jitter. Jitter at most doubles the delay, and never takes it above the
+            backoff's maximum delay.
     """
     if isinstance(backoff, FixedBackoff):
         return backoff.delay_ms
@@ -92,7 +93,10 @@ def merge_policies(own: ExecutionPolicy | None, handler: ExecutionPolicy | None)
 
 
 def with_early_parts(own: ExecutionPolicy | None, handler: ExecutionPolicy | None) -> ExecutionPolicy | None:
-    """Return a submission's policy, filled in with the handler's fields that apply before the first claim."""
+    """Return a submission's policy, with some unset fields filled in from the handler's policy.
+
+    Only the fields that take effect before the first claim (``SUBMISSION_TIME_FIELDS``) are filled in.
+    """
     if handler is None:
         return own
     base = own or ExecutionPolicy()
@@ -126,7 +130,8 @@ def renewed_deadline(execution: Execution, now: int) -> int | None:
     allowed_ms = None if timeouts is None else timeouts.execution_deadline_ms
     instant = execution.submitted_deadline_at
     if instant is None and allowed_ms is None:
-        instant = execution.deadline_at  # format 2 records have no submitted_deadline_at
+        # Records from store format 2 have no `submitted_deadline_at`, so use their current deadline.
+        instant = execution.deadline_at
     if instant is not None:
         if instant > now:
             return instant
@@ -156,10 +161,11 @@ def adopt_policy(execution: Execution, handler: ExecutionPolicy | None) -> None:
 
 
 def _raise_limits_to_usage(execution: Execution, handler: ExecutionPolicy | None) -> ExecutionPolicy | None:
-    """Return the handler's policy with each limit raised to at least the count that the execution has used.
+    """Return the handler's policy with its retry, reclaim and replay limits adjusted to the execution.
 
-    Retries, reclaims and replays made before the policy was adopted then stay within the stored limits, and
-    no additional ones are allowed.
+    If the execution has already exceeded a limit before adopting the policy, that limit is increased to the
+    execution's current count. The stored counts then stay within the stored limits, and no additional retry,
+    reclaim or replay is allowed.
     """
     if handler is None:
         return None

@@ -1,4 +1,4 @@
-"""Building read models from records whose fields mostly have the same names."""
+"""Building the structs that queries return by copying fields of the same name from stored records."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ S = TypeVar("S", bound=msgspec.Struct)
 
 
 def project(kind: type[S], source: object, /, **fields: object) -> S:
-    """Build a ``kind`` struct from ``fields``, copying all its other fields from ``source``.
+    """Build a struct of type ``kind`` from ``fields``, and copy its remaining fields from ``source``.
 
     Defaults are never used, so renaming a field on either side raises an error.
 

@@ -19,7 +19,10 @@ def is_approval(waitpoint: Waitpoint) -> bool:
 
 
 def open_question(waitpoint: Waitpoint) -> Question | None:
-    """Return the waitpoint's question, or None if the waitpoint is closed or has buffered an answer."""
+    """Return the waitpoint's question if it is still unanswered.
+
+    Return None if the waitpoint has no question, is closed, or has already buffered an answer.
+    """
     question = waitpoint.question
     if question is None or waitpoint.state == WaitpointState.CLOSED:
         return None

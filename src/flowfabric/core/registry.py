@@ -1,7 +1,7 @@
 """The registry that maps each command type to its rule.
 
-``@rule`` binds a command type to the function that decides it. Its ``subject`` is the command's main record,
-which is loaded first and stores the last request id and outcome for deduplication.
+A *rule* is the function that executes a command, and ``@rule`` registers it. A command's *subject* is its
+main record, which is loaded first and stores the last request id and outcome for deduplication.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ R = TypeVar("R")
 
 
 class Rule(msgspec.Struct, kw_only=True):
-    """A command type and the function that decides it, as registered by the ``rule`` decorator."""
+    """A command type and the function that executes it, as registered by the ``rule`` decorator."""
 
     name: str
     command_type: type[Command[Any]]
@@ -36,7 +36,7 @@ class Rule(msgspec.Struct, kw_only=True):
     expand: Callable[[Work, Any, Any], Any]
 
     def first_reads(self, command: Command[Any]) -> tuple[Key, ...]:
-        """Return the keys of the records that a command always reads, starting with its subject."""
+        """Return the keys of the records that a command always reads, starting with its main record."""
         subject = self.subject(command)
         return self.reads(command) if subject is None else (subject, *self.reads(command))
 
@@ -62,16 +62,19 @@ def result_type_of(command_type: type[Command[Any]]) -> Any:
 
 
 def execution_subject(command: Any) -> Key:
-    """Return the key of the execution that a command names. This is the default subject."""
+    """Return the key of the execution that a command names. By default, this is the command's main record."""
     return f"{Execution.KIND}/{command.execution_id}"
 
 
 def no_subject(command: Any) -> None:
-    """Return no subject, for queries and for commands that are inherently idempotent."""
+    """Return None, for a command that needs no record in which to store its outcome.
+
+    This applies to queries and to commands that are inherently idempotent.
+    """
 
 
 def no_reads(command: Any) -> tuple[Key, ...]:
-    """Return no keys, for a rule that needs no records prefetched besides its subject."""
+    """Return no keys, for a rule that needs nothing prefetched besides the command's main record."""
     return ()
 
 
@@ -99,15 +102,15 @@ def rule(
     """Register the decorated function as the rule for ``command_type``.
 
     Args:
-        command_type: the command type that the rule decides.
+        command_type: the command type that the rule executes.
         subject: returns the key of the command's main record. Whenever the rule changes that record, the
             record stores the request id and outcome.
         reads: returns the keys that the rule always reads, so that they are loaded together.
         creates: returns the keys of records that the rule creates and that rarely exist already. They are
             assumed to be absent and are not loaded, unless a commit proves otherwise.
         query: True if the rule is read-only, so that its reply need not wait for a commit.
-        idempotent: False if repeating the command after another command would apply it twice. Its outcome is
-            then kept for a while alongside the outcomes of later commands.
+        idempotent: False if the command would be applied twice when it is resent after another command has
+            changed the record. The record then stores its outcome for a while, alongside later outcomes.
         compact: removes data that is already stored elsewhere from an outcome, before the outcome is stored.
         expand: restores a compacted outcome when the request is repeated.
     """

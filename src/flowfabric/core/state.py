@@ -3,8 +3,8 @@
 - An execution's *situation* is one row of ``SITUATIONS``. A record that matches no row is corrupt.
 - The seven dimensions of the state vector are computed from the record. They are never stored, so they
   cannot become stale.
-- Blockers have an order of precedence (``BLOCKER_ORDER``). The first blocker determines the reported state,
-  and all blockers must be removed before a claim.
+- A *blocker* is a reason why a runnable execution may not be claimed. The first blocker in ``BLOCKER_ORDER``
+  determines the reported state, and all blockers must be removed before a claim.
 - ``TRANSITIONS`` lists every legal transition. The diagram in the documentation is generated from it.
 """
 
@@ -80,7 +80,7 @@ ATTEMPT_STATE_OF_CONTINUATION: Final = {
 
 
 def first_blocker(execution: Execution) -> Blocker | None:
-    """Return the blocker with the highest precedence, or None if the execution is not blocked."""
+    """Return the highest-ranking reason why the execution cannot be claimed, or None if it is not blocked."""
     if not execution.blockers:
         return None
     return min(execution.blockers, key=lambda blocker: BLOCKER_ORDER[blocker.kind])
@@ -92,7 +92,7 @@ def is_terminal(execution: Execution) -> bool:
 
 
 def is_eligible(execution: Execution) -> bool:
-    """Return whether the execution is runnable and has no blockers."""
+    """Return whether the execution is runnable and nothing blocks it from being claimed."""
     return execution.phase is LifecyclePhase.RUNNABLE and not execution.blockers
 
 
@@ -104,7 +104,7 @@ def ownership_state(execution: Execution) -> OwnershipState:
 
 
 def eligibility_state(execution: Execution) -> EligibilityState:
-    """Return whether the execution may be claimed and, if not, which kind of blocker prevents it."""
+    """Return the execution's eligibility: either claimable now, or the kind of obstacle that blocks it."""
     if execution.phase is not LifecyclePhase.RUNNABLE:
         return EligibilityState.NOT_APPLICABLE
     blocker = first_blocker(execution)
@@ -137,7 +137,7 @@ def blocking_detail(execution: Execution) -> str:
 
 
 def with_reason_code(detail: str, code: str) -> str:
-    """Append a caller's reason code, if there is one, to a blocking detail."""
+    """Append the caller's reason code, if any, to the text that describes why an execution is blocked."""
     return f"{detail} ({code})".lstrip() if code else detail
 
 
@@ -196,7 +196,7 @@ class Situation(StrEnum):
 
 
 class AllowedDimensions(msgspec.Struct, frozen=True):
-    """The values that the state dimensions may have in one situation."""
+    """The values that each dimension of the state vector may have in one legal state (``Situation``)."""
 
     phase: LifecyclePhase
     attempt: frozenset[AttemptState]
@@ -253,7 +253,7 @@ _HOLDER_TARGETS: Final = (
     Situation.SKIPPED,
     *_ENDINGS,
 )
-"""The situations that a lease holder can move its execution to, even after the lease has expired."""
+"""The states that a lease holder can move its execution to, even after the lease has expired."""
 _LEASE_LOST: Final = (Situation.LEASE_EXPIRED, Situation.LEASE_REVOKED)
 
 TRANSITIONS: Final[dict[Situation, tuple[Situation, ...]]] = {
@@ -277,7 +277,7 @@ TRANSITIONS: Final[dict[Situation, tuple[Situation, ...]]] = {
     Situation.EXPIRED: _REPLAYED,
     Situation.SKIPPED: _REPLAYED,
 }
-"""Maps each situation to the other situations that a single command can move an execution to."""
+"""The legal transitions: for each ``Situation``, the other situations that one command can lead to."""
 
 
 def situation_of(execution: Execution) -> Situation | None:

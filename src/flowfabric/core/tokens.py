@@ -26,9 +26,15 @@ if TYPE_CHECKING:
     from flowfabric.core.records import Keyring, SigningKey
 
 MAC_PATTERN: Final = "[0-9a-f]{32,64}"
-"""Matches a token's MAC in text that may be truncated. Less than half of a MAC is too little to guess it."""
+"""A pattern for a token's MAC, or at least its first half, in text that may be truncated.
+
+A shorter fragment need not be matched, because it is too short to guess the MAC from.
+"""
 LINK_PATTERN: Final = "(?<=/w/#)eyJlIjoi[A-Za-z0-9_-]*"
-"""Matches the secret part of an answer link, which starts with ``{"e":"`` in base64."""
+"""A pattern for the secret part of a link for answering a question.
+
+That part is base64 text that decodes to a string starting with ``{"e":"``.
+"""
 
 PURPOSE: Final = b"flowfabric/waitpoint/1"
 PERSONAL: Final = "person"
@@ -44,7 +50,10 @@ _DUMMY_WAITPOINT: Final = Waitpoint(
     token_digest="",
     created_at=0,
 )
-"""A placeholder for an unknown waitpoint, so that rejecting it is indistinguishable from a wrong token."""
+"""A stand-in that tokens are checked against when their waitpoint does not exist.
+
+A caller then cannot tell an unknown waitpoint from a wrong token.
+"""
 
 
 def sign_message(secret: bytes, kid: str, message: bytes) -> str:
@@ -63,7 +72,8 @@ def verify_message(secret: bytes, kid: str, message: bytes, token: str) -> None:
     """Verify a token created by ``sign_message``.
 
     Raises:
-        InvalidToken: the rule is ``malformed``, ``wrong_kid`` or ``signature_mismatch``.
+        InvalidToken: the token is not valid. The error's ``rule`` attribute gives the reason: ``malformed``,
+            ``wrong_kid`` or ``signature_mismatch``.
     """
     match = _TOKEN_FORMAT.fullmatch(token)
     if match is None:

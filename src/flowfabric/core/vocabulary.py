@@ -6,7 +6,7 @@ from enum import StrEnum
 
 
 class BlockerKind(StrEnum):
-    """The cause of a blocker, listed in order of precedence."""
+    """The reasons why a runnable execution may be blocked from being claimed, in order of precedence."""
 
     OPERATOR = "operator"
     LANE = "lane"
@@ -20,7 +20,7 @@ class BlockerKind(StrEnum):
 
 
 class LeaseState(StrEnum):
-    """The state of a lease that is still stored in its execution."""
+    """The state of a lease that has not yet been removed from its execution record."""
 
     HELD = "held"
     EXPIRED = "expired"
@@ -28,7 +28,7 @@ class LeaseState(StrEnum):
 
 
 class GrantKind(StrEnum):
-    """The operation that a grant permits."""
+    """The way in which a ``Grant`` permits a worker to take an execution: claim, resume or reclaim."""
 
     CLAIM = "claim"
     RESUME = "resume"
@@ -36,7 +36,12 @@ class GrantKind(StrEnum):
 
 
 class ShareState(StrEnum):
-    """Whether a rollback still holds a compensation shared with forks, has skipped it or has claimed it."""
+    """The state, for one journal, of a compensation that an execution shares with its forks.
+
+    ``HELD`` means that no rollback of this journal has reached the compensation yet. ``LEFT`` means that the
+    rollback skipped it because of another execution that shares it. ``CLAIMED`` means that this journal's
+    rollback runs it.
+    """
 
     HELD = "held"
     LEFT = "left"

@@ -1,8 +1,8 @@
-"""The working set of a batch of commands, and each rule's view of it.
+"""The records that a batch of commands works on, and the view that each command's rule has of them.
 
-A rule reads the loaded records, overlaid with the changes of earlier commands in its batch. Its own changes
-stay private until it returns, so a rule that raises an error or needs an unloaded record has no effect. A
-rule can therefore be run again safely, and the core needs no ``await``.
+A rule reads the loaded records, overlaid with the changes of earlier commands in its batch. The rule's own
+changes stay private until it returns, so a rule that raises an error or needs an unloaded record has no
+effect. A rule can therefore be run again safely, and the core needs no ``await``.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ class Envelope(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     random: float = 0.0
     """A random number in [0, 1), generated with the envelope so that rules stay pure."""
     backend: BackendTag = BackendTag.MEMORY
-    """The kind of store, which rules encode in the lease handles that they issue."""
+    """The kind of store in use. Rules encode this value in the lease handles that they return to workers."""
 
 
 class Frame(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -59,7 +59,11 @@ class Trim(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Cache(Protocol):
-    """A cache of records. Rules may use them without a load, because the commit checks their versions."""
+    """A cache of stored records.
+
+    Rules may use a cached record without reloading it, because the commit fails if the record's version is
+    out of date.
+    """
 
     @property
     def in_flight(self) -> Container[Key]:
@@ -82,9 +86,9 @@ class WorkingSet:
         self._assumes = True
         self.now = 0
         self.unverified: set[Key] = set()
-        """The keys of cached or assumed records, which may be stale.
+        """The keys of the records that were taken from the cache or assumed to be absent.
 
-        Only a commit's version check confirms them.
+        These records may be stale. Only the version check of a commit confirms them.
         """
         self.loaded: dict[Key, Record | None] = {}
         self.versions: dict[Key, int] = {}
@@ -171,11 +175,15 @@ class Work:
         self.envelope = envelope
         self.now = working_set.now
         self.presented_lease_id = ""
-        """The id of the lease whose fence the command presented, proving that its holder sent it."""
+        """The id of the lease whose fencing token came with the command, or an empty string.
+
+        The token proves that the holder of that lease sent the command.
+        """
         self.reads: set[Key] = set()
         self.writes: dict[Key, Record | None] = {}
         self.events: list[Event] = []
-        # Few commands write frames, so empty tuples avoid allocating lists for the others.
+        # Start with empty tuples rather than lists. Few commands write frames, so this usually saves
+        # allocations.
         self.appends: Sequence[Frame] = ()
         self.trims: Sequence[Trim] = ()
         self.unchecked: Sequence[Key] = ()
@@ -183,7 +191,7 @@ class Work:
 
     @property
     def seen(self) -> set[Key]:
-        """The keys of all records that the rule has read, whether checked or unchecked."""
+        """The keys of all records that the rule has read, whether or not the commit checks their versions."""
         return self.reads.union(self.unchecked) if self.unchecked else self.reads
 
     def peek(self, key: Key) -> Record | None:
@@ -221,9 +229,10 @@ class Work:
         return record
 
     def read_constant(self, record_type: type[AnyRecord], identity: str) -> AnyRecord | None:
-        """Return any committed version of a record that is never deleted. The commit checks only its absence.
+        """Return any committed version, possibly stale, of a record that is never deleted.
 
-        Use this for facts that never change, such as a budget's existence and namespace.
+        The commit checks the record only if it was not found, to verify that it is still absent. Use this for
+        facts that never change, such as a budget's existence and namespace.
         """
         key = key_for(record_type, identity)
         record = self._set.loaded[key] if self._set.has(key) else None
@@ -277,13 +286,16 @@ class Work:
         return fresh
 
     def add(self, record: Record) -> None:
-        """Write a record in the commit. To replace an existing record, the rule must have read it first."""
+        """Add a record to the commit.
+
+        To replace an existing record, the rule must have read that record first.
+        """
         key = record.key
         self.reads.add(key)
         self.writes[key] = record
 
     def remove(self, record: Record) -> None:
-        """Delete a record in the commit."""
+        """Add the deletion of a record to the commit."""
         key = record.key
         self.reads.add(key)
         self.writes[key] = None
@@ -301,9 +313,9 @@ class Work:
         self.trims = (*self.trims, trim)
 
     def discard(self) -> None:
-        """Discard all changes after the rule raised an error.
+        """Discard all of the rule's changes after the rule raised an error.
 
-        Its reads are kept, as the error depends on them.
+        The list of records that the rule read is preserved, because the error depends on those records.
         """
         self.writes.clear()
         self.events.clear()
