@@ -1,9 +1,8 @@
 """Conversion between Python values and the opaque bytes that the engine stores.
 
-Values are stored as JSON, and ``bytes`` unchanged. The name of the encoding is stored with the data, so that
-a
-reader can distinguish the two. Other clients of the contracts may use any encoding name; the expected type
-then determines how the data is decoded.
+``bytes`` values are stored unchanged, and all other values as JSON. The name of the encoding is stored with
+the data, so that a reader can distinguish the two. Low-level clients may use any encoding name; the expected
+type then determines how the data is decoded.
 
 Each value is decoded once before it is stored, as a round-trip check. An input that would not arrive intact
 is rejected. A result is stored even if it fails validation, because the work that produced it is already
@@ -140,7 +139,11 @@ def encode_message(value: Any) -> tuple[bytes, str]:
 
 
 def _has_private_part(value: Any) -> bool:
-    """Return whether a value may contain private attrs fields. For a record, only its class is inspected."""
+    """Return whether a value may contain an attrs instance with private fields.
+
+    For a dataclass, model or similar object, only the field types of its class are inspected, not the field
+    values.
+    """
     parts = [value]
     for part in parts:
         kind: Any = type(part)
@@ -181,9 +184,14 @@ def encode_result(value: Any, expected: Any, owner: str) -> tuple[bytes, str]:
 
 
 def _encode_lossless(value: Any, expected: Any, *, result_of: str | None) -> bytes:
-    """Return the first encoding that round-trips with all data and classes, or else with all data."""
+    """Encode a value in the first candidate encoding that preserves all of its data and classes.
+
+    If no encoding preserves the classes, use the first that preserves the data, and pass the changed part to
+    ``_report_change``.
+    """
     is_result = result_of is not None
-    errors = (Exception,) if is_result else _DECODE_ERRORS  # a validator may raise any exception
+    # User-defined validators may raise any exception, and a result must be stored regardless.
+    errors = (Exception,) if is_result else _DECODE_ERRORS
     failure: Exception | None = None
     inexact: tuple[bytes, tuple[Any, Any]] | None = None
     try:
@@ -200,7 +208,8 @@ def _encode_lossless(value: Any, expected: Any, *, result_of: str | None) -> byt
         if isinstance(value, str) and isinstance(decoded, _RAW):
             failure = failure or Undecodable(f"expected {name_of(expected)}, got str")
             continue
-        # An input's reader may ignore parts of plain data, so that senders can be deployed before handlers.
+        # An input also counts as intact if it equals its own JSON, even if the handler's type ignores parts
+        # of it. Senders can then be deployed with new fields before the handlers are.
         is_same = is_equal(value, decoded) or (not is_result and is_equal(value, parse_json(form)))
         data, changed = form, None
         if is_same and not (is_result and reader.shape.has_equal_members):
@@ -230,14 +239,19 @@ def _encode_lossless(value: Any, expected: Any, *, result_of: str | None) -> byt
 
 
 def _report_change(sent: Any, read: Any, reader: Reader, result_of: str | None) -> None:
-    """Report a part that changes its class when decoded: warn for a result, and raise for an input."""
+    """Report that part of a value would be decoded as a different class.
+
+    For a result, log a warning. For an input, raise an error, unless the handler's type asks for the
+    conversion.
+    """
     change = f"a {type(sent).__name__} would come back as a {type(read).__name__}"
     named = reader.shape.records
     if result_of is not None:
         log.warning("in the result of %s, %s", result_of, change)
     elif type(sent) in named and isinstance(read, type(sent)) and type(read) not in named:
-        raise Undecodable(f"{change}: it passes only the validation of this subclass, not its own")
-    # A record that changed despite its class tag has a class that the reader's type does not name.
+        raise Undecodable(f"{change}: the value fails its own class's validation and fits only that subclass")
+    # A dataclass or model may be converted to another class without an error. Its class name is stored with
+    # it, so it changes class only if the reader's type does not name that class.
     elif fields_of(sent) is None or isinstance(read, str):
         raise Unencodable(f"{change}, which is written the same way; name only one of them in the type")
 
@@ -251,23 +265,27 @@ def _with_zones(data: bytes, value: Any) -> bytes:
 
 
 def _may_need_labels(value: Any, reader: Reader, *, is_result: bool) -> bool:
-    """Return whether a value may need class or time zone labels.
+    """Return whether a value may need labels to restore its classes or time zones after decoding.
 
-    Most are ruled out by type, since comparing every part is slow.
+    Comparing every part of a value with its decoded form is slow, so most values are ruled out by their type.
     """
     if reader.shape.has_lookalikes or reader.has_subclasses() or (reader.shape.has_times and has_zone(value)):
         return True
-    return not is_result and write_without_models(value) is None  # its keys may have become strings
+    # If msgspec alone cannot encode an input, the input's mapping keys may have been converted to strings.
+    return not is_result and write_without_models(value) is None
 
 
 def _labelled(
     data: bytes, value: Any, read: Any, shape: Shape, *, is_result: bool
 ) -> tuple[bytes, Any, tuple[Any, Any] | None]:
-    """Label the parts that lose their time zone when decoded or, in a result, their class.
+    """Add labels to a JSON document for the parts that decoding would otherwise change.
+
+    A part is labelled if it would lose its time zone. In a result, a part is also labelled if it would be
+    decoded as another class.
 
     Returns:
-        The labelled document, the value decoded from it, and the sent and decoded versions of a part that
-        still changes its class, if there is any.
+        The labelled document; the value decoded from it; and the original and decoded versions of a part that
+        still changes its class, or None if there is no such part.
     """
     parsed = parse_json(without_class_tags(data))
     sent, plain = parts_in(value, parsed, shape), parts_in(read, parsed, shape)
@@ -282,8 +300,8 @@ def _labelled(
         pairs = list(
             zip(sent, plain if relabelled is read else parts_in(relabelled, parsed, shape), strict=True)
         )
-        # Keep a label only if it restores the sent value. Pydantic, for example, writes bytes as text, not as
-        # base64.
+        # Keep a class label only if decoding with it gives the original value. It may not: Pydantic, for
+        # example, writes bytes as text, not as base64.
         fitting = [
             name if name and is_equal(part.value, decoded.value) else ""
             for name, (part, decoded) in zip(classes, pairs, strict=True)
@@ -300,9 +318,9 @@ def _labelled(
 
 
 def _read(reader: Reader, data: bytes, checks: Checks = Checks.ALL, *, is_result: bool = False) -> Any:
-    """Decode a document and apply its labels.
+    """Decode a JSON document, and restore the time zones and classes named by its appended labels.
 
-    Class labels bypass validators, so only results may use them.
+    Restoring a class bypasses validators, so classes are restored only if the document is a result.
     """
     if not data.endswith(LABELLED_ENDS):
         return reader(data, checks)
@@ -316,7 +334,10 @@ def _read_part(shape: Shape, part: Part) -> Any:
 
 
 def _candidate_encodings(value: Any, reader: Reader, *, is_result: bool) -> Iterator[bytes]:
-    """Yield a value's possible encodings. If earlier releases supported the type, their encoding is first."""
+    """Yield the possible JSON encodings of a value, in order of preference.
+
+    If earlier releases supported the type, the encoding that they used comes first.
+    """
     if reader.adapter is not None:
         data = None
         with suppress(*_ENCODE_ERRORS):
@@ -326,7 +347,8 @@ def _candidate_encodings(value: Any, reader: Reader, *, is_result: bool) -> Iter
     try:
         data = write_without_models(value) or add_marks(write_json(value), value)
     except _ENCODE_ERRORS:
-        pass  # reported below, unless the expanded form can be written
+        # The error is raised below, unless the value can be encoded after `expanded` has converted it.
+        pass
     else:
         yield data
     written = value
@@ -352,7 +374,10 @@ def _candidate_encodings(value: Any, reader: Reader, *, is_result: bool) -> Iter
 
 
 def _with_tags(data: bytes, value: Any, reader: Reader) -> bytes:
-    """Add a class tag to every record whose class, or a base of it, occurs in the reader's type."""
+    """Add a key with the class name to the JSON objects that encode dataclasses, models and structs.
+
+    An object gets this class tag if its class, or one of its base classes, occurs in the reader's type.
+    """
     classes = set(reader.shape.records)
 
     def is_tagged(record: Any) -> bool:
@@ -524,7 +549,10 @@ def _decode_error(expected: Any, error: Exception, encoding: str | None = None) 
 
 
 def _bytes_class(expected: Any) -> type[Any] | None:
-    """Return the class in which a type accepts raw bytes, such as ``bytearray``, or None if it has none."""
+    """Return the class, such as ``bytearray``, that raw bytes must be converted to for the expected type.
+
+    Return None if the type does not accept raw bytes.
+    """
     if expected is bytes or _is_untyped(members := union_members(expected)):
         return bytes
     with suppress(NameError):

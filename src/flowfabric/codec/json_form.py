@@ -1,8 +1,7 @@
 """Encoding any Python value as JSON, and parsing JSON without a target type.
 
-JSON cannot express NaN or infinity. A value that contains them is encoded and parsed in the same way as by
-the
-standard ``json`` module.
+JSON cannot express NaN or infinity. These values are written and parsed as the standard ``json`` module does
+it, as ``NaN`` and ``Infinity``.
 """
 
 from __future__ import annotations
@@ -70,7 +69,8 @@ def write_fieldwise(value: Any) -> bytes:
 
     def hook(part: Any) -> Any:
         kind: Any = type(part)
-        if not is_model(part) or has_serializers(kind):  # serializers may hide data that must not be stored
+        # Do not bypass a model's custom serializers, because they may hide data that must not be stored.
+        if not is_model(part) or has_serializers(kind):
             return _write_inner(part)
         if is_root_model(kind):
             return part.root
@@ -91,10 +91,11 @@ def write_without_models(value: Any) -> bytes | None:
 
 
 def expanded(value: Any) -> Any:
-    """Return a copy of a value that msgspec and Pydantic can fully encode, or the value if they already can.
+    """Convert the parts of a value that msgspec and Pydantic cannot fully encode, and return a copy.
 
-    A key that is ``None``, a tuple, a set or a record is replaced by its JSON text. An attrs instance with
-    private fields, which msgspec would omit, is replaced by a dict.
+    A mapping key that is ``None``, a tuple, a set, or an object such as a dataclass is replaced by its JSON
+    text. An attrs instance with private fields, which msgspec would omit, is replaced by a dict. If nothing
+    needs converting, the value itself is returned.
 
     Raises:
         TypeError, ValueError, ArithmeticError, RecursionError: a key is not JSON-serialisable.
@@ -133,7 +134,7 @@ def _is_serialisable(value: Any) -> bool:
 
 
 def _with_constants(data: bytes, value: Any, hook: Callable[[Any], Any] | None) -> bytes:
-    """Re-encode a value if a ``null`` in ``data`` stands for NaN or infinity.
+    """Return ``data``, or encode the value again if msgspec wrote a NaN or infinity in it as ``null``.
 
     The check searches the value's msgpack encoding, which is faster than inspecting every part in Python.
     """
@@ -141,7 +142,8 @@ def _with_constants(data: bytes, value: Any, hook: Callable[[Any], Any] | None) 
         packed = msgspec.msgpack.encode(value, enc_hook=hook)
         if _FLOAT not in packed or _NOT_FINITE.search(packed) is None:
             return data
-    except OverflowError:  # an integer of more than 64 bits
+    # msgpack cannot encode an integer of more than 64 bits, so assume that the value may contain NaN.
+    except OverflowError:
         pass
     return _dumps(msgspec.to_builtins(value, str_keys=True, enc_hook=hook))
 
@@ -165,9 +167,10 @@ def _write_inner(value: Any, *, with_subclasses: bool = False) -> Any:
 
 
 def _dump_options(*, with_subclasses: bool) -> dict[str, Any]:
-    """Return Pydantic's dump options.
+    """Return the keyword arguments for Pydantic's ``model_dump`` and ``model_dump_json``.
 
-    Warnings about unvalidated models are off: decoding is the better check.
+    Pydantic's warnings about unvalidated models are turned off, because the codec checks the value more
+    reliably by decoding it.
     """
     options = {"warnings": False, "fallback": _write_inner}
     return {**options, "serialize_as_any": True} if with_subclasses else options
@@ -190,7 +193,10 @@ def parse_json(data: bytes) -> Any:
 
 
 def parse_constants(data: bytes, error: msgspec.DecodeError) -> Any:
-    """Parse a document that msgspec rejected for containing NaN or infinity; otherwise raise ``error``."""
+    """Parse a document with the ``json`` module if msgspec rejected it for containing NaN or infinity.
+
+    If msgspec rejected the document for another reason, raise ``error``.
+    """
     if isinstance(error, msgspec.ValidationError) or _CONSTANTS.search(data) is None:
         raise error
     return json.loads(data)
@@ -224,7 +230,11 @@ def split_array(data: bytes) -> list[bytes]:
 
 
 def _quote_constants(data: bytes) -> bytes:
-    """Quote NaN and infinity so that msgspec accepts them. Parsing and re-encoding would lose the marks."""
+    """Rewrite each NaN and infinity in a JSON document as a quoted placeholder that msgspec accepts.
+
+    The text is edited directly, because parsing and re-encoding it would lose the whitespace that carries
+    type information.
+    """
     if data.lstrip()[:1] not in (b"[", b"{"):
         return data
     return _STRING_OR_CONSTANT.sub(lambda token: b'[\t"%s"\t]' % token[1] if token[1] else token[0], data)
@@ -279,18 +289,23 @@ def field_keys(kind: Any) -> dict[str, str] | None:
 
 
 def fields_of(value: Any) -> dict[str, Any] | None:
-    """Return a record's field values by name, or None if the value is not a record."""
+    """Return the field values, by name, of a dataclass, model, struct or attrs instance; otherwise None."""
     kind: Any = type(value)
     if (keys := field_keys(kind)) is None:
         return None
     if is_model(value):
-        attributes = vars(value)  # reading a deprecated field as an attribute would warn
+        # Read the instance dict, because accessing a deprecated Pydantic field as an attribute emits a
+        # warning.
+        attributes = vars(value)
         return {name: attributes.get(name) for name in keys} | (value.model_extra or {})
     return {name: getattr(value, name, None) for name in keys}
 
 
 def with_fields(record: Any, fields: dict[str, Any]) -> Any:
-    """Return a copy of a record with the given fields replaced, without running its validators."""
+    """Return a copy of a dataclass, model or similar object with the given fields replaced.
+
+    The object's validators are not run.
+    """
     if not fields:
         return record
     record = copy.copy(record)
@@ -310,12 +325,18 @@ def has_private_fields(kind: Any) -> bool:
 
 
 def zone_class() -> Any:
-    """Return ``ZoneInfo``, or None if the program has not imported it. This avoids the slow import."""
+    """Return the ``ZoneInfo`` class, or None if the program has not imported ``zoneinfo``.
+
+    This function does not import the module itself, because the import is slow.
+    """
     return getattr(sys.modules.get("zoneinfo"), "ZoneInfo", None)
 
 
 def has_zone(value: Any) -> bool:
-    """Return whether a value contains a time with a ``ZoneInfo``, of which JSON keeps only the offset."""
+    """Return whether a value contains a datetime or time whose ``tzinfo`` is a ``ZoneInfo``.
+
+    JSON preserves only the UTC offset of such a value, not the zone.
+    """
     if (zone := zone_class()) is None:
         return False
     parts, seen = [value], set()
@@ -326,7 +347,8 @@ def has_zone(value: Any) -> bool:
         if isinstance(part, _TIMES):
             if type(part.tzinfo) is zone:
                 return True
-        elif id(part) not in seen:  # a field that is not encoded may form a cycle
+        # Visit each object only once, because fields that are excluded from the JSON may form a cycle.
+        elif id(part) not in seen:
             seen.add(id(part))
             if (read_fields := _field_getter(kind)) is not None:
                 parts += read_fields(part)
@@ -340,12 +362,17 @@ def has_zone(value: Any) -> bool:
 
 
 def _possibly_zoned(items: list[Any]) -> list[Any]:
-    """Return the parts of a long list that may contain a time zone, checking uniform records by column."""
+    """Return the parts of a long list that may contain a time zone.
+
+    If all items are dataclasses or structs of one class, each field is checked across all items together, for
+    speed.
+    """
     kinds: set[Any] = set(map(type, items))
     names = field_keys(kinds.pop()) if len(kinds) == 1 and not is_model(items[0]) else None
     try:
         columns = [list(map(attrgetter(name), items)) for name in names] if names else [items]
-    except AttributeError:  # a field was never set
+    # An item has a field that was never set, so the items must be inspected one by one.
+    except AttributeError:
         return items
     candidates = []
     for column in columns:
@@ -359,7 +386,10 @@ def _possibly_zoned(items: list[Any]) -> list[Any]:
 
 @functools.lru_cache(1_024)
 def _field_getter(kind: Any) -> Callable[[Any], Iterable[Any]] | None:
-    """Return the fastest function for reading a record class's field values, or None for any other class."""
+    """Return the fastest function for reading the field values of this class's instances.
+
+    Return None unless the class is a Pydantic model, a msgspec struct, a dataclass or an attrs class.
+    """
     if field_keys(kind) is None:
         return None
     if issubclass(kind, msgspec.Struct):

@@ -1,6 +1,7 @@
-"""Adding marks for unset fields and classes to a value's JSON, and applying them after decoding.
+"""Annotating a value's JSON with class names and with the Pydantic fields that were not set.
 
-``core.payload_marks`` defines the marks.
+This module adds these marks when encoding, and restores the unset fields after decoding.
+``core.payload_marks`` defines the format of the marks.
 """
 
 from __future__ import annotations
@@ -34,8 +35,8 @@ def add_marks(data: bytes, value: Any, is_tagged: Callable[[Any], bool] | None =
     Args:
         data: the value's JSON.
         value: the value that ``data`` encodes.
-        is_tagged: a predicate that selects the records that get a class tag. It is called for outer records
-            first.
+        is_tagged: a predicate that selects the dataclasses, models and structs whose class name is added to
+            their JSON. It is called for an outer object before the objects nested in it.
     """
     if is_tagged is None and not any(map(_unset_keys, records_in(value))):
         return data
@@ -47,7 +48,8 @@ def add_marks(data: bytes, value: Any, is_tagged: Callable[[Any], bool] | None =
         return unique
 
     parsed = json.loads(data, object_pairs_hook=members)
-    if any(repeats):  # duplicate keys hid some objects, and marking relies on counting them
+    # Marks are placed by counting JSON objects. Duplicate keys hide objects from the count, so add no marks.
+    if any(repeats):
         return data
     records = (record for record, _ in _objects(value, parsed, in_sets=True))
     unset_keys: list[set[str]] = []
@@ -71,8 +73,9 @@ def add_marks(data: bytes, value: Any, is_tagged: Callable[[Any], bool] | None =
 
 
 def restore_unset(value: Any, data: bytes) -> None:
-    """Remove the fields that a document marks as unset from ``model_fields_set`` of its models."""
-    # The parser ignores the mark, which is whitespace, so move the mark into the key.
+    """Remove the fields that ``data`` marks as unset from ``model_fields_set`` of the decoded models."""
+    # An unset field is marked with whitespace, which the parser ignores. Replace the whitespace with a NUL at
+    # the end of the field's key, so that it survives parsing.
     parsed = parse_json(without_class_tags(data).replace(b'"' + UNSET + b":", rb'\u0000":'))
     for record, members in _objects(value, parsed, in_sets=False):
         if is_model(record):
@@ -93,10 +96,11 @@ def _model_keys(model: Any) -> dict[str, str]:
 
 
 def _objects(value: Any, parsed: Any, *, in_sets: bool) -> Iterator[tuple[Any, dict[str, Any]]]:
-    """Yield every object of a parsed document in order, paired with the record that it encodes, or None.
+    """Yield every JSON object of a parsed document, in order, with the Python object that it encodes.
 
-    A set iterates in the order of its JSON only in the process that encoded it, so use ``in_sets`` only for
-    encoding.
+    The Python object is None unless it is a dataclass, model, struct or attrs instance. With ``in_sets``, the
+    items of sets are matched too. Use that only when encoding, because a set iterates in the order of its
+    JSON only in the process that encoded it.
     """
     kind: Any = type(value)
     if is_root_model(kind):

@@ -63,11 +63,15 @@ class Checks(Enum):
 
     ALL = auto()
     TYPES = auto()
-    """Check types, but not validators or constraints, which passed once and may depend on the time."""
-    NONE = auto()
-    """Check nothing.
+    """Check types, but skip validators and constraints.
 
-    Every record has a class tag, and a part that does not match its type stays plain data.
+    The value has already passed those checks once, and their result may depend on the current time.
+    """
+    NONE = auto()
+    """Do not validate at all.
+
+    Dataclasses, models and structs are identified by the class names stored in the JSON. A part that does not
+    match its type is returned as plain data.
     """
 
 
@@ -108,7 +112,8 @@ class Reader:
         """The reason why this type can never be decoded, or an empty string if it can be.
 
         Raises:
-            NameError: an annotation uses a name that is not defined, or not yet. The error is not cached.
+            NameError: an annotation uses a name that is undefined. The error is not cached, because the name
+                may be defined later.
         """
         try:
             obstacle = self.shape.obstacle()
@@ -120,7 +125,7 @@ class Reader:
 
     @cached_property
     def result_obstacle(self) -> str:
-        """The reason why no value of this type can survive a round trip; empty if a value may."""
+        """The reason why no value of this type can be encoded and decoded again, or an empty string."""
         return self.obstacle or self.shape.unwritten_field()
 
     @cached_property
@@ -146,7 +151,8 @@ class Reader:
     @cached_property
     def any_adapter(self) -> Adapter | None:
         """The Pydantic adapter for this type, or None if Pydantic does not support the type."""
-        with suppress(Exception):  # if the type's schema raises any error, decode without Pydantic
+        # Building the type's Pydantic schema may raise any error. The type is then decoded without Pydantic.
+        with suppress(Exception):
             return Adapter(self.shape.kind)
         return None
 
@@ -167,7 +173,8 @@ class Reader:
             except msgspec.DecodeError as error:
                 plain = parse_constants(data, error)
                 value = msgspec.convert(plain, kind, str_keys=True, dec_hook=_read_inner)
-            # msgspec leaves a dataclass's defaults on the class, but encodes only instance attributes.
+            # Copy a dataclass's default values onto each decoded instance. msgspec leaves them on the class,
+            # and would omit them when encoding the instance again.
             for record in records_in(value) if defaults else ():
                 for name, default in defaults.get(type(record), ()):
                     record.__dict__.setdefault(name, default)
@@ -177,23 +184,30 @@ class Reader:
 
     @cached_property
     def union_classes(self) -> tuple[type[Any], ...]:
-        """The member classes of the unions in this type that are decoded by trying each member."""
+        """The classes that are members of this type's unions.
+
+        Only unions that must be decoded by trying each member in turn are considered.
+        """
         shapes = () if self.direct else self.shape.reachable(into_models=False)
         unions = (shape for shape in shapes if shape.form is Form.UNION and _reader(shape).direct is None)
         members = (member for union in unions for member in union.arguments)
-        forms = (Form.ANY, Form.TYPED_DICT)  # `isinstance` rejects these forms
+        # `Any` and typed dicts are left out, because `isinstance` does not accept them.
+        forms = (Form.ANY, Form.TYPED_DICT)
         readable = (member for member in members if member.form not in forms and not _reader(member).obstacle)
         return tuple(member.origin for member in readable if isinstance(member.origin, type))
 
     def has_subclasses(self) -> bool:
-        """Return whether a record in a value of this type may be an instance of a subclass."""
+        """Return whether a dataclass, model or struct in this type has subclasses that decoding must try."""
         for record in self.shape.records:
             if type.__subclasses__(record):
                 return self.adapter is None
         return False
 
     def may_have_times(self) -> bool:
-        """Return whether a value of this type may contain a time. A subclass may add fields of any type."""
+        """Return whether a value of this type may contain a date or time.
+
+        This is assumed for any type with subclasses, because a subclass may add fields of any type.
+        """
         return self.shape.has_times or self.has_subclasses()
 
 
@@ -227,7 +241,8 @@ def reader_of(kind: Any) -> Reader:
     """
     try:
         return _cached_reader(kind)
-    except TypeError:  # annotations may contain unhashable values
+    # A type with unhashable annotations cannot be cached.
+    except TypeError:
         return _reader(shape_of(kind))
 
 
@@ -278,14 +293,20 @@ class _DocumentReader:
         self._checks = checks
         self._is_fieldwise = is_fieldwise
         self._keeps_keys = root.is_beyond_msgspec
-        """Whether typed dicts keep undeclared keys, such as provider-specific keys in openai's messages."""
+        """Whether decoded typed dicts preserve keys that their type does not declare.
+
+        An example is the provider-specific keys in the messages of the ``openai`` package.
+        """
         self._classes = set(root.records)
-        """The classes whose subclasses a class tag may name."""
+        """The classes that a class name stored in the document may refer to, along with their subclasses."""
         self._results: dict[tuple[Shape, str], Any] = {}
-        """A cache of decoded parts, shared by all candidates so that nesting does not multiply the work."""
+        """The decoded parts, by type and path.
+
+        All candidate types share this cache, so that nested unions do not decode the same part many times.
+        """
 
     def read(self, shape: Shape, data: bytes, path: str) -> Any:
-        """Decode a part as this type, or as the subclass that matches it best."""
+        """Decode part of the document as ``shape``, or as the subclass that matches the part best."""
         if (shape, path) not in self._results:
             try:
                 self._results[shape, path] = self._read(shape, data, path), None
@@ -328,9 +349,10 @@ class _DocumentReader:
         return value
 
     def _unvalidated(self, shape: Shape, data: bytes, path: str) -> Any:
-        """Decode a part without validation, but prefer the validated value if it re-encodes to the same JSON.
+        """Decode part of a document without requiring it to pass validation.
 
-        Validators may also decode a value, as those of ``Base64Str`` do.
+        Validation is still tried first, and its value is used if that value encodes back to the same JSON.
+        This matters because some validators, such as those of ``Base64Str``, also decode the value.
         """
         reader = _reader(shape)
         is_annotated = shape.metadata and "pydantic" in sys.modules and not self._is_fieldwise
@@ -408,9 +430,9 @@ class _DocumentReader:
         return values
 
     def _tagged(self, shape: Shape, name: str) -> list[Shape]:
-        """Return the classes with this name that the type allows here.
+        """Return the classes called ``name`` that the expected type allows at this position in the document.
 
-        A stored tag can select no other class.
+        A class name stored in the document can therefore never select an arbitrary class.
         """
         records = [member for member in shape.members if member.form is Form.RECORD]
         if matches := [record for record in records if record.origin.__qualname__ == name]:
@@ -425,10 +447,11 @@ class _DocumentReader:
         raise _UnknownClass(f"expected {name_of(shape.bare)}, got the class {name!r}")
 
     def _best(self, shapes: list[Shape], data: bytes, path: str, read: Callable[..., Any]) -> Any:
-        """Decode with each candidate type, and return the best match.
+        """Decode part of a document with each candidate type, and return the best match.
 
-        The best candidate loses the fewest keys. Ties go to the most matching ``Literal`` fields, then to the
-        fewest added fields, then to the first candidate.
+        The best candidate is the one that drops the fewest keys of the JSON object. Ties go to the candidate
+        with the most matching ``Literal`` fields, then to the one that adds the fewest fields, and then to
+        the first.
         """
         if len(shapes) == 1:
             return read(shapes[0], data, path)
@@ -478,11 +501,12 @@ class _DocumentReader:
             return write(expanded(value))
 
     def _record(self, shape: Shape, data: bytes, path: str) -> Any:
-        """Decode a record as exactly this class, not as a subclass."""
+        """Decode a dataclass, model or struct as exactly the given class, without trying its subclasses."""
         kind, direct = shape.origin, _reader(shape_of(shape.bare)).direct
         self._classes |= shape.records
         if not (is_root_model(kind) or data.startswith(b"{")) and direct:
-            return direct(data)  # the class has a custom, non-object JSON form
+            # The data is not a JSON object, so the class must have a custom JSON form.
+            return direct(data)
         members = {"root": data} if is_root_model(kind) else split_object(_without_own_tag(data))
         if self._checks is not Checks.ALL:
             return self._unvalidated_record(shape, members, data, path)
@@ -494,7 +518,8 @@ class _DocumentReader:
             if part is not None and CLASS_KEY in part:
                 subclassed[field.key] = self.read(field.shape, part, f"{path}.{field.key}")
             elif part is not None and _reader(field.shape).has_subclasses():
-                with suppress(*_DECODE_ERRORS):  # one of the record's own validators may accept the part
+                # Ignore errors in this field, because a validator of the enclosing class may still accept it.
+                with suppress(*_DECODE_ERRORS):
                     if _has_subclass(
                         value := self.read(field.shape, part, f"{path}.{field.key}"), field.shape
                     ):
@@ -508,7 +533,11 @@ class _DocumentReader:
         return kind.model_validate(content, strict=False, by_alias=True, by_name=True)
 
     def _unvalidated_record(self, shape: Shape, members: dict[str, bytes], data: bytes, path: str) -> Any:
-        """Decode a record without validation, restoring any fields that its validators would have changed."""
+        """Decode a dataclass, model or struct so that its fields have exactly the stored values.
+
+        If the class's validators reject the data, they are bypassed. If they change a field, the stored value
+        is put back.
+        """
         kind, record, kept = shape.origin, None, set()
         with suppress(Exception):  # a validator may raise any exception
             record = _DocumentReader(shape, Checks.ALL)._record(shape, without_class_tags(data), path)  # noqa: SLF001
@@ -531,7 +560,10 @@ class _DocumentReader:
 
 
 class _UnknownClass(LookupError):
-    """A class tag names an unknown class. No other candidate may be used instead."""
+    """Raised when the class name stored in a document matches no allowed class.
+
+    The decoder must not fall back to another candidate type.
+    """
 
 
 def _without_own_tag(data: bytes) -> bytes:
@@ -586,7 +618,10 @@ def _literals(value: Any) -> dict[str, tuple[Any, ...]]:
 
 
 def _has_narrower_subclass(kind: type[Any]) -> bool:
-    """Return whether a subclass adds a ``Literal`` field, as LangChain's ``HumanMessage`` does."""
+    """Return whether any subclass of this class adds a ``Literal`` field.
+
+    LangChain's ``HumanMessage`` is an example of such a subclass.
+    """
     subclasses = subclasses_of(kind) if kind.__subclasses__() else ()
     return any(len(shape_of(subclass).literals) > len(shape_of(kind).literals) for subclass in subclasses)
 

@@ -2,8 +2,7 @@
 
 These are subclasses of plain types (Django's ``SafeString``, pandas' ``Timestamp``), paths, IP addresses,
 NumPy scalars, and classes that define their own Pydantic schema, such as ``HttpUrl``. This module imports
-none
-of those libraries: if such a value exists, its library is already imported.
+none of those libraries: if such a value exists, its library is already imported.
 """
 
 from __future__ import annotations
@@ -43,7 +42,8 @@ _NUMPY_BASES: Final = {"b": bool, "i": int, "u": int, "f": float, "M": str}
 def plain_scalar(value: Any) -> Any:
     """Return the plain value to encode instead of ``value``, or ``NotImplemented`` if there is none."""
     kind: Any = type(value)
-    if kind is bool:  # msgspec passes a bool here only if it is a mapping key
+    # msgspec calls this function with a bool only if the bool is a mapping key, which must be a string.
+    if kind is bool:
         return "true" if value else "false"
     if (base := _numpy_base(kind) or _text_base(kind)) is not None:
         return base(value)
@@ -53,7 +53,8 @@ def plain_scalar(value: Any) -> Any:
     if _has_pydantic_schema(kind):
         return _adapter(kind).dump_python(value, mode="json")
     if (kind.__module__, kind.__name__) == ("django.utils.functional", "__proxy__"):
-        # A lazy plural string that still lacks its number has its own `__reduce__`, and renders as "".
+        # Reject a Django lazy plural string that has not been given its number yet, because it renders as "".
+        # Such a string can be recognised by having its own `__reduce__`.
         return str(value) if hasattr(kind, "casefold") and "__reduce__" not in vars(value) else NotImplemented
     return NotImplemented
 
@@ -86,7 +87,10 @@ def read_scalar(kind: Any, value: Any) -> Any:
 
 
 def _concrete(kind: Any) -> Any:
-    """Return the concrete class for an abstract NumPy type, such as the ``floating`` from ``mean``."""
+    """Return the concrete class to use for an abstract NumPy type, such as ``float64`` for ``floating``.
+
+    Abstract types occur in annotations, for example as the return type of ``mean``.
+    """
     numpy = sys.modules.get("numpy")
     if numpy is not None and kind is numpy.floating:
         return numpy.float64
@@ -111,7 +115,7 @@ def _numpy_base(kind: type[Any]) -> type[Any] | None:
 def _has_pydantic_schema(kind: type[Any]) -> bool:
     """Return whether a class defines its own Pydantic schema.
 
-    Secrets do not count: they encode as asterisks.
+    The result is false for Pydantic's secret types, because they are encoded as asterisks.
     """
     return (
         "pydantic" in sys.modules

@@ -1,7 +1,8 @@
 """JSON Schemas for Pydantic models, adjusted so that they never reject a value that the model accepts.
 
-Pydantic's schemas describe the usual form of a value, but its validators accept more. Each part where they
-differ keeps its description, from which forms are built, and is marked so that only the handler validates it.
+Pydantic's schemas describe the usual form of a value, but its validators may accept other forms too. Where
+that happens, the subschema is left in place, because input forms are built from it, but is marked as
+``x-unchecked``. The engine then skips that subschema, and only the handler validates the value.
 """
 
 from __future__ import annotations
@@ -69,9 +70,9 @@ class _Generator(GenerateJsonSchema):
 
 
 def _aliases(schema: dict[str, Any]) -> dict[str, Any]:
-    """Return the validation aliases of the fields in a core schema node.
+    """Return the validation aliases, by field name, in one node of a Pydantic core schema.
 
-    Alias choices and paths are lists.
+    An ``AliasChoices`` or ``AliasPath`` is returned as a list.
     """
     fields = schema.get("fields")
     if schema["type"] not in ("model-fields", "typed-dict", "dataclass-args") or not fields:
@@ -85,7 +86,7 @@ def _aliases(schema: dict[str, Any]) -> dict[str, Any]:
 
 
 def _accepts_more(schema: dict[str, Any]) -> bool:
-    """Return whether a core schema node's validator accepts values that its JSON Schema rejects."""
+    """Return whether Pydantic accepts values for this core schema node that its JSON Schema would reject."""
     if (
         schema["type"] in _LENIENT_TYPES
         or schema.get("custom_init")
@@ -98,9 +99,8 @@ def _accepts_more(schema: dict[str, Any]) -> bool:
     if any(isinstance(alias, list) for alias in _aliases(schema).values()):
         return True
     metadata = schema.get("metadata") or {}
-    if metadata.get(
-        "pydantic_js_annotation_functions"
-    ):  # such as WithJsonSchema, which can replace the schema
+    # An annotation such as `WithJsonSchema` can replace the generated schema.
+    if metadata.get("pydantic_js_annotation_functions"):
         return True
     extra = metadata.get("pydantic_js_extra")
     return callable(extra) or bool(extra and extra.keys() & CHECKED_KEYWORDS)

@@ -1,8 +1,9 @@
-"""Detecting and repairing the losses of a value that is encoded and then decoded.
+"""Detecting and repairing the changes that encoding and then decoding makes to a value.
 
-JSON has no classes, and a class may exclude fields from its JSON. This module therefore compares the sent and
-the decoded value part by part. A part that only changed its type is not lost, because the reader asked for
-that type. If the reader's type also allows the sent type, a label restores it (see ``core.payload_marks``).
+JSON does not record classes, and a class may exclude fields from its JSON. This module therefore compares the
+original and the decoded value part by part. A part that only changed its type does not count as lost, because
+the reader asked for the new type. If the reader's type also allows the original type, a label appended to the
+JSON restores it (see ``core.payload_marks``).
 """
 
 from __future__ import annotations
@@ -58,8 +59,8 @@ def lost_part(sent: Any, read: Any, path: str = "value", *, is_exact: bool = Fal
         sent: the original value.
         read: the decoded value.
         path: the path of ``sent``, which prefixes the result.
-        is_exact: whether ``sent`` is a field of a record that was decoded as its own class, in which case the
-            reader has asked for no conversion.
+        is_exact: whether ``sent`` is a field of an object that was decoded as its original class. The reader
+            has then asked for no conversion, so the field is expected to be unchanged.
 
     Returns:
         The path of the lost part, such as ``value.items[0].name``, or an empty string if nothing was lost.
@@ -91,7 +92,8 @@ def lost_part(sent: Any, read: Any, path: str = "value", *, is_exact: bool = Fal
         parts = [(f"{path}[{index}]", part, decoded) for index, (part, decoded) in enumerate(pairs)]
     elif is_exact and (read is None or type(sent) is type(read)):
         compare: Any = type(sent).__eq__
-        return "" if compare is object.__eq__ else path  # most classes do not define __eq__
+        # A class without its own `__eq__` compares by identity, so inequality does not show a loss.
+        return "" if compare is object.__eq__ else path
     losses = (lost_part(part, decoded, name, is_exact=is_exact) for name, part, decoded in parts)
     return next(filter(None, losses), "")
 
@@ -137,15 +139,19 @@ def parts_in(value: Any, parsed: Any, shape: Shape) -> list[Part]:
 
 
 def zone_label(value: Any) -> str:
-    """Return the label for a time that has a ``ZoneInfo``, or an empty string for any other value."""
+    """Return ``@`` and the zone name for a datetime or time that has a ``ZoneInfo``.
+
+    Return an empty string for any other value.
+    """
     zone: Any = value.tzinfo if isinstance(value, (datetime, time)) else None
     return f"@{zone.key}" if isinstance(zone, zone_class() or ()) and zone.key else ""
 
 
 def class_label(sent: Part, read: Any) -> str:
-    """Return the class label for a part that was decoded as another class, or an empty string.
+    """Return the class name to store for a part of a value that was decoded as a different class.
 
-    The label names a class that the part's annotation allows.
+    The name is that of a class that the part's annotation allows. Return an empty string if the part needs no
+    such label.
     """
     value = sent.value
     if type(value) is type(read) or read is _ABSENT:
@@ -187,15 +193,16 @@ def restored(
                         break
         return _in_zone(result, zone) if zone and isinstance(result, (datetime, time)) else result
 
-    with suppress(Exception):  # a class may not support copying; the unrestored value is still usable
+    # Restoring copies objects, which some classes do not support. The value is then returned as it is.
+    with suppress(Exception):
         return _replace_parts(Part(value, parsed, shape.members), restore)
     return value
 
 
 def _classes(shapes: tuple[Shape, ...]) -> dict[type[Any], Shape]:
-    """Return the classes that a label may name, with their shapes.
+    """Return the classes that a stored type label may name, each with its ``Shape``.
 
-    Records use class tags instead of labels.
+    Dataclasses, models and structs are excluded, because their class name is stored inside their JSON object.
     """
     forms = (Form.SCALAR, Form.ARRAY, Form.TUPLE, Form.MAPPING)
     named = {
@@ -222,7 +229,8 @@ def _in_zone(value: datetime | time, name: str) -> datetime | time:
 def _replace_parts(whole: Part, replace: Callable[[Part], Any]) -> Any:
     """Call ``replace`` on every part, outermost first, and return the value with the parts replaced.
 
-    The number and order of the calls depend only on the document. A container of a replaced part is copied.
+    The number and order of the calls depend only on the JSON document. Containers are not mutated: a
+    container is copied if any of its parts is replaced.
     """
     kind: Any = type(whole.value)
     if kind in _LEAVES and not isinstance(whole.parsed, (dict, list)):
@@ -240,7 +248,8 @@ def _replace_parts(whole: Part, replace: Callable[[Part], Any]) -> Any:
     names: list[str] = []
     if fields is not None:
         by_key = {key: name for name, key in (field_keys(kind) or {}).items()}
-        is_whole = isinstance(parsed, dict) or len(parsed) == len(fields)  # a struct may be an array
+        # A msgspec struct may be encoded as an array, which must then have one item for each field.
+        is_whole = isinstance(parsed, dict) or len(parsed) == len(fields)
         names = [by_key.get(key) or key for key in parsed] if isinstance(parsed, dict) else list(fields)
         shapes = _field_shapes(whole.shapes, kind)
         children = [(fields.get(name, _ABSENT), shapes.get(name, ())) for name in names] if is_whole else []
@@ -288,9 +297,8 @@ def _members(value: Any, parsed: Any, shapes: tuple[Shape, ...]) -> list[tuple[A
     elif isinstance(parsed, list) and is_sequence(value):
         items, keys, form = list(value), list(map(str, range(len(parsed)))), Form.ARRAY
     elif isinstance(parsed, list) and isinstance(value, AbstractSet):
-        with suppress(
-            TypeError, ValueError, KeyError
-        ):  # a set has its JSON order only in the process that encoded it
+        # A set's iteration order differs between processes, so match its items by their JSON text.
+        with suppress(TypeError, ValueError, KeyError):
             by_text = {write_json(item): item for item in value}
             return _members([by_text[write_json(item)] for item in parsed], parsed, shapes)
         return []
@@ -313,15 +321,19 @@ def _members(value: Any, parsed: Any, shapes: tuple[Shape, ...]) -> list[tuple[A
 
 
 def _keys(mapping: Mapping[Any, Any], parsed: Iterable[str]) -> list[Any]:
-    """Return a mapping's keys in JSON order.
+    """Return a mapping's keys in the order in which they appear in its JSON.
 
-    A decoded typed dict may be reordered, or lack undeclared keys.
+    The mapping's own order is not always usable, because decoding a typed dict may reorder its keys or drop
+    undeclared keys.
     """
     return list(parsed if all(type(key) is str and key in parsed for key in mapping) else mapping)
 
 
 def _field_shapes(shapes: tuple[Shape, ...], kind: type[Any]) -> dict[str, tuple[Shape, ...]]:
-    """Return the types of a record's fields, or ``{}`` if the annotation names no record class."""
+    """Return the allowed types of each field of a dataclass, model or struct.
+
+    Return ``{}`` if the annotation names no such class.
+    """
     records = [member for member in shapes if member.form is Form.RECORD]
     with suppress(NameError):
         if records:
@@ -337,9 +349,9 @@ def _differs_in_size(sent: Any, read: Any) -> bool:
 
 
 def _items(sent: Mapping[Any, Any], read: Mapping[Any, Any]) -> list[tuple[Any, Any, Any]]:
-    """Return each key with its sent and decoded value.
+    """Return ``(key, original value, decoded value)`` for each key of a mapping.
 
-    Keys that changed their type are matched by position.
+    If decoding changed the type of the keys, the two mappings are matched by position.
     """
     if all(key in read for key in sent):
         return [(key, part, read[key]) for key, part in sent.items()]
@@ -347,7 +359,10 @@ def _items(sent: Mapping[Any, Any], read: Mapping[Any, Any]) -> list[tuple[Any, 
 
 
 def is_equal(sent: Any, read: Any) -> bool:
-    """Return whether two values are equal. NaN equals NaN, and a comparison that raises is unequal."""
+    """Return whether two values are equal.
+
+    NaN counts as equal to NaN. If the comparison raises an error, the values count as different.
+    """
     try:
         return bool(sent == read) or (sent != sent and read != read)  # noqa: PLR0124
     except Exception:  # noqa: BLE001 - __eq__ may raise any exception, which does not make the value invalid

@@ -30,8 +30,8 @@ class Scope(dict[str, Any]):
     Args:
         module: the globals of the annotation's module.
         names: the local names.
-        may_import: whether to run the module's ``TYPE_CHECKING`` import of a name that is otherwise
-            undefined.
+        may_import: whether to look up an undefined name by executing its import statement from the module's
+            ``if TYPE_CHECKING:`` block.
     """
 
     def __init__(
@@ -49,7 +49,9 @@ class Scope(dict[str, Any]):
             raise KeyError(name)
         imported = {key: self._module.get(key) for key in ("__name__", "__package__", "__spec__")}
         for statement in _type_checking_imports(self._module.get("__name__", "")).get(name, ()):
-            with suppress(Exception):  # a stub-only or circular import leaves the name undefined
+            # The import may fail because it is circular or exists only in stubs. The name then stays
+            # undefined.
+            with suppress(Exception):
                 exec(statement, imported)  # noqa: S102 - a single import statement from the program's own source
         return imported[name]
 
@@ -60,7 +62,8 @@ def function_scope(function: Callable[..., Any], *, may_import: bool = True) -> 
     names = {parameter.__name__: parameter for parameter in getattr(function, "__type_params__", ())}
     for closed in (function, getattr(function, "__annotate__", None)):
         for index, cell in enumerate(getattr(closed, "__closure__", None) or ()):
-            with suppress(ValueError):  # the variable has no value yet
+            # Skip a closure variable that has not been assigned yet.
+            with suppress(ValueError):
                 if inspect.isclass(value := cell.cell_contents):
                     names[closed.__code__.co_freevars[index]] = value  # type: ignore[union-attr]
     module = getattr(function, "__globals__", None) or globals_of(getattr(function, "__module__", ""))
@@ -115,7 +118,8 @@ def resolve(hint: Any, scope: Scope | None, aliases: Mapping[str, type[Recursive
     Args:
         hint: the annotation.
         scope: the namespace in which the annotation was written, or None for a type passed as a value.
-        aliases: the placeholders of the references that enclosing calls are still resolving.
+        aliases: a placeholder for each forward reference that is still being resolved, so that a recursive
+            alias can refer to itself.
 
     Raises:
         NameError: the annotation uses an undefined name, or cannot be evaluated.
@@ -217,7 +221,7 @@ def globals_of(module: str) -> Mapping[str, Any]:
 
 
 def _as_source(parameter: str) -> dict[str, Any]:
-    """Return the keyword argument that makes Python 3.14 return annotations as unevaluated text."""
+    """Return the keyword argument that makes Python 3.14's ``inspect`` return annotations as strings."""
     return {parameter: __import__("annotationlib").Format.STRING}
 
 

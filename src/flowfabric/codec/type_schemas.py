@@ -28,7 +28,7 @@ from flowfabric.core.payload_schemas import COERCING, UNCHECKED, VALIDATED, unch
 _CHECKED_SCALARS: Final = (
     str, int, float, bool, None, NoneType, Literal, date, datetime, time, timedelta, Decimal, UUID,
 )  # fmt: skip
-"""The types that the engine's schema check validates as strictly as their decoder does."""
+"""The scalar types for which the engine's schema validation is as strict as decoding the value."""
 _TIME_FORMATS: Final = {datetime: "date-time", time: "time"}
 _JSON_TYPES: Final = {Form.ARRAY: "array", Form.TUPLE: "array", Form.MAPPING: "object", Form.SCALAR: "string"}
 
@@ -37,7 +37,8 @@ def schema_of(kind: Any) -> str:
     """Return a type's JSON Schema, or an empty string if the type accepts any value or has no schema."""
     try:
         hash(kind)
-    except TypeError:  # annotations may contain unhashable values
+    # A type with unhashable annotations cannot be cached.
+    except TypeError:
         return _make_schema(kind)
     return _cached_schema(kind)
 
@@ -88,7 +89,9 @@ def _msgspec_schema(kind: Any) -> dict[str, Any]:
         top[COERCING] = model.pop(COERCING)
         for name, part in model.pop("$defs", {}).items():
             if definitions.setdefault(name, part) != part:
-                top[UNCHECKED] = True  # two classes have the same name
+                # Two different classes have the same name, so the schema is unreliable and must not be
+                # enforced.
+                top[UNCHECKED] = True
         return model
 
     # msgspec rejects a union of several untagged classes, so describe each of its members separately.
@@ -108,7 +111,11 @@ def _msgspec_schema(kind: Any) -> dict[str, Any]:
 
 
 def _correct(shape: Shape, part: Any, definitions: dict[str, Any], seen: set[str]) -> None:
-    """Correct a schema in place: add the format of times, and make a struct's tag optional outside unions."""
+    """Correct the schema that msgspec generated for a type, in place.
+
+    Add a ``format`` to datetimes and times, and make the tag field of a struct optional unless the struct is
+    in a tagged union.
+    """
     if not isinstance(part, dict) or is_pydantic(shape.origin) or "discriminator" in part:
         return
     if shape.form is Form.UNION:
@@ -134,9 +141,10 @@ def _correct(shape: Shape, part: Any, definitions: dict[str, Any], seen: set[str
 
 
 def _members_for_option(union: Shape, option: dict[str, Any], definitions: dict[str, Any]) -> list[Shape]:
-    """Return the union members that one ``anyOf`` option describes.
+    """Return the members of a union that one ``anyOf`` option of its schema describes.
 
-    msgspec allows one member per JSON type.
+    Members are matched by class name or JSON type, which works because msgspec allows a union only one member
+    of each JSON type.
     """
     title = definitions.get(option.get("$ref", "").rpartition("/")[2], {}).get("title")
     return [
@@ -151,7 +159,10 @@ def _tag_field(shape: Shape) -> str | None:
 
 
 def _may_refuse_more(shape: Shape, schema: dict[str, Any]) -> bool:
-    """Return whether the type has validators, or constraints that the engine's check does not enforce."""
+    """Return whether decoding the type may reject a value that passes the engine's schema validation.
+
+    This is the case if the type has validators, or constraints that the engine does not enforce.
+    """
     for part in shape.reachable(into_models=False):
         kind = part.origin
         if part.form is Form.SCALAR and kind not in _CHECKED_SCALARS and not _is_enum(kind):
@@ -175,9 +186,8 @@ def _reads_more(shape: Shape, *, forbids_fields: bool) -> bool:
         kind = part.origin
         if _is_enum(kind) and any("_missing_" in vars(base) for base in kind.__mro__ if base is not Enum):
             return True
-        if (
-            reader_of(part.kind).adapter is not None
-        ):  # Pydantic decodes the part, but msgspec generated its schema
+        # If Pydantic decodes this part, it may accept more than the schema, which msgspec generated.
+        if reader_of(part.kind).adapter is not None:
             return True
     return any(
         forbids_fields or _loosens(subclass, record)
@@ -187,7 +197,10 @@ def _reads_more(shape: Shape, *, forbids_fields: bool) -> bool:
 
 
 def _loosens(subclass: type[Any], base: type[Any]) -> bool:
-    """Return whether a subclass, which the decoder also tries, may accept a value that its base rejects."""
+    """Return whether a subclass may accept a value that its base class rejects.
+
+    This matters because the decoder tries subclasses as well as the declared class.
+    """
 
     def fields(kind: type[Any]) -> list[tuple[str, Any, bool]]:
         return [(field.key, field.shape.kind, field.is_required) for field in shape_of(kind).fields]

@@ -37,7 +37,7 @@ from flowfabric.codec.type_hints import (
 SUBCLASSES_MAX: Final = 50
 """The maximum number of subclasses to try when decoding.
 
-If a class, like ``BaseModel``, has more, none is.
+If a class has more subclasses than this, as ``BaseModel`` may, none of them are tried.
 """
 
 UNTYPED: Final = (Any, object, typing.NoReturn, typing.Never)
@@ -64,7 +64,7 @@ class Form(Enum):
 
 
 class Field(NamedTuple):
-    """A field of a record, a typed dict or a tuple."""
+    """A field of a dataclass, model, struct, attrs class, typed dict or tuple."""
 
     name: str
     key: str
@@ -73,14 +73,15 @@ class Field(NamedTuple):
 
 
 def shape_of(kind: Any) -> Shape:
-    """Return the shape of a type.
+    """Return the ``Shape`` that describes a type's structure.
 
     Raises:
         NameError: the type contains a forward reference that cannot be resolved.
     """
     try:
         return _cached_shape(kind)
-    except TypeError:  # annotations may contain unhashable values
+    # A type with unhashable annotations cannot be cached.
+    except TypeError:
         return Shape(kind)
 
 
@@ -119,7 +120,7 @@ class Shape:
 
     @cached_property
     def members(self) -> tuple[Shape, ...]:
-        """The members of a union, with nested unions flattened. Any other type is its own only member."""
+        """The members of a union type, with nested unions flattened. For any other type, just that type."""
         shapes = [self]
         for shape in shapes:
             shapes += (
@@ -148,7 +149,10 @@ class Shape:
 
     @cached_property
     def has_lookalikes(self) -> bool:
-        """Whether this type contains a union of non-record members that may look the same in JSON."""
+        """Whether this type contains a union whose members may be indistinguishable in JSON.
+
+        Members that are dataclasses, models, structs or None are not considered.
+        """
         for shape in self.reachable(into_models=True):
             members = [
                 member
@@ -170,10 +174,10 @@ class Shape:
 
     @cached_property
     def fields(self) -> tuple[Field, ...]:
-        """The fields of a record, a typed dict or a tuple.
+        """The fields of a dataclass, model, struct, attrs class, typed dict or tuple.
 
         Raises:
-            NameError: an annotation uses a name that is not defined, or not yet.
+            NameError: an annotation uses a name that is undefined, although it may be defined later.
         """
         kind = self.origin
         if self.form not in (Form.RECORD, Form.TYPED_DICT, Form.TUPLE):
@@ -207,9 +211,10 @@ class Shape:
 
     @cached_property
     def identity(self) -> object:
-        """A key that is equal for shapes of the same type.
+        """A hashable key that is equal for all ``Shape`` objects of the same type.
 
-        Unhashable types get a new ``Shape`` on every use.
+        The objects themselves cannot be compared, because an unhashable type gets a new ``Shape`` on every
+        use.
         """
         try:
             hash(self.bare)
@@ -219,7 +224,7 @@ class Shape:
 
     @cached_property
     def records(self) -> frozenset[type[Any]]:
-        """The record classes that this type names, at any depth."""
+        """The dataclasses, models, structs and attrs classes that occur in this type, at any depth."""
         return frozenset(
             shape.origin for shape in self.reachable(into_models=True) if shape.form is Form.RECORD
         )
@@ -239,7 +244,10 @@ class Shape:
         return {}
 
     def needs_pydantic(self) -> bool:
-        """Return whether a non-model part has Pydantic annotations, as Pydantic AI's dataclasses do."""
+        """Return whether the type relies on Pydantic anywhere outside a Pydantic model.
+
+        Pydantic AI's dataclasses, for example, have fields with Pydantic annotations.
+        """
         return any(
             any(type(item).__module__.startswith("pydantic") for item in shape.metadata)
             or (hasattr(shape.origin, "__pydantic_validator__") and not is_pydantic(shape.origin))
@@ -252,9 +260,11 @@ class Shape:
         return any(shape._is_beyond_msgspec() for shape in self.reachable(into_models=False))  # noqa: SLF001
 
     def _is_beyond_msgspec(self) -> bool:
-        if self.is_alias:  # an alias may be recursive
+        # A type alias may be recursive, which msgspec cannot decode.
+        if self.is_alias:
             return True
-        if self.form is Form.MAPPING and _is_custom(self.arguments[0].bare):  # `convert` skips such keys
+        # `msgspec.convert` does not convert mapping keys of a type that msgspec has no built-in support for.
+        if self.form is Form.MAPPING and _is_custom(self.arguments[0].bare):
             return True
         if self.form is Form.MAPPING and any(key.is_json_key for key in self.arguments[0].members):
             return True
@@ -265,7 +275,7 @@ class Shape:
         """Return the reason why this type can never be decoded from JSON, or an empty string if it can be.
 
         Raises:
-            NameError: an annotation uses a name that is not defined, or not yet.
+            NameError: an annotation uses a name that is undefined, although it may be defined later.
         """
         if self.identity in ancestors or is_pydantic(self.origin):
             return ""
@@ -290,7 +300,8 @@ class Shape:
         if not is_pydantic(kind) or has_serializers(kind):
             return ""
         fields: tuple[Field, ...] = ()
-        with suppress(NameError):  # Pydantic has its own ways to resolve names
+        # Pydantic may resolve names that this module cannot, so an undefined name is not an error.
+        with suppress(NameError):
             fields = self.fields
         for field in fields:
             info = kind.model_fields[field.name]
@@ -357,7 +368,10 @@ def _in_module(hint: Any, owner: Any) -> Any:
 
 
 def _is_alias(hint: Any) -> bool:
-    """Return whether a hint is a possibly recursive alias: a placeholder, or made by a ``type`` statement."""
+    """Return whether a hint is a type alias that may be recursive.
+
+    Such a hint is either a ``RecursiveAlias`` placeholder or an alias made by a ``type`` statement.
+    """
     if inspect.isclass(hint):
         return issubclass(hint, RecursiveAlias)
     return type(typing.get_origin(hint) or hint).__name__ == "TypeAliasType"
@@ -413,7 +427,8 @@ def _is_required(kind: Any, name: str, hint: Any) -> bool:
         field = kind.__dataclass_fields__[name]
         return field.init and field.default is field.default_factory is dataclasses.MISSING
     if issubclass(kind, dict):
-        # With postponed annotations, `__required_keys__` does not see `Required` and `NotRequired`.
+        # Check the qualifier first, because `__required_keys__` ignores `Required` and `NotRequired` when
+        # annotations are postponed.
         qualifier = getattr(typing.get_origin(hint), "_name", None)
         return qualifier == "Required" or (qualifier != "NotRequired" and name in kind.__required_keys__)
     if issubclass(kind, tuple):
@@ -430,5 +445,5 @@ def _is_custom(kind: Any) -> bool:
 
 
 def _is_standard(kind: Any) -> bool:
-    """Return whether a type is from the standard library, most of whose types Pydantic can encode."""
+    """Return whether a type is from the standard library. Pydantic can encode most such types."""
     return str(getattr(kind, "__module__", "")).partition(".")[0] in sys.stdlib_module_names
