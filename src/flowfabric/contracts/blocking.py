@@ -34,7 +34,10 @@ UnblockExecutionResult: TypeAlias = ExecutionUnblocked
 
 
 class UnblockExecutionArgs(Command[UnblockExecutionResult]):
-    """Remove one blocking reason from an execution. Dependencies and delays cannot be removed."""
+    """Remove one blocking reason from an execution.
+
+    This command cannot unblock an execution that is waiting for its dependencies or for a delay to end.
+    """
 
     execution_id: ExecutionId
     now: TimestampMs | None = None
@@ -65,7 +68,10 @@ class BlockRouteArgs(Command[BlockRouteOutcome]):
     lane_id: LaneId
     partition: Partition
     reason_code: OptionalName
-    """A free-form reason code. Codes that ``block_execution`` accepts have the same effect here."""
+    """A free-form code for why the execution is blocked.
+
+    A code that ``block_execution`` accepts as a blocking reason has the same effect as in that command.
+    """
     reason_detail: Text
     now: TimestampMs | None = None
 

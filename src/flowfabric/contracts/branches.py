@@ -32,7 +32,10 @@ from flowfabric.errors import InvalidInput
 
 
 class BranchWait(Value):
-    """One branch's wait and its journal key. A wait opened by an earlier run of the handler continues."""
+    """The signal wait of one handler branch, with the journal key under which its outcome is recorded.
+
+    If an earlier run of the handler already opened this wait, the command continues the existing wait.
+    """
 
     name: Name
     ordinal: Ordinal
@@ -42,15 +45,27 @@ class BranchWait(Value):
     resume_condition: ResumeCondition
     timeout_at: TimestampMs | None = None
     instead_of: UnreadableSignal | None = None
-    """An unreadable signal that ended this wait earlier. It is set aside and the wait continues."""
+    """A signal that ended this wait earlier, but whose payload the handler could not decode.
+
+    The engine sets that signal aside, and the wait continues until another signal arrives.
+    """
     groups: Annotated[tuple[Name, ...], Meta(max_length=BRANCH_WAITS_MAX)] = ()
-    """The branch groups that contain this wait. Its new waitpoints close when any of the groups ends."""
+    """The groups of concurrent branches, such as races, that contain this wait.
+
+    When any of these groups ends, the waitpoints that this wait created are closed.
+    """
     reopens: bool = False
-    """Whether to reopen a published waitpoint whose earlier outcome the handler did not use."""
+    """Whether to reopen a closed waitpoint that the handler created before the wait.
+
+    The worker sets this if an earlier wait on the waitpoint ended, but the handler did not use that outcome.
+    """
 
 
 class QueuedWait(Value):
-    """A signal wait beyond the limit that one command can open. Its signal still wakes the handler."""
+    """A signal wait that is not opened yet, because the handler has the maximum number of open waits.
+
+    A signal for a queued wait still wakes the handler.
+    """
 
     waitpoint_id: WaitpointId
     signal_name: Name
@@ -58,17 +73,23 @@ class QueuedWait(Value):
 
 
 class HeadroomWait(Value):
-    """A wait for a budget to have headroom for a reservation that it rejected."""
+    """A wait until a budget has enough headroom for a reservation that the budget rejected earlier."""
 
     budget_id: BudgetId
     dimension: Name
     amount: Amount
     until_open: bool = False
-    """If true, wait until the budget reopens, and ignore ``dimension`` and ``amount``."""
+    """Whether to wait until the budget allows claims again, instead of until ``amount`` fits.
+
+    If true, ``dimension`` and ``amount`` are ignored.
+    """
 
 
 class BranchesAnswered(Outcome, tag="Answered"):
-    """The waits that have finished and are stored. The worker still holds the lease."""
+    """The execution was not suspended, and the worker still holds the lease.
+
+    The fields list the waits that have finished. Their outcomes are stored.
+    """
 
     entries: tuple[JournalEntry, ...] = ()
     child_groups: tuple[Ordinal, ...] = ()
@@ -76,7 +97,10 @@ class BranchesAnswered(Outcome, tag="Answered"):
     headroom: tuple[HeadroomWait, ...] = ()
     """The awaited reservations that now fit within their budgets."""
     due: tuple[WaitpointId, ...] = ()
-    """Queued waits whose signal or timeout has arrived. Each finishes when the worker opens it."""
+    """The waitpoint ids of the queued (not yet opened) waits whose signal or timeout has arrived.
+
+    Each of these waits finishes as soon as the worker opens it.
+    """
     executions: tuple[ExecutionId, ...] = ()
     """The awaited executions that have ended, or that do not exist in the waiter's namespace."""
 
@@ -101,9 +125,10 @@ class SuspendBranchesArgs(Command[SuspendBranchesResult]):
     """The child groups to wait for, each identified by the number of its first child."""
     headroom: Annotated[tuple[HeadroomWait, ...], Meta(max_length=BRANCH_WAITS_MAX)] = ()
     executions: Annotated[tuple[ExecutionId, ...], Meta(max_length=AWAITED_EXECUTIONS_MAX)] = ()
-    """Other executions to wait for.
+    """The ids of other executions to wait for.
 
-    Retention keeps them until this execution ends or is suspended by this command again.
+    Retention does not delete the awaited executions until the waiting execution ends, or is suspended by
+    another ``SuspendBranchesArgs``.
     """
     wake_at: TimestampMs | None = None
     """The latest time to resume the handler, even if no wait has finished."""
@@ -111,7 +136,10 @@ class SuspendBranchesArgs(Command[SuspendBranchesResult]):
     given_up: Annotated[tuple[WaitpointId, ...], Meta(max_length=BRANCH_WAITS_MAX)] = ()
     """The waitpoints to close because the handler has cancelled their waits."""
     keep_lease: bool = False
-    """If true, open the waitpoints and report finished waits, but keep the lease for running branches."""
+    """Whether to keep the lease instead of suspending, because other branches are still running.
+
+    The command still opens the waitpoints and reports the waits that have finished.
+    """
 
     @property
     def is_single_wait(self) -> bool:

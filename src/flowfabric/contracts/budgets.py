@@ -102,11 +102,17 @@ class CreateBudgetArgs(Command[CreateBudgetResult]):
     hard_limits: Amounts
     soft_limits: Amounts
     namespace: Namespace | None = None
-    """Defaults to the caller's namespace, or to ``default`` if the caller is not bound to a namespace."""
+    """The budget's namespace.
+
+    Defaults to the caller's namespace, or to ``default`` if the caller is not bound to a namespace.
+    """
     name: OptionalName = ""
     now: TimestampMs | None = None
     existing_only: bool = False
-    """Only check that an identical budget exists. Set by the server if the token may not create budgets."""
+    """If true, create nothing, and only check that an identical budget exists.
+
+    The server sets this flag if the caller's API token is not permitted to create budgets.
+    """
 
     def validate(self) -> None:
         """Check that the lists have equal lengths, dimensions are unique and the period is long enough."""
@@ -200,9 +206,12 @@ class BudgetStatus(Value):
     on_hard_limit: str = ""
     on_soft_limit: str = ""
     closed_at: TimestampMs | None = None
-    """When the budget closed, which stops its executions from being claimed. None while it is open."""
+    """When the budget was closed because a hard limit was reached, or None if the budget is open.
+
+    Workers do not claim the executions of a closed budget.
+    """
     reserved: dict[str, Amount] = msgspec.field(default_factory=dict)
-    """The part of ``usage`` that is reserved for calls in progress."""
+    """The part of ``usage`` that is reserved for paid calls in progress and not yet settled."""
     overrides: tuple[Override, ...] = ()
 
 
@@ -268,11 +277,12 @@ class ReportUsageArgs(Command[ReportUsageResult]):
     deltas: Amounts
     now: TimestampMs | None = None
     dedup_key: IdempotencyKey | None = None
-    """A deduplication key: reports with the same key and content count once within 24 hours."""
+    """A deduplication key. Within 24 hours, a report with the same key and content is not counted again."""
     already_spent: bool = False
-    """If true, count the usage even above a hard limit, and return the breach.
+    """Whether the amounts have already been spent, and must be counted even if they exceed a hard limit.
 
-    A repeated report also returns the breach for as long as the limit is exceeded.
+    The result still reports the breach. So does the result of a repeated report, for as long as the limit is
+    exceeded.
     """
     known_dimensions_only: bool = False
     """If true, ignore dimensions that the budget does not define."""
@@ -303,7 +313,7 @@ class RecordSpendArgs(Command[ReportUsageResult]):
     execution_id: ExecutionId
     deltas: AmountByDimension
     idempotency_key: IdempotencyKey | None = None
-    """Requests with the same key and content count once within 24 hours."""
+    """A deduplication key. Within 24 hours, a request with the same key and content is not counted again."""
 
 
 class SpendReleased(Outcome, tag="Released"):
@@ -334,7 +344,10 @@ class BudgetReconciled(Outcome, tag="Reconciled"):
 
 
 class ReconcileBudgetCountersArgs(Command[BudgetReconciled]):
-    """Sum a budget's ledgers for the current period, and correct its usage counters if they differ."""
+    """Recompute a budget's usage for the current period, and correct its usage counters if they differ.
+
+    The usage is summed from the budget's ledgers, which record the amounts of each spender.
+    """
 
     budget_id: BudgetId
 

@@ -57,9 +57,12 @@ class BulkView(Value):
     done: Amount
     refused: Amount
     refusals: tuple[BulkRefusal, ...]
-    """Details of the first 100 refused executions."""
+    """The first 100 executions that the action could not change, each with its error."""
     children_left_out: Amount = 0
-    """The number of attached children that match a replay's filter. Their parents replay them."""
+    """The number of matching child executions that a bulk replay skipped.
+
+    An attached (not detached) child is not replayed directly, because replaying its parent replays it.
+    """
 
 
 class BulkPreview(Value):
@@ -74,7 +77,10 @@ class BulkPreview(Value):
     next_cursor: str | None = None
     """The cursor for continuing the count, if the count is not exact."""
     children_left_out: Amount = 0
-    """The number of attached children that a replay leaves to their parents. ``count`` excludes them."""
+    """The number of matching child executions that a bulk replay would skip. ``count`` excludes them.
+
+    An attached (not detached) child is not replayed directly, because replaying its parent replays it.
+    """
 
 
 class PreviewBulkArgs(Command[BulkPreview]):
@@ -86,11 +92,12 @@ class PreviewBulkArgs(Command[BulkPreview]):
 
 
 class StartBulkArgs(Command[BulkView]):
-    """Start a bulk action and process its first batch. A background duty processes the rest.
+    """Start a bulk action and process its first batch. The remaining batches run in the background.
 
     Only executions that already exist are affected: finished executions for a replay, unfinished executions
-    for the other actions. A replay leaves attached children to their parents, unless the filter names the
-    parent. Repeating the command with the same id returns the existing bulk action.
+    for the other actions. A replay skips attached (not detached) children, which are replayed through their
+    parents, unless the filter selects the children of a given parent. Repeating the command with the same id
+    returns the existing bulk action.
     """
 
     bulk_id: BulkId
@@ -102,7 +109,7 @@ class StartBulkArgs(Command[BulkView]):
     """The maximum number of replayed executions that may be running or queued at the same time."""
     reason: Text = ""
     as_of: TimestampMs | None = None
-    """Exclude executions that were submitted or ended after this time, such as the time of a preview."""
+    """A cut-off time, such as the time of a preview. Executions submitted or ended later are excluded."""
 
     def validate(self) -> None:
         """Reject ``keep_journal`` and ``at_once`` unless the action is a replay."""
@@ -111,7 +118,10 @@ class StartBulkArgs(Command[BulkView]):
 
 
 class AdvanceBulkArgs(Command[BulkView | None]):
-    """Process more batches of a bulk action now, 256 executions each; ``None`` if it does not exist."""
+    """Process the next ``rounds`` batches of a bulk action now. A batch has up to 256 executions.
+
+    The result is ``None`` if the bulk action does not exist.
+    """
 
     bulk_id: BulkId
     rounds: Annotated[int, Meta(ge=1, le=100)] = 1

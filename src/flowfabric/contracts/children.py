@@ -27,7 +27,10 @@ class ChildGroupEntry(Value):
     """The value stored in the journal for a child group."""
 
     parent_id: ExecutionId
-    """The execution that submitted the group. In a fork's journal, this is the original execution."""
+    """The execution that submitted the group of children.
+
+    If the entry was copied into a fork's journal, the id is still that of the original execution.
+    """
     group: Ordinal
     size: ChildCount
     first_child_id: ExecutionId
@@ -56,7 +59,10 @@ SubmitChildrenResult: TypeAlias = ChildrenSubmitted
 
 
 class SubmitChildrenArgs(Command[SubmitChildrenResult]):
-    """Submit a batch of children for the group at one journal key. Requires the parent's fence."""
+    """Submit a batch of child executions that belong to one group. Requires the parent's lease.
+
+    ``name`` and ``ordinal`` are the key under which the group is recorded in the parent's journal.
+    """
 
     execution_id: ExecutionId
     fence: LeaseFence
@@ -71,14 +77,26 @@ class SubmitChildrenArgs(Command[SubmitChildrenResult]):
     """The position in the group of the first child in this batch."""
     concurrency: ChildCount | None = None
     waits_for_all: bool = False
-    """If false, the first failure ends the group and cancels its other children."""
+    """Whether the group waits for all of its children even after a child has failed.
+
+    If false, the first failure ends the group and cancels its other children.
+    """
     detach: bool = False
     resumes: bool = False
-    """Whether to restart the children even if the parent's current attempt cancelled them."""
+    """Whether to restart the group's children even if the parent cancelled them in its current attempt.
+
+    If false, only a later attempt of the parent restarts cancelled children.
+    """
     result_name: Name | None = None
-    """The journal entry name under which a single child's result is cached, if the result is small."""
+    """The name of the entry in the parent's journal that caches the child's result, if the result is small.
+
+    It is used only for a group with exactly one child.
+    """
     lineage: Annotated[tuple[Text, ...], Meta(max_length=CHILD_DEPTH_MAX)] = ()
-    """The handler branches whose cancellation also cancels the group."""
+    """The labels of the parent handler's branches that enclose the call that submits the children.
+
+    Cancelling any of these branches also cancels the children.
+    """
     fingerprint: Amount = 0
     """A digest of the children's inputs, stored in the group's journal entry."""
 
@@ -102,7 +120,7 @@ CancelChildrenResult: TypeAlias = ChildrenCancelled
 
 
 class CancelChildrenArgs(Command[CancelChildrenResult]):
-    """Cancel the children of a group. Requires the parent's fence."""
+    """Cancel the children of a group. Requires the parent's lease."""
 
     execution_id: ExecutionId
     fence: LeaseFence
@@ -119,9 +137,15 @@ class ChildGroupView(Value):
     """The status of a child group."""
 
     submit_from: Ordinal | None = None
-    """The position of the next child that the parent must submit, because it is missing or may re-run."""
+    """The position in the group of the next child that the parent must submit, or None if there is none.
+
+    A child must be submitted if it has not been created yet, or if the group has to run again.
+    """
     is_lost: bool = False
-    """Whether the group cannot succeed unless it is submitted again. Set only for reads without results."""
+    """Whether the group can no longer succeed unless the parent submits it again.
+
+    This is computed only if the request set ``with_results`` to false.
+    """
     failure: RunView | None = None
     """The child whose failure ended the group."""
     ended: tuple[RunView, ...] = ()
@@ -138,7 +162,10 @@ class ReadChildGroupArgs(Command[ChildGroupView]):
     with_open: bool = False
     """If true, return a page of children even if some have not ended."""
     resumes: bool = False
-    """Whether children cancelled by the parent's current attempt count as due for resubmission."""
+    """Whether the parent intends to restart children that it cancelled in its current attempt.
+
+    If true, the result's ``submit_from`` asks for these children to be submitted again.
+    """
 
 
 class ChildInfo(Value):

@@ -100,7 +100,7 @@ def referenced_waitpoint_keys(condition: ResumeCondition) -> tuple[str, ...]:
 
 
 def _leaves(condition: ResumeCondition) -> Iterator[tuple[tuple[str, ...], SignalMatcher | None]]:
-    """Yield the waitpoint keys and the matcher of each node that signals can satisfy."""
+    """Yield the waitpoint keys and the signal matcher of each ``Single`` or ``Count`` in a condition."""
     match condition:
         case Single():
             yield (condition.waitpoint_key,), condition.matcher

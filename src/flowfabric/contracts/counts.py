@@ -43,7 +43,10 @@ class LaneCounts(Value):
     lane_id: LaneId
     states: dict[str, CappedCount]
     oldest_waiting_since: TimestampMs | None = None
-    """The time since which the oldest execution at the head of the lane's queues has awaited a worker."""
+    """When the longest-waiting execution in the lane began to wait for a worker, or None if none waits.
+
+    Only the first execution in each of the lane's queues is considered.
+    """
 
 
 class StateCounts(Value):
@@ -90,7 +93,11 @@ class CountVersionsArgs(Command[VersionCounts]):
 
 
 class FailureReason(Value):
-    """A group of failures of one kind and step, with reasons differing only in numbers, quotes or URLs."""
+    """A group of similar failures.
+
+    The failures have the same execution kind and the same step, and their reasons differ only in numbers,
+    quoted text or URLs.
+    """
 
     reason_id: str
     namespace: Namespace

@@ -49,7 +49,8 @@ class DeclarationPublished(Value):
 class PublishDeclarationArgs(Command[DeclarationPublished]):
     """Store a handler declaration and list this worker as serving it. The command is idempotent.
 
-    It also detects dead workers of the same kind, so workers repeat it periodically.
+    The command also detects whether other workers that serve this kind have died, so workers repeat it
+    periodically.
     """
 
     namespace: Namespace
@@ -81,7 +82,11 @@ class DeclarationsDeleted(Value):
 
 
 class DeleteDeclarationsArgs(Command[DeclarationsDeleted]):
-    """Delete all declarations of a kind, so that submissions by name get no validation or defaults."""
+    """Delete all handler declarations of a kind.
+
+    Afterwards, executions that are submitted by this kind's name are not validated and get no declared
+    defaults.
+    """
 
     namespace: Namespace
     kind: Name
@@ -95,7 +100,10 @@ class DeclarationInfo(Value):
     declaration: HandlerDeclaration
     published_at: TimestampMs
     is_served: bool
-    """Whether any worker serves this declaration. A killed worker counts until another worker notices."""
+    """Whether any worker serves this declaration.
+
+    A worker that was killed is still counted as serving it, until another worker detects that it is dead.
+    """
     is_current: bool
     """Whether submissions by name take their lane, priority and policy from this declaration."""
 

@@ -103,7 +103,10 @@ class FeedEvent(Value):
 
 
 class CompletionEvent(FeedEvent, tag="Completion"):
-    """An execution ended. A replayed execution produces one such event per generation."""
+    """An event that reports the end of an execution.
+
+    A replayed execution emits another when it ends again.
+    """
 
     outcome: TerminalOutcome
     generation: Amount
@@ -125,7 +128,10 @@ class LeaseEvent(FeedEvent, tag="Lease"):
     """The new expiry time, set when a lease is renewed."""
     reason: str | None = None
     previous_epoch: LeaseEpoch | None = None
-    """The epoch of the previous lease. Set on a reclaim, together with ``previous_worker_instance_id``."""
+    """The epoch of the previous lease.
+
+    This field and ``previous_worker_instance_id`` are set when another worker reclaims the execution.
+    """
     previous_worker_instance_id: str | None = None
 
 
@@ -181,14 +187,15 @@ class EventsPage(Outcome, tag="Events"):
 class TailEventsArgs(Command[EventsPage]):
     """Read the events after a cursor, waiting up to ``block_ms`` if there are none yet.
 
-    The engine holds nothing for an absent consumer, and skips no events for a slow consumer.
+    The engine stores no state per consumer, so a disconnected consumer uses no resources. No events are
+    skipped because a consumer is slow.
     """
 
     families: Annotated[frozenset[Family], Meta(min_length=1)]
     after: EventCursor = FROM_NOW
     execution_id: ExecutionId | None = None
     flow_id: FlowId | None = None
-    """Return only events of this flow and its members."""
+    """A filter: return only the events of the flow with this id and of its member executions."""
     tag: Tag | None = None
     """Return only events of executions that had this tag at the time of the event."""
     limit: EventsLimit = _PAGE

@@ -104,7 +104,10 @@ class CreateExecutionArgs(Command[CreateExecutionResult]):
         DeclaredPart.INPUT,
         DeclaredPart.POLICY,
     )
-    """The parts to check or take from the handler declaration. Empty if the submitter has the handler."""
+    """The parts of this submission that the kind's handler declaration validates or supplies.
+
+    Empty if the submitting process has the handler's code, and so needs no declaration.
+    """
 
     def validate(self) -> None:
         """Check the required capabilities."""
@@ -162,7 +165,11 @@ class FailExecutionArgs(Command[FailExecutionResult]):
     failure_category: OptionalName
     retry_policy_json: JsonText = ""
     next_attempt_policy_json: JsonText = ""
-    """A policy for the retry. As with a claim, only fields that the execution's policy lacks are stored."""
+    """An execution policy, as JSON, to apply if a retry is scheduled.
+
+    It only fills in the fields that the execution's own policy leaves unset, as a handler's policy does when
+    the execution is claimed.
+    """
     retry_after_ms: Amount | None = None
     """How long to wait before the next attempt, in place of the policy's backoff."""
     is_final: bool = False
@@ -174,7 +181,10 @@ class FailExecutionArgs(Command[FailExecutionResult]):
 
 
 class ExecutionCancelled(Outcome, tag="Cancelled"):
-    """The execution is cancelled, or will be after its rollback. ``cancelled_from`` is its last phase."""
+    """The execution is cancelled, or will be once its rollback has finished.
+
+    ``cancelled_from`` is the lifecycle phase that the execution was in when it was cancelled.
+    """
 
     execution_id: ExecutionId
     public_state: PublicState
@@ -195,7 +205,10 @@ class CancelExecutionArgs(Command[CancelExecutionResult]):
     attempt_id: AttemptId | None = None
     now: TimestampMs | None = None
     rollback: bool = True
-    """Whether to run compensations first. If false, the execution ends at once, even during a rollback."""
+    """Whether to run the execution's compensations before it ends.
+
+    If false, the execution ends immediately, even if a rollback is in progress.
+    """
 
 
 class ExecutionDelayed(Outcome, tag="Delayed"):
@@ -209,7 +222,10 @@ DelayExecutionResult: TypeAlias = ExecutionDelayed
 
 
 class DelayExecutionArgs(Command[DelayExecutionResult]):
-    """Release a running execution until ``delay_until``. The same attempt then continues."""
+    """Release a running execution's lease, and delay the execution until ``delay_until``.
+
+    The next claim continues the same attempt.
+    """
 
     execution_id: ExecutionId
     fence: LeaseFence | None = None
@@ -231,7 +247,7 @@ HoldBackExecutionResult: TypeAlias = ExecutionHeldBack
 
 
 class HoldBackExecutionArgs(Command[HoldBackExecutionResult]):
-    """Release a running execution that this worker's handler code cannot continue.
+    """Release the lease of an execution that this worker's version of the handler cannot continue.
 
     This is not a failure and uses no retry: the next claim continues the same attempt. The delay before that
     claim grows each time the execution is held back.
@@ -243,9 +259,15 @@ class HoldBackExecutionArgs(Command[HoldBackExecutionResult]):
     reason: Text
     """A human-readable description of the mismatch between the code and the execution."""
     release: OptionalName = ""
-    """Identifies the worker's code. A worker registering with a different release retries immediately."""
+    """An identifier of the code release that this worker runs.
+
+    When a worker with a different release registers, the held-back execution is retried immediately.
+    """
     has_begun: bool = True
-    """False if no handler has made progress yet. The next claim then sets the execution's version."""
+    """Whether any run of the handler has made progress on the execution.
+
+    If false, the execution's handler version is cleared, and the next claim sets it again.
+    """
 
 
 class MovedToWaitingChildren(Outcome, tag="Moved"):
@@ -259,7 +281,10 @@ MoveToWaitingChildrenResult: TypeAlias = MovedToWaitingChildren
 
 
 class MoveToWaitingChildrenArgs(Command[MoveToWaitingChildrenResult]):
-    """Release a running execution until its dependencies are met. The same attempt then continues."""
+    """Release a running execution's lease, and block the execution until its dependencies are met.
+
+    The next claim continues the same attempt.
+    """
 
     execution_id: ExecutionId
     fence: LeaseFence | None = None
@@ -350,7 +375,10 @@ class ReplayExecutionArgs(Command[ReplayExecutionResult]):
     reason: Text = ""
     """The reason for the replay, recorded in the operator log."""
     generation: Amount | None = None
-    """Replay only if the replay count equals this, so that concurrent requests replay a failure once."""
+    """The expected replay count. If set, the execution is replayed only if its replay count matches.
+
+    This prevents concurrent requests from replaying the same failure twice.
+    """
     limits: AmountByDimension | None = None
     """New spending limits for the given dimensions. Other dimensions keep their limits."""
 

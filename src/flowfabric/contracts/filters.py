@@ -20,7 +20,10 @@ Since: TypeAlias = TimestampMs | Name
 
 
 class ExecutionFilter(Value, forbid_unknown_fields=True, omit_defaults=True, repr_omit_defaults=True):
-    """Conditions that an execution must all meet. Unknown fields are rejected, to avoid matching too much."""
+    """The conditions that an execution must meet to be selected. All of them must hold.
+
+    Unknown fields are rejected, because ignoring a condition would select too many executions.
+    """
 
     kind: Name | None = None
     state: PublicState | None = None
@@ -31,7 +34,7 @@ class ExecutionFilter(Value, forbid_unknown_fields=True, omit_defaults=True, rep
     """The id of a failure group, as returned by ``list_failure_reasons``."""
     tags: Tags = msgspec.field(default_factory=dict)
     since: Since | None = None
-    """Match executions that ended at or after this time. Unfinished executions use their submission time."""
+    """A time. Match only executions that ended at or after it, or are unfinished and were submitted since."""
     changed_after: Since | None = None
     """Match executions whose state last changed after this time."""
     open: bool = False

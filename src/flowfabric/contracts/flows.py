@@ -43,9 +43,15 @@ ALL_REQUIRED = "all_required"
 ENGINE = "engine"
 
 SIBLING_QUORUM_SATISFIED: Final = "sibling_quorum_satisfied"
-"""The cancellation reason for an unfinished upstream after enough other upstreams have succeeded."""
+"""The reason given to an upstream execution that is cancelled because it is no longer needed.
+
+Enough other upstream executions have succeeded to satisfy the join (the downstream's dependency condition).
+"""
 SIBLING_QUORUM_IMPOSSIBLE: Final = "sibling_quorum_impossible"
-"""The cancellation reason for an unfinished upstream after its join can no longer be satisfied."""
+"""The reason given to an upstream execution that is cancelled because its success could no longer help.
+
+The join (the downstream's dependency condition) can no longer be satisfied.
+"""
 
 _PAGE = 50
 
@@ -60,7 +66,7 @@ QuorumSize: TypeAlias = Annotated[int, Meta(ge=1, le=U32_MAX)]
 
 
 class OnSatisfied(Word):
-    """Whether unfinished upstreams are cancelled or left running once their join is decided."""
+    """The action on unfinished upstream executions once a join no longer needs them: cancel or leave them."""
 
     CANCEL_REMAINING = "cancel_remaining"
     LET_RUN = "let_run"
@@ -87,7 +93,7 @@ EdgeDependencyPolicy: TypeAlias = AllOfEdges | AnyOfEdges | QuorumOfEdges
 
 
 class EdgeGroupState(Word):
-    """The state of a join."""
+    """The state of a join, which is the condition that an execution's incoming dependency edges must meet."""
 
     PENDING = "pending"
     SATISFIED = "satisfied"
@@ -108,7 +114,7 @@ class EdgeGroupSnapshot(Value):
     group_state: EdgeGroupState
 
 
-# Flows and their members
+# Flows and their member executions
 
 
 class FlowCreated(Outcome, tag="Created"):
@@ -129,8 +135,9 @@ CreateFlowResult: TypeAlias = FlowCreated | FlowExists
 class CreateFlowArgs(Command[CreateFlowResult]):
     """Create an empty flow, to which executions and edges can be added.
 
-    Until the flow is sealed or cancelled, it is reported as ``completed`` or ``failed`` whenever all its
-    members have ended, a new member reopens it, and retention deletes it after 30 idle days.
+    Until the flow is sealed (closed to additions) or cancelled, its outcome is provisional. It is reported as
+    ``completed`` or ``failed`` whenever all its members have ended, and adding a member reopens it. Retention
+    deletes such a flow after 30 idle days.
     """
 
     flow_id: FlowId
@@ -259,10 +266,11 @@ class AckCancelMemberArgs(Command[CancelMemberAcknowledged]):
 
 
 class EdgeStaged(Outcome, tag="Staged"):
-    """The edge was added to the graph and blocks its downstream execution.
+    """The edge was staged: it is in the flow's graph and blocks its downstream execution.
 
-    The upstream's outcome counts only once the edge is applied. Stage all edges of a join before applying any
-    of them, so that a subset of the edges cannot decide the join.
+    The upstream's outcome takes effect only after ``ApplyDependencyToChildArgs`` has applied the edge. Stage
+    all incoming edges of an execution before applying any of them. Otherwise its join could be decided by
+    only some of the edges.
     """
 
     edge_id: EdgeId
@@ -280,7 +288,10 @@ class StageDependencyEdgeArgs(Command[StageDependencyEdgeResult]):
     upstream_execution_id: ExecutionId
     downstream_execution_id: ExecutionId
     dependency_kind: OptionalName = SUCCESS_ONLY
-    """A label that is stored and returned unchanged. Every edge waits for its upstream to succeed."""
+    """A label for the dependency, which is stored and returned unchanged.
+
+    The label has no effect on behaviour: every edge waits for its upstream execution to succeed.
+    """
     data_passing_ref: OptionalName | None = None
     expected_graph_revision: Amount
     now: TimestampMs | None = None
@@ -300,7 +311,10 @@ ApplyDependencyToChildResult: TypeAlias = DependencyApplied | DependencyAlreadyA
 
 
 class ApplyDependencyToChildArgs(Command[ApplyDependencyToChildResult]):
-    """Apply a staged edge to its downstream. If the upstream has ended, its outcome counts immediately."""
+    """Activate a previously staged dependency edge on its downstream execution.
+
+    If the upstream execution has already ended, the edge is resolved immediately.
+    """
 
     flow_id: FlowId
     edge_id: EdgeId
@@ -557,20 +571,26 @@ class FlowSnapshot(Value):
     cancellation_policy: str | None = None
     tags: dict[str, str] = msgspec.field(default_factory=dict)
     edge_groups: tuple[EdgeGroupSnapshot, ...] = ()
-    """The joins of the first 1,000 members. Use ``list_flow_members`` to page through all joins."""
+    """The state of the incoming dependencies (the join) of each of the flow's first 1,000 members.
+
+    Use ``list_flow_members`` to page through the joins of all members.
+    """
     sealed: bool = False
     outcomes: dict[str, int] = msgspec.field(default_factory=dict)
     """The number of finished members, by outcome."""
 
 
 class DescribeFlowArgs(Command[FlowSnapshot | None]):
-    """Read one flow with the joins of its first thousand members; ``None`` when it does not exist."""
+    """Read one flow; ``None`` if it does not exist.
+
+    The result includes the state of the incoming dependencies (the joins) of the first 1,000 members.
+    """
 
     flow_id: FlowId
 
 
 class FlowMemberInfo(Value):
-    """A flow member and the state of its join."""
+    """A member execution of a flow, with the state of its incoming dependencies (its join)."""
 
     position: Amount
     execution_id: ExecutionId
@@ -579,7 +599,7 @@ class FlowMemberInfo(Value):
     cancel_requested: bool = False
     """True if the flow is cancelled and this member's cancellation is still pending."""
     join: EdgeGroupSnapshot | None = None
-    """The join of the member's incoming edges, or None if it has no incoming edges."""
+    """The combined state of the member's incoming dependency edges, or None if it has no incoming edges."""
     failure_reason: str = ""
     """The reason why the member failed, expired or was cancelled, truncated."""
     name: str = ""
@@ -637,8 +657,8 @@ class ListFlowsArgs(Command[ListFlowsPage]):
     """List flows, in one partition or in all partitions.
 
     Flows of one partition are sorted by id; across partitions they follow the store's key order. One call
-    scans at most about 5,000 flows. If most of them belong to other namespaces, a page may be short or empty
-    and still have a cursor.
+    scans at most about 5,000 flows. If most of the scanned flows belong to other namespaces, a page may be
+    short or empty and still have a cursor.
     """
 
     partition: PartitionIndex | None = None
@@ -778,7 +798,10 @@ class ParentResults(Value):
 
 
 class ReadParentResultsArgs(Command[ParentResults]):
-    """Read an execution's upstream results, for satisfied edges that have a ``data_passing_ref``."""
+    """Read the results of an execution's upstream executions.
+
+    A result is included only if its dependency edge is satisfied and has a ``data_passing_ref``.
+    """
 
     execution_id: ExecutionId
 

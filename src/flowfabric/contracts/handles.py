@@ -84,7 +84,7 @@ class HandlePayload(Value):
 
     @property
     def fence(self) -> LeaseFence:
-        """The lease id, lease epoch and attempt id that fence the holder's writes."""
+        """The fencing token (lease id, epoch and attempt id) that the holder sends with its writes."""
         return LeaseFence(lease_id=self.lease_id, lease_epoch=self.lease_epoch, attempt_id=self.attempt_id)
 
 

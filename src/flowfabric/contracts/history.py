@@ -33,7 +33,7 @@ class AttemptInfo(Value):
     cause: str = ""
     """The reason for the retry, reclaim or replay that started this attempt."""
     generation: Amount = 0
-    """The replay generation that the attempt belongs to."""
+    """The number of times that the execution had been replayed when this attempt started."""
     worker_id: str
     worker_instance_id: str
     """The worker that last ran the attempt. A resumed attempt may have run on other workers before."""

@@ -80,7 +80,10 @@ DEFAULT_NAMESPACE = constants.DEFAULT_NAMESPACE
 
 TagKey: TypeAlias = Annotated[str, Meta(max_length=NAME_CHARS_MAX, pattern=TAG_KEY_PATTERN)]
 PrefixedTagKey: TypeAlias = Annotated[str, Meta(max_length=NAME_CHARS_MAX, pattern=PREFIXED_TAG_KEY_PATTERN)]
-"""The key of a tag that is set after creation. It starts with its owner's prefix, such as ``shop.``."""
+"""The key of a tag that is set after creation. It must start with a prefix and a dot, as in ``shop.order``.
+
+The prefix names the application that owns the tag.
+"""
 TagValue: TypeAlias = Annotated[str, Meta(max_length=TAG_VALUE_CHARS_MAX, pattern=TEXT_PATTERN)]
 Tags: TypeAlias = Annotated[dict[TagKey, TagValue], Meta(max_length=TAGS_MAX)]
 PrefixedTags: TypeAlias = Annotated[dict[PrefixedTagKey, TagValue], Meta(max_length=TAGS_MAX)]
@@ -188,7 +191,9 @@ def partition_of(execution_id: str) -> int:
 
 
 def minted_at_ms(execution_id: str) -> int | None:
-    """Return the timestamp in an execution id, by its creator's clock, or None if it is not a UUIDv7.
+    """Return the creation time encoded in an execution id, or None if the id is not a UUIDv7.
+
+    The time comes from the clock of the process that generated the id.
 
     >>> minted_at_ms("{fp:7}:01997b3e-8000-7000-8000-000000000000")
     1758709317632
@@ -218,7 +223,10 @@ def quota_policy_id_of(namespace: str, name: str) -> QuotaPolicyId:
 
 
 def quota_key_id_of(quota_policy_id: str, key: str | None) -> QuotaPolicyId:
-    """Return the id under which a quota policy counts one key, or the policy's own id if there is no key."""
+    """Return the id under which a quota policy's usage is tracked for one quota key, such as a tenant.
+
+    Without a key, return the policy's own id.
+    """
     return (
         str(uuid.uuid5(_UUID_NAMESPACE, f"quota key\x1f{quota_policy_id}\x1f{key}"))
         if key

@@ -27,7 +27,7 @@ from flowfabric.contracts.signals import ResumeSignal
 from flowfabric.contracts.words import Word
 
 JOURNAL_FORMAT: Final = 3
-"""The store format version that determines how branches are named in new journals."""
+"""The format version of new journals. It determines how a handler's branches are named in journal keys."""
 
 Ordinal: TypeAlias = Annotated[int, Meta(ge=0, le=U32_MAX)]
 StepValue: TypeAlias = Annotated[bytes, Meta(max_length=JOURNAL_BYTES_MAX)]
@@ -49,18 +49,18 @@ class CompensationState(Word):
 
 
 class FailedTry(Value):
-    """A failed try of a step. It is journalled as the sleep before the next try."""
+    """A failed try of a step. It is stored in the journal entry for the backoff sleep before the next try."""
 
     step: Name
     number: Amount
-    """The number of this try within its series, starting at 1."""
+    """The number of this try, starting at 1, among the tries that count against the same retry limit."""
     series: Annotated[tuple[Amount, ...], Meta(max_length=BRANCH_WAITS_MAX)] = ()
     """The identifier shared by all tries that count against the same retry limit."""
     error: Text
     is_last: bool = False
     """Whether this was the final try, whose error was raised to the handler."""
     is_hinted: bool = False
-    """Whether the error specified the time of the next try."""
+    """Whether the error itself specified when to retry, as ``Retry(after=...)`` does."""
 
 
 class ProcessUsage(Value):
@@ -100,7 +100,7 @@ class JournalEntry(Value):
 
 
 class JournalPage(Value):
-    """All journal entries of the current generation, in the order in which they were recorded."""
+    """All entries in an execution's current journal, in the order in which they were recorded."""
 
     entries: tuple[JournalEntry, ...] = ()
     generation: Amount = 0
@@ -118,7 +118,7 @@ RecordStepResult: TypeAlias = StepRecorded
 
 
 class RecordStepArgs(Command[RecordStepResult]):
-    """Record a step's result in the journal. Requires the lease's fence."""
+    """Record a step's result in the journal. Requires the execution's lease."""
 
     execution_id: ExecutionId
     fence: LeaseFence
@@ -130,19 +130,31 @@ class RecordStepArgs(Command[RecordStepResult]):
     """How long the step ran, in milliseconds."""
     compensation: CompensationState | None = None
     ends_group: Name | None = None
-    """A branch group that ends with this entry. The group's open waits are closed."""
+    """The label of a group of concurrent branches, such as a race, whose outcome this entry records.
+
+    Any waits that are still open in the group are closed.
+    """
     unused_signals: Annotated[tuple[Amount, ...], Meta(max_length=SIGNALS_PER_EXECUTION_MAX)] = ()
-    """Sequence numbers of signals received by the group's losing branches. They return to the mailbox."""
+    """The sequence numbers of signals that went unused because the receiving branches lost a race.
+
+    These signals are returned to the execution's mailbox, where later waits can receive them.
+    """
     given_up: Annotated[tuple[Name, ...], Meta(max_length=SIGNALS_PER_EXECUTION_MAX)] = ()
-    """Additional wait groups and waitpoint ids to close together with this entry."""
+    """The waits that the handler has abandoned, as waitpoint ids or as labels of groups of waits.
+
+    They are closed in the same commit that records this entry.
+    """
     fingerprint: Amount = 0
     """A digest of the step's name and its plain-data arguments."""
     withdrawn_question: WaitpointId | None = None
-    """The waitpoint of a question that has changed. It is closed, and its answers reach no other wait."""
+    """The waitpoint of a question that the handler has withdrawn in order to ask a changed question.
+
+    The waitpoint is closed, and an answer to the withdrawn question is not delivered to any other wait.
+    """
 
 
 class RecordSleepArgs(Command[RecordStepResult]):
-    """Record a sleep's wake-up time in the journal. Requires the lease's fence."""
+    """Record a sleep's wake-up time in the journal. Requires the execution's lease."""
 
     execution_id: ExecutionId
     fence: LeaseFence
@@ -154,11 +166,14 @@ class RecordSleepArgs(Command[RecordStepResult]):
     took_ms: Amount | None = None
     """How long the failed try ran, in milliseconds."""
     process: ProcessUsage | None = None
-    """If set, the entry records a try that ran in a subprocess, and the handler does not sleep on it."""
+    """The resource usage of a try that ran in a subprocess.
+
+    If set, the journal entry only records this usage and does not represent a real sleep.
+    """
 
 
 class ReadJournalArgs(Command[JournalPage]):
-    """Read the journal of an execution's current generation."""
+    """Read an execution's current journal."""
 
     execution_id: ExecutionId
     with_order: bool = False

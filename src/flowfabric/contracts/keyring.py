@@ -21,7 +21,7 @@ _FINGERPRINT_DIGITS = 16
 
 
 class Secret:
-    """Marks a field whose value must not appear in a message."""
+    """Marks a field whose value must not appear in an error message."""
 
 
 SecretHex: TypeAlias = Annotated[str, Secret]

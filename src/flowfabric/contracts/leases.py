@@ -191,7 +191,7 @@ class ClaimExecutionArgs(Command[ClaimExecutionResult]):
 
 
 class ClaimedResumedExecution(Outcome, tag="Claimed"):
-    """The worker owns the interrupted attempt again, under a new epoch."""
+    """The worker has claimed the interrupted attempt and continues it, with a new lease epoch."""
 
     execution_id: ExecutionId
     lease_id: LeaseId
@@ -271,39 +271,55 @@ class ClaimedWork(Value):
     execution_deadline_at: TimestampMs | None = None
     attempt_timeout_at: TimestampMs | None = None
     generation: Amount = 0
-    """The execution's replay generation. Each generation has its own journal."""
+    """The number of the execution's current journal.
+
+    A replay that does not keep the journal starts a new one.
+    """
     notes: bytes | None = None
     """The notes written by earlier runs of the handler, as JSON."""
     has_compensations: bool = False
     rollback: RollbackInfo | None = None
-    """Set if the worker must run the compensations and then complete the execution."""
+    """The pending rollback, or None if there is none.
+
+    If set, the worker must run the compensations and then complete the execution.
+    """
     replay_count: Amount = 0
     retry_count: Amount = 0
     """The number of failed attempts since the last replay."""
     lost_leases: Amount = 0
-    """The number of consecutive workers lost while running this execution. After two it should run alone."""
+    """The number of times in a row that a worker died or lost its lease while running this execution.
+
+    After two losses, the worker should run the execution alone in its process, in case it causes the crashes.
+    """
     version: Amount = 1
     """The handler version with which the execution first ran."""
     journal: tuple[JournalEntry, ...] | None = None
     """The journal entries of earlier runs, or None if the worker must read them separately."""
     journal_format: Amount = 2
-    """The store format version that determines how branches are named in the journal."""
+    """The format version of the journal. It determines how a handler's branches are named in journal keys."""
     closed_budget_ids: tuple[str, ...] = ()
-    """The attached budgets that have reached a hard limit.
+    """The ids of the execution's budgets that have reached a hard limit.
 
-    While there are any, the handler may only notify approvers and spend amounts that it already reserved.
+    If this is not empty, the handler may only notify approvers and spend amounts that it has already
+    reserved.
     """
     approval_groups: tuple[str, ...] = ()
-    """The steps and branch groups that have open approvals. Set only if ``closed_budget_ids`` is."""
+    """The labels of the steps and branch groups that contain an open approval.
+
+    Filled in only if ``closed_budget_ids`` is not empty.
+    """
 
     @property
     def fence(self) -> LeaseFence:
-        """The lease id, lease epoch and attempt id that fence the worker's writes."""
+        """The fencing token (lease id, lease epoch and attempt id) that the worker sends with its writes."""
         return LeaseFence(lease_id=self.lease_id, lease_epoch=self.lease_epoch, attempt_id=self.attempt_id)
 
 
 class ReadNextClaimArgs(Command[ClaimedWork]):
-    """Read the data that the next claim would return, for a dry run. Nothing is claimed or writable."""
+    """Read the data that the next claim of an execution would return, for a dry run of its handler.
+
+    The execution is not claimed, so the result does not permit any writes.
+    """
 
     execution_id: ExecutionId
 
@@ -315,7 +331,10 @@ class ClaimBatchResult(Value):
 
 
 class ClaimBatchArgs(Command[ClaimBatchResult]):
-    """Claim up to ``limit`` executions from the given lanes: new, resumed or with an expired lease."""
+    """Claim up to ``limit`` executions from the given lanes.
+
+    The claimed executions may be new, resumed after a wait, or taken over after their lease expired.
+    """
 
     lanes: Annotated[tuple[LaneId, ...], Meta(min_length=1, max_length=PAGE_ROWS_MAX)]
     worker_id: WorkerId
@@ -328,11 +347,17 @@ class ClaimBatchArgs(Command[ClaimBatchResult]):
     kinds: Kinds = frozenset()
     """The execution kinds to claim. If empty, the worker claims executions of every kind."""
     versions: Versions = msgspec.field(default_factory=dict)
-    """The handler version per kind (default 1). Executions started by a later version are not claimed."""
+    """The worker's handler version for each kind, 1 by default.
+
+    The worker does not claim executions that were started by a later handler version.
+    """
     with_journals: bool = False
     """Whether to include the journal of a resumed execution in the claim, if the journal is short."""
     reports_stops: bool = False
-    """Whether the worker sends ``ReportStopArgs``. Only then can a quota slot outlast its lease."""
+    """Whether the worker reports, with ``ReportStopArgs``, when a handler stops after losing its lease.
+
+    If true, the execution can keep its quota slot after the lease is lost, until the handler has stopped.
+    """
 
     def validate(self) -> None:
         """Check the worker's capabilities."""
@@ -373,7 +398,8 @@ ReportStopResult: TypeAlias = StopReported
 class ReportStopArgs(Command[ReportStopResult]):
     """Report whether a handler has stopped running after its lease was taken away.
 
-    The handler's quota slot is freed when it has stopped, or when no report arrives for one lease duration.
+    The execution's quota slot is freed when the handler has stopped, or when no report has arrived for one
+    lease duration.
     """
 
     execution_id: ExecutionId

@@ -49,13 +49,17 @@ DAY_MS = 86_400_000
 RETENTION_MS = constants.DEFAULT_RETENTION_DAYS * DAY_MS
 FAILED_RETENTION_MS = constants.DEFAULT_FAILED_RETENTION_DAYS * DAY_MS
 IDLE_FLOW_RETENTION_MS = 30 * DAY_MS
-"""The minimum retention of an unsealed ``create_flow`` flow, counted from its last activity."""
+"""The minimum time for which an unsealed flow is retained after its last activity.
+
+This applies to flows that were made with ``create_flow`` and can still accept members.
+"""
 TALLY_RETENTION_MS = 31 * DAY_MS
 BUDGET_PERIOD_MS_MIN = 1_000
 LEDGERS_JOINED_EVERY_MS = DAY_MS
 OPERATOR_LOG_RETENTION_MS = 400 * DAY_MS
 IDEMPOTENCY_WINDOW_MS = constants.DEFAULT_KEY_WINDOW_DAYS * DAY_MS
-# The conventional ``dedup_ttl_ms``. If a command omits it, the key lasts as long as its execution.
+# The customary value of a signal's ``dedup_ttl_ms``. It is not a default: if a command omits that field, the
+# signal's idempotency key stays valid for as long as the execution is stored.
 SIGNAL_DEDUP_TTL_MS = DAY_MS
 SUSPEND_DEDUP_MS_MAX = 7 * DAY_MS
 SUSPEND_DEDUP_SLACK_MS = 60_000
@@ -73,7 +77,10 @@ CHILDREN_MAX = 10_000
 CHILDREN_PER_COMMIT = 50
 CHILD_DEPTH_MAX = 100
 BRANCH_WAITS_MAX = 128
-"""The maximum number of open waits per handler. Further waits open as earlier waits finish."""
+"""The maximum number of waits that a handler can have open at the same time.
+
+Additional waits are queued, and are opened as earlier waits finish.
+"""
 AWAITED_EXECUTIONS_MAX = 1_000
 """The maximum number of executions, other than its children, that a handler can await at once."""
 MAX_COMPOSITE_DEPTH: Final = 4
@@ -82,14 +89,14 @@ RETRIES_DEFAULT = 3
 REPLAY_COUNT_MAX = 10
 RECLAIM_COUNT_MAX = 100
 GRANTED_RECLAIM_COUNT_MAX = 1_000
-"""The default cap for reclaims that go through a reclaim grant."""
+"""The default maximum number of times that an execution can be reclaimed by means of a reclaim grant."""
 STREAM_RETENTION_MAXLEN = 10_000
 STREAM_READ_HARD_CAP: Final = 10_000
 EARLIER_REQUESTS_MAX = 8
-"""The number of earlier replies to non-idempotent commands that a record keeps for deduplication.
+"""The number of earlier replies that a stored record remembers in order to deduplicate repeated requests.
 
-A task never has more stream frames than this in flight, so each frame is written exactly once, however many
-replies are lost.
+Only replies to non-idempotent commands are remembered. A task never has more than this number of stream
+frames in flight, so each frame is written exactly once, however many replies are lost.
 """
 TAIL_BLOCK_MS_MAX = 30_000
 

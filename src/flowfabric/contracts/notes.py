@@ -17,7 +17,10 @@ class NotesWritten(Outcome, tag="Written"):
 
 
 class WriteNotesArgs(Command[NotesWritten]):
-    """Patch an execution's notes under the lease's fence. With a journal key, the patch applies once."""
+    """Apply a patch to an execution's notes. Requires the execution's lease.
+
+    If ``journal_name`` is given, the patch is recorded in the journal, so a re-run does not apply it again.
+    """
 
     execution_id: ExecutionId
     fence: LeaseFence

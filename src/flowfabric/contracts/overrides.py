@@ -35,12 +35,21 @@ class Override(Value):
 
 
 class Declarer(Value):
-    """The sender of a declaration, used to resolve conflicts between releases that run side by side."""
+    """The process that declares the settings of a budget, quota policy or schedule.
+
+    The engine uses it to resolve conflicts between application releases that run side by side.
+    """
 
     worker_instance_id: OptionalName = ""
-    """The worker that keeps the declaration in force while registered. Empty for other senders."""
+    """The id of the declaring worker, or empty if the declaration does not come from a worker.
+
+    The declaration stays in force for as long as this worker is registered.
+    """
     is_renewal: bool = False
-    """True if a running worker is repeating its declaration. A renewal never recreates a deleted item."""
+    """Whether a running worker is repeating a declaration that it made earlier.
+
+    A repeated declaration never recreates a budget, quota policy or schedule that has been deleted.
+    """
 
 
 class Declared(Outcome, tag="Declared"):
@@ -49,7 +58,10 @@ class Declared(Outcome, tag="Declared"):
     changed: bool
     """Whether the declared values differ from the previous declaration."""
     is_accepted: bool = True
-    """False if another release's declaration stays in force."""
+    """Whether the declaration was applied.
+
+    False if a conflicting declaration from another release of the application stays in force.
+    """
     overrides: tuple[Override, ...] = ()
 
 

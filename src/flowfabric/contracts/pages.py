@@ -14,6 +14,9 @@ PageLimit: TypeAlias = Annotated[int, Meta(ge=0)]
 
 
 def cap_limit(command: Any) -> None:
-    """Cap a new command's ``limit`` at the maximum. Other invalid values are left for ``check`` to reject."""
+    """Reduce the ``limit`` of a newly constructed list command to the maximum page size, if it is larger.
+
+    Values that are invalid in other ways are left unchanged, so that ``check`` rejects them.
+    """
     if type(command.limit) is int and command.limit > PAGE_ROWS_MAX:
         force_setattr(command, "limit", PAGE_ROWS_MAX)

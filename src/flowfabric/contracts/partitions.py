@@ -33,7 +33,7 @@ _U64 = 0xFFFFFFFFFFFFFFFF
 
 
 class PartitionFamily(Word):
-    """The three groups of partitions; executions live in the partitions of flows."""
+    """The three sets of partitions: for flows, budgets and quotas. Executions use the flow partitions."""
 
     FLOW = "fp"
     BUDGET = "b"

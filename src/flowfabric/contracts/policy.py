@@ -106,7 +106,7 @@ class TimeoutPolicy(Value):
 
 
 class SuspensionPolicy(Value):
-    """The timeout and timeout behaviour for suspensions that specify no timeout of their own."""
+    """The default timeout for suspensions that specify none, and the action taken when it expires."""
 
     default_timeout_ms: DurationMs | None = None
     timeout_behavior: TimeoutBehavior = TimeoutBehavior.FAIL
@@ -123,7 +123,7 @@ class StreamPolicy(Value):
 
     durability_mode: DurabilityMode = DurabilityMode.BUFFERED
     retention_maxlen: Tally = STREAM_RETENTION_MAXLEN
-    """The number of most recent durable frames to keep per attempt; 0 keeps all.
+    """The number of most recent durable frames to retain per attempt; 0 retains all of them.
 
     Readers receive a ``frames_removed`` frame in place of the removed frames.
     """
@@ -266,9 +266,9 @@ def check_capabilities(tokens: Any, side: str = "required") -> tuple[str, ...]:
     """Validate capability tokens and return them sorted, without duplicates.
 
     Raises:
-        InvalidCapabilities: the rule is ``required:not_array``, ``:non_string_token``,
-            ``:empty_token``, ``:comma_in_token``, ``:control_or_whitespace``,
-            ``:too_many_tokens`` or ``:too_many_bytes`` (or the same after ``worker:``).
+        InvalidCapabilities: the rule is ``<side>:<problem>``. The side is ``required`` or ``worker``, and
+            the problem is ``not_array``, ``non_string_token``, ``empty_token``, ``comma_in_token``,
+            ``control_or_whitespace``, ``too_many_tokens`` or ``too_many_bytes``.
     """
     if not isinstance(tokens, (list, tuple, set, frozenset)):
         raise _capability_error(side, "not_array")

@@ -34,7 +34,10 @@ The cache is keyed by identity, because equality would treat ``True`` and ``1`` 
 
 
 def passes(struct: msgspec.Struct) -> bool:
-    """Return True if every field is certainly within its limits. False is inconclusive."""
+    """Return True if every field of a struct is certainly valid.
+
+    False does not prove that the struct is invalid: the full validation in ``check.py`` must then decide.
+    """
     return (_predicates.get(type(struct)) or _compile(type(struct)))(struct)
 
 
@@ -58,7 +61,8 @@ def _policy_passes(policy: ExecutionPolicy) -> bool:
         if not passes(policy):
             return False
         with suppress(TypeError):
-            hash(policy)  # fails if the policy contains a dict, which could be mutated later
+            # A policy that contains a dict could be mutated later. hash() raises for it, so it is not cached.
+            hash(policy)
             _valid_policies[id(policy)] = policy
     return True
 
@@ -74,7 +78,11 @@ def _compile(struct: type[msgspec.Struct]) -> Callable[[Any], bool]:
 
 
 def _term(hint: Any, first: str, var: str, names: dict[str, Any]) -> str:
-    """Return source code that validates one value. ``first`` evaluates the value; later uses read ``var``."""
+    """Return the source code of an expression that validates one value against a type hint.
+
+    The expression first refers to the value as ``first``, which may be an assignment to ``var``. Later
+    references use the variable ``var``.
+    """
     base_type, rules, _ = unwrap(hint)
     origin = get_origin(base_type) or base_type
     if origin in (Union, UnionType):
@@ -138,7 +146,10 @@ def _cached_test(test: str, entries: str, var: str, names: dict[str, Any]) -> st
 
 
 class _LastValidEntries:
-    """Caches the last large collection that passed validation, as workers resend their kinds every claim."""
+    """A cache of the last large collection that passed validation.
+
+    Workers send the same set of kinds with every claim, and the cache avoids validating it each time.
+    """
 
     entries: tuple[object, ...] = ()
 
@@ -148,7 +159,8 @@ class _LastValidEntries:
 
     def keep(self, entries: tuple[object, ...]) -> bool:
         with suppress(TypeError):
-            hash(entries)  # fails if any entry is mutable
+            # hash() raises if any entry is mutable, so such a collection is not cached.
+            hash(entries)
             self.entries = entries
         return True
 

@@ -30,7 +30,7 @@ People: TypeAlias = Annotated[tuple[Name, ...], Meta(max_length=APPROVERS_MAX)]
 
 
 class ApprovalTerms(Value):
-    """An approval's approvers, quorum and time limits. Durations count from when it was requested."""
+    """An approval's approvers, quorum and time limits, which start when the approval is requested."""
 
     of: People = ()
     """The names of the approvers. If empty, any person may answer by giving a name."""
@@ -42,21 +42,25 @@ class ApprovalTerms(Value):
 
 
 class ApprovalRequested(Outcome, tag="Requested"):
-    """The approval accepts answers, under the terms with which it was first requested."""
+    """The approval is open for answers. If it already existed, it keeps its original terms."""
 
     terms: ApprovalTerms
     question: str
     asked_at: TimestampMs
     now_ms: TimestampMs
     missing: tuple[str, ...]
-    """The current approvers yet to answer. Empty once the approval is decided or overdue."""
+    """The approvers who may answer now and have not done so.
+
+    Empty once the approval is decided or overdue.
+    """
     waitpoint_token: WaitpointToken
 
 
 class RequestApprovalArgs(Command[ApprovalRequested]):
     """Open an approval, or return the approval that an earlier run of the handler opened.
 
-    The deciding answer writes the journal entry identified by ``journal_name`` and ``journal_ordinal``.
+    When an answer decides the approval, the engine records the decision in the journal, under the key
+    ``journal_name`` and ``journal_ordinal``.
     """
 
     execution_id: ExecutionId
@@ -70,12 +74,18 @@ class RequestApprovalArgs(Command[ApprovalRequested]):
     journal_name: Name
     journal_ordinal: Ordinal = 0
     groups: Annotated[tuple[Name, ...], Meta(max_length=BRANCH_WAITS_MAX)] = ()
-    """The branch groups, such as races, that contain the approval. It closes when any of them ends."""
+    """The groups of concurrent branches, such as races, that contain the approval.
+
+    The approval is closed when any of these groups ends.
+    """
     unreadable: Annotated[tuple[UnreadableSignal, ...], Meta(max_length=APPROVERS_MAX)] = ()
     """Answers that the handler could not decode. They are set aside and the approval reopens."""
 
     def validate(self) -> None:
-        """Reject an unreachable quorum, or an escalation that lacks either its delay or its people."""
+        """Check that there are enough approvers for the quorum, and that an escalation is complete.
+
+        An escalation needs both ``escalate_after_ms`` and ``escalate_to``.
+        """
         terms = self.terms
         people = len({*terms.of, *terms.escalate_to})
         if terms.of and terms.quorum > people:
@@ -103,7 +113,10 @@ class AnswerRevoked(Outcome, tag="Revoked"):
 
 
 class RevokeAnswerArgs(Command[AnswerRevoked]):
-    """Remove a person from an open approval, revoking their answer and their link."""
+    """Remove a person from an open approval.
+
+    Any answer that the person gave is revoked, and their link for answering stops working.
+    """
 
     execution_id: ExecutionId
     name: Name
@@ -113,7 +126,7 @@ class RevokeAnswerArgs(Command[AnswerRevoked]):
 
 
 class AnswerInfo(Value):
-    """An answer that counts for an open approval."""
+    """One person's valid answer to an approval that is still open."""
 
     by: str
     approved: bool
@@ -158,7 +171,7 @@ class ListQuestionsArgs(Command[QuestionsPage]):
     """List open questions."""
 
     of: Name | None = None
-    """Return only questions that this person may answer and has not yet answered."""
+    """A person's name. Return only the questions that this person may answer and has not yet answered."""
     execution_id: ExecutionId | None = None
     waitpoint_id: WaitpointId | None = None
     approvals_only: bool = False

@@ -55,11 +55,17 @@ class CreateQuotaPolicyArgs(Command[CreateQuotaPolicyResult]):
     max_requests_per_window: Amount
     max_concurrent: Amount
     namespace: Namespace | None = None
-    """Defaults to the caller's namespace, or to ``default`` if the caller is not bound to a namespace."""
+    """The quota policy's namespace.
+
+    Defaults to the caller's namespace, or to ``default`` if the caller is not bound to a namespace.
+    """
     name: OptionalName = ""
     now: TimestampMs | None = None
     existing_only: bool = False
-    """Only check that an identical policy exists. The server sets this if the token may not create one."""
+    """If true, create nothing, and only check that an identical quota policy exists.
+
+    The server sets this flag if the caller's API token is not permitted to create quota policies.
+    """
 
     def validate(self) -> None:
         """Validate the rate limit and the length of its window."""
@@ -148,18 +154,22 @@ class ListQuotaPoliciesArgs(Command[QuotaPoliciesPage]):
 
 
 class QuotaKeyUsage(Value):
-    """The usage of one key of a quota policy."""
+    """The usage of a quota policy by one quota key, such as a tenant id."""
 
     key: str
     active: Amount
     waiting: Amount
     """The number of executions waiting for admission under this key, capped at 10,000."""
     begun: Amount
-    """The number of executions started since the key came into use."""
+    """The number of executions that the quota policy has admitted under this key since it came into use."""
 
 
 class QuotaKeys(Value):
-    """The quota keys in use: keys with waiting executions first, then by running and started counts."""
+    """The quota keys that are in use, busiest first.
+
+    Keys are sorted by their number of waiting executions, then of running executions, then of started
+    executions.
+    """
 
     keys: tuple[QuotaKeyUsage, ...]
 
@@ -198,7 +208,8 @@ CheckAdmissionResult: TypeAlias = (
 class CheckAdmissionArgs(Command[CheckAdmissionResult]):
     """Admit an execution's next claim if the quota policy has capacity.
 
-    The stored limits always apply. Any limits in the command must equal the effective or the declared limits.
+    The engine always enforces the policy's stored limits. If the command also states limits, they must equal
+    either the limits in force or the declared limits (without operator overrides).
     """
 
     quota_policy_id: QuotaPolicyId
@@ -214,7 +225,7 @@ class CheckAdmissionArgs(Command[CheckAdmissionResult]):
 
 
 class AdmissionReleased(Outcome, tag="Released"):
-    """The execution's quota slot was freed. Its admission still counts in the rate window."""
+    """The execution's quota slot was freed. Its admission still counts towards the rate limit."""
 
 
 ReleaseAdmissionResult: TypeAlias = AdmissionReleased
@@ -235,7 +246,7 @@ class QuotaReconciled(Outcome, tag="Reconciled"):
 
 
 class ReconcileQuotaCountersArgs(Command[QuotaReconciled]):
-    """Count a quota policy's stored admissions, and correct its counter if it differs."""
+    """Recount the executions that hold a quota policy's slots, and correct its counter if it is wrong."""
 
     quota_policy_id: QuotaPolicyId
 

@@ -191,7 +191,11 @@ class ReadExecCoreFieldsArgs(Command[ExecCoreFields | None]):
 
 
 class ListExecutionsPage(Value):
-    """A page of execution ids, sorted as text within one partition or in store key order across all."""
+    """A page of execution ids.
+
+    The ids of a single partition are sorted as text. A list across all partitions follows the store's key
+    order.
+    """
 
     executions: tuple[ExecutionId, ...]
     next_cursor: ExecutionId | None = None
@@ -223,7 +227,7 @@ class ExecutionSummary(Value):
     changed_at: TimestampMs | None = None
     """When the execution's state last changed."""
     started_at: TimestampMs | None = None
-    """When the execution was first claimed, counting from its latest replay."""
+    """When the execution was first claimed or, if it was replayed, first claimed after the latest replay."""
     ended_at: TimestampMs | None = None
     attempts: Amount = 0
     retrying: bool = False
@@ -244,7 +248,7 @@ class ListExecutionsResult(Value):
     total_returned: Amount
     next_cursor: str | None = None
     looked_back_to: TimestampMs | None = None
-    """The earliest time that the scan reached, if it stopped before filling the page."""
+    """The time back to which executions were scanned, if the scan stopped before the page was full."""
 
 
 class ListExecutionSummariesArgs(Command[ListExecutionsResult]):
@@ -261,9 +265,10 @@ class ListExecutionSummariesArgs(Command[ListExecutionsResult]):
     limit: PageLimit = _PAGE
     filter: ExecutionFilter = msgspec.field(default_factory=ExecutionFilter)
     newest_first: bool = False
-    """Whether to list the newest first even for states that are normally listed in processing order.
+    """Whether to list the newest executions first, even for states that are normally in processing order.
 
-    If more than ten pages match, the processing order is reversed instead.
+    If more than ten pages of executions match, they are listed in reverse processing order instead of being
+    sorted by submission time.
     """
     with_input: bool = False
 
@@ -303,7 +308,10 @@ class ListLanesPage(Value):
     lanes: tuple[LaneId, ...]
     next_cursor: LaneId | None = None
     details: tuple[LaneInfo, ...] = ()
-    """Each lane's state. A caller not bound to a namespace gets one entry per namespace using that name."""
+    """The state of each listed lane.
+
+    For a caller that is not bound to a namespace, a lane name has one entry for each namespace that uses it.
+    """
 
 
 class ListLanesArgs(Command[ListLanesPage]):

@@ -19,7 +19,7 @@ class RetentionTrimmed(Outcome, tag="Trimmed"):
     flows: Amount
     events: Amount
     more: bool
-    """True if the pass stopped at its limit, so that more may remain to be deleted."""
+    """Whether more may remain to be deleted, because this retention run stopped at its ``limit``."""
 
 
 class TrimRetentionArgs(Command[RetentionTrimmed]):
@@ -32,4 +32,4 @@ class TrimRetentionArgs(Command[RetentionTrimmed]):
     failed_retention_ms: DurationMs | None = None
     """The retention period for failed and expired executions. Defaults to ``retention_ms``."""
     limit: Annotated[int, Meta(ge=1, le=PAGE_ROWS_MAX)] = PAGE_ROWS_MAX
-    """The maximum number of executions and flows that the pass examines."""
+    """The maximum number of executions and flows that one call examines."""

@@ -19,9 +19,15 @@ class RollbackInfo(Value):
     done: Amount
     total: Amount
     left: Amount = 0
-    """The number of compensations skipped because a fork or the original execution shares them."""
+    """The number of compensations that this rollback skipped because they are shared with another execution.
+
+    A fork shares the compensations of its copied steps with the execution that it was forked from.
+    """
     is_shared: bool = False
-    """Whether compensations may be shared with forks, in which case each must be claimed before it runs."""
+    """Whether some compensations may be shared between an execution and its forks.
+
+    If so, the worker must claim each compensation with ``ClaimCompensationArgs`` before running it.
+    """
 
 
 class RollbackBegun(Outcome, tag="Begun"):
@@ -29,7 +35,7 @@ class RollbackBegun(Outcome, tag="Begun"):
 
 
 class RollbackNotPending(Outcome, tag="NotPending"):
-    """No rollback is waiting for this lease, so nothing was changed."""
+    """The execution has no rollback that is waiting for this lease to be released. Nothing was changed."""
 
 
 BeginRollbackResult: TypeAlias = RollbackBegun | RollbackNotPending
@@ -58,7 +64,10 @@ ClaimCompensationResult: TypeAlias = CompensationClaimed | CompensationLeft
 
 
 class ClaimCompensationArgs(Command[ClaimCompensationResult]):
-    """Claim the exclusive right to run a shared compensation, immediately before running it."""
+    """Claim the exclusive right to run a compensation that an execution shares with its forks.
+
+    Send this command immediately before running the compensation.
+    """
 
     execution_id: ExecutionId
     fence: LeaseFence

@@ -55,7 +55,11 @@ class CatchUp(Word):
 
 
 class ScheduleTiming(Value):
-    """When a schedule runs: by a cron expression in a zone, or at each multiple of a period since 1970."""
+    """The times at which a schedule runs.
+
+    They are given either by a cron expression and a time zone, or by a fixed period counted from the Unix
+    epoch.
+    """
 
     cron: OptionalName = ""
     tz: Name = "UTC"
@@ -166,7 +170,10 @@ class ScheduleUpdated(Outcome, tag="Updated", omit_defaults=True):
 
     changed: bool
     is_accepted: bool = True
-    """False if a declaration was not applied because another release's declaration stays in force."""
+    """Whether the schedule's declaration was applied.
+
+    False if a conflicting declaration from another release of the application stays in force.
+    """
     overrides: tuple[Override, ...] = ()
     """The operator overrides that stay in force. Set only in the reply to a declaration."""
 
@@ -182,7 +189,10 @@ class CreateScheduleArgs(Command[ScheduleUpdated]):
     delay_ms: DurationMs = 0
     """The delay between each execution's submission and the time when it may be claimed."""
     existing_only: bool = False
-    """Only check that an identical schedule exists. The server sets this if the token may not create one."""
+    """If true, create nothing, and only check that an identical schedule exists.
+
+    The server sets this flag if the caller's API token is not permitted to create schedules.
+    """
 
     def validate(self) -> None:
         """Validate the timing, and check that the submission can be used as a template."""
@@ -190,7 +200,10 @@ class CreateScheduleArgs(Command[ScheduleUpdated]):
 
 
 class DeclareScheduleArgs(Command[ScheduleUpdated]):
-    """Declare a schedule, or that a handler has no schedule. The highest version wins; overrides remain."""
+    """Declare a schedule from application code, or declare that a handler no longer has a schedule.
+
+    The declaration with the highest handler version takes precedence. Operator overrides stay in force.
+    """
 
     namespace: Namespace
     name: Name
@@ -198,11 +211,17 @@ class DeclareScheduleArgs(Command[ScheduleUpdated]):
     timing: ScheduleTiming | None = None
     submission: CreateExecutionArgs | None = None
     by_handler: bool = True
-    """False if an app creates the schedule at start-up instead of a handler. It then has no version."""
+    """Whether the schedule is declared on a handler.
+
+    False if an application creates the schedule explicitly at start-up. In that case ``version`` is ignored.
+    """
     delay_ms: DurationMs = 0
     declarer: Declarer = Declarer()
     existing_only: bool = False
-    """If true, change nothing. The server sets this for tokens that may not create schedules."""
+    """If true, do not create or change the schedule.
+
+    The server sets this flag if the caller's API token is not permitted to create schedules.
+    """
 
     def validate(self) -> None:
         """Validate the timing, and check that the submission can be used as a template."""
@@ -213,7 +232,10 @@ class DeclareScheduleArgs(Command[ScheduleUpdated]):
 
 
 class ChangeScheduleArgs(Command[ScheduleUpdated]):
-    """Override the parts of a schedule's timing that differ from ``timing``, with immediate effect."""
+    """Change a schedule's timing to ``timing``, with immediate effect.
+
+    Each setting that differs from the current timing is stored as an operator override.
+    """
 
     namespace: Namespace
     name: Name
@@ -226,7 +248,10 @@ class ChangeScheduleArgs(Command[ScheduleUpdated]):
 
 
 class RemoveScheduleOverridesArgs(Command[OverridesRemoved]):
-    """Remove operator overrides from a schedule, restoring its declared timing. A pause remains."""
+    """Remove operator overrides from a schedule, restoring its declared timing.
+
+    A paused schedule stays paused.
+    """
 
     namespace: Namespace
     name: Name
@@ -236,7 +261,10 @@ class RemoveScheduleOverridesArgs(Command[OverridesRemoved]):
 
 
 class PauseScheduleArgs(Command[ScheduleUpdated]):
-    """Pause a schedule so that it submits nothing. Queued scheduled times are skipped."""
+    """Pause a schedule so that it submits nothing.
+
+    Runs that were queued behind an earlier run are skipped.
+    """
 
     namespace: Namespace
     name: Name

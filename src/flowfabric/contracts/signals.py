@@ -29,7 +29,7 @@ SignalPayload: TypeAlias = Annotated[bytes, Meta(max_length=SIGNAL_BYTES_MAX)]
 
 
 LINK_SOURCE: Final = "link"
-"""The source type of an answer submitted through a link's web page."""
+"""The signal source type for an answer that a person submitted on the web page of an answer link."""
 
 
 class SignalEffect(Word):
@@ -92,9 +92,10 @@ class DeliverSignalArgs(Command[DeliverSignalResult]):
 
 
 class SendSignalArgs(Command[DeliverSignalResult]):
-    """Send a signal by name to an execution's current wait for it, or buffer it for the next such wait.
+    """Send a named signal to an execution.
 
-    The idempotency key is valid for as long as the execution is stored.
+    The signal is delivered to the execution's current wait for that name. If there is no such wait, the
+    signal is buffered for the next one. The idempotency key is valid for as long as the execution is stored.
     """
 
     execution_id: ExecutionId
@@ -109,7 +110,10 @@ class SendSignalArgs(Command[DeliverSignalResult]):
     idempotency_key: IdempotencyKey | None = None
     target_scope: OptionalName = "execution"
     declared_only: bool = False
-    """If true, reject a signal name that the execution has not declared, even if it is being awaited."""
+    """If true, reject the signal unless its name is declared in the execution's policy.
+
+    An undeclared name is rejected even if the handler is currently waiting for it.
+    """
 
 
 class BufferSignalArgs(Command[BufferSignalResult]):

@@ -1,7 +1,8 @@
 """Commands that reserve usage before a paid call, settle it afterwards, and read spending.
 
-A reservation is made in one *account*. With a ``budget_id``, the account is that budget. Otherwise it is the
-cost totals of the execution and its ancestors, each bounded by its own limits.
+A reservation with a ``budget_id`` is charged to that budget. A reservation without a budget id is charged to
+the cost totals of the execution and of its ancestors, and each of these executions enforces its own spending
+limits.
 """
 
 from __future__ import annotations
@@ -58,11 +59,18 @@ class ReserveUsageArgs(Command[ReserveUsageResult]):
     """If true, ignore dimensions that the budget does not define."""
     step: OptionalName = ""
     is_lasting: bool = False
-    """If true, the reservation stays open while the attempt is suspended, and a re-run settles it."""
+    """Whether the reservation stays open while the execution is suspended.
+
+    A later re-run of the handler then settles the reservation.
+    """
     is_forced: bool = False
     """If true, reserve the amounts even if they exceed a hard limit."""
     own_amounts: AmountByDimension = msgspec.field(default_factory=dict)
-    """The amounts that the caller has reserved in enclosing blocks, which waiting cannot free."""
+    """The amounts that the caller itself holds in enclosing reservations.
+
+    They cannot be released while the caller waits, so they count as spent when the engine decides whether
+    waiting for headroom could help.
+    """
 
 
 class UsageSettled(Outcome, tag="Settled"):
@@ -73,7 +81,10 @@ SettleUsageResult: TypeAlias = UsageSettled
 
 
 class SettleUsageArgs(Command[SettleUsageResult]):
-    """Replace a reservation with the amounts actually spent. The reservation id authorises the request."""
+    """Replace a reservation with the amounts actually spent.
+
+    The request needs no lease: knowing the reservation id is sufficient.
+    """
 
     execution_id: ExecutionId
     reservation_id: Name
@@ -91,7 +102,7 @@ class RecordCostArgs(Command[RecordCostResult]):
     fence: LeaseFence
     amounts: AmountByDimension
     dedup_key: IdempotencyKey
-    """A deduplication key: requests with the same key and amounts count once within 24 hours."""
+    """A deduplication key. Within 24 hours, a request with the same key and amounts is not counted again."""
     step: OptionalName = ""
 
 

@@ -190,13 +190,19 @@ class SuspendExecutionArgs(Command[SuspendOutcome]):
     resume_condition: ResumeCondition
     resume_policy: ResumePolicy = ResumePolicy()
     reason_code: Annotated[OptionalName, OpenWord] = SuspensionReasonCode.WAITING_FOR_SIGNAL
-    """A ``SuspensionReasonCode``, or a custom code whose blocking reason is ``waiting_for_signal``."""
+    """The reason for the suspension: a ``SuspensionReasonCode`` or a custom code.
+
+    With a custom code, the execution reports the blocking reason ``waiting_for_signal``.
+    """
     requested_by: Annotated[OptionalName, OpenWord] = SuspensionRequester.WORKER
     timeout_at: TimestampMs | None = None
     timeout_behavior: TimeoutBehavior = TimeoutBehavior.FAIL
     continuation_metadata_pointer: Text | None = None
     instead_of: UnreadableSignal | None = None
-    """An unreadable signal to set aside. The wait continues, with its original deadline."""
+    """A signal that ended the previous wait, but whose payload the handler could not decode.
+
+    The engine sets that signal aside, and the wait continues with its original deadline.
+    """
     idempotency_key: IdempotencyKey | None = None
     now: TimestampMs | None = None
 
@@ -261,7 +267,8 @@ def _cross_check(args: SuspendExecutionArgs) -> None:
     bound = [b.waitpoint_key for b in args.waitpoints if isinstance(b, FreshWaitpoint)]
     referenced = referenced_waitpoint_keys(args.resume_condition)
     for key in referenced:
-        # A pending primary waitpoint's key is only in the store, so an unbound key may belong to it.
+        # If the primary waitpoint is an existing pending waitpoint, its key is known only to the store. A key
+        # that matches none of the new waitpoints may then be the primary's key, so it is accepted.
         if key not in bound and len(bound) == len(args.waitpoints):
             raise _invalid_input("waitpoints", f"referenced_waitpoint_key_missing_binding: {key}")
     for key in bound:
@@ -372,7 +379,7 @@ class ExpireSuspensionArgs(Command[ExpireSuspensionResult]):
 
 
 class PendingWaitpointInfo(Value):
-    """An open waitpoint. If ``required_signal_names`` is empty, a signal of any name counts."""
+    """An open waitpoint. If ``required_signal_names`` is empty, it accepts signals of any name."""
 
     waitpoint_id: WaitpointId
     waitpoint_key: str

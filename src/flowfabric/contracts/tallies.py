@@ -13,13 +13,16 @@ from flowfabric.contracts.words import Word
 
 
 class TallyGrouping(Word):
-    """The field by which tallies are grouped."""
+    """The field by which the counts of completed and failed executions are grouped."""
 
     LANE = "lane"
 
 
 class TallyPoint(Value):
-    """The completions and failures in the interval that starts at ``at``. Expiry counts as failure."""
+    """The numbers of executions that completed and failed in the interval that starts at ``at``.
+
+    Expired executions are counted as failed.
+    """
 
     at: TimestampMs
     completed: Amount
@@ -38,7 +41,10 @@ class TallySeries(Value):
 
 
 class ReadTalliesArgs(Command[TallySeries]):
-    """Read completions and failures over time. The last ten seconds of other processes may be missing."""
+    """Read the numbers of completed and failed executions over time.
+
+    Executions that other processes finished in the last ten seconds may not be counted yet.
+    """
 
     since: Since = "1h"
     by: TallyGrouping | None = None

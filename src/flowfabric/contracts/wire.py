@@ -66,7 +66,8 @@ NEWTYPES: dict[_Struct, str] = {
     WorkGranted: "grant",
     ReclaimGranted: "grant",
 }
-# A struct with msgspec's default tag field is externally tagged, unless it is listed here.
+# Variants whose tag is written as a field inside their JSON object. All other structs that use msgspec's
+# default tag field are externally tagged, as in {"Tag": {...}}.
 _INTERNALLY_TAGGED: frozenset[_Struct] = frozenset({FixedBackoff, ExponentialBackoff})
 _EXTERNAL = "type"
 
@@ -206,7 +207,7 @@ def is_external(kind: _Struct) -> bool:
     return kind.__struct_config__.tag_field == _EXTERNAL and kind not in _INTERNALLY_TAGGED
 
 
-# Reading: each type has a reader that converts its public JSON form to the input of ``msgspec.convert``
+# Decoding. Each type has a reader function that prepares its public JSON form for ``msgspec.convert``.
 
 _Reader = Callable[[Any], Any]
 

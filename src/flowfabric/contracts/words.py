@@ -24,7 +24,7 @@ _keeps_unknown: Final = ContextVar("keeps_unknown", default=False)
 
 
 class Word(StrEnum):
-    """A string enumeration that accepts unknown values inside ``unknown_words_kept``."""
+    """A string enumeration that accepts unknown values while the ``unknown_words_kept`` context is active."""
 
     @classmethod
     def _missing_(cls, value: object) -> Self | None:
@@ -40,7 +40,10 @@ class OpenWord:
 
 
 def promote_to_word(struct: Struct, field: str, known: type[Word]) -> None:
-    """Replace a new struct's string field with the equal enumeration member, if any, so that ``is`` works."""
+    """Replace the string in a newly constructed struct's field with the matching member of ``known``.
+
+    Callers can then compare the field with ``is``. A string that matches no member is left unchanged.
+    """
     text = getattr(struct, field)
     if type(text) is str and (member := _members_by_value(known).get(text)) is not None:
         force_setattr(struct, field, member)

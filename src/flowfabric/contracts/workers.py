@@ -65,7 +65,7 @@ class WorkerMarkedDead(Outcome, tag="Marked"):
     """The worker was removed from the registry and its leases are being revoked."""
 
     revoked_leases: Amount = 0
-    """The number of leases revoked before this reply. A background duty revokes the rest."""
+    """The number of leases that were revoked before this reply. The rest are revoked in the background."""
 
 
 class WorkerDeregistered(Outcome, tag="Deregistered"):
@@ -89,9 +89,15 @@ class RegisterWorkerArgs(Command[RegisterWorkerResult]):
     kinds: Kinds = frozenset()
     """The execution kinds that the worker has handlers for. Empty if it accepts every kind."""
     versions: Versions = msgspec.field(default_factory=dict)
-    """The handler version per kind (default 1). Executions started by a later version are not claimed."""
+    """The worker's handler version for each kind, 1 by default.
+
+    The worker does not claim executions that were started by a later handler version.
+    """
     release: OptionalName = ""
-    """Identifies the worker's code. Executions held back by other releases are retried on registration."""
+    """An identifier of the code release that this worker runs.
+
+    When the worker registers, executions that were held back by workers of other releases are retried.
+    """
     ttl_ms: WorkerTtlMs = WORKER_TTL_MS
     """How long after its last heartbeat the worker counts as alive."""
     concurrency: Annotated[int, Meta(ge=1, le=U32_MAX)] | None = None
@@ -103,7 +109,7 @@ class RegisterWorkerArgs(Command[RegisterWorkerResult]):
     now: TimestampMs | None = None
 
     def validate(self) -> None:
-        """Validate the capabilities, and check that the namespace and instance id fit in an index row."""
+        """Validate the capabilities, and check that the namespace and instance id are not too long."""
         check_capabilities(self.capabilities, "worker")
         if len(f"{self.namespace * 2}{self.worker_instance_id}".encode()) > REGISTERED_NAMES_BYTES_MAX:
             raise InvalidInput(
@@ -122,7 +128,7 @@ class HeartbeatWorkerArgs(Command[HeartbeatWorkerResult]):
 
 
 class MarkWorkerDeadArgs(Command[MarkWorkerDeadResult]):
-    """Deregister a worker and revoke its leases, so that other workers can continue its work at once.
+    """Deregister a worker and revoke its leases, so that other workers can take over immediately.
 
     If the worker is in fact alive, its writes are rejected with ``lease_revoked``. It registers again at its
     next heartbeat and may then claim again.
@@ -176,7 +182,10 @@ class ListWorkersArgs(Command[ListWorkersPage]):
     """List the registered workers of a namespace, optionally only those that serve one lane."""
 
     namespace: Namespace | None = None
-    """Defaults to the caller's namespace, or to all namespaces if the caller is not bound to a namespace."""
+    """The namespace whose workers are listed.
+
+    Defaults to the caller's namespace, or to all namespaces if the caller is not bound to a namespace.
+    """
     lane_id: LaneId | None = None
     """Return only workers that claim from this lane. Draining workers are excluded."""
     cursor: _Cursor | None = None
