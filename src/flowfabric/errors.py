@@ -48,9 +48,9 @@ class FlowFabricError(Exception):
     message: str
     details: dict[str, str]
     runs: Sequence[Any] = ()
-    """When raised by ``submit_many``: the runs that are confirmed as stored, in input order."""
+    """The runs that are confirmed as stored, in input order. Set only on errors from ``submit_many``."""
     unconfirmed: Sequence[int] = ()
-    """When raised by ``submit_many``: the indexes of the inputs that are not confirmed as stored."""
+    """The indexes of the inputs that are not confirmed as stored. Set only on errors from ``submit_many``."""
     from_transport: bool = False
     """True if the error came from a proxy or from the server's token check, not from the engine."""
 
@@ -140,7 +140,7 @@ class Conflict(FlowFabricError):
 
 
 class StateRefusal(FlowFabricError):
-    """The current state does not allow this. Read the state before you try again."""
+    """The current state does not allow the operation. Read the state before you try again."""
 
 
 class Contention(FlowFabricError, retryable=True):
@@ -148,7 +148,7 @@ class Contention(FlowFabricError, retryable=True):
 
 
 class LimitExceeded(FlowFabricError):
-    """A limit was reached. Raise the limit or send less."""
+    """A limit was reached. Increase the limit or send less."""
 
 
 class Unavailable(FlowFabricError):
@@ -172,7 +172,7 @@ class StoreReadOnly(StoreUnreachable):
 
 
 class StoreOverloaded(StoreUnreachable):
-    """The store has run out of connections, memory or locks. Raise its limits, then try again."""
+    """The store has run out of connections, memory or locks. Increase its limits, then try again."""
 
 
 class StoreTimeout(StoreError, retryable=True):
@@ -211,7 +211,7 @@ class RunCancelled(RunEnded):
 
 
 class RunExpired(RunEnded):
-    """The execution ran out of time. Raise its timeout or deadline, or find out why it was slow."""
+    """The execution ran out of time. Increase its timeout or deadline, or find out why it was slow."""
 
 
 class RunSkipped(RunEnded):
@@ -219,7 +219,7 @@ class RunSkipped(RunEnded):
 
 
 class FlowRunFailed(RunEnded):
-    """The flow ended, and some of its members did not succeed. Read its members to see which."""
+    """The flow ended, but some of its members did not succeed. List the members to find the failures."""
 
 
 class FlowRunCancelled(RunEnded):
@@ -318,7 +318,7 @@ class InvalidOffset(InvalidInput):
 
 
 class InvalidDependency(InvalidInput):
-    """The dependency is not valid. Name two executions of the same flow."""
+    """The dependency is not valid. Specify two executions of the same flow."""
 
 
 class PayloadTooLarge(InvalidInput):
@@ -432,7 +432,7 @@ class CycleDetected(Conflict):
 
 
 class SelfReferencingEdge(Conflict):
-    """An execution cannot depend on itself. Name two executions."""
+    """An execution cannot depend on itself. Specify two different executions."""
 
 
 class ExecutionAlreadyInFlow(Conflict):
@@ -440,7 +440,7 @@ class ExecutionAlreadyInFlow(Conflict):
 
 
 class AlreadyMemberOfDifferentFlow(Conflict):
-    """The execution belongs to another flow. Use the flow that is named."""
+    """The execution belongs to another flow. Use the flow named in the error's details."""
 
 
 class BudgetConflict(Conflict):
@@ -467,7 +467,7 @@ class StaleLease(StateRefusal):
 
 
 class LeaseExpired(StateRefusal):
-    """The lease has expired. Stop: the work will be reclaimed. Older servers judge expiry by time alone."""
+    """The lease has expired (only older servers report this). Stop: the work will be reclaimed."""
 
 
 class LeaseRevoked(StateRefusal):
@@ -491,7 +491,7 @@ class AdmissionMissing(StateRefusal):
 
 
 class GrantAlreadyExists(StateRefusal):
-    """A grant for this execution is open. Wait until it is used or expires."""
+    """An unused claim grant already exists for this execution. Wait until it is used or expires."""
 
 
 class ExecutionNotReclaimable(StateRefusal):
@@ -515,7 +515,7 @@ class WaitpointClosed(StateRefusal):
 
 
 class WaitpointNotPending(StateRefusal):
-    """The waitpoint is not pending. Only a pending one can be activated."""
+    """The waitpoint is not pending. Only a pending waitpoint can be activated."""
 
 
 class WaitpointNotOpen(StateRefusal):
@@ -559,7 +559,7 @@ class FlowAlreadyTerminal(StateRefusal):
 
 
 class LaneClosed(StateRefusal):
-    """The lane takes no new work. Submit to another lane, or make this one active again."""
+    """The lane accepts no new work. Submit to another lane, or reactivate this lane."""
 
 
 class FlowSealed(StateRefusal):
@@ -645,7 +645,7 @@ class FlowTooLarge(LimitExceeded):
 
 
 class SignalLimitExceeded(LimitExceeded):
-    """The execution has received its maximum of signals. Raise max_signals_per_execution."""
+    """The execution has received the maximum number of signals. Increase max_signals_per_execution."""
 
 
 class RateLimitExceeded(LimitExceeded, retryable=True):
@@ -661,7 +661,7 @@ class ResourceExhausted(LimitExceeded, retryable=True):
 
 
 class BudgetExceeded(LimitExceeded):
-    """The budget is spent. Raise it or wait for its reset."""
+    """The budget is spent. Increase its limit or wait for its reset."""
 
 
 class RetryExhausted(LimitExceeded):
