@@ -1,4 +1,7 @@
-"""Escaping for logs and terminals: users' text must not start a line, move the cursor or reorder text."""
+"""Escaping of untrusted text for logs and terminals.
+
+Escaped text cannot start a new line, move the cursor or change the display order of characters.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,7 @@ _CONTROLS: Final = re.compile(r"[\x00-\x08\x0a-\x1f\x7f-\x9f\u2028-\u202e\u2066-
 
 
 def escape_line(text: str) -> str:
-    r"""Return the text as one line, with control characters written as in Python.
+    r"""Return the text as one line, with control characters replaced by Python escape sequences.
 
     >>> print(escape_line("red \x1b[31m\n"))
     red \x1b[31m\n
@@ -24,7 +27,7 @@ def escape_lines(text: str) -> str:
 
 
 def escape_json(document: str) -> str:
-    r"""Return the same compact JSON, without the control characters that JSON allows in strings.
+    r"""Escape the control characters that JSON allows unescaped in strings, in a compact JSON document.
 
     >>> print(escape_json('"\x9b31m"'))
     "\u009b31m"

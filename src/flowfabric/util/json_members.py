@@ -1,4 +1,4 @@
-"""Members of JSON objects that a decoder would drop silently: repeated ones, and unknown ones."""
+"""Detection of duplicate and unknown keys in JSON objects, which a decoder would drop silently."""
 
 from __future__ import annotations
 
@@ -18,28 +18,30 @@ class _Repeated(Exception):
 
 
 def repeated_member(data: bytes, decoded: Any) -> str | None:
-    """Return a name that one object of the document has twice, or None.
+    """Return a key that occurs twice in one object of a JSON document, or None if there is no such key.
 
     Args:
-        data: valid JSON.
-        decoded: its value, which nearly always saves parsing it again.
+        data: a valid JSON document.
+        decoded: the decoded value of ``data``. It nearly always makes a second parse unnecessary.
 
     >>> repeated_member(b'{"a": {"b": 1, "b": 2}}', {"a": {"b": 2}})
     'b'
     """
     try:
-        # Decoding drops a repeated name together with its colon, and only an escape can add one.
+        # A duplicate key is lost in decoding, so the re-encoded document has fewer colons than the original.
+        # An escaped colon could hide that difference, so a document with a backslash is always parsed again.
         if b"\\" in data or data.count(b":") != msgspec.json.encode(decoded).count(b":"):
             _NAMES.decode(data.decode())
     except _Repeated as repeated:
         return str(repeated)
     except (ValueError, RecursionError):
-        return None  # nested too deeply for this decoder; the limit on depth refuses it later
+        # The document is nested too deeply for this decoder. The depth limit will reject it later.
+        return None
     return None
 
 
 def unknown_member(decoded: Any, value: Any) -> str | None:
-    """Return the path of a JSON member for which the struct decoded from it has no field, or None.
+    """Return the path of a key in ``decoded`` that has no matching struct field in ``value``, or None.
 
     >>> class Point(msgspec.Struct):
     ...     x: int
@@ -67,7 +69,10 @@ def unknown_member(decoded: Any, value: Any) -> str | None:
 
 
 def _holds_structs(items: Iterable[Any]) -> bool:
-    """Return whether the first item is a struct. The rest is skipped, to avoid walking user payloads."""
+    """Return whether the first item is a struct.
+
+    The other items are not examined, to avoid iterating over large user payloads.
+    """
     return isinstance(next(iter(items), None), msgspec.Struct)
 
 

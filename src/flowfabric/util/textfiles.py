@@ -23,7 +23,8 @@ _TOO_DEEP: Final = "is nested too deeply. Write plain values, and lists of them"
 
 _MARKS: Final = (
     (codecs.BOM_UTF8, "utf-8-sig"),
-    (codecs.BOM_UTF32_LE, "utf-32"),  # test before the UTF-16 mark, which is a prefix of this mark
+    # The UTF-16 LE byte-order mark is a prefix of the UTF-32 LE mark, so UTF-32 must be tested first.
+    (codecs.BOM_UTF32_LE, "utf-32"),
     (codecs.BOM_UTF32_BE, "utf-32"),
     (codecs.BOM_UTF16_LE, "utf-16"),
     (codecs.BOM_UTF16_BE, "utf-16"),
@@ -92,7 +93,8 @@ def read_toml(path: str | Path) -> dict[str, Any]:
         return tomllib.loads(text)
     except RecursionError:
         raise wrong_file(path, _TOO_DEEP) from None
-    except ValueError as error:  # also raised for a number with thousands of digits
+    except ValueError as error:
+        # Besides syntax errors, the parser raises ValueError for a number with thousands of digits.
         raise wrong_file(path, f"is not valid TOML: {error}") from error
 
 
