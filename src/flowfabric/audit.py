@@ -1,10 +1,12 @@
 """The auditor, which checks the invariants of a whole store while it is live, without modifying it.
 
-It recomputes from the records what else must exist, and compares: index rows (in both directions), attempts,
-waitpoints, signals, frames and events. Everything is read in pages of bounded size, and the records of a page
-are checked concurrently, so that a database server receives their reads in batches. A live store changes
-while it is read, so each apparent violation is checked again. It is reported only if the record has not
-changed in between and shows the same violation.
+From the stored records, the auditor derives which index rows, attempts, waitpoints, signals, frames and
+events must exist, and compares that with the store. It looks for both missing and orphaned index rows.
+
+Everything is read in pages of bounded size, and the records of a page are checked concurrently, so that a
+database server receives their reads in batches. A live store changes while it is read, so each apparent
+violation is checked again. It is reported only if the record has not changed in between and shows the same
+violation.
 """
 
 from __future__ import annotations
@@ -66,13 +68,22 @@ T = TypeVar("T")
 
 PAGE: Final = 200
 LARGE_PAGE: Final = 50
-"""The number of payloads read, or records checked, at once. It is small so that they fit in memory."""
+"""The batch size for reading payloads and for checking records concurrently.
+
+It is small so that a whole batch fits in memory.
+"""
 ROWS_KEPT_MAX: Final = 50_000
-"""The most index rows cached from the scan, which saves a store lookup for each."""
+"""The maximum number of index rows to cache while scanning the indexes.
+
+A cached row needs no store lookup when the record that it belongs to is checked.
+"""
 LOOKS_MAX: Final = 3
-"""The most checks of one record or index row that keeps changing during the audit."""
+"""The maximum number of times to check a record or index row that keeps changing during the audit."""
 VIOLATIONS_MAX: Final = 1_000
-"""The most violations in a report. ``AuditReport.complete`` is false if the audit stopped at this limit."""
+"""The maximum number of violations in a report.
+
+``AuditReport.complete`` is false if the audit stopped at this limit.
+"""
 
 
 class AuditReport(msgspec.Struct, frozen=True, kw_only=True):
@@ -80,7 +91,10 @@ class AuditReport(msgspec.Struct, frozen=True, kw_only=True):
 
     violations: tuple[Violation, ...]
     checked: dict[str, int]
-    """The number of records checked, by kind, and the number of index rows checked, under ``row``."""
+    """The number of records checked, by record kind.
+
+    The key ``row`` holds the number of index rows checked.
+    """
     complete: bool = True
 
 
@@ -144,7 +158,7 @@ class _Auditor:
             if self.full:
                 return
 
-    # Checking a page at a time. Only items that fail the first check are read again individually.
+    # These methods check a whole page of items. An item is read again individually only if it fails.
 
     async def _audit_records(self, keys: list[Key]) -> None:
         records = await self._load(keys)
@@ -181,9 +195,9 @@ class _Auditor:
                 self.violations += violations
 
     async def _load(self, keys: Iterable[Key]) -> dict[Key, Any]:
-        """Load the records that exist and are readable.
+        """Load the records for the given keys, omitting those that are missing or corrupt.
 
-        A corrupt record is reported when it is checked itself.
+        A corrupt record is not reported here, but when the audit reaches its own key.
         """
         wanted, records = list(dict.fromkeys(keys)), dict[Key, Any]()
         for start in range(0, len(wanted), PAGE):
@@ -208,11 +222,12 @@ class _Auditor:
     async def _all(self, kind: type[AnyRecord], owner: str) -> tuple[AnyRecord, ...]:
         return tuple((await self._load(await self._keys_of(kind, owner))).values())
 
-    # Checking one record, and again if it changes meanwhile
+    # These methods check a single record, and repeat the check if the record changes in the meantime.
 
     async def _audit_record(self, key: Key) -> list[Violation]:
         seen = None
-        for _ in range(LOOKS_MAX):  # a record that keeps changing cannot be judged
+        # If the record changes between all of the checks, no violation is reported for it.
+        for _ in range(LOOKS_MAX):
             try:
                 [(_, version, record)] = (await self.store.load([key])).rows
             except errors.StoreCorrupt as error:
@@ -234,7 +249,8 @@ class _Auditor:
         findings: list[Finding] = []
         if owner is None and checks.owner_id(record) is not None and not await self._is_being_removed(record):
             findings.append(("no_orphans", "its execution is gone"))
-        match record:  # skip records being removed, since most of their data is already gone
+        # Executions and flows that are being deleted are skipped, since most of their data is already gone.
+        match record:
             case Execution(removing_since=None):
                 findings += checks.check_all(checks.INVARIANTS, await self._load_execution_data(record))
             case Flow(removing_since=None):
@@ -261,7 +277,10 @@ class _Auditor:
         return [Violation(invariant=name, subject=record.key, detail=detail) for name, detail in findings]
 
     async def _is_being_removed(self, record: Record) -> bool:
-        """Return whether this is a member record of a flow being removed, which can outlive its execution."""
+        """Return whether the record is a ``FlowMember`` of a flow that is being deleted.
+
+        Such a record may still exist after its execution has been deleted.
+        """
         if not isinstance(record, FlowMember):
             return False
         flow = await self._find(Flow, flow_identity(record.flow_id))
@@ -341,11 +360,11 @@ class _Auditor:
             in_order = in_order and strictly and all(position <= newest for position in positions[-1:])
         return checks.check_stream(stream, owner, counts, in_order=in_order)
 
-    # Checking index rows, in both directions
+    # These methods look for missing index rows, and for rows that belong to no record.
 
     async def _has_row(self, row: IndexRow) -> bool:
         index, scope, sort, member = row
-        # Start just before the member, so that the row is nearly always the first result.
+        # Start reading just before the wanted row's position, so that it is nearly always the first result.
         after = (sort, member[:-1])
         while page := await self.store.read_index(index, scope, after=after, upto=sort, limit=PAGE):
             if (sort, member) in page:
@@ -388,4 +407,5 @@ def _rows_or_none(record: Record) -> Iterable[IndexRow]:
     try:
         return index_rows(record)
     except (AssertionError, KeyError):
-        return ()  # an illegal state is reported separately, and has no rows to compare
+        # A record in an illegal state has no index rows to compare. Another check reports that state.
+        return ()
