@@ -30,12 +30,12 @@ if TYPE_CHECKING:
 
 COMMANDS_MAX: Final = 256
 BYTES_MAX: Final = 1_000_000
-"""The most bytes of commands per request, which a single command may exceed.
+"""The maximum total size of the commands in one request. A larger single command is sent by itself.
 
 Servers accept four times as much, but proxies allow only 1 MiB by default.
 """
 REQUESTS_MAX: Final = 4
-"""The most command requests in flight at once. Meanwhile, new commands queue up for the next request."""
+"""The maximum number of command requests in flight. At this limit, new commands wait in a queue."""
 
 
 class Result(msgspec.Struct):
@@ -73,7 +73,10 @@ class RequestTracing(Protocol):
     def asking(
         self, method: str, route: str, callers: Iterable[Any], *, server: str = ""
     ) -> AbstractContextManager[dict[str, str]]:
-        """Open the span of a request that carries these callers' commands, and yield its trace headers."""
+        """Open the tracing span for an HTTP request, and yield the trace headers to send with it.
+
+        ``callers`` are the span contexts in which the request's commands were issued.
+        """
 
     def answered(self, status: int) -> None:
         """Record the response status on the current request span."""
@@ -124,7 +127,9 @@ class Commands:
         return read_answer(data, result_type_of(kind))
 
     async def _send_queued(self) -> None:
-        await asyncio.sleep(0)  # an eager task factory would run this before the rest of the batch is queued
+        # Yield to the event loop first. With an eager task factory, this task would otherwise send the first
+        # command before the rest of its batch is queued.
+        await asyncio.sleep(0)
         while self._queue:
             batch: list[PendingCommand] = []
             namespace, size = self._queue[0].namespace, 0
@@ -203,7 +208,8 @@ def _may_be_caused_by_one_command(error: Exception) -> bool:
 
 def _settle(queued: PendingCommand, result: Result) -> None:
     """Resolve a command's future. An undecodable result fails only that command."""
-    if queued.answer.done():  # the caller was cancelled
+    # The future is already done if the task that awaited it was cancelled.
+    if queued.answer.done():
         return
     if result.problem is not None:
         queued.answer.set_exception(error_of(result.status, result.problem))

@@ -33,7 +33,11 @@ RETRY_AFTER_S_MAX: Final = 5.0
 """The longest ``Retry-After`` delay that the client honours."""
 FOR_COMMANDS: Final = httpx.Limits(max_connections=100, max_keepalive_connections=20)
 FOR_WAITING: Final = httpx.Limits(max_connections=None, max_keepalive_connections=20)
-"""The pool limits for long polls. The server limits their number; a cap here would only queue them."""
+"""The connection pool limits for long polls.
+
+The number of connections is unlimited: the server already limits concurrent long polls, and a limit in the
+client would only make them queue.
+"""
 
 _VISIBLE: Final = re.compile(r"[!-~]+")
 _is_own_request: Final = ContextVar("flowfabric_own_request", default=False)
@@ -79,7 +83,8 @@ class Connection:
                 timeout=TIMEOUT_S,
                 transport=self._transport,
                 verify=trusted,
-                trust_env=not is_local,  # a proxy could not reach this machine's loopback address
+                # Ignore proxy settings for a local server: a proxy could not reach our loopback address.
+                trust_env=not is_local,
                 limits=limits,
             )
             for limits in (FOR_COMMANDS, FOR_WAITING)
@@ -132,14 +137,14 @@ class Connection:
         """
         error: errors.FlowFabricError = errors.Unavailable("The engine was stopped.")
         pauses = list(RETRY_PAUSES_S)
-        # The client may be closed during a pause.
+        # Look up the HTTP client for each try, because the connection may be closed between retries.
         while client := self._waiting_client if waits else self._client:
             try:
                 with _own_request():
                     response = await client.request(method, path, **options)
             except httpx.HTTPError as fault:
                 error, retry_after_s = error_of_fault(fault), 0.0
-                # A timed-out request has used up its time.
+                # Do not retry after a timeout, because the caller has already waited for the full time limit.
                 may_help = not isinstance(error, errors.StoreTimeout)
             else:
                 if on_answer is not None:
@@ -152,7 +157,7 @@ class Connection:
                     raise errors.StoreUnusable(f"{self.url} redirects to {target}. Use that address.")
                 body = _document_of(response)
                 error, retry_after_s = error_of(response.status_code, body), _retry_after_s(response)
-                # Contention is left to the caller, which may need to send a different command now.
+                # Contention errors are not retried here, since the caller may need to send another command.
                 may_help = response.status_code in RETRYABLE and may_succeed_later(response.status_code, body)
             if not (may_help and pauses and may_repeat()):
                 break

@@ -1,6 +1,7 @@
 """An engine that sends commands to a server, with the same interface and results as a local engine.
 
-It detects changes through a single long poll, which reports that a change occurred but not which.
+It detects changes in the store through a single long poll. The poll reports only that the store has changed,
+without identifying the change.
 """
 
 from __future__ import annotations
@@ -39,7 +40,10 @@ R = TypeVar("R")
 WATCH_MS: Final = 20_000
 PAUSE_S: Final = 1.0
 PAUSE_S_MAX: Final = 15.0
-"""The initial and the maximum pause before polling for changes again after an error."""
+"""The maximum pause before polling for changes again after an error.
+
+The pause starts at ``PAUSE_S`` and doubles with each consecutive error.
+"""
 LONG_POLLS: Final = (TailFramesArgs, TailEventsArgs, CancelFlowArgs)
 """The commands that the server may hold open as long polls."""
 
@@ -47,13 +51,13 @@ log = logging.getLogger("flowfabric.remote")
 
 
 class CoreHandler:
-    """The innermost entry point, below all layers, which sends commands to the server."""
+    """The innermost command handler, which is wrapped by the middleware layers and calls the server."""
 
     def __init__(self, engine: HttpEngine) -> None:
         self._engine = engine
 
     async def execute(self, command: Command[R], **options: Unpack[CallOptions]) -> R:
-        """Send one command. The server derives the actor from the token."""
+        """Send one command. The server determines the caller's identity from the API token."""
         check(command)
         return await self._engine.send(command, options.get("request_id"), options.get("namespace"))
 
@@ -193,7 +197,8 @@ class HttpEngine(Subscribing, BaseEngine):
             if reply["mark"] != mark:
                 mark = str(reply["mark"])
                 self.notifier.publish_foreign_change()
-            elif loop.time() - asked_at < PAUSE_S:  # an intermediary is answering early; avoid a busy loop
+            elif loop.time() - asked_at < PAUSE_S:
+                # The poll returned early without a change, perhaps due to a proxy. Avoid a busy loop.
                 await asyncio.sleep(PAUSE_S)
 
     def _require_running(self) -> None:

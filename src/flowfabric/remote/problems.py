@@ -24,7 +24,10 @@ _BY_STATUS: Final[dict[int, type[errors.FlowFabricError]]] = {
     503: errors.StoreUnreachable,
     504: errors.StoreTimeout,
 }
-"""The error for each status of a response without an error code, as the auth middleware or a proxy sends."""
+"""The error class for each HTTP status, used for responses that have no FlowFabric error code.
+
+Such responses come from the server's authentication middleware or from a proxy.
+"""
 
 
 RETRYABLE: Final = frozenset({429, 502, 503, 504})
@@ -42,17 +45,17 @@ def may_succeed_later(status: int, body: Any) -> bool:
 
 
 def error_of(status: int, body: Any) -> errors.FlowFabricError:
-    """Return the error that a problem response represents.
+    """Return the exception for an HTTP error response, given its status and decoded body.
 
-    A code from a newer server that this client does not know gets the base class of its error family, with
-    the code in the details.
+    If a newer server sends an error code that is unknown to this client, the exception has the base class of
+    the code's error family, and its details include the code.
     """
     problem = body if isinstance(body, dict) else {}
     code = str(problem.get("code", ""))
     details = problem.get("details")
     named = {str(k): str(v) for k, v in details.items()} if isinstance(details, dict) else {}
     kind = errors.error_for_code(str(problem.get("fault", ""))) or errors.error_for_code(code)
-    # Gateways send codes too, but not the rest of a FlowFabric error response.
+    # A gateway's error may also have a ``code``, so check for the other fields of a FlowFabric error too.
     is_from_engine = bool(code) and isinstance(details, dict) and problem.keys() >= {"error", "message"}
     if kind is None:
         kind = _family_of(status, problem) if code else _BY_STATUS.get(status, errors.StoreError)
@@ -67,13 +70,16 @@ def error_of(status: int, body: Any) -> errors.FlowFabricError:
 
 
 def from_transport(error: errors.FlowFabricError) -> errors.FlowFabricError:
-    """Mark an error as coming from the transport, rather than being an engine's verdict on a command."""
+    """Mark an error as caused by the HTTP transport rather than by the engine, and return the error."""
     error.from_transport = True
     return error
 
 
 def _family_of(status: int, problem: dict[str, Any]) -> type[errors.FlowFabricError]:
-    """Return the base error class for an unknown code, by inverting the server's table of statuses."""
+    """Return the base error class for an unknown error code, based on the response's HTTP status.
+
+    This inverts the server's mapping from error families to statuses.
+    """
     if status == HTTPStatus.NOT_FOUND:
         return errors.NotFound
     if status == HTTPStatus.TOO_MANY_REQUESTS:
@@ -86,7 +92,10 @@ def _family_of(status: int, problem: dict[str, Any]) -> type[errors.FlowFabricEr
 
 
 def error_of_fault(fault: httpx.HTTPError) -> errors.StoreError:
-    """Return the error for a request without a response. Only a failed connect certainly had no effect."""
+    """Return the error for a request that received no response.
+
+    The server may have executed the request, unless the connection could not be established.
+    """
     if isinstance(fault, (httpx.ConnectError, httpx.ConnectTimeout)):
         reason = _certificate_problem(fault)
         if reason is not None:

@@ -1,8 +1,8 @@
 """Decoding responses from a server that is newer than this client.
 
-A newer server may send enum values, fields and outcomes that this release does not know. Unknown enum values
-are kept as they are. Any other unreadable value is dropped if it is an item of a collection or has a default,
-so a feed continues and a list keeps its other items. Dropped values are logged.
+A newer server may send enum values, fields and outcomes that are unknown to this release. Unknown enum values
+are preserved. Any other value that cannot be decoded is dropped and logged, provided that it is an item of a
+collection or a field with a default. An event feed can therefore continue, and a list keeps its other items.
 """
 
 from __future__ import annotations
