@@ -1,4 +1,4 @@
-"""The path of a command, from top to bottom: collect, load, decide, commit, respond.
+"""Batching commands. Each batch is collected, loaded, decided, committed and answered, in that order.
 
 While one batch is being committed the next one fills, so under load commits get larger, not more numerous.
 
@@ -45,13 +45,23 @@ if TYPE_CHECKING:
 CONFLICTS_MAX: Final = 64
 """The number of conflicts after which a command fails with ``Contention``."""
 BACK_OFF_MS_MAX: Final = 32
-"""The longest back-off after a conflict. Without a cap, a hot record would stay with its last winner."""
+"""The longest back-off after a conflict.
+
+Without this cap, the process that last wrote a contended record would keep winning while the others slept.
+"""
 BATCH_LOADS_MAX: Final = 16
-"""The most loads that a batch waits for. A command or message that needs more is committed separately."""
+"""The maximum number of store loads that a batch waits for.
+
+A command or message that needs more loads is committed separately.
+"""
 EXAMINED_MAX: Final = 4 * BATCH_MAX
 """The number of queued commands that are examined to form the next batch."""
 DATA_FAULTS: Final = (errors.StoreCorrupt, errors.StoreFull, errors.StoreRejected)
-"""Store errors that write nothing, and that a smaller commit, or one without a certain record, may avoid."""
+"""The store errors that one command's data may cause.
+
+They leave the store unchanged. The commit may succeed if it is made smaller, or if it leaves out the
+offending record.
+"""
 
 
 class Batcher:
@@ -87,16 +97,22 @@ class Batcher:
         self._observer = observer
         self._queue: list[Request] = []
         self._held: list[Request] = []
-        """Requests that read the subject of a batch in flight.
+        """The requests that are postponed because they read a record that a running batch is changing.
 
-        They rejoin the queue's front after that batch.
+        They return to the front of the queue when that batch ends.
         """
         self._subjects: set[Key] = set()
         self._deciding: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
-        """One lock per shard, so that a batch declares its writes before the next batch starts deciding."""
+        """One lock per shard, held while a batch runs its rules.
+
+        It ensures that a batch marks the records that it will write before the next batch runs its own rules.
+        """
         self._collecting: asyncio.Task[None] | None = None
         self.dispatches = True
-        """Whether commits dispatch their outbox entries. If false, the duties do it, as after a crash."""
+        """Whether the outbox entries of a commit are dispatched right after that commit.
+
+        If false, they are left to the background duties, as they would be after a crash.
+        """
         self.tasks: set[asyncio.Task[None]] = set()
 
     @property
@@ -107,13 +123,18 @@ class Batcher:
     async def drain(self) -> None:
         """Wait until every command has its result. Afterwards the batcher can move to another event loop."""
         while running := [task for task in self.tasks if not task.done()]:
-            await asyncio.wait(running)  # unlike a direct await, `wait` never cancels the tasks
+            # Unlike awaiting the tasks directly, `asyncio.wait` does not cancel them if this call is
+            # cancelled.
+            await asyncio.wait(running)
         self._deciding.clear()
 
     # Collect
 
     def submit(self, command: Command[Any], envelope: Envelope) -> asyncio.Future[Any]:
-        """Queue a command for the next batch. The future's result is its outcome or its exception."""
+        """Queue a command for the next batch, and return a future for its outcome.
+
+        If the command fails, the exception is the future's result and is not raised.
+        """
         if self._collecting is not None and not self._collecting.done():
             return _enqueue(self._queue, command, envelope, self._collecting.get_loop().create_future())
         waiter = _enqueue(self._queue, command, envelope, asyncio.Future())
@@ -129,8 +150,8 @@ class Batcher:
             self._collecting.add_done_callback(self.tasks.discard)
 
     async def _run_batches(self) -> None:
-        # Yield once, so that tasks woken in this loop iteration join the batch: a handler that ends, for
-        # example, makes its worker claim in the next iteration.
+        # Yield once, so that tasks woken in this loop iteration can add their commands to the batch. For
+        # example, when a handler ends, its worker submits a new claim in the next iteration.
         await asyncio.sleep(0)
         task, self._collecting = self._collecting, None
         assert task is not None
@@ -145,7 +166,9 @@ class Batcher:
                     self._subjects -= subjects
                     self._queue, self._held = self._held + self._queue, []
         finally:
-            self.tasks.discard(task)  # before the done callback, so a new submission starts a new task
+            # Remove the task without waiting for its done callback, so that the next submitted command can
+            # start a new task.
+            self.tasks.discard(task)
 
     def _next_batch(self) -> list[Request]:
         free: list[Request] = []
@@ -164,7 +187,10 @@ class Batcher:
     # Decide, commit, respond
 
     async def _run(self, batch: list[Request], backlog: list[outbox.Entry] | None = None) -> None:
-        """Run a batch and resolve every request. Given a backlog, add outbox entries to it, undispatched."""
+        """Run a batch and deliver the result of every request.
+
+        If ``backlog`` is given, new outbox entries are appended to that list instead of being dispatched.
+        """
         try:
             shards: defaultdict[int, list[Request]] = defaultdict(list)
             for request in batch:
@@ -206,7 +232,8 @@ class Batcher:
                     await _back_off(max(request.conflicts for request in batch))
         except Exception as error:  # noqa: BLE001 - passed on to the callers
             if isinstance(error, errors.StoreUnreachable):
-                self._cache.clear()  # after a failover, the new server may lack the latest commits
+                # Clear the cache, because after a failover the new server may lack the latest commits.
+                self._cache.clear()
             batch = [request for request in batch if request.waiter is not None]
             for request in batch:
                 if len(batch) > 1 and _may_be_caused_by_data(error):
@@ -219,10 +246,13 @@ class Batcher:
     async def _set_aside(
         self, shard: int, batch: list[Request], slow: list[Request], backlog: list[outbox.Entry] | None
     ) -> list[Request]:
-        """Commit a batch without its slow requests, then discover their records while other batches decide.
+        """Commit a batch without its slow requests, which are those that need many loads.
+
+        Later requests on the same records are set aside too. The rules of all these requests then get a trial
+        run, which finds the records that they read without blocking other batches.
 
         Returns:
-            The remaining requests, in order. A single load now fetches all the records that they read.
+            The requests that still have to be committed, in order. One load can now fetch all their records.
         """
         aside: list[Request] = []
         busy: set[Key] = set()
@@ -234,9 +264,11 @@ class Batcher:
         rehearsal = WorkingSet(self._cache)
         await decide(self._store, aside, rehearsal, self._cache)
         for request in aside:
-            request.conflicts += 1  # constantly changing records can make a request slow again
+            # Count this as a conflict to bound the retries: if its records keep changing, a request can be
+            # set aside again and again.
+            request.conflicts += 1
             request.prefetch = rehearsal.loaded.keys()
-            # The rule was abandoned or used no records.
+            # A rule that was given up on, or that used no records, has nothing to commit.
             if not request.work.seen and not request.work.changed:
                 request.finish(request.answer)
             elif request.conflicts >= CONFLICTS_MAX:
@@ -244,11 +276,13 @@ class Batcher:
         return [request for request in aside if request.waiter is not None]
 
     async def _decide_messages(self, batch: list[Request], working_set: WorkingSet) -> list[Request]:
-        """Deliver same-shard messages in the commit that sends them, so that they are never stored.
+        """Deliver a batch's messages in the commit that sends them, if they stay within the shard.
+
+        Such messages never have to be stored. A message whose delivery cannot be decided now is delivered
+        after the commit.
 
         Returns:
-            The deliveries that change state. Messages that cannot be decided here are delivered after the
-            commit.
+            The delivery requests that change any record.
         """
         commands = outbox.local_deliveries([request.work for request in batch], working_set.now)
         if not commands or not self.dispatches:
@@ -258,7 +292,8 @@ class Batcher:
         for _ in range(BATCH_LOADS_MAX):
             missing = {request: set(run_rule(request, working_set)) for request in waiting}
             changing += [request for request in waiting if not missing[request] and request.work.changed]
-            # Cached records are not loaded again, because the batch was decided on them.
+            # Records already in the working set are not reloaded, because the batch's results depend on the
+            # versions that it holds.
             waiting = [request for request in waiting if missing[request] - working_set.loaded.keys()]
             if not waiting:
                 break
@@ -267,10 +302,10 @@ class Batcher:
         return changing
 
     async def _decide_claims(self, offered: list[IndexRow], working_set: WorkingSet) -> list[Request]:
-        """Let this engine's idle workers claim work in the same commit that makes it claimable.
+        """Let this engine's idle workers claim work in the same commit that makes the work claimable.
 
-        They get one iteration of the event loop to submit their claims. A claim that is late, refused or
-        needs another record stays in the queue.
+        The workers get one iteration of the event loop to submit their claims. A claim stays queued for a
+        later batch if it arrives too late, is refused, or needs a record that is not loaded.
         """
         self._planner.arrivals.note((), offered)
         self._notifier.publish_work(offered)
@@ -280,7 +315,9 @@ class Batcher:
         claims: list[Request] = []
         for request in self._queue[:EXAMINED_MAX]:
             if request.subject in keys:
-                keys.remove(request.subject)  # a claim must not overtake another command on its execution
+                # Consider only the first queued command for each execution, so that a claim never overtakes
+                # an earlier command.
+                keys.remove(request.subject)
                 is_claim = type(request.command) is ClaimCandidateArgs
                 if is_claim and not run_rule(request, working_set) and request.work.changed:
                     claims.append(request)
@@ -319,7 +356,8 @@ class Batcher:
                 elif request.conflicts >= CONFLICTS_MAX:
                     request.finish(errors.Contention(record=min(changed), tries=CONFLICTS_MAX))
                 elif request.waiter is not None:
-                    # A delivery is retried together with the command that sends its message.
+                    # A message delivery has no waiter and is not retried by itself. Retrying the command that
+                    # sends the message creates the delivery again.
                     request.prefetch = request.work.seen.union(request.prefetch)
                     again.append(request)
         working_set.clear(outdated)
@@ -342,7 +380,11 @@ class Batcher:
     async def _execute_now(
         self, commands: Sequence[Command[Any]], actor: str, backlog: list[outbox.Entry]
     ) -> list[Any]:
-        """Run commands ahead of the queue, which is blocked by the batch that they belong to."""
+        """Run commands immediately, bypassing the queue.
+
+        The commands are follow-up work of a running batch, and the queue may be waiting for that batch to
+        end.
+        """
         requests: list[Request] = []
         waiters = [
             _enqueue(requests, command, self._envelope(actor), asyncio.Future()) for command in commands
@@ -373,7 +415,7 @@ def _abandon(batch: list[Request]) -> None:
 
 
 def _may_be_caused_by_data(error: Exception) -> bool:
-    """Return whether one command's data may have caused an error. Unclassified errors count too."""
+    """Return whether one command's data may have caused an error. This is assumed for unknown errors."""
     unclassified = type(error) is errors.StoreError or not isinstance(error, errors.FlowFabricError)
     return unclassified or isinstance(error, DATA_FAULTS)
 

@@ -1,11 +1,12 @@
-"""The record cache: the records that an engine wrote last, and lanes, declarations and sealed flows.
+"""The record cache, which holds recently written records, lanes, declarations and sealed flows.
 
 An execution's commands come in quick succession, mostly from one process, so most batches need no load.
 
 - Each record is cached with its version, which the commit checks, so a stale entry only causes a conflict.
 - A record that other processes also write is not cached for a while, or every command on it would conflict.
 - A record that a batch is currently writing is not served. Readers wait for that commit.
-- An execution's wait records are dropped with it, since a process that ended the wait changed them too.
+- When an execution is dropped from the cache, so are the records of its current wait. If another process has
+  ended the wait, it has changed those records too.
 """
 
 from __future__ import annotations
@@ -43,7 +44,10 @@ SHARED_S: Final = 5.0
 """How long a record bypasses the cache after another process has changed it."""
 
 _ALWAYS_KEPT: Final = (key_for(Lane, ""), key_for(KindDeclarations, ""))
-"""The key prefixes of records that submissions and claims depend on. Even their absence is cached."""
+"""The key prefixes of lanes and handler declarations, which submissions and claims depend on.
+
+These records are cached whenever they are loaded. If such a record does not exist, that fact is cached too.
+"""
 
 
 class RecordCache:
@@ -53,7 +57,7 @@ class RecordCache:
         # Unlike a dict, an OrderedDict finds its oldest entry without scanning deleted slots.
         self._records: OrderedDict[Key, tuple[int, Record | None]] = OrderedDict()
         self._shared: dict[Key, float] = {}
-        """The keys that other processes have changed, each with the time until which it is not cached."""
+        """The keys that other processes have changed, mapped to when they may be cached again."""
         self.in_flight: dict[Key, asyncio.Event] = {}
         """The keys being committed, each with an event that is set when its commit ends."""
 
@@ -76,7 +80,8 @@ class RecordCache:
             if type(record) is Execution and record.completed_at is not None:
                 records.pop(key_for(Payload, record.execution_id), None)
                 if record.flow_id is None and record.parent is None:
-                    continue  # no further command follows the end of a standalone execution
+                    # A finished execution with no flow and no parent gets no further commands.
+                    continue
             elif record.LARGE and payload_bytes(record) > SMALL_BYTES_MAX:
                 continue
             if key not in self._shared or self._shared[key] <= time.monotonic():
@@ -118,7 +123,10 @@ class RecordCache:
         return bool(writes)
 
     def _drop(self, key: Key) -> bool:
-        """Drop a record, and an execution's wait records with it. Return whether it was cached."""
+        """Remove a record from the cache, and return whether it was cached.
+
+        For an execution, the records that describe its current wait are removed too.
+        """
         entry = self._records.pop(key, None)
         if entry is not None and isinstance(entry[1], Execution):
             for part in wait_keys(entry[1]):
@@ -135,7 +143,11 @@ class RecordCache:
                 self._shared[key] = now + SHARED_S
 
     def learn(self, rows: Iterable[tuple[Key, int, Record | None]]) -> None:
-        """Update the cache from a load: drop stale entries; keep lanes, declarations and sealed flows."""
+        """Update the cache with records that were just loaded from the store.
+
+        Lanes, handler declarations and sealed flows are added to the cache. For any other record, an outdated
+        cache entry is removed.
+        """
         records = self._records
         for key, version, record in rows:
             entry = records.get(key)
@@ -143,9 +155,11 @@ class RecordCache:
                 records[key] = version, record
                 self._evict()
             elif type(record) is Flow and record.sealed_at and self._shared.get(key, 0) <= time.monotonic():
-                self.add([(key, version, _detached(record))])  # each member's claim and end reads the flow
+                # Cache the flow, because it is read whenever one of its members is claimed or ends.
+                self.add([(key, version, _detached(record))])
             elif entry is not None and entry[0] < version:
-                # Not marked as shared: the newer version may be this engine's own commit, still in flight.
+                # Do not treat this as a change by another process: the newer version may come from a commit
+                # of this engine that has not returned yet.
                 self._drop(key)
 
     def clear(self) -> None:

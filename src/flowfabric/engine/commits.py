@@ -23,13 +23,18 @@ _encode_outcome = msgspec.msgpack.Encoder().encode
 
 
 def apply_rule(rule: Rule, command: Command[Any], key: Key | None, work: Work) -> Any:
-    """Run a rule idempotently: a repeated request id gets the result stored in the record at ``key``."""
+    """Run a command's rule idempotently.
+
+    The result is stored in the record at ``key``. If the same request id is sent again, that stored result is
+    returned and the rule does not run.
+    """
     if key is None:
         return rule.decide(work, command)
     request_id, subject = work.envelope.request_id, work.peek(key)
     if subject is not None and subject.last_request is not None:
         for earlier in (subject.last_request, *subject.earlier_requests):
-            # A stored result is returned only within its namespace: a request id does not prove identity.
+            # Return a stored result only to a caller in the record's namespace, because knowing a request id
+            # does not prove that the caller sent the original request.
             if (
                 earlier.request_id == request_id
                 and earlier.operation == rule.name
@@ -71,7 +76,8 @@ def build_commit(works: Sequence[Work], working_set: WorkingSet) -> Commit | Non
         read |= work.reads
         commit.events += work.events
         commit.appends += work.appends
-        for trim in work.trims:  # the last trim wins, since it accounts for all earlier appends
+        # Keep only the last trim of each stream, since it takes all earlier appends into account.
+        for trim in work.trims:
             trims[trim.stream] = trim
     commit.trims = list(trims.values())
     versions, loaded = working_set.versions, working_set.loaded
@@ -87,7 +93,8 @@ def build_commit(works: Sequence[Work], working_set: WorkingSet) -> Commit | Non
         old = index_rows(before)
         commit.rows_removed += old - new
         commit.rows_added += new - old
-        # An input is written only once, so checking an unchanged execution's version covers it too.
+        # An execution's input is written only once. If the input has the same version as the execution, the
+        # commit's version check on the execution covers the input too.
         if (
             type(before) is Execution
             and versions.get(payload_key := f"{Payload.KIND}/{before.execution_id}") == version
@@ -98,7 +105,10 @@ def build_commit(works: Sequence[Work], working_set: WorkingSet) -> Commit | Non
 
 
 def affected_by(keys: frozenset[Key], works: Sequence[Work]) -> list[bool]:
-    """Return for each work whether it read one of these keys, or the write of an earlier affected work."""
+    """Return, for each rule run in ``works``, whether a conflict on ``keys`` invalidates it.
+
+    A run is invalid if it read one of the keys, or read a record written by an earlier invalid run.
+    """
     undone: set[Key] = set()
     affected = []
     for work in works:

@@ -1,4 +1,4 @@
-"""The parts of an engine that operations may use."""
+"""The interfaces through which operations use an engine."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ R = TypeVar("R")
 
 
 class OutboxContext(Protocol):
-    """The subset of an engine available to operations that the outbox dispatcher also runs."""
+    """The engine interface for the operations that the outbox dispatcher can also run."""
 
     store: Store
 
@@ -32,7 +32,7 @@ class OutboxContext(Protocol):
 
 
 class Context(OutboxContext, EntryPoint, Protocol):
-    """The subset of an engine available to all other operations."""
+    """The engine interface for ordinary operations, which extends ``OutboxContext``."""
 
     cache: RecordCache
     planner: ClaimPlanner

@@ -1,7 +1,7 @@
 """Running the rules of a batch on records that are loaded on demand.
 
-- A commit checks the versions that it depends on. A refusal, or any other result that changes nothing, has
-  no commit, so it must be decided on a single load that supplies both the time and all of its records.
+- A commit checks the versions of the records that it depends on. A refusal, or any other result that changes
+  nothing, gets no such check. Its records and the current time must therefore all come from a single load.
 - A rule that keeps requesting records without making progress fails with ``Contention``.
 """
 
@@ -26,9 +26,12 @@ if TYPE_CHECKING:
     from flowfabric.stores.base import RecordStore
 
 LOADS_MAX: Final = 1_100
-"""The most loads per batch. A rule that handles many records may need one load for each."""
+"""The maximum number of store loads per batch.
+
+It is high because a rule that handles many records may need a separate load for each record.
+"""
 FUTILE_LOADS_MAX: Final = 8
-"""The most consecutive loads after which the first undecided rule has made no progress."""
+"""The number of consecutive store loads without progress after which a rule fails with ``Contention``."""
 
 
 class Request:
@@ -94,16 +97,21 @@ async def try_to_decide(
     cache: RecordCache | None,
     loads_max: int,
 ) -> list[Request]:
-    """Run the rules in order, restarting from the first for as long as any rule lacks a record.
+    """Run the rules of a batch in order, loading records as they are needed.
+
+    Whenever a rule needs a record that is not loaded, the record is loaded and all the rules run again.
 
     Returns:
-        The requests that are still undecided after ``loads_max`` loads. If there are any, no result is valid.
+        The requests that are still undecided after ``loads_max`` loads. Unless this list is empty, the
+        results of the other requests are invalid too.
     """
     for request in batch:
         for key in request.rule.creates(request.command):
             working_set.assume_absent(key)
     wanted = {key for request in batch for key in request.prefetch if not working_set.has(key)}
-    if wanted:  # if a request needs a load anyway, reload its subject too, to avoid a conflict
+    if wanted:
+        # If a request needs a load anyway, also reload the main record that it changes. A stale cached copy
+        # would cause a conflict.
         wanted |= {
             request.subject
             for request in batch
@@ -121,7 +129,8 @@ async def try_to_decide(
             return []
         wanted = {key for keys in missing.values() for key in keys}
         doubted.update(torn)
-        for request in (*unchanging, *doubted.intersection(missing)):  # reload all records as one snapshot
+        # Reload all the records that these requests read, so that they come from one snapshot.
+        for request in (*unchanging, *doubted.intersection(missing)):
             wanted |= request.work.seen & working_set.loaded.keys()
         undecided = [request for request in batch if request in missing or request in torn]
         reached = batch.index(undecided[0]), len(undecided[0].work.seen)
@@ -136,7 +145,10 @@ async def try_to_decide(
 async def load(
     store: RecordStore, wanted: set[Key], working_set: WorkingSet, cache: RecordCache | None
 ) -> None:
-    """Load records and the time. A record that another batch is writing is taken from that batch's commit."""
+    """Load records and the store's current time into the working set.
+
+    If another batch is committing one of the records, wait for that commit and use the record that it wrote.
+    """
     if cache is not None and await cache.wait_for_writes(wanted):
         wanted = {key for key in wanted if key in working_set.loaded or not working_set.has(key)}
     if wanted or not working_set.now:

@@ -45,13 +45,13 @@ if TYPE_CHECKING:
 R = TypeVar("R")
 
 _BACKENDS: Final = {tag.lower(): tag for tag in BackendTag}
-"""The backend tag that handles carry, by store name."""
+"""A map from each store name to the tag that identifies that type of store in handles and cursors."""
 
 log = logging.getLogger("flowfabric.engine")
 
 
 class CoreHandler:
-    """The innermost entry point, which executes commands after all layers."""
+    """The innermost entry point, which executes commands after they have passed all middleware layers."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
@@ -116,9 +116,9 @@ class Engine(Subscribing, BaseEngine):
         self.planner = ClaimPlanner(store, self.cache)
         self.durability: Durability | None = None
         self.replaced = asyncio.Event()
-        """An event that is set when the opened store has been replaced by another.
+        """An event that is set when the store that the engine opened has been replaced by a different store.
 
-        Only a restart recovers.
+        The engine cannot recover from this without a restart.
         """
         self._backend = BackendTag.MEMORY
         self.commit_listeners: list[Callable[[Commit], None]] = [self.planner.note_commit, self.tallies.count]
@@ -139,7 +139,7 @@ class Engine(Subscribing, BaseEngine):
         self._request_numbers = itertools.count()
 
     async def start(self) -> Durability:
-        """Open the store, start the background watches, and return the store's durability."""
+        """Open the store, start the engine's background tasks, and return the store's durability."""
         self._owner = OwnerLoop()
         self.durability = await self.store.open()
         if self.observer is not None:
@@ -148,8 +148,9 @@ class Engine(Subscribing, BaseEngine):
         self._closing = False
         self.cache.clear()
         self.planner.reset()
-        # Generate the prefix here, not in `__init__`: engines created before a fork would share request ids,
-        # and one process would get the stored results of another, including its leases.
+        # Generate the request id prefix at start-up, not in `__init__`. Otherwise an engine created before a
+        # fork would use the same request ids in several processes, and one process would get the stored
+        # results of another, including its leases.
         self._request_prefix = secrets.token_hex(8)
         self.notifier.open()
         self.completions.open()
@@ -265,7 +266,7 @@ class Engine(Subscribing, BaseEngine):
             _check_name("actor", actor)
         return Envelope(
             request_id=request_id or f"{self._request_prefix}-{next(self._request_numbers)}",
-            # An empty string matches no namespace, and must not be treated as unrestricted.
+            # Only None means unrestricted. An empty string is kept as it is, and matches no namespace.
             namespace=self.namespace if namespace is None else namespace,
             actor=actor,
             random=random.random(),  # noqa: S311 - jitter for retries, not cryptography

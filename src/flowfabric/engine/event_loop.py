@@ -55,9 +55,9 @@ def running_loop() -> asyncio.AbstractEventLoop | None:
 
 
 class OwnerLoop:
-    """A handle for calling into the event loop that created it.
+    """A handle for calling into the event loop in which the handle was created.
 
-    Calls raise ``Unavailable`` once it is gone.
+    Calls raise ``Unavailable`` once that loop has ended.
     """
 
     def __init__(self) -> None:
@@ -103,7 +103,9 @@ class OwnerLoop:
                 try:
                     return call.future.result(POLL_S)
                 except TimeoutError:
-                    if call.future.done():  # the call just finished, or itself raised TimeoutError
+                    if call.future.done():
+                        # Either the call finished just after the wait timed out, or the call itself raised
+                        # TimeoutError.
                         return call.future.result()
                 call.require_progress()
         except concurrent.futures.CancelledError as error:
@@ -130,7 +132,8 @@ class _Call(Generic[T]):
 
     async def _run(self) -> T:
         self._has_begun = True
-        if self._is_given_up:  # the caller was already told that the call had no effect
+        if self._is_given_up:
+            # Do not start the call: its caller has already received an error stating that it had no effect.
             raise asyncio.CancelledError
         return await self._make()
 
@@ -145,7 +148,11 @@ class _Call(Generic[T]):
 
 
 class BaseEngine(ABC):
-    """The base of local and remote engines. It routes each call to the owning loop, then the layers."""
+    """The base class of local and remote engines.
+
+    It forwards each call to the event loop that owns the engine, where the call goes through the middleware
+    layers.
+    """
 
     def __init__(self, core: EntryPoint, layers: Iterable[Layer]) -> None:
         self._owner: OwnerLoop | None = None
@@ -232,7 +239,10 @@ class BaseEngine(ABC):
         )
 
     def _guard(self) -> OutageGuard | None:
-        """Return the outage guard of the calling handler, if its worker uses this engine."""
+        """Return the ``OutageGuard`` that retries the calling handler's commands during an outage.
+
+        Returns None outside a handler, or if the guard does not cover calls to this engine.
+        """
         guard = current_guard.get()
         return guard if guard is not None and guard.covers(self) else None
 

@@ -13,7 +13,10 @@ from flowfabric.contracts.suspensions import FreshWaitpoint
 
 STICKY_IDS: Final = 32
 STICKY_S: Final = 0.05
-"""Limits on how many submissions share a partition and for how long, so that a retry can change shards."""
+"""The limits on the number and the time span of consecutive submissions that share a partition.
+
+Because of the time limit, a retried submission can go to a different shard.
+"""
 MINTED_AT_ONCE: Final = 256
 
 _FORM: Final = "xxxxxxxx-xxxx-4xxx-vxxx-xxxxxxxxxxxx "
@@ -22,7 +25,8 @@ _VARIANT: Final = bytes.maketrans(b"0123456789abcdef", b"89ab" * 4)
 _unused: list[str] = []
 """A pool of pre-generated random UUIDs. Generating many at once costs little more than generating one."""
 
-os.register_at_fork(after_in_child=_unused.clear)  # or parent and child would hand out the same ids
+# Empty the pool in a forked child, which would otherwise hand out the same ids as its parent.
+os.register_at_fork(after_in_child=_unused.clear)
 
 
 def new_uuid4() -> str:
@@ -63,9 +67,9 @@ def new_execution_id(
 ) -> ExecutionId:
     """Return a new execution id.
 
-    By default the partition is derived from the id's own UUID. ``flow_id`` selects the flow's partition,
-    ``lane`` the lane's partition, and ``partition`` an explicit one. Ids with the same ``quota_key`` share
-    a partition, so that they sort in the order in which they were generated.
+    By default the partition is derived from the id's own UUID. Pass ``flow_id`` to use that flow's partition,
+    ``lane`` to use that lane's partition, or ``partition`` to choose the partition explicitly. Ids with the
+    same ``quota_key`` share a partition, so that they sort in the order in which they were generated.
     """
     uuid = new_uuid7(now_ms)
     if partition is None and quota_key:
@@ -76,15 +80,20 @@ def new_execution_id(
 
 
 def execution_id_of(own: str, quota_key: str | None) -> ExecutionId:
-    """Return the execution id for a UUID. UUIDs with the same prefix share a partition, so stay in order."""
+    """Build an execution id from the UUID ``own``.
+
+    The partition is derived from the quota key if there is one, and otherwise from the UUID's first eight
+    characters. UUIDs that start alike thus share a partition, and their execution ids keep their order.
+    """
     spread = quota_key.encode(errors="replace") if quota_key else own[:8].encode()
     return f"{{fp:{crc_hqx(spread, 0) % FLOW_PARTITIONS}}}:{own}"
 
 
 class StickyIds:
-    """Keeps consecutive submissions in one partition for a short while, then picks another.
+    """An id generator that puts consecutive submissions into the same partition for a short while.
 
-    Neighbours in a queue are claimed and completed together, and a cluster needs one commit per shard.
+    Executions that are adjacent in a queue tend to be claimed and completed together. A clustered store needs
+    one commit per shard, so keeping them in one partition saves commits.
     """
 
     def __init__(self) -> None:
@@ -92,7 +101,10 @@ class StickyIds:
         self._until = 0.0
 
     def mint(self, quota_key: str | None) -> ExecutionId:
-        """Return the id for the next submission. A quota key always determines the partition."""
+        """Return the id for the next submission.
+
+        If a quota key is given, that key determines the partition.
+        """
         if quota_key:
             return new_execution_id(quota_key=quota_key)
         if self._left <= 0 or time.monotonic() >= self._until:

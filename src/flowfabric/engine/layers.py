@@ -113,7 +113,10 @@ _TRACED: Final = {
     "worker_instance_id": "worker_instance_id",
     "waitpoint_id": "waitpoint_id",
 }
-"""The span attribute for each traced command field. None of these fields holds a payload or a secret."""
+"""A map from command fields to the span attributes that record them.
+
+None of these fields holds a payload or a secret.
+"""
 _FENCED: Final = ("lease_id", "lease_epoch", "attempt_id")
 
 
@@ -366,7 +369,11 @@ class CircuitBreaker:
                 self._trying = False
 
     def _record_error(self, error: errors.FlowFabricError) -> None:
-        """Count a store error. Any other refusal shows that the store responds, and closes the circuit."""
+        """Update the circuit after a command has failed.
+
+        A store error counts towards opening the circuit. Any other error except invalid input shows that the
+        store is responding, and closes the circuit.
+        """
         if isinstance(error, errors.StoreError):
             self._faults += 1
             if self._faults >= self._faults_max:

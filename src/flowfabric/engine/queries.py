@@ -1,4 +1,7 @@
-"""Read-only queries. Those issued in one event loop iteration share their loads and wait for no commit."""
+"""Running read-only queries.
+
+Queries issued in the same event loop iteration share their store loads. A query never waits for a commit.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,11 @@ if TYPE_CHECKING:
 
 
 class Queries:
-    """Runs queries against the store. They never read the cache, but their loads evict its stale entries."""
+    """Runs read-only queries against the store.
+
+    Queries never read from the record cache, but the records that they load are used to evict stale cache
+    entries.
+    """
 
     def __init__(self, store: Store, cache: RecordCache) -> None:
         self._store = store
@@ -28,13 +35,17 @@ class Queries:
         """Queue one query. The future's result is its outcome or the exception that refused it."""
         request = Request(command, envelope)
         waiter = request.waiter = asyncio.get_running_loop().create_future()
-        self._queue.append(request)  # before creating the task, which an eager task factory runs at once
+        # Queue the request before creating the task, because an eager task factory runs the task immediately.
+        self._queue.append(request)
         if len(self._queue) == 1:
             self._task = asyncio.create_task(self._run_queued())
         return waiter
 
     async def _run_queued(self) -> None:
-        """Load until every query has its result. Each load repeats the earlier keys, to get one snapshot."""
+        """Run the queued queries, loading records until every query has its result.
+
+        Each load fetches a query's earlier records again, so that all its records come from one snapshot.
+        """
         wanted = {request: set(request.reads) for request in self._queue}
         self._queue = []
         furthest = dict.fromkeys(wanted, (0, 0))

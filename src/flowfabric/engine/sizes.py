@@ -13,15 +13,15 @@ if TYPE_CHECKING:
 
 BATCH_MAX: Final = 256
 BATCH_BYTES_MAX: Final = 8 * 1024 * 1024
-"""The most payload bytes per batch, which a single command may exceed.
+"""The maximum number of payload bytes in a batch. A larger command is sent in a batch of its own.
 
-Other commands wait while a batch is written, a full batch of the largest payloads would exceed the store's
-timeout, and servers limit the size of a request.
+There are three reasons for the limit: other commands wait while a batch is written, a full batch of the
+largest payloads would exceed the store's timeout, and servers limit the size of a request.
 """
 
 
 def batch_size(commands: Iterable[msgspec.Struct]) -> int:
-    """Return how many of the leading commands fit into one batch."""
+    """Return how many commands from the start of the sequence fit into one batch."""
     size = carried = 0
     for command in commands:
         carried += payload_bytes(command)

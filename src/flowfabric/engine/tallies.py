@@ -83,9 +83,9 @@ class Tallies:
                 await self.save()
 
     async def save(self) -> None:
-        """Write the hours with new counts, and drop saved earlier hours.
+        """Save the counts of each hour that has changed, and drop past hours from memory once they are saved.
 
-        A failed write is retried next time.
+        If a write fails, the next call retries it.
         """
         latest = max((hour_at for _, hour_at in self.hours), default=0)
         for (namespace, hour_at), hour in list(self.hours.items()):

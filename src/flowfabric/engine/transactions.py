@@ -34,7 +34,10 @@ _OUTDATED: Final = "the store was changed from outside its lock. Roll the transa
 
 
 class InlineEngine:
-    """Executes creations, and commands that need only a rule, in one namespace of a user's transaction."""
+    """An engine that executes commands inside the user's database transaction, in one namespace.
+
+    It supports creating executions, and any command that a single rule can decide.
+    """
 
     def __init__(self, store: Borrowed, namespace: str) -> None:
         self.store = store
@@ -47,7 +50,8 @@ class InlineEngine:
         try:
             yield
         except BaseException:
-            with suppress(errors.FlowFabricError):  # the original error is more informative
+            # Ignore a failed rollback, because the original error is more informative.
+            with suppress(errors.FlowFabricError):
                 await self.store.undo()
             raise
         await self.store.keep()

@@ -1,8 +1,8 @@
-"""In-memory tracking of short queues, so that a worker that keeps up need not read them.
+"""In-memory tracking of short queues, so that a worker that keeps up with its work need not read them.
 
-Once a read has found all the work in its queues, new arrivals are tracked from this engine's commits and from
-other processes' notifications. A notification may still be in transit, so this is used only for workers that
-the notification will wake.
+Once a read has found all the work in a worker's queues, newly queued work is learned from this engine's
+commits and from other processes' notifications. The tracked state can miss work whose notification is still
+in transit. It is therefore used only for workers that will be woken when that notification arrives.
 """
 
 from __future__ import annotations
@@ -31,10 +31,13 @@ if TYPE_CHECKING:
     from flowfabric.stores.base import Store
 
 FOLLOWED_S: Final = 1.5
-"""How long a read is trusted, since notifications can be lost. An idle worker's poll renews it in time."""
+"""How long the in-memory copy of a queue is trusted after the queue was read.
+
+The time is limited because notifications can be lost. An idle worker polls its queues again before it ends.
+"""
 WAITING_MAX: Final = 128
 SCOPES_MAX: Final = 4_096
-"""The most queues for which the list of following backlogs is cached."""
+"""The maximum number of queues in the cache that maps each queue to the backlogs that track it."""
 
 
 class Candidate(NamedTuple):
@@ -47,22 +50,25 @@ class Candidate(NamedTuple):
 
 
 class Backlog:
-    """The claimable work in the queues of one plan, tracked in memory since they were last read."""
+    """An in-memory list of the claimable work in a worker's queues, updated since they were last read."""
 
     def __init__(self, matcher: QueueMatcher) -> None:
         self.matcher = matcher
         self.waiting: dict[str, Candidate] = {}
         self.followed_until = 0.0
         self.is_whole = False
-        """Whether the results of the last read have been added in full."""
+        """Whether the backlog includes all the work that the last read of its queues found."""
 
     @property
     def is_known(self) -> bool:
-        """Whether the backlog is complete and fresh, so that the queues hold no other work."""
+        """Whether the backlog is complete and recent enough to be used instead of reading the queues."""
         return self.is_whole and time.monotonic() < self.followed_until
 
     def complete(self, candidates: Iterable[Candidate]) -> None:
-        """Add the results of the read. Candidates that arrived during the read take precedence."""
+        """Add the candidates found by reading the queues, and mark the backlog as complete.
+
+        If an execution was added to the backlog during the read, that newer entry is kept.
+        """
         self.waiting, self.is_whole = (
             {candidate.execution_id: candidate for candidate in candidates} | self.waiting,
             True,
@@ -81,7 +87,7 @@ class Arrivals:
         self._cache = cache
         self._backlogs: WeakSet[Backlog] = WeakSet()
         self._followers: dict[str, list[Backlog]] = {}
-        """The backlogs that follow each queue, by the queue's digest."""
+        """A map from the digest of each queue to the backlogs that track that queue."""
 
     def follow(self, backlog: Backlog) -> None:
         """Restart tracking a backlog. Call this just before its queues are read."""
@@ -97,7 +103,7 @@ class Arrivals:
             backlog.forget()
 
     def note(self, removed: Iterable[IndexRow], added: Iterable[IndexRow]) -> None:
-        """Update the backlogs from removed and added index rows of queues and lanes."""
+        """Update the backlogs after rows were removed from or added to the queue and lane indexes."""
         for scope, rows in groupby(removed, itemgetter(1)):
             if backlogs := [follower for follower in self._following(scope) if follower.waiting]:
                 for row, backlog in product(rows, backlogs):
@@ -117,7 +123,10 @@ class Arrivals:
                     backlog.forget()
 
     def wanted_of(self, batch: WorkingSet) -> list[IndexRow]:
-        """Return the rows that a batch will add to tracked queues, for executions that have never run."""
+        """Return the queue rows that a batch is about to add and that an idle worker could claim right away.
+
+        These are the rows of executions that have never run, in queues that an up-to-date backlog tracks.
+        """
         if not self._backlogs:
             return []
         new = [
@@ -137,7 +146,8 @@ class Arrivals:
         Returns None if the queues have to be read instead.
         """
         for backlog in self._backlogs:
-            if backlog.waiting:  # another process may have claimed the waiting executions
+            if backlog.waiting:
+                # Discard the backlog, because another process may have claimed the executions in it.
                 backlog.forget()
         wanted = []
         for execution_id, queue in work.items():

@@ -1,17 +1,18 @@
 """The claim planner, which chooses the executions that a worker tries to claim next.
 
 There is one queue per namespace, lane, kind, version and set of capabilities, and a worker reads only the
-queues that it serves (see ``scopes``). Within a lane, priority and age decide (``indexes.claim_order``).
-Across lanes, that order would let a long queue starve the others, so every second claim goes to the least
-recently served lane: with work in n lanes, each gets at least one of any 2n claims.
+queues that it serves (see ``scopes``). Within a lane, executions are ordered by priority and age
+(``indexes.claim_order``). Across lanes, that order would let a long queue starve the others, so every second
+claim goes to the least recently served lane: with work in n lanes, each gets at least one of any 2n claims.
 
-A busy worker's next candidates are read ahead, so its claims share a commit with its completions, and a
-commit reads more when they run low. An engine that has competed with another process for a queue reserves the
-rows that it reads, and other engines skip them. Short queues are not read at all (see ``arrivals``).
+A busy worker's next candidates are read ahead, so that its claims can share a commit with its completions.
+When few candidates are left, the next commit also reads more. An engine that has competed with another
+process for a queue reserves the rows that it reads, and other engines skip those rows. Short queues are
+tracked in memory instead of being read (see ``arrivals``).
 
-The planner only suggests: the claim rule decides, and the commit checks versions. It reports "no more work"
-only from a read that started after the request, unless the caller will be notified of any work that it
-missed.
+The planner only suggests candidates: the claim rule decides, and the commit checks versions. The planner
+reports "no more work" only on the basis of a read that started after the request, unless the caller will be
+notified of any work that was missed.
 """
 
 from __future__ import annotations
@@ -42,24 +43,31 @@ if TYPE_CHECKING:
 
 READ_AHEAD_MAX: Final = 128
 READ_AHEAD_S: Final = RESERVED_MS / 1_000
-"""How long read-ahead candidates stay in use. Urgent work from other processes can go unseen this long."""
+"""How long candidates that were read ahead are used before the queues are read again.
+
+More urgent work that another process submits can go unnoticed for this long.
+"""
 CONTENDED_S: Final = 5.0
-"""How long an engine reserves the rows that it reads after it has competed with another engine."""
+"""How long an engine keeps reserving the queue rows that it reads, after competing with another engine."""
 RESERVED_FROM_ROWS: Final = 8
-"""The read size from which rows are reserved in a shared store, as losing them would cost more."""
+"""The minimum number of rows that a queue read must request in order to reserve them pre-emptively.
+
+This applies when several processes use the store. Losing that many rows to another process would cost more
+than reserving them.
+"""
 GIVE_WAY_S: Final = 0.01
-"""The time that each of several rival engines gets to claim its reserved rows before they are stolen."""
+"""How long to wait, per competing engine, before taking queue rows that other engines have reserved."""
 BACK_OFF_MS_MAX: Final = 100
 ROWS_MAX: Final = 512
-"""The most rows read from one queue, for all claims in flight together."""
+"""The maximum number of rows in one read of a queue. Concurrent claims share that read."""
 SCOPES_PER_READ: Final = 32
 SCOPES_MAX: Final = 64
-"""The approximate number of queues that one claim examines. If there are more, the next claim continues."""
+"""The approximate limit on the queues that one claim examines. The next claim examines the rest."""
 SCOPE_READS_MAX: Final = 64
-"""The most reads that one claim makes to find its queues. Most claims need only one."""
+"""The maximum number of index reads that one claim makes to list its queues. One read is usually enough."""
 GUESSED_SCOPES_MAX: Final = 4
 REMEMBERED_MAX: Final = 4_096
-"""The most plans and lanes that are cached. The oldest are evicted first."""
+"""The maximum number of entries in each of the planner's caches. The oldest entry is evicted first."""
 
 Row = tuple[int, str]
 """A position in a queue: the claim order and the execution id."""
@@ -67,33 +75,40 @@ LaneOfNamespace = tuple[str, str]
 
 
 class Snapshot:
-    """The heads of some queues from one read, updated with this engine's later commits."""
+    """The first rows of some queues as of one read, updated with this engine's later commits."""
 
     def __init__(self, number: int) -> None:
         self.number = number
         self.fresh_until = time.monotonic() + READ_AHEAD_S
         self.lanes: dict[LaneOfNamespace, deque[Candidate]] = {}
         self.cut_at: dict[str, Row] = {}
-        """The last row read from each queue that may have more rows."""
+        """For each queue that was not read to its end, the last row that was read."""
         self.is_partial = False
         """Whether some queues were left unread."""
         self.has_gaps = False
-        """Whether rows may be missing because other engines reserved them or their lane is closed."""
+        """Whether some queue rows may be missing from the snapshot.
+
+        Rows are left out if other engines have reserved them, or if their lane is closed to claims.
+        """
         self.offered: set[str] = set()
         self.gone: set[str] = set()
         self.used = 0
         self.scopes: list[str] = []
         self.refill: list[Take] = []
-        """The reads most recently attached to a commit in order to refill this snapshot."""
+        """The queue reads (``Take``) that were last sent along with a commit to refill this snapshot."""
 
     def worth_reading(self) -> int:
-        """Return the next read-ahead size: twice this snapshot's usage if it ran out in time, else half."""
+        """Return how many rows to read ahead next, based on how many of this snapshot's rows were used.
+
+        While the snapshot is fresh, the result is twice the number used. Shortly after the snapshot has
+        expired, the result is half that number, and later it is zero.
+        """
         late_s = time.monotonic() - self.fresh_until
         return min(2 * self.used if late_s < 0 else self.used // 2 * (late_s < READ_AHEAD_S), READ_AHEAD_MAX)
 
 
 class ScopePage:
-    """One page of queue names, shared by all requests made before its read started."""
+    """One page of the list of queues. Claims that began before the page was read all share it."""
 
     def __init__(self) -> None:
         self.lock = asyncio.Lock()
@@ -107,9 +122,12 @@ class Plan:
     def __init__(self, matcher: QueueMatcher, *, listens: bool) -> None:
         self.matcher = matcher
         self.listens = listens
-        """Whether the plan's workers subscribe to this engine's notifier, so that it can wake them."""
+        """Whether the plan's workers subscribe to this engine's notifier, so new work wakes them."""
         self.left_to_others: set[LaneOfNamespace] = set()
-        """The lanes to check again once the reservations of other engines have expired."""
+        """The lanes whose queue rows other engines have reserved.
+
+        These lanes are checked again when the reservations expire.
+        """
         self.lock = asyncio.Lock()
         self.snapshot: Snapshot | None = None
         self.backlog = Backlog(matcher)
@@ -117,9 +135,15 @@ class Plan:
         self.scopes: list[str] = []
         """The queues that most recently had work."""
         self.walk_from: str | None = None
-        """The cursor at which the scan resumes when there are too many queues for one claim."""
+        """The cursor from which the next claim continues to list queues.
+
+        It is set when there were too many queues for the previous claim to list.
+        """
         self.passed: dict[str, Row] = {}
-        """Per queue, the row at which an unsuccessful claim gave up. The next claim resumes there."""
+        """For each queue, the last row that the previous claim tried, if that claim hit its page limit.
+
+        The next claim continues after that row.
+        """
         self.by_turn = False
         """Whether the next claim goes to the least recently served lane."""
 
@@ -161,7 +185,10 @@ class ClaimPlanner:
         return plan
 
     def arrived(self, plan: Plan, limit: int) -> tuple[list[Candidate], bool] | None:
-        """Return candidates like ``next``, but from the in-memory backlog; None if a read is needed."""
+        """Return the next candidates from the in-memory backlog, and whether there may be more.
+
+        Returns None if the backlog is not up to date, in which case the queues have to be read.
+        """
         if not plan.backlog.is_known:
             return None
         lanes: dict[LaneOfNamespace, deque[Candidate]] = defaultdict(deque)
@@ -199,14 +226,17 @@ class ClaimPlanner:
             plan.wanted -= limit
 
     async def look(self, plan: Plan, limit: int, after: Mapping[str, Row]) -> tuple[list[Candidate], bool]:
-        """Return candidates after the given rows.
+        """Read the candidates that follow the given row of each queue. Also return whether there may be more.
 
-        No records are loaded, as the caller may need only a few.
+        The candidates' execution records are not loaded, because the caller may need only a few of them.
         """
         return self._choose(plan, await self._read(plan, next(self._numbers), limit, limit, after), limit)
 
     async def back_off(self, losses: int) -> None:
-        """Back off after ``losses`` consecutive claims lost to other processes, and start reserving rows."""
+        """Pause after losing claims to other processes, and start reserving queue rows.
+
+        ``losses`` is the number of consecutive losses. There is no pause after the first loss.
+        """
         self._contended_until = time.monotonic() + CONTENDED_S
         if losses > 1:
             await asyncio.sleep(random.random() * min(4**losses, BACK_OFF_MS_MAX) / 1_000)  # noqa: S311
@@ -218,12 +248,18 @@ class ClaimPlanner:
             return []
         rows, left_s = snapshot.worth_reading(), snapshot.fresh_until - time.monotonic()
         if snapshot.used * left_s <= rows * (READ_AHEAD_S - left_s):
-            return []  # at this rate the rows would go stale unused, while other queues may have work
+            # At the current rate of claims, new rows would expire before they were used. Other queues may
+            # have work in the meantime.
+            return []
         snapshot.refill = self._takes(snapshot.scopes, rows, None)
         return snapshot.refill
 
     def note_commit(self, commit: Commit) -> None:
-        """Update the read-ahead snapshots after a commit of this engine, or expire those that it outdates."""
+        """Update the read-ahead snapshots after a commit of this engine.
+
+        A snapshot is expired if the commit changed a lane, or added work that belongs among the snapshot's
+        rows.
+        """
         if not self._plans:
             return
         removed = [row for row in commit.rows_removed if row[0] == ELIGIBLE]
@@ -234,7 +270,8 @@ class ClaimPlanner:
         now = time.monotonic()
         for snapshot, matcher in list(self._snapshots.items()):
             if commit.taken and commit.takes is snapshot.refill:
-                # A refill skips rows reserved by others, so it cannot prove "no more work".
+                # A refill skips rows that other engines have reserved, so the refilled snapshot cannot show
+                # that the queues are empty.
                 snapshot.number = -1
                 self._fill(snapshot, commit.taken, commit.takes[0].limit)
             snapshot.gone.update(gone)
@@ -247,7 +284,11 @@ class ClaimPlanner:
                 del self._snapshots[snapshot]
 
     async def note_foreign(self, work: NewWork) -> list[IndexRow] | None:
-        """Handle commits from other processes, and return the queue rows that they added, if known."""
+        """Update the planner after other processes have committed changes.
+
+        Returns:
+            The queue rows that those commits added, or None if the rows are not known.
+        """
         self.is_shared = True
         rows = None if work is None else await self.arrivals.load(work)
         self._pages = {}
@@ -258,7 +299,7 @@ class ClaimPlanner:
         return rows
 
     def _can_serve(self, snapshot: Snapshot, limit: int, request_number: int) -> bool:
-        """Return whether a snapshot can serve a request as well as a new read would."""
+        """Return whether a snapshot is fresh and full enough to answer a claim without reading the queues."""
         if snapshot.number > request_number and not snapshot.cut_at and not snapshot.is_partial:
             return True
         if time.monotonic() >= snapshot.fresh_until:
@@ -306,7 +347,7 @@ class ClaimPlanner:
         if len(heads) == 1:
             return next(iter(heads))
         for lane in sorted(heads.keys() - self._served.keys(), key=heads.__getitem__):
-            # A new lane starts at the back of the rotation.
+            # A lane that is seen for the first time counts as just served, so it waits for its turn.
             _remember(self._served, lane, next(self._numbers))
         if plan.by_turn:
             chosen = min(heads, key=lambda lane: self._served.get(lane, 0))
@@ -319,11 +360,11 @@ class ClaimPlanner:
     async def _read(
         self, plan: Plan, request_number: int, needed: int, wanted: int, after: Mapping[str, Row] | None
     ) -> Snapshot:
-        """Read the heads of a worker's queues, and cache the records that come with them."""
+        """Read the first rows of a worker's queues, and cache the records returned with those rows."""
         snapshot = Snapshot(next(self._numbers))
         rows = max(needed, min(wanted + len(self.in_flight), ROWS_MAX))
-        # Work usually arrives in the same queues as before, so on a remote store an idle worker reads
-        # those while it lists the queues.
+        # Work usually arrives in the same queues as before. On a remote store, an idle worker therefore reads
+        # its previous queues concurrently with listing the queues that have work now.
         guesses = self._store.batches_at_once > 1 and not self._reading
         self._snapshots[snapshot] = plan.matcher
         self._reading.add(snapshot)
@@ -368,7 +409,8 @@ class ClaimPlanner:
             if len(queue_rows) >= rows:
                 snapshot.cut_at[scope] = queue_rows[-1]
         for lane, lane_queues in queues.items():
-            # Beyond `rows` candidates, unread rows of one queue could precede the rows read from another.
+            # Keep only the first `rows` merged candidates. After that point the order is unreliable, because
+            # an unread row of one queue could sort before a row that was read from another.
             snapshot.lanes[lane] = deque(itertools.islice(heapq.merge(*lane_queues), rows))
             if sum(map(len, lane_queues)) > rows:
                 last = snapshot.lanes[lane][-1]
@@ -394,7 +436,10 @@ class ClaimPlanner:
         return dict(zip(scopes, results, strict=True))
 
     async def _scopes(self, plan: Plan, snapshot: Snapshot, request_number: int) -> list[str]:
-        """Return the non-empty queues that a worker serves, and mark the snapshot if the list is partial."""
+        """Return the non-empty queues that a worker serves.
+
+        Set ``snapshot.is_partial`` if some are omitted.
+        """
         start, plan.walk_from = plan.walk_from, None
         rest = await self._walk(plan, snapshot, request_number, start) if start else []
         scopes = rest or await self._walk(plan, snapshot, request_number, plan.matcher.start)

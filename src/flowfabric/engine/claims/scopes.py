@@ -1,9 +1,10 @@
-"""Matching scopes of the eligible index against a worker, and skipping those that it cannot serve.
+"""Finding the queues that a worker can serve, without reading the names of all queues.
 
-A scope consists of a namespace, a lane, and the requirements of its work: a handler for the kind and version,
-then capabilities. The scopes that a worker serves are scattered among the others. From any scope,
-``skip_after`` gives the next position where a served scope could be, so the number of reads in a scan depends
-on the number of such positions, not on the number of scopes.
+Each queue is one scope of the ``eligible`` index. The scope's name consists of a namespace, a lane, the
+required handler (kind and version), and the required capabilities. In sort order, the scopes that a worker
+serves are scattered among the others. From any scope, ``skip_after`` gives the next position where a served
+scope could be. The number of reads in a scan therefore depends on the number of such positions, not on the
+number of scopes.
 """
 
 from __future__ import annotations
@@ -23,16 +24,22 @@ if TYPE_CHECKING:
 LAST: Final = "\x7f"
 """A string that sorts after every lane name, since lane names are printable ASCII."""
 AFTER_PREFIX: Final = " "
-"""The lowest character in a name. Appended to a scope prefix, it sorts after all scopes with that prefix."""
+"""The lowest character that a name can contain.
+
+A scope prefix followed by this character sorts after all scopes that continue the prefix with more parts.
+"""
 NO_HANDLER: Final = HANDLER + "\U0010ffff"
-"""A string that sorts after all handlers, and before requirements without a handler."""
+"""A string that sorts after every handler requirement and before every capability name.
+
+A scan uses it to skip to the queues that require no particular handler.
+"""
 
 REQUIREMENTS_MAX: Final = 1_024
-"""The most capability digests that are cached."""
+"""The maximum number of entries in each cache of queue requirements."""
 
 
 class QueueMatcher:
-    """Matches the queue scopes that a worker can serve.
+    """Tests whether a worker can serve a queue. A queue is identified by its index scope.
 
     Args:
         namespace: the worker's namespace, or None for all namespaces.
@@ -67,7 +74,7 @@ class QueueMatcher:
 
     @property
     def prefix(self) -> str:
-        """The common prefix of all matching scopes."""
+        """The prefix shared by the scopes of all queues that the worker can serve."""
         if self.namespace is None:
             return ""
         return (
@@ -76,17 +83,18 @@ class QueueMatcher:
 
     @property
     def start(self) -> str | None:
-        """A cursor that precedes all matching scopes, or None to start at the prefix."""
+        """The cursor at which a scan for the worker's queues starts, or None to start at ``prefix``."""
         if self.namespace is None or len(self.lanes) == 1:
             return None
         return scope_of(self.namespace, self.lanes[0])
 
     def serves(self, scope: str, requirements: Mapping[str, Collection[str]] = MappingProxyType({})) -> bool:
-        """Return whether the worker can serve a scope.
+        """Return whether the worker can run the executions in a queue.
 
         Args:
-            scope: the scope to test.
-            requirements: the capabilities that each digest stands for. An unknown digest never matches.
+            scope: the queue's index scope.
+            requirements: a map from digests to the long capability lists that they abbreviate. A queue whose
+                digest is not in the map never matches.
         """
         namespace, lane, handler, required = _parts(scope)
         return (
@@ -97,7 +105,10 @@ class QueueMatcher:
         )
 
     def may_serve(self, scope: str) -> bool:
-        """Return whether the worker can serve a scope, assuming that it meets any capability digest."""
+        """Return whether the worker might be able to serve a queue.
+
+        If the queue's required capabilities are abbreviated as a digest, the worker is assumed to have them.
+        """
         known = self._may_serve.get(scope)
         if known is None:
             if len(self._may_serve) >= REQUIREMENTS_MAX:
@@ -106,13 +117,18 @@ class QueueMatcher:
         return known
 
     def skip_after(self, scope: str) -> str | None:
-        """Return a cursor that skips from a scope to the next possible match, or None if none can follow."""
+        """Return the cursor from which to continue a scan of queues that has reached ``scope``.
+
+        The cursor skips queues that the worker cannot serve. It is None if the worker can serve no later
+        queue.
+        """
         namespace, lane, handler, required = _parts(scope)
         if lane in self.lanes:
             if not self._handles(handler):
                 return scope_of(namespace, lane, self._next_handler(*handler))
             if required and required[0].startswith(DIGEST_MARK):
-                return scope  # the next digest could stand for any capabilities
+                # Skip nothing, because the digest in the next scope could stand for any capabilities.
+                return scope
             if self._offered.issuperset(required):
                 return scope
             offered = self._next_offer(required)
@@ -132,13 +148,19 @@ class QueueMatcher:
         return name in self._versions and int(version or 1) <= self._versions[name]
 
     def _next_handler(self, handler: str) -> str:
-        """Return the next scan position after a handler, or handler version, that the worker lacks."""
+        """Return the position at which a scan of queues continues after an unsupported handler.
+
+        A handler is unsupported if the worker lacks it, or has only an older version of it.
+        """
         if handler.partition(VERSION_MARK)[0] in self._versions:
             return handler + AFTER_PREFIX
         return _next(self.handlers, handler) or NO_HANDLER
 
     def _next_offer(self, required: list[str]) -> list[str] | None:
-        """Return the lowest list of offered capabilities that sorts after an unmet list of requirements."""
+        """Return the first combination of the worker's capabilities that sorts after ``required``, or None.
+
+        ``required`` must contain a capability that the worker lacks.
+        """
         unmet = next(index for index, name in enumerate(required) if name not in self._offered)
         for common in range(unmet, -1, -1):
             following = _next(self.capabilities, required[common])
@@ -148,7 +170,10 @@ class QueueMatcher:
 
 
 def kind_in(scope: str) -> str:
-    """Return the kind in a scope, or its digest if the kind is long, or "" if the scope has no kind."""
+    """Return the handler kind named in a queue's scope, or "" if it names none.
+
+    A long kind appears in the scope as a digest, and that digest is returned.
+    """
     return "".join(_parts(scope)[2]).removeprefix(HANDLER).partition(VERSION_MARK)[0]
 
 
@@ -160,9 +185,10 @@ def _parts(scope: str) -> tuple[str, str, list[str], list[str]]:
 
 
 class Requirements:
-    """An engine's cache of the long capability lists that scopes abbreviate as digests.
+    """An engine's cache of the long capability lists that queue scopes abbreviate as digests.
 
-    All executions in a scope have the same requirements, so a digest is resolved from the first of them.
+    All executions in a queue have the same requirements, so a digest is resolved by loading the queue's first
+    execution.
     """
 
     def __init__(self, store: Store) -> None:
@@ -170,7 +196,10 @@ class Requirements:
         self.known: dict[str, tuple[str, ...]] = {}
 
     async def learn(self, scopes: Iterable[str]) -> None:
-        """Resolve unknown digests. A queue that is emptied meanwhile is resolved on a later call."""
+        """Look up and cache the capability lists for any unknown digests in these queue scopes.
+
+        If a queue has become empty, its digest stays unknown until a later call.
+        """
         unknown = [scope for scope in scopes if (digest := _digest_of(scope)) and digest not in self.known]
         heads = [row for scope in unknown for row in await self._store.read_index(ELIGIBLE, scope, limit=1)]
         if not heads:
@@ -185,7 +214,7 @@ class Requirements:
 
 
 def _digest_of(scope: str) -> str | None:
-    """Return the digest that replaces a scope's capabilities, or None."""
+    """Return the digest that abbreviates a queue scope's capabilities, or None if there is no digest."""
     required = _parts(scope)[3] if DIGEST_MARK in scope else None
     return required[0] if required and required[0].startswith(DIGEST_MARK) else None
 

@@ -26,7 +26,10 @@ log = logging.getLogger("flowfabric.scanners")
 
 PAUSE_AFTER_FAULT_MS: Final = 1_000
 STALLED_MS_MIN: Final = 60_000
-"""A duty has stalled if it has finished no sweep for this long and for three of its intervals."""
+"""The minimum time without a finished sweep after which a background duty counts as stalled.
+
+If three of the duty's intervals are longer than this, that longer time applies.
+"""
 
 
 class DutyRunner:
@@ -74,7 +77,8 @@ class DutyRunner:
                     continue
                 except errors.FlowFabricError as error:
                     self._engine.fault_log.warn(log, f"{duty.name}: the sweep failed, trying again", error)
-                except Exception:  # a duty that died silently would never do its work again
+                except Exception:
+                    # Catch every error, because if this task ended, the duty would silently stop for good.
                     log.exception("%s: the sweep failed unexpectedly", duty.name)
                 if self._engine.observer is not None:
                     for part in duty.parts:
@@ -90,7 +94,8 @@ class DutyRunner:
             upto = await store.now() - duty.grace_ms
             if upcoming[0][0] <= upto:
                 entries = await _sweep(self._engine, duty, upto)
-                # Find entries that fell due during the sweep, skipping those that it left in place.
+                # Find the next entry that is due after this sweep's cutoff. Older entries that the sweep
+                # could not remove are skipped.
                 upcoming = await store.read_index(duty.index, duty.scope, after=(upto, LAST), limit=1)
                 upto = await store.now() - duty.grace_ms
             pause_ms = max(1, min(pause_ms, upcoming[0][0] - upto)) if upcoming else pause_ms
@@ -103,7 +108,10 @@ class DutyRunner:
 
 
 async def sweep(engine: Engine, duty: Duty, *, upto: int | None = None) -> int:
-    """Run a duty once for all entries due now, or by ``upto``, and return the number of entries."""
+    """Run a background duty once, and return the number of entries that it processed.
+
+    It processes all entries that are due by the time ``upto``, which defaults to now.
+    """
     if duty.whole is not None:
         return await duty.whole(engine)
     if upto is None:
@@ -112,16 +120,20 @@ async def sweep(engine: Engine, duty: Duty, *, upto: int | None = None) -> int:
 
 
 async def _sweep(engine: Engine, duty: Duty, upto: int) -> Counter[str]:
-    """Process the due entries page by page, always advancing so that stuck entries starve no others."""
+    """Process a background duty's due entries page by page.
+
+    The cursor always moves forward, so entries that cannot be processed do not block later entries.
+    """
     store, seen = engine.store, Counter[str]()
     urgent = [timer for timer in duty.timers if timer.name != "delayed_promoter"]
     overtaken_upto = overtake_at = upto
     async for page in index_pages(store, duty.index, duty.scope, duty.page, upto=upto):
         seen += await _process_entries(engine, duty.parts, await entries_of(store, duty, page), upto)
         if urgent and len(page) == duty.page and (now := await store.now()) >= overtake_at:
-            # Any number of delays can end at once, and lease expiries and timeouts must not queue after them.
-            # Look for those among the active executions, which workers' slots bound, and among newly due
-            # entries.
+            # A huge number of delayed executions can become due together, and lease expiries and timeouts
+            # must not wait until they are all processed. Look for these urgent timers in two small sets: the
+            # running executions, whose number is limited by the workers' slots, and the entries that became
+            # due during this sweep.
             sources = [
                 index_pages(store, ACTIVE, lane, duty.page) for lane in await scopes_in(engine, ACTIVE, None)
             ]
@@ -131,7 +143,8 @@ async def _sweep(engine: Engine, duty: Duty, upto: int) -> Counter[str]:
             for source in sources:
                 async for rows in source:
                     seen += await _process_entries(engine, urgent, await entries_of(store, duty, rows), now)
-                    await asyncio.sleep(0)  # an embedded store never yields to the event loop by itself
+                    # Yield explicitly, because calls to an embedded store never yield to the event loop.
+                    await asyncio.sleep(0)
             overtaken_upto, overtake_at = now, await store.now() + duty.interval_ms
     return seen
 
@@ -139,7 +152,7 @@ async def _sweep(engine: Engine, duty: Duty, upto: int) -> Counter[str]:
 async def _process_entries(
     engine: Engine, parts: Iterable[Duty], entries: list[tuple[int, str, str]], upto: int
 ) -> Counter[str]:
-    """Issue a command for each due entry, and return the number of entries for each part of the duty."""
+    """Issue a command for each due entry, and return the number of entries by duty or sub-duty name."""
     seen = Counter[str]()
     for part in parts:
         if not (members := [member for at, name, member in entries if name == part.name and at <= upto]):
@@ -158,13 +171,17 @@ async def _process_entries(
 
 
 async def entries_of(store: Store, duty: Duty, rows: list[tuple[int, str]]) -> list[tuple[int, str, str]]:
-    """Expand rows of a duty's index to entries of the form (due time, name of the duty part, member)."""
+    """Convert rows of a background duty's index to (due time, duty name, index member) tuples.
+
+    If the duty has timers, each row is an execution, which yields one tuple for each of its timers.
+    """
     if not duty.timers or not rows:
         return [(at, duty.name, member) for at, member in rows]
     try:
         loaded = await store.load([key_for(Execution, member) for _, member in rows])
     except errors.StoreCorrupt as error:
-        if len(rows) > 1:  # one corrupt record must not stop the timers of the others
+        if len(rows) > 1:
+            # Load the executions one by one, so that a corrupt record does not stop the others' timers.
             return [entry for row in rows for entry in await entries_of(store, duty, [row])]
         log.warning("%s: %s", duty.name, error)
         return []

@@ -1,4 +1,4 @@
-"""The table of background duties: for each, the index of its due entries and the command to run on them."""
+"""The definitions of all background duties. Each names an index of due entries and a command to run."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from flowfabric.engine.engine import Engine
 
 HEADROOM_PAGES: Final = 100
-"""The most pages of blocked executions that one sweep releases."""
+"""The maximum number of pages of blocked executions that one sweep unblocks per budget or quota."""
 PAGE: Final = 100
 
 
@@ -41,31 +41,46 @@ class Duty(msgspec.Struct, frozen=True):
     name: str
     index: str
     interval_ms: int
-    """The longest pause between two sweeps. The next due entry or a notification ends it earlier."""
+    """The longest pause between two sweeps.
+
+    The pause ends earlier if an entry becomes due or a notification arrives.
+    """
     command: Callable[[str], Command[Any]] | None = None
-    """A function that builds the command for one index member."""
+    """A function that builds the command for one due entry, given the entry's id in the index."""
     forget: Callable[[str], Command[Any]] | None = None
-    """A function that builds the command to remove the entry, when ``command`` runs in another partition."""
+    """A function that builds a second command, which removes the due entry from the index.
+
+    It is needed when ``command`` runs in a different partition from the entry, and so cannot remove it.
+    """
     scope: str = ""
     grace_ms: int = 0
-    """How long after its indexed time an entry becomes due."""
+    """The delay between the time stored in an index entry and the time at which the duty processes it."""
     page: int = PAGE
     """The number of entries that are processed together."""
     execute: Callable[[Engine, list[Command[Any]]], Awaitable[list[Any]]] | None = None
-    """A function that executes a whole page of commands, where that is cheaper than one at a time."""
+    """An optional function that executes a page of commands together, if that is cheaper than one by one."""
     whole: Callable[[Engine], Awaitable[int]] | None = None
-    """A function that runs a duty that has no index of due times, and returns the amount of work done."""
+    """A function that performs the entire sweep, for a duty that has no index of due times.
+
+    It returns the number of items that it processed.
+    """
     timers: tuple[Duty, ...] = ()
-    """Used instead of ``command``: one sub-duty for each timer name that ``indexes.timers_of`` returns."""
+    """The sub-duties that are used instead of ``command``, one for each type of execution timer.
+
+    Their names are the timer names that ``indexes.timers_of`` returns.
+    """
 
     @property
     def parts(self) -> tuple[Duty, ...]:
-        """The duties that appear by name in settings and metrics: the timers, or else this duty itself."""
+        """The sub-duties in ``timers`` if there are any, otherwise this duty alone.
+
+        Settings and metrics refer to duties by the names of these parts.
+        """
         return self.timers or (self,)
 
 
 def _each(command: type[Command[Any]], **fields: Any) -> Callable[[str], Command[Any]]:
-    """Return a function that builds this command with an index member as its first field."""
+    """Return a function that builds ``command`` from the id of a due entry, which becomes its first field."""
     return lambda member: command(**{command.__struct_fields__[0]: member}, **fields)
 
 
@@ -122,7 +137,7 @@ _ALWAYS: Final = (
     Duty("worker_registry_ttl_sweep", indexes.DUE_WORKER, 30_000, _each(commands.ExpireWorkerArgs)),
     Duty("worker_death", indexes.DUE_WORKER_DEATH, 5_000, _each(commands.SettleWorkerDeathArgs)),
 )
-"""The duties that do not depend on the arguments of ``duties``."""
+"""The background duties that every engine has, whatever arguments are passed to ``duties()``."""
 
 
 def duties(
@@ -131,12 +146,14 @@ def duties(
     retention_ms: int | None = RETENTION_MS,
     failed_retention_ms: int | None = None,
 ) -> tuple[Duty, ...]:
-    """Return all duties of an engine.
+    """Return all background duties of an engine.
 
     Args:
-        reclaim_grace_ms: how long after a lease expires before other workers may reclaim the execution.
+        reclaim_grace_ms: the delay between a lease's expiry and the time at which other workers may reclaim
+            the execution.
         retention_ms: how long finished executions and flows are kept; None keeps them for ever.
-        failed_retention_ms: how long failed or expired ones are kept; None means ``retention_ms``.
+        failed_retention_ms: how long failed or expired executions and flows are kept; None means
+            ``retention_ms``.
     """
     due, expire = indexes.DUE_EXECUTION, partial(_each, ExpireExecutionArgs)
     timers = (
@@ -157,7 +174,10 @@ def _of_timers(timers: tuple[Duty, ...]) -> Duty:
 
 
 def with_intervals(all_duties: Iterable[Duty], intervals: Mapping[str, int | None]) -> tuple[Duty, ...]:
-    """Return the duties with their intervals overridden by name, in milliseconds. None disables a duty."""
+    """Return the background duties with their sweep intervals overridden.
+
+    ``intervals`` maps duty names to milliseconds. A value of None disables the duty.
+    """
     chosen = []
     for duty in all_duties:
         if duty.timers:

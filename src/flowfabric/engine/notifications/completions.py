@@ -24,16 +24,19 @@ if TYPE_CHECKING:
     from flowfabric.stores.base import Store
 
 FEW: Final = 8
-"""Up to this many awaited executions, all waiters are woken instead of being checked in bulk."""
+"""The largest number of awaited executions for which a change in the store simply wakes every waiter.
+
+With more, the executions are first loaded in bulk to see which have finished.
+"""
 LOADED_AT_ONCE: Final = 256
 REST_S: Final = 0.01
-"""The minimum pause between two bulk checks, however often the store changes."""
+"""The minimum pause between two bulk loads of the awaited executions, however often the store changes."""
 
 log = logging.getLogger("flowfabric.engine")
 
 
 class CompletionWaiters:
-    """Checks awaited executions in bulk when there are many.
+    """Wakes the tasks that wait for executions to finish, checking the executions in bulk if there are many.
 
     Args:
         store: the store to load the executions from.
@@ -51,10 +54,11 @@ class CompletionWaiters:
         self._changed = asyncio.Event()
 
     def handle_foreign_change(self) -> Collection[str]:
-        """Schedule a bulk check after another process has changed the store.
+        """Schedule a bulk check of the awaited executions, after another process has changed the store.
 
         Returns:
-            The topics that the check covers. Empty if there are few waiters, which the caller must then wake.
+            The topics that the check covers. If only a few executions are awaited, no check is scheduled and
+            the result is empty. The caller must then wake the waiters itself.
         """
         topics = self._notifier.waited_for(ENDED)
         if len(topics) <= FEW:

@@ -34,7 +34,10 @@ _EXECUTION: Final = key_for(Execution, "")
 
 SCOPES_MAX: Final = 4_096
 NEAR_MS: Final = 5_000
-"""Entries due later than this need no notification, because the duties' regular sweeps find them in time."""
+"""How soon a new entry must be due for its background duty to be notified.
+
+The duty's regular sweeps find later entries in time.
+"""
 
 
 def _executions_of(commit: Commit) -> Iterator[str]:
@@ -70,9 +73,10 @@ def _flows_of(commit: Commit) -> Iterator[str]:
 
 
 def _due_of(commit: Commit) -> Iterator[str]:
-    """Yield the topics of the duties that have an entry due soon.
+    """Yield the topics of the background duties for which a commit added an entry that is due soon.
 
-    Outbox entries that are already due are skipped: their dispatcher wakes the duty for any that it leaves.
+    Outbox entries that are already due are skipped. The outbox dispatcher handles them right after the
+    commit, and wakes the duty itself if any are left over.
     """
     for index, _, sort, _ in commit.rows_added:
         if (
@@ -112,12 +116,12 @@ class Notifier:
     def __init__(self) -> None:
         self._waiters: dict[str, set[Subscription]] = {}
         self._kinds: Counter[str] = Counter()
-        """The number of subscribed topics of each kind."""
+        """The number of topics that have subscribers, by the first part of the topic's name."""
         self.workers: dict[str, Subscription] = {}
         """The subscriptions of workers, by worker instance id."""
         self._planned: set[str] = set()
         self._serving: dict[str, list[Subscription]] = {}
-        """A cache of the subscriptions that wait for work in each queue, by scope."""
+        """A cache that maps each queue's scope to the subscriptions waiting for work in that queue."""
         self._closed = False
         self._loop: asyncio.AbstractEventLoop | None = None
         """The event loop in which topics are published, once it is known."""
@@ -137,7 +141,10 @@ class Notifier:
         self.publish_work(commit.rows_added)
 
     def publish_work(self, rows: Iterable[IndexRow]) -> None:
-        """Wake the workers that serve these new queue or lane rows. The claim planner has seen the rows."""
+        """Wake the workers that can serve the queues or lanes to which these index rows were added.
+
+        The rows must already have been passed to the claim planner.
+        """
         for index, scope in {row[:2] for row in rows if row[0] in (ELIGIBLE, LANES)}:
             if scope not in self._serving:
                 if len(self._serving) >= SCOPES_MAX:
@@ -208,7 +215,9 @@ class Notifier:
         subscription.worker, subscription.serves = worker, serves
         if subscription.loop is self._loop or self._loop is None:
             self._add(subscription)
-        else:  # Add the subscription on the owning loop, which may be iterating over the others.
+        else:
+            # Add the subscription in the notifier's own event loop, which may be iterating over the existing
+            # subscriptions right now.
             subscription.waker = CrossLoopEvent(subscription.event, subscription.loop)
             _call_in(self._loop, self._add, subscription)
         return subscription
@@ -280,13 +289,17 @@ class Subscription:
         self.loop = running_loop()
         self.waker: Waker = self.event
         self.serves: Callable[[str], bool] | None = None
-        """A filter on queue scopes, which narrows a lane's topic to some of its queues."""
+        """An optional predicate on queue scopes.
+
+        New work wakes the subscriber only if its queue is accepted.
+        """
         self.worker = ""
         """The instance id of the worker that claims work when this subscription wakes, if any."""
         self.is_informed = False
-        """Whether all wake-ups since the worker's last claim named the new work, so no queue read is needed.
+        """Whether the worker's next claim can rely on the in-memory backlog instead of reading its queues.
 
-        Any wake-up other than ``publish_work``, including a timeout, resets it.
+        It is true as long as every wake-up since the last claim came from ``publish_work``, which identifies
+        the new work. Any other wake-up, including a timeout, sets it to false.
         """
         self._notifier = notifier
 
@@ -297,7 +310,10 @@ class Subscription:
         self._notifier.unsubscribe(self)
 
     async def wait(self, timeout_ms: float | None) -> bool:
-        """Wait for a notification since the last call. Return False on timeout."""
+        """Wait for a notification and return True, or return False on timeout.
+
+        If a notification has arrived since the previous call, return immediately.
+        """
         try:
             if not self.event.is_set():
                 async with asyncio.timeout(None if timeout_ms is None else timeout_ms / 1_000):

@@ -25,7 +25,10 @@ def execution_topic(execution_id: str) -> str:
 
 
 def journal_topic(execution_id: str) -> str:
-    """Return the topic published when an execution writes a journal entry, which changes nothing else."""
+    """Return the topic published when an execution writes a journal entry.
+
+    It is a separate topic because such a write does not change the execution itself.
+    """
     return f"journal/{execution_id}"
 
 

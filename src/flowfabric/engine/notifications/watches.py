@@ -1,4 +1,4 @@
-"""An engine's background watches, for changes by other processes and for the store's durability."""
+"""An engine's background tasks that watch for changes by other processes and in the store's durability."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ if TYPE_CHECKING:
 ATTEST_S: Final = 60
 """The interval between checks of the store's durability."""
 WATCH_MS: Final = 1_000
-"""The timeout of one wait for changes by other processes, and the pause after an error."""
+"""The timeout of each wait for changes by other processes. It is also the pause after a failed wait."""
 
 log = logging.getLogger("flowfabric.engine")
 
 
 class Watched(Protocol):
-    """The parts of an engine that the watches use."""
+    """The engine interface that ``watch_store`` and ``watch_durability`` use."""
 
     store: Store
     notifier: Notifier
@@ -60,7 +60,9 @@ async def watch_store(engine: Watched) -> None:
         except errors.StoreError as error:
             engine.fault_log.warn(log, "cannot watch for changes by other processes, trying again", error)
             await asyncio.sleep(WATCH_MS / 1_000)
-        except Exception:  # if this watch died silently, subscribers would never be woken
+        except Exception:
+            # Catch every error, because if this task ended, other processes' changes would wake no
+            # subscriber.
             log.exception("watching for changes by other processes failed unexpectedly")
             await asyncio.sleep(WATCH_MS / 1_000)
 
@@ -73,5 +75,6 @@ async def watch_durability(engine: Watched) -> None:
             await engine.attest()
         except errors.StoreError as error:
             engine.fault_log.warn(log, "cannot check the store's durability, trying again", error)
-        except Exception:  # if this watch died silently, the durability would go stale
+        except Exception:
+            # Catch every error, because if this task ended, `engine.durability` would silently go stale.
             log.exception("checking the store's durability failed unexpectedly")

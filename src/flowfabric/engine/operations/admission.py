@@ -1,9 +1,10 @@
 """Checking budgets and quota policies before work is given to a worker.
 
-The rules decide; this module only passes their results between partitions. A claim without an admission from
-its quota policy is refused with ``AdmissionMissing``; the admission is then requested and the claim retried.
-Work without headroom is blocked. Claims that are not refused for these reasons incur no extra cost, which
-includes all work without budgets and quota policies.
+The rules make the decisions; this module only carries their results between partitions. If an execution's
+quota policy has not admitted it yet, its claim is refused with ``AdmissionMissing``. The admission is then
+requested and the claim retried. An execution is blocked if its budget or quota has no headroom (remaining
+capacity). All other claims, including those of executions without budgets or quota policies, incur no extra
+cost.
 """
 
 from __future__ import annotations
@@ -39,17 +40,22 @@ NO_HEADROOM: Final = (
     errors.ConcurrencyLimitExceeded,
     errors.QuotaPolicyNotFound,
 )
-"""The refusals after which an execution is blocked until there is headroom."""
+"""The errors that block an execution until its budget or quota has headroom (remaining capacity) again."""
 ADMISSIONS_MAX: Final = 3
-"""The most admission requests per claim. Capacity can return, or an admission expire, before the claim."""
+"""The maximum number of quota admissions that are requested for one claim.
+
+Several may be needed, because capacity can become free, or an admission can expire, between the request and
+the claim.
+"""
 
 
 async def claim_admitted(
     engine: Context, commands: Sequence[ClaimCandidateArgs], envelope: Envelope
 ) -> list[ClaimCandidateResult | Exception]:
-    """Claim candidates, requesting any admissions that they need and blocking those without headroom.
+    """Claim candidates, first requesting any quota admissions that they need.
 
-    An error during admission becomes the claim's result, so nothing is claimed without being admitted.
+    Candidates whose budget or quota is exhausted are blocked. If an admission request fails, its error
+    becomes the result of that claim, so nothing is claimed without being admitted.
     """
     results = await _claim(engine, commands, envelope)
     missing = [at for at, result in enumerate(results) if isinstance(result, errors.AdmissionMissing)]
@@ -72,7 +78,10 @@ async def claim_admitted(
 async def _claim(
     engine: Context, commands: Sequence[ClaimCandidateArgs], envelope: Envelope
 ) -> list[ClaimCandidateResult | Exception]:
-    """Execute claims, retrying once after a lost response so that no claimed work waits out its lease."""
+    """Execute claim commands, and retry once those whose response was lost.
+
+    Without the retry, an execution that was in fact claimed would sit idle until its lease expired.
+    """
 
     async def send(batch: Sequence[ClaimCandidateArgs]) -> list[ClaimCandidateResult | Exception]:
         request_ids = [command.lease_id for command in batch]
@@ -88,15 +97,16 @@ async def _claim(
 async def block_for_headroom(
     engine: Context, commands: Sequence[BlockForHeadroomArgs], envelope: Envelope
 ) -> set[str]:
-    """Block those executions that have no headroom, and return the ids of the ones now blocked."""
+    """Block the executions whose budget or quota is exhausted, and return their ids."""
     results = await engine.execute_many(commands, namespace=envelope.namespace)
     subjects = {
         command.execution_id: result.subject
         for command, result in zip(commands, results, strict=True)
         if isinstance(result, BlockedForHeadroom) and result.action == "blocked"
     }
-    # A commit cannot atomically check a record in another shard. Headroom may have returned in between,
-    # when there was no waiter to unblock yet, so check again.
+    # A commit cannot atomically check a budget or quota that is stored in another shard. Capacity may have
+    # become free just before the execution was blocked, and then nothing would unblock it. Check those
+    # budgets and quotas again.
     shard_of = engine.store.place_of
     cross_shard = {
         execution_id: key
@@ -112,13 +122,17 @@ async def block_for_headroom(
         ]
         if unblocking:
             await engine.execute_many(unblocking, namespace=envelope.namespace)
-    except errors.FlowFabricError as error:  # raising would lose the batch's successful claims
+    except errors.FlowFabricError as error:
+        # Only log the error, because raising it would discard the claims that succeeded.
         engine.fault_log.warn(log, "could not re-check the headroom of blocked work", error)
     return set(subjects)
 
 
 def _has_returned(record: Record | None) -> bool:
-    """Return whether headroom may have returned without a pending wake-up for newly blocked executions."""
+    """Return whether a budget or quota may have capacity again, with no wake-up pending for its waiters.
+
+    In that case the caller has to unblock the executions that it has just blocked.
+    """
     if isinstance(record, QuotaPolicy):
         return not record.waiting
     return isinstance(record, Budget) and record.closed_at is None
@@ -135,7 +149,10 @@ def _admission_check(refusal: object) -> CheckAdmissionArgs:
 
 
 async def decide_admitted(engine: Context, command: Command[R], envelope: Envelope) -> R:
-    """Execute a command that claims or reserves a specific execution. It may raise any of ``NO_HEADROOM``."""
+    """Execute a command that claims or reserves one execution, requesting its quota admission if needed.
+
+    Raises one of the ``NO_HEADROOM`` errors if the execution's budget or quota does not allow it to run.
+    """
     for _ in range(ADMISSIONS_MAX):
         try:
             return await decide_one(engine, command, envelope)
@@ -148,7 +165,10 @@ async def decide_admitted(engine: Context, command: Command[R], envelope: Envelo
 async def issue_claim_grant(
     engine: Context, args: IssueClaimGrantArgs, envelope: Envelope
 ) -> IssueClaimGrantOutcome:
-    """Reserve an execution for a worker if it has headroom; otherwise block the execution and raise."""
+    """Reserve an execution for a worker.
+
+    If the execution's budget or quota is exhausted, block the execution and raise that error.
+    """
     try:
         return await decide_admitted(engine, args, envelope)
     except NO_HEADROOM:

@@ -22,7 +22,7 @@ ABILITIES: Final = {
     "stream_durable_summary": "read_summary",
     "stream_best_effort_live": "append_frame",
 }
-"""The named capabilities, each with the operation that it requires."""
+"""A map from each named feature that the engine reports to the operation that the feature requires."""
 
 
 @operation(PingArgs)
@@ -40,7 +40,8 @@ async def capabilities(engine: Context, args: CapabilitiesArgs, envelope: Envelo
     operations = public_operations()
     supports = dict.fromkeys(operations, True)
     supports |= {ability: needed in operations for ability, needed in ABILITIES.items()}
-    supports["prepare"] = True  # opening a store prepares it
+    # "prepare" is always supported, because opening a store also prepares it for use.
+    supports["prepare"] = True
     return BackendCapabilities(
         backend_label=durability.store,
         durability_level=durability.level,

@@ -44,7 +44,8 @@ async def list_budgets(engine: Context, args: ListBudgetsArgs, envelope: Envelop
     if envelope.namespace not in (None, namespace):
         raise errors.InvalidInput(field="namespace", value=namespace, rule=f"must be {envelope.namespace!r}")
     after = "" if args.after is None else budget_identity(args.after)
-    # Each budget has one row in this index, whereas listing keys could scan the whole history.
+    # Find the budgets through the `DUE_LEDGER` index, which has one row per budget. Listing record keys
+    # instead could scan the store's whole history.
     ids = sorted({row[3] async for row in rows_of(engine.store, [(DUE_LEDGER, "")]) if row[3] > after})
     matching: list[Budget] = []
     for start in range(0, len(ids), PAGE):

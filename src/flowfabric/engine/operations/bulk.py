@@ -47,7 +47,10 @@ ROUND: Final = 256
 REFUSALS_KEPT: Final = 100
 EXAMPLES: Final = 3
 PASSES_OVER_OPEN_WORK: Final = 2
-"""Unfinished executions move between indexes during a scan, so a second pass finds those that were missed."""
+"""The number of scans that a bulk action makes over unfinished executions.
+
+Such executions move between indexes during a scan, so a second scan finds any that the first one missed.
+"""
 
 
 @operation(PreviewBulkArgs)
@@ -108,7 +111,8 @@ async def _do_round(engine: Context, bulk: Bulk) -> bool:
         return await engine.execute_direct(saving, envelope) and not is_done
 
     if bulk.is_over:
-        return await save()  # saving deletes a finished bulk action once it is old
+        # The save command deletes the record of a bulk action that finished long enough ago.
+        return await save()
     if not progress.batch:
         progress = await _choose_batch(engine, bulk)
         if not await save():
@@ -172,10 +176,14 @@ async def _select(
     *,
     limit: int,
 ) -> tuple[list[Execution], int, str | None]:
-    """Return the executions of a page that the action would change, the children skipped, and the cursor.
+    """Select the executions that a bulk action would change from one page of search results.
 
-    Only a parent's handler can decide whether it still needs a child, so a replay skips children whose parent
-    still exists. A filter that names the parent selects them deliberately, and skips none.
+    A bulk replay skips child executions whose parent still exists, because only the parent's handler can
+    decide whether it still needs a child. If the filter names the parent, the children were chosen
+    deliberately and are not skipped.
+
+    Returns:
+        The selected executions, the number of skipped children, and the cursor of the next page.
     """
     search = await Search.begin(engine, namespace)
     page = await search.page(

@@ -51,12 +51,15 @@ COUNT_MAX: Final = 10_000
 LOADED_MAX: Final = 1_000
 LANES_MAX: Final = 100
 REASONS_MAX: Final = 100
-"""The most failure reasons that are read individually.
+"""The maximum number of distinct failure reasons that are read from the index of reasons.
 
-Beyond this, the latest failures are grouped instead.
+If there are more, only the most recent failed executions are loaded and grouped by reason.
 """
 EXAMPLES: Final = 4
-"""The number of a reason's latest failures that are compared with its first, to find the varying words."""
+"""The number of recent failures that are sampled for each failure reason.
+
+Their messages are compared with that of the earliest failure, to find the words that vary.
+"""
 
 
 @operation(CountExecutionsArgs)
@@ -194,7 +197,12 @@ async def list_failure_reasons(
 
 
 async def _failures_by_reason(search: Search, criteria: ExecutionFilter) -> list[tuple[list[Row], bool]]:
-    """Return one pair per failure reason: its (end time, id) rows, latest first, and whether that is all."""
+    """Group the failed executions by failure reason.
+
+    Returns:
+        One pair per reason. Its first item is a list of (end time, execution id) rows, latest first. Its
+        second item is whether that list is complete.
+    """
     store, groups = search.engine.store, list[tuple[list[Row], bool]]()
     scopes = [
         scope
@@ -223,7 +231,10 @@ async def _failures_by_reason(search: Search, criteria: ExecutionFilter) -> list
 
 @operation(ReadTalliesArgs)
 async def read_tallies(engine: Context, args: ReadTalliesArgs, envelope: Envelope) -> TallySeries:
-    """Sum the tallies saved by all processes, plus this process's unsaved counts."""
+    """Return a time series of completed and failed executions.
+
+    It sums the counts that all processes have saved, and this process's counts that are not saved yet.
+    """
     now, interval_ms = await engine.store.now(), args.minutes * MINUTE_MS
     since = parse_since(args.since, now) // interval_ms * interval_ms
     stored, more = await newest_records(

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from flowfabric.contracts.handles import BackendTag
 
 _DIGITS_MAX: Final = 18
-"""Sort values are 64-bit integers."""
+"""The maximum number of digits in a cursor's sort value, which must fit into a 64-bit integer."""
 
 
 def format_cursor(row: tuple[int, str]) -> str:

@@ -1,8 +1,9 @@
 """Feeds: filtered, typed reads of the event log from a cursor.
 
-- A reader holds only a position in the log. The engine keeps no queue or task for it.
-- A position never skips an event: the end of the log is read before the page, and the trim mark after it.
-- Notifications only trigger a read. Polling every ``block_ms`` covers lost notifications.
+- A reader holds only a position in the log. The engine keeps no queue or task for a reader.
+- A reader never skips an event unnoticed. The log's end position is read before each page, and the position
+  up to which the log was trimmed is checked after the page.
+- Notifications only trigger a read. Polling every ``block_ms`` makes up for lost notifications.
 """
 
 from __future__ import annotations
@@ -54,7 +55,7 @@ RESULT_OF_EFFECT: Final = {
     SignalEffect.APPENDED_TO_WAITPOINT: SignalResult.APPENDED,
     SignalEffect.BUFFERED_FOR_PENDING_WAITPOINT: SignalResult.BUFFERED,
 }
-"""The feed result for each signal effect. Any other effect means that the signal was ignored."""
+"""A map from a signal's effect to the result that feeds report. Other effects are reported as ignored."""
 
 
 class FeedOptions(TypedDict, total=False):
@@ -223,7 +224,11 @@ def _topics(args: TailEventsArgs, namespace: str | None) -> list[str]:
 
 
 async def _position_of(engine: Context, cursor: str, envelope: Envelope, *, spared: bool) -> int:
-    """Return the log position of a cursor. Families that are ``spared`` from trimming start at 0."""
+    """Return the position in the event log that a cursor stands for.
+
+    ``spared`` means that the reader requests only event families that ordinary trimming skips. For such a
+    reader, the start of the log is position 0 rather than the last trimmed position.
+    """
     if cursor == FROM_NOW:
         return await engine.store.last_event()
     if cursor == FROM_START:

@@ -43,15 +43,15 @@ if TYPE_CHECKING:
     from flowfabric.engine.context import Context
 
 WORKERS_MAX: Final = 200
-"""The most workers of a lane that are examined."""
+"""The maximum number of a lane's workers that are examined to explain an execution's state."""
 AHEAD_MAX: Final = 1_000
-"""The most executions that are counted ahead of an execution in its queue."""
+"""The limit for counting the executions that are queued ahead of the execution being explained."""
 CHAIN_MAX: Final = 20
-"""The most skipped executions that are followed upstream to find the original failure."""
+"""The maximum number of skipped executions to follow upstream in search of the failure that caused a skip."""
 ENTRIES_MAX: Final = 256
 """The number of latest journal entries that are searched for a pending step retry."""
 SCOPES_MAX: Final = 64
-"""The most queues of a lane in which executions are counted."""
+"""The maximum number of a lane's queues that are read to count the executions ahead in line."""
 
 
 @operation(ExplainExecutionArgs)
@@ -110,7 +110,10 @@ async def explain_execution(
 
 
 async def _with_declared_capabilities(engine: Context, execution: Execution) -> Execution:
-    """Return the execution with its kind's declared capabilities, in case it predates the declaration."""
+    """Return the execution with the capabilities that its handler declaration requires added to it.
+
+    An execution that was submitted before the declaration was published does not list those capabilities.
+    """
     if execution.capabilities or execution.attempt_count or execution.phase is not LifecyclePhase.RUNNABLE:
         return execution
     identity = kind_identity(execution.namespace, execution.execution_kind)
@@ -134,7 +137,7 @@ async def _quota_of_key(engine: Context, execution: Execution) -> QuotaPolicyLim
 async def _next_try(
     engine: Context, execution: Execution, suspension: Suspension | None
 ) -> JournalRecord | None:
-    """Return the journal entry of the failed step try whose retry delay will wake the execution."""
+    """Return the journal entry of the failed step that the execution is waiting to retry, or None."""
     instants = [blocker.until_ms for blocker in execution.blockers]
     if suspension is not None:
         instants.append(suspension.timeout_at)
@@ -180,7 +183,10 @@ async def live_workers(engine: Context, execution: Execution, now: int) -> tuple
 async def _ahead(
     engine: Context, execution: Execution, workers: tuple[WorkerRegistration, ...]
 ) -> tuple[int, bool]:
-    """Return how many executions its lane's workers will claim first, and whether that count is exact."""
+    """Return how many executions are queued ahead of this execution, and whether that count is exact.
+
+    Only executions that compete for the same workers are counted.
+    """
     own_row = next((row[2:] for row in index_rows(execution) if row[0] == indexes.ELIGIBLE), None)
     if own_row is None:
         return 0, True

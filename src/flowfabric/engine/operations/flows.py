@@ -117,7 +117,10 @@ async def cancel_flow_header(
 
 
 async def _all_member_ids(engine: Context, flow_id: str, first: tuple[str, ...]) -> tuple[str, ...]:
-    """Complete the member list of a closed flow. Reading it after the commit keeps the commit small."""
+    """Return the ids of all members of a cancelled flow, given the first ids that the rule returned.
+
+    The remaining ids are read after the commit, which keeps the commit small.
+    """
     ids = list(first)
     if len(ids) == MEMBERS_SHOWN_MAX and (flow := await load_one(engine.store, Flow, flow_identity(flow_id))):
         for start in range(len(first), flow.node_count, MEMBERS_PER_BATCH):
@@ -143,7 +146,9 @@ async def _cancel_members(engine: Context, flow_id: str, count: int) -> tuple[st
 
 @operation(ReplayFlowArgs)
 async def replay_flow(engine: Context, args: ReplayFlowArgs, envelope: Envelope) -> FlowReplayed:
-    """Replay the failed, expired and skipped members in dependency order. A repeat finishes any remainder.
+    """Replay a flow's failed, expired and skipped members in dependency order.
+
+    If the call is interrupted, calling it again replays the remaining members.
 
     Raises:
         FlowNotFound: the flow does not exist.

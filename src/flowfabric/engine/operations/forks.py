@@ -41,7 +41,8 @@ async def fork_execution(engine: Context, args: ForkExecutionArgs, envelope: Env
     original = await require_execution(engine, args.execution_id, envelope.namespace)
     entries = _entries_before(args.step, await _journal_in_order(engine, original), failure_step_of(original))
     refuse_undone(original, entries, args.step)
-    # A waitpoint belongs to the original. Unless its signal is copied, the fork creates its own.
+    # Waitpoints belong to the original execution. Copy the journal entry of a waitpoint only if the signal
+    # that it received is copied too. Otherwise the fork creates a new waitpoint.
     answered = {signal.waitpoint_id for entry in entries for signal in journal_entry(entry).signals}
     entries = [
         entry
@@ -68,7 +69,10 @@ async def fork_execution(engine: Context, args: ForkExecutionArgs, envelope: Env
 
 
 async def _journal_in_order(engine: Context, execution: Execution) -> list[JournalRecord]:
-    """Return the journal entries in commit order. Each is written once, so its version gives that order."""
+    """Return an execution's journal entries in the order in which they were committed.
+
+    Each entry is written only once, so its record version reflects that order.
+    """
     scope = scope_of(execution.execution_id, str(execution.journal_generation))
     entries: list[tuple[int, JournalRecord]] = []
     async for rows in index_pages(engine.store, JOURNAL, scope, ENTRIES_PER_COMMIT):
@@ -79,9 +83,10 @@ async def _journal_in_order(engine: Context, execution: Execution) -> list[Journ
 
 
 def _entries_before(step: str, entries: list[JournalRecord], failed_step: str) -> list[JournalRecord]:
-    """Return the journal entries recorded before the step's first result, try or nested call.
+    """Return the journal entries that precede the first entry belonging to ``step``.
 
-    A step inside a branch or another step can also be identified by its own name.
+    That first entry is the step's result, a failed try of the step, or a call nested in the step. A step
+    inside a branch or inside another step can be given by its own name, without its full path.
     """
     step_pattern = re.compile(rf"(\A| > ){re.escape(step)}(\Z|\[\d+\][ /])")
     called = [_calls_in(entry) for entry in entries]
@@ -104,7 +109,11 @@ def _entries_before(step: str, entries: list[JournalRecord], failed_step: str) -
 
 
 def _calls_in(entry: JournalRecord) -> list[str]:
-    """Return the entry's name, or the calls listed in an order entry. A cancelled call has no own entry."""
+    """Return the names of the calls that a journal entry records.
+
+    An ordinary entry records one call. An entry that stores the order of concurrent calls lists several,
+    including cancelled calls, which have no entry of their own.
+    """
     if not is_order_entry(entry.name):
         return [entry.name]
     events = decode_splice(entry.value).events if entry.value else []
@@ -116,7 +125,10 @@ def _calls_in(entry: JournalRecord) -> list[str]:
 
 
 def _was_running(entry: JournalRecord, first_of_step: JournalRecord, later_calls: set[str]) -> bool:
-    """Return whether an entry is a sleep or timeout concurrent with the step. The fork restarts its timer."""
+    """Return whether an entry is a sleep or timeout that was still running at the step being forked from.
+
+    Such an entry is not copied, so the fork starts that timer again.
+    """
     if entry.wake_at is None or entry.failed_try or entry.process:
         return False
     return entry.wake_at > first_of_step.recorded_at or f"{entry.name}[{entry.ordinal}] " in later_calls

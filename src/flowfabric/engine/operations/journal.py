@@ -36,7 +36,10 @@ if TYPE_CHECKING:
 
 PAGE_ENTRIES: Final = 256
 READ_AHEAD_ENTRIES: Final = 16
-"""The longest journal that is read ahead. Longer ones are read by their runs, so as not to delay claims."""
+"""The maximum number of entries in a journal that is fetched together with a claim.
+
+A longer journal would delay the claim, so the worker reads it when it starts the handler.
+"""
 
 Journals = dict[tuple[str, str, int], asyncio.Task[tuple[JournalEntry, ...] | None]]
 """Journal reads in progress, keyed by the execution id, attempt id and lease epoch of the matching claim."""
@@ -49,7 +52,8 @@ async def read_journal(engine: Context, args: ReadJournalArgs, envelope: Envelop
     Raises:
         ExecutionNotFound: the execution does not exist.
     """
-    # The generation is stored in the execution. It is nearly always 0, so read that one concurrently.
+    # The journal generation is known only once the execution is loaded. It is nearly always 0, so read the
+    # journal of generation 0 concurrently with that load.
     first = scope_of(args.execution_id, "0")
     loaded, rows = await asyncio.gather(
         engine.store.load([key_for(Execution, args.execution_id)]),
@@ -105,11 +109,12 @@ def _name_and_ordinal(identity: str) -> tuple[str, int]:
 
 
 def read_ahead(engine: Context, execution_ids: Iterable[str]) -> Journals:
-    """Start reading the journals of cached, resumable executions concurrently with their claims.
+    """Start reading the journals of executions that are about to be claimed and resumed.
 
-    Such an execution had no lease when the read started. If the claim gets the next epoch, no other worker
-    has held a lease since, so no entry is missing. Children and answers can write entries without a lease, so
-    executions that may receive those are skipped.
+    Only cached executions that have no lease are considered. If the claim then gets the next lease epoch, no
+    other worker has held a lease in between, so the journal that was read is complete. Child executions and
+    answers to waitpoints can add journal entries without a lease, so executions that expect either are
+    skipped.
     """
     journals: Journals = {}
     for execution_id in execution_ids:
@@ -132,7 +137,11 @@ async def with_journal(claim: ClaimedWork, journals: Journals) -> ClaimedWork:
 
 
 async def _short_journal(engine: Context, execution: Execution) -> tuple[JournalEntry, ...] | None:
-    """Read a short journal. It takes one round trip if only the resuming entry is uncached, else two."""
+    """Read an execution's journal, or return None if it is too long or cannot be read.
+
+    This takes one round trip if all entries are cached, apart from the entry that resumes the execution.
+    Otherwise it takes two.
+    """
     owner = execution.execution_id, str(execution.journal_generation)
     latest = key_for(JournalRecord, "/".join((*owner, execution.resumed_entry)))
     try:
@@ -149,7 +158,10 @@ async def _short_journal(engine: Context, execution: Execution) -> tuple[Journal
 async def _entries(
     engine: Context, rows: Sequence[tuple[int, str]], known: dict[str, Record | None]
 ) -> list[JournalEntry]:
-    """Load the entries for index rows. Entries are immutable, so a cached copy of the same time is valid."""
+    """Load the journal entries that these index rows refer to.
+
+    Entries never change, so a cached entry is used if its timestamp matches the row's.
+    """
     records: dict[str, Record | None] = {}
     for recorded_at, identity in rows:
         key = key_for(JournalRecord, identity)

@@ -57,9 +57,15 @@ if TYPE_CHECKING:
 log = logging.getLogger("flowfabric.engine")
 
 PAGES_MAX: Final = 8
-"""The most pages of candidates that one call tries. The next call continues after them."""
+"""The maximum number of pages of candidates that one claim request tries.
+
+The next request continues where this one stopped.
+"""
 PAGE_ROWS: Final = 64
-"""The size of each page of candidates but the first, which has only as many as were requested."""
+"""The number of candidates per page when a claim has to look further down the queues.
+
+The first page holds only as many candidates as the worker requested.
+"""
 
 PASSED_OVER: Final = (
     errors.StateRefusal,
@@ -77,15 +83,16 @@ LOST: Final = (
     errors.NotFound,
     errors.Contention,
 )
-"""The refusals that mean that another worker was faster."""
+"""The claim errors which indicate that another worker claimed the candidate first."""
 
 
 @operation(ClaimBatchArgs)
 async def claim_batch(engine: Context, args: ClaimBatchArgs, envelope: Envelope) -> ClaimBatchResult:
     """Claim up to ``limit`` executions for one worker, most urgent first and fairly across lanes.
 
-    An error is raised only if nothing was claimed; otherwise the claimed work would sit idle until its lease
-    expired. A corrupt record prevents only its own execution from being claimed.
+    An error is raised only if nothing was claimed. Raising after a successful claim would leave that
+    execution idle until its lease expired. A corrupt record prevents only its own execution from being
+    claimed.
     """
     planner, plan = engine.planner, _plan_of(engine, args, envelope)
     after, plan.passed = plan.passed, {}
@@ -96,7 +103,8 @@ async def claim_batch(engine: Context, args: ClaimBatchArgs, envelope: Envelope)
     try:
         for _ in range(PAGES_MAX):
             if after:
-                # Rows lost to faster workers soon disappear. Rows that stay are skipped in larger pages.
+                # Candidates that faster workers have claimed soon leave the queue, so a small page is enough.
+                # Candidates that are refused but stay queued are skipped with larger pages.
                 size = max(
                     args.limit - len(claims), PAGE_ROWS if offered and not 0 < losses < PAGES_MAX // 2 else 0
                 )
@@ -118,7 +126,8 @@ async def claim_batch(engine: Context, args: ClaimBatchArgs, envelope: Envelope)
         else:
             plan.passed = after
             if any(isinstance(refusal, NO_HEADROOM) for refusal in refusals):
-                # Work queued after the blocked executions may have headroom. Remote workers watch events.
+                # Executions further down the queue may be within their budgets and quotas, so wake the
+                # workers again. The `EVENTS` topic is included because remote workers wait on it.
                 lanes = {
                     claimable_topic(candidate.scope.partition(SEPARATOR)[0], candidate.lane_id)
                     for candidate in page
@@ -128,9 +137,12 @@ async def claim_batch(engine: Context, args: ClaimBatchArgs, envelope: Envelope)
         faults.insert(0, error)
     finally:
         if offered > len(claims):
-            plan.snapshot = None  # the snapshot lacks the skipped candidates, and may be stale otherwise too
+            # Discard the snapshot: the skipped candidates were removed from it, and it may be out of date in
+            # other ways too.
+            plan.snapshot = None
         if offered > len(claims) + gone:
-            plan.backlog.forget()  # the backlog lacks a candidate that may still be claimable
+            # Discard the backlog: a candidate that was removed from it may still be claimable.
+            plan.backlog.forget()
         while plan.left_to_others:
             engine.notifier.publish_later(claimable_topic(*plan.left_to_others.pop()), RESERVED_MS)
     if faults and not claims:
@@ -141,7 +153,11 @@ async def claim_batch(engine: Context, args: ClaimBatchArgs, envelope: Envelope)
 
 
 def _plan_of(engine: Context, args: ClaimBatchArgs, envelope: Envelope) -> Plan:
-    """Return the worker's plan. After a poll or a notification without details, its queues are re-read."""
+    """Return the claim planner's state (``Plan``) for the queues that this worker serves.
+
+    If the worker was woken by a poll, or by a notification that did not identify the new work, the plan's
+    in-memory backlog is discarded so that the queues are read again.
+    """
     offers = frozenset(args.worker_capabilities), frozenset(args.kinds), tuple(args.versions.items())
     listener = engine.notifier.workers.get(args.worker_instance_id)
     plan = engine.planner.plan(envelope.namespace, tuple(args.lanes), *offers, listens=listener is not None)
@@ -158,7 +174,10 @@ async def _claim_page(
     envelope: Envelope,
     claims: list[ClaimedWork],
 ) -> list[Exception]:
-    """Add to ``claims`` until the limit is reached or the page is exhausted, and return the refusals."""
+    """Try to claim the candidates of a page, and return the errors of those that were refused.
+
+    Successful claims are appended to ``claims``, until it reaches the request's limit.
+    """
     refusals: list[Exception] = []
     in_flight = engine.planner.in_flight
     while page and (wanted := args.limit - len(claims)):
@@ -184,7 +203,8 @@ async def _claim_page(
             elif isinstance(result, Exception):
                 raise result
         if page and any(isinstance(result, NO_HEADROOM) for result in others):
-            # If one candidate lacks headroom, many probably do, and one commit can block them all.
+            # If one candidate's budget or quota is exhausted, that is probably true of many others. Block all
+            # such candidates of the page in one commit.
             holding = [
                 BlockForHeadroomArgs(execution_id=candidate.execution_id, policies=args.policies)
                 for candidate in page
@@ -195,7 +215,11 @@ async def _claim_page(
 
 
 def _claims_of(candidates: list[Candidate], args: ClaimBatchArgs) -> list[ClaimCandidateArgs]:
-    """Build the claim commands, each narrowed to its queue's kind, since validating all kinds is costly."""
+    """Build one claim command for each candidate.
+
+    Each command lists only the kind of the candidate's queue, because validating all of the worker's kinds
+    for every command would be slow.
+    """
     narrowed = {}
     for scope in {candidate.scope for candidate in candidates}:
         if (kind := kind_in(scope)) in args.kinds:

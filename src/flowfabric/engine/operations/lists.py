@@ -49,9 +49,9 @@ if TYPE_CHECKING:
     from flowfabric.stores.base import RecordStore
 
 Row = tuple[int, str]
-"""The sort value and the member of an index row."""
+"""An index row: its sort value, and the id of the record that it refers to."""
 Scope = tuple[str, str]
-"""An index and one of its scopes."""
+"""The name of an index and one of its scopes. A scope is a separately sorted section of an index."""
 Group = tuple[str, str]
 """A namespace and one of its lanes."""
 
@@ -62,7 +62,7 @@ T = TypeVar("T")
 SCOPES_PER_READ: Final = 1_000
 ROWS_PER_READ: Final = 1_000
 EXAMINED_PER_CALL: Final = 5_000
-"""The most executions that one call examines in search of those that match its filters."""
+"""The maximum number of executions that one list call checks against its filters."""
 
 INDEXES_OF_STATE: Final[dict[PublicState, tuple[str, ...]]] = {
     PublicState.WAITING: (indexes.ELIGIBLE, indexes.BLOCKED),
@@ -72,12 +72,15 @@ INDEXES_OF_STATE: Final[dict[PublicState, tuple[str, ...]]] = {
     PublicState.ACTIVE: (indexes.ACTIVE,),
     PublicState.SUSPENDED: (indexes.SUSPENDED,),
 }
-"""The indexes that hold the executions of each unfinished state. All other states are in ``terminal``."""
+"""A map from each unfinished state to the indexes that hold executions in that state.
+
+Finished executions are in the ``terminal`` index.
+"""
 
 LANE_INDEXES: Final = (*sorted(indexes.PRIMARY), indexes.LANES)
 
 LAST: Final = "\U0010ffff"
-"""A string that sorts after every member and every part of a scope."""
+"""A string that sorts after every id and name that can occur in an index."""
 
 BLOCKERS_OF_STATE: Final = {
     PublicState.WAITING: (BlockerKind.OPERATOR, BlockerKind.LANE, BlockerKind.ROUTE),
@@ -139,7 +142,7 @@ async def require_execution(engine: Context, execution_id: str, namespace: str |
 
 
 def members(rows: Iterable[Row]) -> list[str]:
-    """Return the members of index rows, without their sort values."""
+    """Return the record ids in some index rows, without their sort values."""
     return [member for _, member in rows]
 
 
@@ -147,9 +150,10 @@ def members(rows: Iterable[Row]) -> list[str]:
 async def list_executions(
     engine: Context, args: ListExecutionsArgs, envelope: Envelope
 ) -> ListExecutionsPage:
-    """Return a page of execution ids: in text order for one partition, else in the store's key order.
+    """Return a page of execution ids.
 
-    The key order ignores the partition, so time-sortable ids come in the order of their creation.
+    If a partition is given, its ids are sorted as text. Otherwise the ids come in the store's key order,
+    which ignores the partition prefix, so time-based ids appear in the order of their creation.
     """
     prefix = key_for(Execution, "" if args.partition is None else f"{{fp:{args.partition}}}:")
     after = None if args.cursor is None else key_for(Execution, args.cursor)
@@ -167,7 +171,7 @@ async def list_executions(
 
 
 def may_hold(index: str, scope: str, state: PublicState, closed: frozenset[Group]) -> bool:
-    """Return whether executions in this state can have rows in this scope."""
+    """Return whether this scope of the index can contain executions that are in ``state``."""
     if index in (indexes.DELAYED, indexes.BLOCKED) and _group_of(scope) in closed:
         return state is PublicState.WAITING
     if index == indexes.DELAYED:
@@ -183,8 +187,8 @@ def may_hold(index: str, scope: str, state: PublicState, closed: frozenset[Group
 async def list_suspended(engine: Context, args: ListSuspendedArgs, envelope: Envelope) -> ListSuspendedPage:
     """Return a page of suspended executions, earliest deadline first.
 
-    The cursor is an execution id, so the next page continues after the current or last deadline of that
-    execution's suspension.
+    The cursor is an execution id. The next page starts after the deadline of that execution's current
+    suspension, or of its last suspension if it is no longer suspended.
 
     Raises:
         InvalidInput: the cursor's execution has no suspension that is visible to the caller.
@@ -216,9 +220,13 @@ async def list_suspended(engine: Context, args: ListSuspendedArgs, envelope: Env
 
 
 async def _suspended_row(engine: Context, cursor: str, namespace: str | None) -> Row:
-    """Return the current or former index row of a cursor's execution in the order of deadlines."""
+    """Return the (deadline, execution id) position after which a list of suspended executions continues.
+
+    The deadline comes from the current or most recent suspension of the execution that the cursor names.
+    """
     for execution in await load_executions(engine, [cursor], namespace):
-        # Latest first. A suspension ended by a cancellation or deadline is only recorded in the attempt.
+        # Try the execution's suspension ids from the newest to the oldest. If a cancellation or a deadline
+        # ended the suspension, only the attempt still has its id.
         of_attempt = execution.attempt and execution.attempt.suspension_id
         ids = filter(None, (execution.suspension_id, of_attempt, execution.resumed_suspension_id))
         if suspensions := await load_all(
@@ -353,7 +361,10 @@ async def fill_page(
     limit: int,
     examined_max: int | None = None,
 ) -> tuple[list[T], bool, P | None]:
-    """Read after a position, in growing steps, until ``keep`` has accepted a full page.
+    """Read and filter items until a page is full.
+
+    ``read`` fetches ever larger chunks, starting after the position ``after``. ``keep`` returns the items of
+    a chunk that belong on the page.
 
     Returns:
         The page, whether more items certainly follow, and the position at which to resume if
@@ -410,7 +421,10 @@ async def newest_records(
     limit: int,
     since: int | None = None,
 ) -> tuple[list[AnyRecord], str | None]:
-    """Return a page of records, newest first, and the next cursor, from a time index scoped by namespace."""
+    """Return a page of records, newest first, and the cursor of the next page.
+
+    ``index`` must be sorted by time and have one scope per namespace.
+    """
     scopes = await namespaces_in(engine, index, namespace)
     read = merged(engine, [(index, scope) for scope in scopes], descending=True, upto=since)
     rows = await read(parse_cursor(cursor), limit + 1)

@@ -1,8 +1,8 @@
 """The outbox, which delivers a commit's effects on other records and partitions.
 
-These are messages, cancellations of flow members, and wake-ups after headroom has returned. The rows of the
-outbox indexes are the durable queue. The engine dispatches a commit's new entries before it responds;
-background duties handle the rest, including entries left by a crash.
+These effects are messages, cancellations of flow members, and wake-ups when a budget or quota has capacity
+again. The rows of the outbox indexes are the durable queue. The engine dispatches a commit's new entries
+before it responds; background duties handle the rest, including entries left by a crash.
 """
 
 from __future__ import annotations
@@ -46,7 +46,10 @@ if TYPE_CHECKING:
 
 ACTOR: Final = "engine"
 ROUNDS_MAX: Final = 8
-"""The most rounds of follow-up entries dispatched before a commit responds. A duty handles the rest."""
+"""The maximum number of rounds of outbox entries that are dispatched before a commit's callers get results.
+
+Dispatching an entry can create new entries, for the next round. Background duties handle any that remain.
+"""
 
 log = logging.getLogger("flowfabric.engine")
 
@@ -54,8 +57,8 @@ log = logging.getLogger("flowfabric.engine")
 class Delivery(msgspec.Struct, frozen=True):
     """The commands that dispatch one type of outbox entry.
 
-    An entry that spans two partitions takes two commands: an idempotent one that has the effect, and a second
-    one that then removes the entry.
+    If the entry and its target are in different partitions, two commands are needed. ``act`` applies the
+    effect idempotently, and ``forget`` then removes the entry.
     """
 
     act: Callable[[str], Command[Any]]
@@ -75,22 +78,28 @@ def cancel_member(member: str) -> CancelFlowMemberArgs:
 
 
 def apply_pending_release(member: str) -> ApplyPendingReleaseArgs:
-    """Build the command that returns an unneeded admission to its quota policy."""
+    """Build the command that frees the quota slot of an execution that no longer needs it."""
     return ApplyPendingReleaseArgs(release_id=member)
 
 
 def forget_pending_release(member: str) -> ForgetPendingReleaseArgs:
-    """Build the command that removes a pending release once its quota policy has applied it."""
+    """Build the command that deletes a pending release of a quota slot, once the slot has been freed."""
     return ForgetPendingReleaseArgs(release_id=member)
 
 
 def release_first_page(member: str) -> ReleaseBlockedWorkArgs:
-    """Build the command that unblocks one page of work after headroom returned. A duty does the rest."""
+    """Build the command that unblocks one page of executions when a budget or quota has capacity again.
+
+    A background duty unblocks the remaining executions.
+    """
     return ReleaseBlockedWorkArgs(subject=member, pages=1)
 
 
 def wake_first_page(member: str) -> WakeWaitersArgs:
-    """Build the command that wakes one page of a finished execution's waiters. A duty does the rest."""
+    """Build the command that wakes one page of the executions that wait for a finished execution.
+
+    A background duty wakes the remaining executions.
+    """
     return WakeWaitersArgs(ended_id=member, first_page_only=True)
 
 
@@ -104,7 +113,7 @@ DELIVERIES: Final[dict[str, Delivery]] = {
 
 
 class Entry(msgspec.Struct, frozen=True, gc=False):
-    """An outbox entry: a member of one of the outbox indexes."""
+    """An outbox entry, identified by its outbox index and its id in that index."""
 
     index: str
     member: str
@@ -115,7 +124,10 @@ class Entry(msgspec.Struct, frozen=True, gc=False):
 
 
 def local_deliveries(works: Iterable[Work], now: int) -> list[DeliverMessageArgs]:
-    """Return the commands that deliver a batch's messages that are due and stay in their partition."""
+    """Return the commands that deliver a batch's messages within their own partition.
+
+    Messages that are not due yet are left out.
+    """
     return [
         deliver(record.identity)
         for work in works
@@ -156,7 +168,10 @@ class Dispatcher:
         self._backlog = backlog
 
     async def run(self) -> set[str]:
-        """Dispatch the backlog, and return the indexes that may still have entries for the duties."""
+        """Dispatch the outbox entries, and return the names of the indexes in which entries may remain.
+
+        The background duties process those remaining entries.
+        """
         left: list[Entry] = []
         for _ in range(ROUNDS_MAX):
             entries, self._backlog = self._backlog[:BATCH_MAX], self._backlog[BATCH_MAX:]
@@ -170,7 +185,8 @@ class Dispatcher:
             removals = {entry: entry.delivery.forget(entry.member) for entry in done if entry.delivery.forget}
             left += failed + await self._failures(removals)
             for entry in entries:
-                if entry.delivery.operation:  # one at a time: an operation takes several commits per page
+                # Dispatch these entries one at a time, because each needs several commits per page.
+                if entry.delivery.operation:
                     left.append(entry)
                     try:
                         await entry.delivery.operation(self, entry.delivery.act(entry.member), self._envelope)
@@ -181,7 +197,7 @@ class Dispatcher:
     async def execute_unrestricted(
         self, commands: Sequence[Command[Any]], *, actor: str = ACTOR
     ) -> list[Any]:
-        """Execute commands that need only a rule, without a namespace restriction."""
+        """Execute commands without a namespace restriction. Only their rules run, never an operation."""
         return await self._execute(commands, actor, self._backlog)
 
     async def _failures(self, commands: dict[Entry, Command[Any]]) -> list[Entry]:

@@ -37,7 +37,11 @@ if TYPE_CHECKING:
     from flowfabric.engine.context import Context
 
 AHEAD_MAX: Final = 4
-"""The most earlier executions that one admission also admits. With more room they run concurrently anyway."""
+"""The maximum number of executions queued ahead of a candidate for which admission is requested first.
+
+If the quota has more free slots than this, those executions run concurrently anyway, so their order does not
+matter.
+"""
 WAITING_MAX: Final = 10_000
 KEYS_PAGE: Final = 250
 
@@ -46,9 +50,10 @@ KEYS_PAGE: Final = 250
 async def admit_in_order(
     engine: Context, args: CheckAdmissionArgs, envelope: Envelope
 ) -> CheckAdmissionResult:
-    """Request an execution's admission, after requesting it for those ahead of it in its key's queue.
+    """Request a quota slot for an execution, after first requesting slots for the executions ahead of it.
 
-    Workers pick up work in no strict order. This gives free slots to the head of the queue regardless.
+    Workers pick up work in no strict order. This ensures that free slots still go to the executions that are
+    first in line for the quota key.
     """
     quota_id = quota_key_id_of(args.quota_policy_id, args.quota_key)
     keys = [key_for(QuotaPolicy, quota_identity(policy_id)) for policy_id in (args.quota_policy_id, quota_id)]
@@ -88,7 +93,10 @@ async def _ahead(engine: Context, execution: Execution, envelope: Envelope) -> l
 
 @operation(UpdateQuotaKeysArgs)
 async def update_quota_keys(engine: Context, args: UpdateQuotaKeysArgs, _envelope: Envelope) -> Settled:
-    """Copy a policy's limits to its keys in use, starting with the keys that have waiting work."""
+    """Copy a quota policy's limits to each of its quota keys that is in use.
+
+    Keys that have waiting executions are updated first.
+    """
     store = engine.store
     policy = await load_one(store, QuotaPolicy, args.quota_identity)
     if policy is None or policy.keys_due_at is None or policy.keys_due_at > await store.now():

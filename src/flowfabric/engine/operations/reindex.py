@@ -1,7 +1,8 @@
 """Backfill: adding executions stored by earlier releases to the indexes that those releases lacked.
 
-It proceeds from a namespace's newest execution to its oldest, so the oldest shows whether the backfill is
-complete, and an interrupted backfill needs no progress record. Until then, searches use the older indexes.
+The backfill proceeds from a namespace's newest execution to its oldest. It is therefore complete exactly when
+the oldest execution is indexed, and needs no progress record to survive an interruption. Until it is
+complete, searches use the older indexes.
 """
 
 from __future__ import annotations
@@ -46,7 +47,8 @@ async def backfill_indexes(engine: Context) -> int:
             rows = rows[:-1] or rows
             try:
                 executions = await load_executions(engine, members(rows), namespace)
-            except StoreCorrupt as error:  # raising would restart the whole scan every second
+            except StoreCorrupt as error:
+                # Only log the error, because raising it would restart the whole scan every second.
                 log.warning("searches in %r stay slow until this is repaired: %s", namespace, error)
                 break
             commands = [

@@ -62,22 +62,30 @@ log = logging.getLogger("flowfabric.retention")
 
 RECORDS_PER_STEP: Final = 100
 LARGE_RECORDS_PER_STEP: Final = 10
-"""The most payload records deleted per commit. It is low because records are loaded before deletion."""
+"""The maximum number of large records, such as payloads, that one commit deletes.
+
+The limit is low because each record is loaded before it is deleted.
+"""
 EVENTS_PER_STEP: Final = 500
 PAGE: Final = 1_000
 """The number of due entries that are read at once."""
 PIECE_MIN: Final = 16
 PIECE_MAX: Final = 64
 PIECE_S: Final = 0.04
-"""The target duration for deleting one chunk of executions in one commit. Slower chunks are made smaller.
+"""The target duration of a commit that deletes a chunk of executions.
 
-With a shorter target, any busy worker would make the chunks shrink, and retention would fall behind it.
+If a chunk takes longer, the next chunk is made smaller. With a shorter target, the load of one busy worker
+would be enough to shrink the chunks, and executions would be deleted more slowly than that worker finishes
+them.
 """
 
 _Removal = RemoveExecutionArgs | RemoveFlowArgs
 _FLOW_KINDS: Final = (Flow.KIND, FlowProgress.KIND)
 _DUTY_ENVELOPE: Final = Envelope(request_id="retention", actor="scanner")
-"""The envelope of the retention duty. Its request id can be fixed, as a deletion stores no result."""
+"""The envelope of the commands that the retention duty sends.
+
+They can all share one request id, because a deletion stores no result that a later command could be given.
+"""
 
 
 # Executions and flows
@@ -86,9 +94,10 @@ _DUTY_ENVELOPE: Final = Envelope(request_id="retention", actor="scanner")
 async def trim_executions(
     engine: Context, trims: Sequence[Any], envelope: Envelope = _DUTY_ENVELOPE
 ) -> list[Any]:
-    """Execute many ``TrimExecutionArgs``, and return each one's outcome or exception.
+    """Execute many ``TrimExecutionArgs`` commands, and return the outcome or exception of each.
 
-    A chunk takes one listing, one load and one commit. Executions that need more steps continue individually.
+    The executions are deleted in chunks, each of which takes one key listing, one load and one commit. An
+    execution that needs more than one commit is then finished separately.
     """
     results: list[Any] = []
     size = PIECE_MIN
@@ -130,7 +139,11 @@ async def trim_execution(engine: Context, args: TrimExecutionArgs, envelope: Env
 
 
 async def _is_needed(engine: Context, execution: Execution) -> bool:
-    """Return whether an execution has waiters, or has limits that apply to an unfinished descendant."""
+    """Return whether a finished execution must be kept because other executions depend on it.
+
+    That is the case if another execution waits for it, or if its cost limits apply to an unfinished
+    descendant.
+    """
     if await has_waiters(engine.store, execution):
         return True
     return bounds_others(execution) and await has_open_descendants(engine, execution.execution_id)
@@ -176,14 +189,17 @@ def _removal(trim: TrimExecutionArgs) -> RemoveExecutionArgs:
 async def _remove_all(
     engine: Context, removal: _Removal, identity: str, envelope: Envelope
 ) -> RetentionSettled:
-    """Delete all records owned by an identity in several steps, and its main record last.
+    """Delete an execution or flow and all the records that it owns, in as many commits as needed.
+
+    The record of the execution or flow itself is deleted last.
 
     Raises:
         FlowFabricError: a pending quota release cannot be applied now. The execution is kept until it is.
     """
     while True:
         [owned] = await _list_owned(engine.store, [identity])
-        if releases := _pending_releases(owned):  # apply pending releases first, or quota slots would leak
+        # Apply pending releases of quota slots before deleting their records, or the slots would leak.
+        if releases := _pending_releases(owned):
             now = await engine.store.now()
             if any(
                 pending.is_held(now) for pending in await load_all(engine.store, PendingRelease, releases)
@@ -198,7 +214,10 @@ async def _remove_all(
 
 
 async def _list_owned(store: Store, identities: list[str]) -> list[list[Key]]:
-    """List the keys that each identity owns, up to slightly more than one step deletes."""
+    """List the keys of the records that each execution or flow owns.
+
+    Each list is limited to slightly more keys than one commit can delete.
+    """
     limit = RECORDS_PER_STEP + len(_FLOW_KINDS) + 1
     if list_many := getattr(store, "list_owned_many", None):
         return list(await list_many(identities, limit=limit))
@@ -234,7 +253,8 @@ async def trim_log(engine: Context, retention_ms: int) -> int:
         page = await _readable_events(store, await store.trimmed_events())
         old = list(takewhile(lambda stored: stored.event.at_ms <= horizon, page))
         if old:
-            await asyncio.sleep(0)  # an embedded store never yields to the event loop by itself
+            # Yield explicitly, because calls to an embedded store never yield to the event loop.
+            await asyncio.sleep(0)
             await store.trim_events(old[-1].sequence, sparing=UNTRIMMED_FAMILIES)
         count += sum(stored.event.family not in UNTRIMMED_FAMILIES for stored in old)
         if not old or len(old) < len(page):
@@ -242,10 +262,11 @@ async def trim_log(engine: Context, retention_ms: int) -> int:
 
 
 async def trim_operator_log(engine: Context, retention_ms: int) -> int:
-    """Delete the operator log entries that have outlived that log's own, longer retention period.
+    """Delete the operator log entries that are past that log's own, longer retention period.
 
-    A new entry records how far the log was trimmed. It is committed first, so that readers of the log learn
-    of the gap. Trimming is batched, so that this entry is not written for every expired one.
+    A new log entry records how far the log was trimmed. It is committed before the deletion, so that readers
+    of the log learn of the gap. Expired entries are collected and deleted together, so that the log does not
+    gain a new entry for each deleted entry.
     """
     store = engine.store
     kept_ms = max(retention_ms, OPERATOR_LOG_RETENTION_MS)
@@ -264,7 +285,10 @@ async def trim_operator_log(engine: Context, retention_ms: int) -> int:
 async def _readable_events(
     store: Store, after: int, families: frozenset[Family] | None = None
 ) -> list[StoredEvent]:
-    """Read the next events, skipping corrupt entries. Those are trimmed together with a later event."""
+    """Read the next page of events, skipping corrupt events.
+
+    A corrupt event is deleted when the log is trimmed up to a later event.
+    """
     limit = EVENTS_PER_STEP
     while True:
         try:

@@ -1,4 +1,4 @@
-"""Route blockers: releasing work that waits for a capable worker, or that another release held back."""
+"""Unblocking executions that wait for a capable worker, or that were held back by another code release."""
 
 from __future__ import annotations
 
@@ -24,11 +24,16 @@ if TYPE_CHECKING:
 
 PAGE: Final = 250
 HELD_BACK_MAX: Final = 1_000
-"""The most held-back executions per lane that a new worker retries. The rest wait for their backoff."""
+"""The maximum number of held-back executions per lane that are retried when a new worker registers.
+
+The others are retried when their backoff delay ends.
+"""
 
 
 async def unblock_for_worker(engine: Context, worker: RegisterWorkerArgs, *, is_new: bool) -> None:
-    """Unblock the executions waiting for a worker like this one. A new worker also retries held-back work.
+    """Unblock the executions that were waiting for a capable worker and that this worker can run.
+
+    If the worker is new, executions that a different release held back are retried too.
 
     Raises:
         FlowFabricError: some executions are still blocked. Registering again unblocks the rest.

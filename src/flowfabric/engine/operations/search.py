@@ -48,9 +48,12 @@ if TYPE_CHECKING:
 
 FAILED_STATES: Final = (PublicState.FAILED, PublicState.EXPIRED)
 ROWS_COMPARED: Final = 2_000
-"""The most rows counted in each candidate index in order to find the narrowest."""
+"""The limit for counting the rows of each usable index, when a search looks for the smallest index."""
 PAGES_SORTED: Final = 10
-"""The most pages of unfinished executions that are sorted in memory, as no index has them by submission."""
+"""The maximum number of pages of unfinished executions that a search sorts in memory.
+
+Sorting is needed because no index lists only the unfinished executions in submission order.
+"""
 PREVIEW_BYTES: Final = 512
 PAYLOADS_PER_LOAD: Final = 50
 BY_SUBMISSION: Final = "s"
@@ -62,7 +65,10 @@ class Plan(msgspec.Struct, frozen=True):
 
     scopes: list[Scope]
     covers: tuple[str, ...] = ()
-    """The filter conditions that every row satisfies. If there are no others, counting needs no load."""
+    """The names of the filter conditions that every row in these index scopes satisfies.
+
+    If the filter has no other conditions, matches can be counted without loading any execution.
+    """
     since: int | None = None
     """The lowest sort value that can match."""
     is_queue: bool = False
@@ -98,7 +104,7 @@ async def list_execution_summaries(
 
 
 class Search:
-    """The searches of one request, which share cached lanes and scopes."""
+    """Searches for executions on behalf of one request, caching lanes and index scopes between searches."""
 
     def __init__(
         self, engine: Context, namespace: str | None, namespaces: list[str], lanes: dict[Group, Lane]
@@ -168,7 +174,11 @@ class Search:
         )
 
     async def plan(self, criteria: ExecutionFilter, cursor: str | None = None) -> Plan:
-        """Choose between the state's index and the rarest tag's, unless a cursor has fixed the choice."""
+        """Choose the index to read for a filter.
+
+        The choice is between the index for the filter's state and the index for its rarest tag. If a cursor
+        is given, the search stays in the order that the cursor uses.
+        """
         if criteria.flow_id is not None:
             return Plan([], is_queue=True)
         if criteria.parent_id is not None:
@@ -183,7 +193,8 @@ class Search:
         )
         plans = [Plan(self.everywhere(indexes.TAGGED, term), covers, order=BY_SUBMISSION) for term in terms]
         if not cursor:
-            # Tie-break for indexes too long to count: most executions are completed; other states are rare.
+            # If all indexes are too long to count, the first plan wins. Put the state's index first unless it
+            # includes completed executions, which are the majority.
             is_rare = (
                 criteria.open or criteria.reason_id or criteria.state not in (None, PublicState.COMPLETED)
             )
@@ -231,9 +242,10 @@ class Search:
         return Plan(scopes, since=since)
 
     async def _scopes_of(self, lane: str | None, *states: PublicState) -> list[Scope]:
-        """Return the scopes that hold the executions of some states.
+        """Return the index scopes that hold the executions in the given states.
 
-        In a lane that is closed to workers, every execution that could eventually be claimed is ``waiting``.
+        If a lane is closed to workers, all its executions that could eventually be claimed count as
+        ``waiting``.
         """
         closed, scopes = lists.closed_lanes(self._lanes), set[Scope]()
         for state in states:
@@ -318,7 +330,10 @@ def row_of(cursor: str | None) -> Row | None:
 
 
 def _is_second_row(row: Row, execution: Execution, read_from: set[str], since: int | None) -> bool:
-    """Return whether this row duplicates another row of the execution, at which it is listed instead."""
+    """Return whether a search should skip this row to avoid listing an execution twice.
+
+    An execution can have rows in two of the indexes being read, and it is listed at only one of them.
+    """
     if indexes.CREATED in read_from:
         return execution.created_at >= (since or 0) and row[0] != execution.created_at
     lease = execution.lease

@@ -116,12 +116,14 @@ async def _read_page(
 
     retained = {DURABLE: stream.durable_retained, SUMMARY: stream.summary_retained}
     if args.visibility is StreamVisibility.ALL and (stream.live_expires_at or 0) > loaded.now:
-        retained[LIVE] = stream.live_retained  # expired live frames are hidden before they are removed
+        # Include live frames only until they expire, even if they have not been deleted yet.
+        retained[LIVE] = stream.live_retained
     parts = [stream_key(args.execution_id, args.attempt_index, part) for part in retained if retained[part]]
     pages = [await engine.store.read_frames(part, first=first, last=last, limit=limit) for part in parts]
     frames = list(itertools.islice(heapq.merge(*pages, key=_position), limit))
     shown = [decode_frame(frame) for frame in frames]
-    # Frames were or may be trimmed.
+    # Look for a gap if frames have been trimmed, or if the stream is long enough that they may have been
+    # trimmed during this read.
     if stream.removed or 0 < frames_kept(execution) <= 2 * stream.durable_retained:
         at = next((at for at, frame in enumerate(frames) if frame.stream.endswith(f"/{DURABLE}")), None)
         if at is not None and (gap := await _gap_before(engine, frames[at], first)):
@@ -130,9 +132,10 @@ async def _read_page(
 
 
 async def _gap_before(engine: Context, frame: Frame, first: Position) -> StreamFrame | None:
-    """Return a marker for removed frames if a page's first durable frame is the oldest retained, or None.
+    """Return a marker frame that reports the frames trimmed before ``frame``, or None.
 
-    The count is read after the page, so that it includes frames that were removed meanwhile.
+    A marker is returned only if frames were trimmed and ``frame`` is the oldest durable frame that remains.
+    The number of trimmed frames is read after the page, so that it includes any that were trimmed meanwhile.
     """
     if first > BEFORE_ALL:
         earlier = await engine.store.read_frames(frame.stream, last=position_before(first), limit=1)

@@ -28,7 +28,10 @@ if TYPE_CHECKING:
 R = TypeVar("R")
 
 TRIES_MAX: Final = 3
-"""The most tries at reserving a key that is lost between the two commits."""
+"""The maximum number of tries at reserving an idempotency key and creating its execution.
+
+Another try is needed if the reservation is lost before the execution is created.
+"""
 
 
 class Decider(Protocol):
@@ -42,7 +45,7 @@ class Decider(Protocol):
 
 
 def has_key(args: CreateExecutionArgs) -> bool:
-    """Return whether a creation has an idempotency key, and therefore takes two commits."""
+    """Return whether the command has an idempotency key, so that creating its execution takes two commits."""
     return bool(args.idempotency_key)
 
 
@@ -64,7 +67,8 @@ async def create_once(
         window_ms=idempotency_window_ms(args.policy),
         by_name=args if args.declared_parts else None,
     )
-    args = without_input_check(args)  # the reservation validates the input
+    # The command that reserves the key validates the input, so it need not be validated again.
+    args = without_input_check(args)
     for _ in range(TRIES_MAX):
         reserved = await engine.execute(reserving, namespace=envelope.namespace)
         # If an earlier request reserved the key but created no execution, create it now under the reserved

@@ -1,7 +1,7 @@
 """Background work for budgets and quotas: unblocking waiters, cancelling, pruning and reconciling.
 
-All work is done in bounded pages, and the record tracks the remaining work. A crash therefore loses nothing,
-and two processes may safely do the same work.
+All work is done in bounded pages, and the record of the budget or quota tracks what remains to be done. A
+crash therefore loses nothing, and two processes may safely do the same work.
 """
 
 from __future__ import annotations
@@ -59,11 +59,17 @@ if TYPE_CHECKING:
 
 PAGE: Final = 100
 STEPS_MAX: Final = 10
-"""The most pages that are tried when some waiters cannot be unblocked."""
+"""The maximum number of pages of waiting executions to try, if some of them cannot be unblocked."""
 LEDGER_PAGES_MAX: Final = 100
-"""The most pages of ledgers that one sweep deletes. A lower limit could not keep up with many spenders."""
+"""The maximum number of pages of budget ledgers that one sweep deletes.
+
+With a lower limit, deletion could not keep up when many executions spend from one budget.
+"""
 COUNTS_MAX: Final = 3
-"""The most tries of a reconciliation, which restarts whenever the counters change."""
+"""The maximum number of tries at recounting the usage of a budget or quota.
+
+The count starts again if the usage changes while it is being counted.
+"""
 
 ACTOR: Final = "headroom"
 
@@ -71,7 +77,7 @@ ACTOR: Final = "headroom"
 async def release_blocked_work(
     engine: OutboxContext, args: ReleaseBlockedWorkArgs, _envelope: Envelope
 ) -> Settled:
-    """Unblock the waiters of a budget or quota, page by page, while there is headroom."""
+    """Unblock the executions that wait for a budget or quota, page by page, while it has capacity."""
     release = _release_for_budget if kind_of(args.subject) == Budget.KIND else _release_for_quota
     for _ in range(args.pages):
         if not await release(engine, args.subject.partition("/")[2]):
@@ -79,11 +85,16 @@ async def release_blocked_work(
     return Settled(action="more")
 
 
-operation(ReleaseBlockedWorkArgs)(release_blocked_work)  # not a decorator, which would require a full Context
+# The decorator syntax is not used, because it would change the function's type to require a full `Context`.
+operation(ReleaseBlockedWorkArgs)(release_blocked_work)
 
 
 async def _release_for_budget(engine: OutboxContext, identity: str) -> bool:
-    """Cancel a page of attached work and unblock a page of waiters. Return whether to continue at once."""
+    """Process one page of a budget's pending cancellations, and one page of its waiting executions.
+
+    Returns:
+        Whether the caller should continue with the next page immediately.
+    """
     store = engine.store
     budget = await load_one(store, Budget, identity)
     if budget is None or (budget.cancelling_at is None and budget.waking_at is None):
@@ -107,7 +118,11 @@ async def _release_for_budget(engine: OutboxContext, identity: str) -> bool:
 
 
 async def _waiters_to_wake(engine: OutboxContext, budget: Budget) -> list[Row]:
-    """Return a page of the waiters that now fit the budget, and of those that it must now cancel."""
+    """Return a page of the executions that wait for a budget and should be unblocked.
+
+    These are the executions whose requested amount now fits into the budget, and those that the budget now
+    has to cancel.
+    """
     store, is_open = engine.store, budget.closed_at is None
     rows = await store.read_index(WAITING, budget.budget_id, limit=PAGE) if is_open else []
     usage = await load_one(store, BudgetUsage, budget.identity) if budget.largest_wanted else None
@@ -115,7 +130,9 @@ async def _waiters_to_wake(engine: OutboxContext, budget: Budget) -> list[Row]:
         return rows
     for dimension in budget.largest_wanted:
         scope, limit = scope_of(budget.budget_id, dimension), budget.hard_limits.get(dimension)
-        is_enforced = budget.enforcement_mode is EnforcementMode.STRICT  # a declaration can change the mode
+        # Check the mode, because a new declared value may have changed it since these executions were
+        # blocked.
+        is_enforced = budget.enforcement_mode is EnforcementMode.STRICT
         room = limit - usage.usage.get(dimension, 0) if limit and is_enforced else None
         if is_open:
             rows += await store.read_index(WANTED, scope, upto=room and max(0, room), limit=PAGE)
@@ -126,7 +143,11 @@ async def _waiters_to_wake(engine: OutboxContext, budget: Budget) -> list[Row]:
 
 
 async def _release_for_quota(engine: OutboxContext, identity: str) -> bool:
-    """Unblock as many waiters as the quota has free slots. Return whether to continue at once."""
+    """Unblock as many waiting executions as the quota has free slots.
+
+    Returns:
+        Whether the caller should continue with the next page immediately.
+    """
     capacity = unwrap(await _run(engine, ReadRoomArgs(quota_identity=identity, page=PAGE)))
     if not capacity.due:
         return False
@@ -143,9 +164,12 @@ async def _release_for_quota(engine: OutboxContext, identity: str) -> bool:
 
 
 async def _fill_room(engine: OutboxContext, scope: str, room: int) -> tuple[int, bool]:
-    """Unblock up to ``room`` waiters, most urgent first, not counting any that cannot be unblocked.
+    """Unblock up to ``room`` executions that wait for a quota, most urgent first.
 
-    Returns the number unblocked, and whether others may still be waiting.
+    An execution that cannot be unblocked does not count towards ``room``.
+
+    Returns:
+        The number of executions unblocked, and whether others may still be waiting.
     """
     unblocked, any_failed = 0, False
     after: tuple[int, str] | None = None
@@ -181,7 +205,10 @@ async def _run(engine: OutboxContext, command: Command[Any]) -> Any:
 
 @operation(PruneLedgersArgs)
 async def prune_ledgers(engine: Context, args: PruneLedgersArgs, _envelope: Envelope) -> Settled:
-    """Delete the ledgers of past periods; then, if due, merge the ledgers of deleted executions."""
+    """Delete a budget's spending ledgers from past periods.
+
+    Afterwards, if a merge is due, the current ledgers of deleted executions are merged into one.
+    """
     store, identity = engine.store, args.budget_identity
 
     async def forget(period: int, ids: list[str], *, last: bool) -> None:
@@ -254,7 +281,7 @@ async def reconcile_quota_counters(
 
 
 async def _pages(engine: Context, kind: type[Record], owner: str) -> AsyncIterator[list[str]]:
-    """Yield pages of the identities of an owner's records of one type."""
+    """Yield, page by page, the identities of the records of type ``kind`` that belong to ``owner``."""
     after: str | None = None
     while keys := await engine.store.list_keys(key_for(kind, f"{owner}/"), after=after, limit=PAGE):
         yield [key.partition("/")[2] for key in keys]

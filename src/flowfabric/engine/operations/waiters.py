@@ -30,7 +30,10 @@ PAGE: Final = 100
 async def suspend_for_executions(
     engine: Context, args: SuspendBranchesArgs, envelope: Envelope
 ) -> SuspendBranchesResult:
-    """Suspend a handler that waits for other executions, first flagging any that are not yet awaited."""
+    """Suspend a handler that waits for other executions to finish.
+
+    Each of those executions is first marked as awaited, unless it is marked already.
+    """
     try:
         return await decide_one(engine, args, envelope)
     except NotFlagged as refusal:
@@ -57,17 +60,22 @@ async def wake_waiters(engine: OutboxContext, args: WakeWaitersArgs, _envelope: 
             break
         if args.first_page_only:
             return Settled(action="more")
-    for result in results:  # raise only now, so that one corrupt waiter does not block the others
+    # Raise errors only after all pages, so that one corrupt waiter does not keep the others from waking.
+    for result in results:
         unwrap(result)
     settling = SettleWaitersArgs(execution_id=args.ended_id, generation=ended.replay_count)
     settled: Settled = unwrap((await engine.execute_unrestricted([settling]))[0])
     return settled
 
 
-operation(WakeWaitersArgs)(wake_waiters)  # not a decorator, which would require a full Context
+# The decorator syntax is not used, because it would change the function's type to require a full `Context`.
+operation(WakeWaitersArgs)(wake_waiters)
 
 
 async def has_waiters(store: Store, execution: Execution) -> bool:
-    """Return whether another execution waits for this one, or was woken but may not have read its result."""
+    """Return whether another execution still needs the result of this execution.
+
+    That includes a waiting execution that has been woken but may not have read the result yet.
+    """
     scope = scope_of(execution.namespace, execution.execution_id)
     return execution.is_awaited and bool(await store.read_index(WAITERS, scope, limit=1))

@@ -52,7 +52,10 @@ if TYPE_CHECKING:
 
 PAGE: Final = 100
 PAGES_MAX: Final = 100
-"""The most pages of leases that one call revokes. The duty continues with the rest."""
+"""The maximum number of pages of a dead worker's leases that one call revokes.
+
+A background duty revokes the rest.
+"""
 
 
 @operation(RegisterWorkerArgs)
