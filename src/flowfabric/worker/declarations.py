@@ -29,9 +29,10 @@ if TYPE_CHECKING:
 log = logging.getLogger("flowfabric.worker")
 
 HEARTBEATS_PER_ROUND: Final = 3
-"""The number of heartbeats after which all declarations are published again.
+"""The number of heartbeats after which a worker publishes all its handler declarations again.
 
-That writes nothing, unless a worker of another version has died or the store has lost a declaration.
+Publishing again writes nothing, unless a worker of another version has died or the store has lost a
+declaration.
 """
 
 _NO_INPUT: Final = '{"enum":[null,{}]}'
@@ -49,17 +50,21 @@ class Publisher:
         self._handlers = handlers
         self._commands: dict[str, PublishDeclarationArgs] = {}
         self._settled: set[str] = set()
-        """The kinds that need not be published again until the next round."""
+        """The handler kinds whose declarations need not be resent until all are published again."""
         self._heartbeats = 0
 
     def note_heartbeat(self) -> None:
-        """Count a heartbeat, and start a new round of publishing if one is due."""
+        """Count a heartbeat, and periodically mark all declarations to be published again."""
         self._heartbeats += 1
         if self._heartbeats % HEARTBEATS_PER_ROUND == 0:
             self._settled.clear()
 
     async def publish(self, timeout_s: float) -> None:
-        """Publish declarations that are new, failed earlier, or have rivals whose workers may have died."""
+        """Publish the handler declarations that are new or whose last publication failed.
+
+        A declaration that competes with another worker's different declaration is also sent again, in case
+        that worker has died.
+        """
         kinds = [kind for kind in self._handlers if kind not in self._settled]
         for kind in kinds:
             if kind not in self._commands:

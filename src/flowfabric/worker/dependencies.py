@@ -36,10 +36,16 @@ class Providers:
     def __init__(self, overrides: Mapping[Provider, Provider]) -> None:
         self.overrides = overrides
         self.context = copy_context()
-        """The context in which worker-scoped dependencies are opened: the worker's, not a handler's."""
+        """The ``contextvars`` context in which worker-scoped dependencies are opened.
+
+        It is the worker's context, not that of the handler that first requests the dependency.
+        """
         self._values: dict[Provider, asyncio.Future[Any]] = {}
         self._keepers: dict[asyncio.Task[None], asyncio.Event | None] = {}
-        """The task that owns each dependency, in opening order, with its close event once it is open."""
+        """The asyncio tasks that own the worker-scoped dependencies, in the order in which these were opened.
+
+        Each task maps to the event that makes it close its dependency, or to None while it is still opening.
+        """
 
     @asynccontextmanager
     async def opened(
@@ -47,15 +53,15 @@ class Providers:
     ) -> AsyncIterator[dict[str, Any]]:
         """Yield the dependency values for one run of a handler.
 
-        Sync providers run in its thread, if it has one.
+        If the handler runs in a thread, sync providers are called in that thread too.
         """
         async with _Scope(self, thread) as scope:
             yield await scope.values(needs, ())
 
     async def shared(self, dependency: Dependency, within: tuple[Provider, ...]) -> Any:
-        """Return a worker-scoped value.
+        """Return the value of a worker-scoped dependency, opening it on first use.
 
-        If the provider fails, all waiters get its error and the next call retries.
+        If the provider fails, all waiting callers get its error, and the next call tries again.
         """
         value = self._values.get(dependency.provider)
         if value is None:
@@ -82,7 +88,7 @@ class Providers:
         keeper = asyncio.current_task()
         assert keeper is not None
         try:
-            # An eager task factory would otherwise run this before it is in `_keepers`.
+            # Yield first, because an eager task factory starts this task before it is added to `_keepers`.
             await asyncio.sleep(0)
             async with _Scope(self, None) as scope:
                 value.set_result(await scope.open(dependency, within))
@@ -129,7 +135,10 @@ class _Scope(AsyncExitStack):
         return values
 
     async def open(self, dependency: Dependency, within: tuple[Provider, ...]) -> Any:
-        """Call a provider, and run a generator up to its ``yield``."""
+        """Call a dependency provider and return its value.
+
+        A generator provider is run up to its ``yield``.
+        """
         provider = dependency.provider
         result = await self._call(
             partial(provider, **await self.values(dependency.needs, (*within, provider)))
@@ -147,9 +156,10 @@ class _Scope(AsyncExitStack):
         value = await (manager.__aenter__() if is_async else self._call(manager.__enter__))
 
         async def close(*exc_info: Any) -> None:
-            """Close the provider.
+            """Close the dependency.
 
-            Its generator sees any failure, so it can roll back, but cannot suppress it.
+            If the handler failed, its exception is thrown into the provider's generator. The generator can
+            then roll back, but it cannot suppress the exception.
             """
             if isinstance(exc_info[1], ExecutionSuspendedInterrupt):
                 exc_info = (None, None, None)

@@ -41,12 +41,16 @@ READS: Final = ("Describe", "Get", "List", "Observe", "Read", "ServerTime")
 PATIENCE_S: Final = 30.0
 """How long a handler's code outside of steps may take in a dry run."""
 GRACE_S: Final = 1.0
-"""How long the other branches may keep running once one branch has stopped."""
+"""How long a dry run lets a handler's other concurrent branches run after one branch has been stopped."""
 POLL_S: Final = 0.005
 
 
 class Finding(NamedTuple):
-    """The reason why an execution would be held back or, if ``held_back`` is false, could not be checked."""
+    """A problem that a dry run found with an execution.
+
+    If ``held_back`` is true, ``reason`` is why the execution would be held back. Otherwise it is why the
+    execution could not be checked.
+    """
 
     reason: str
     held_back: bool
@@ -55,7 +59,9 @@ class Finding(NamedTuple):
 async def dry_run(
     engine: AnyEngine, handlers: Mapping[str, Handler[..., Any]], namespace: str, execution_id: str
 ) -> Finding | None:
-    """Return the reason why these handlers cannot continue an execution of one of their kinds, or None.
+    """Check whether these handlers can continue an execution, and return the problem found or None.
+
+    ``handlers`` must include a handler for the execution's kind.
 
     Raises:
         ExecutionNotFound: there is no such execution.
@@ -74,7 +80,9 @@ async def dry_run(
     except Undecodable as error:
         return Finding(f"the input does not fit the handler's type: {error}", held_back=True)
     if claim.rollback or not (claim.version and journal.entries and handler.takes_task):
-        return None  # nothing to compare, and calling a handler without steps would really do its work
+        # There is nothing to compare with the handler's code, and calling a handler that has no steps would
+        # really do its work.
+        return None
 
     read_only, lease = _ReadOnlyEngine(engine, journal), _ExpiredLease(claim, time.monotonic())
     runner = Runner(
@@ -113,11 +121,11 @@ class _ExpiredLease(HeldLease):
 
 
 class _ReadOnlyEngine:
-    """The subset of the engine interface that a runner uses, with writes blocked.
+    """A stand-in for the engine during a dry run, which serves reads and blocks writes.
 
     Attributes:
         finding: the problem that the runner reported, if any.
-        stopped_in: the handler's run, once one of its branches has tried to write.
+        stopped_in: the current run of the handler, or None until one of its branches has tried to write.
     """
 
     def __init__(self, engine: AnyEngine, journal: JournalPage) -> None:

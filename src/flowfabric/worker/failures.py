@@ -38,12 +38,16 @@ FINAL: Final[dict[type[BaseException], str]] = {
 def category_of(
     error: BaseException, policy: ExecutionPolicy | None = None, handler: Handler[..., Any] | None = None
 ) -> str:
-    """Return the failure category of an exception. In a group, a non-retryable exception takes precedence.
+    """Return the failure category of an exception.
+
+    If an exception group contains a non-retryable exception, that exception determines the category.
 
     Args:
         error: the exception that ended the attempt.
-        policy: the execution's stored policy. A retryable category that names the exception's class is used.
-        handler: the handler, which has the classes from its ``retry_on``; the policy has only their names.
+        policy: the execution's stored policy. If one of its retryable categories is the name of the
+            exception's class, that category is returned.
+        handler: the execution's handler. It provides the exception classes in ``retry_on``, which the policy
+            stores only by name.
     """
     leaves = list(_leaves(error))
     for kind, category in FINAL.items():
@@ -94,7 +98,7 @@ def describe(error: BaseException) -> str:
 def traceback_of(error: BaseException) -> str:
     """Format a traceback for storage.
 
-    A long one is cut in the middle, keeping the cause and the final error.
+    If the text is too long, its middle is removed, which keeps the original cause and the final error.
     """
     try:
         text = "".join(traceback.format_exception(error))
@@ -103,7 +107,8 @@ def traceback_of(error: BaseException) -> str:
     data = text.replace("\x00", "").encode(errors="backslashreplace")
     if len(data) > TRACEBACK_BYTES_MAX:
         half = (TRACEBACK_BYTES_MAX - len(_ELLIPSIS)) // 2
-        # Cut between words, so that no token is split: a server recognises tokens by their prefix.
+        # Cut at spaces, so that no secret token is split. The server recognises a token by its prefix, and
+        # would miss a token that had lost it.
         data = data[:half].rpartition(b" ")[0] + _ELLIPSIS + data[-half:].partition(b" ")[2]
     return data.decode(errors="ignore")
 

@@ -30,7 +30,10 @@ log = logging.getLogger("flowfabric.worker")
 RENEWALS: Final = 3
 """The number of renewals per lease TTL."""
 BEAT_S_MIN, BEAT_S_MAX = 0.005, 0.5
-"""The bounds of the interval between checks for due renewals. The minimum applies to very short leases."""
+"""The minimum and maximum interval between checks for leases that are due for renewal.
+
+The minimum is reached only with very short leases.
+"""
 LIMIT_SLACK_S: Final = 0.02
 """How long a worker waits past a time limit, so that the limit has also passed on the store's clock."""
 
@@ -53,7 +56,7 @@ class HeldLease(Lease):
         stopped: the reason why the handler was stopped, or None.
         error: the exception that the handler raised, if it failed.
         timer: the timer that stops the handler at its attempt timeout or deadline, whichever is earlier.
-        threads: the handler's threads that are still running; None unless it holds a quota slot.
+        threads: the handler's threads that are still running, or None if the execution has no quota policy.
     """
 
     def __init__(self, claim: ClaimedWork, asked_at: float) -> None:
@@ -77,7 +80,10 @@ class HeldLease(Lease):
         return self.stopped is not None
 
     def stop(self, reason: Stop) -> None:
-        """Stop the handler. A lost lease overrides any other reason."""
+        """Stop the handler and record the reason.
+
+        ``Stop.LOST`` replaces any reason that was recorded earlier.
+        """
         if self.stopped in (None, Stop.GIVE_BACK) or reason is Stop.LOST:
             first, self.stopped = self.stopped is None, reason
             if first and not self.has_ended and self.run is not None:
@@ -87,19 +93,25 @@ class HeldLease(Lease):
 
     @property
     def may_hold_quota_slot(self) -> bool:
-        """Whether the store may keep this lease's quota slot occupied until the worker reports the stop."""
+        """Whether the quota slot may stay occupied until the worker reports that the handler has ended."""
         if self.threads is None or self.is_abandoned:
             return False
         return self.must_stop or self.stopped not in (None, Stop.GIVE_BACK)
 
     def stop_report(self, *, has_stopped: bool) -> ReportStopArgs:
-        """Build the command that keeps or releases this lease's quota slot."""
+        """Build the command that reports whether the handler has stopped.
+
+        The execution's quota slot is released if the handler has stopped, and stays occupied otherwise.
+        """
         return ReportStopArgs(
             execution_id=self.claim.execution_id, fence=self.claim.fence, has_stopped=has_stopped
         )
 
     def _stop_at(self, instant: int, reason: Stop) -> None:
-        """Schedule a stop at an instant on the store's clock, measured from the time of the claim."""
+        """Schedule the handler to be stopped at ``instant``, a time on the store's clock.
+
+        The delay is computed from the store's time of the claim, so the local wall clock is not used.
+        """
         claimed_at = self.claim.lease_expires_at - self.claim.lease_ttl_ms
         left_s = (instant - claimed_at) / 1_000 + LIMIT_SLACK_S
         self.timer = asyncio.get_running_loop().call_later(left_s, self.stop, reason)
@@ -157,7 +169,10 @@ class Heartbeat:
             await asyncio.sleep(self.beat_s)
 
     async def renew_due(self) -> None:
-        """Renew the leases that are due. A store error loses no lease, because the next beat retries."""
+        """Renew the leases that are due.
+
+        A store error does not stop any handler. The renewal is tried again at the next check.
+        """
         due = self.due()
         if due:
             try:
@@ -185,7 +200,11 @@ class Heartbeat:
 
 
 async def renew(engine: AnyEngine, namespace: str, leases: Sequence[HeldLease]) -> list[Any]:
-    """Renew leases and return the results. If a renewal is refused, keep that lease's quota slot occupied."""
+    """Renew leases and return the results.
+
+    If a renewal is refused for an execution with a quota slot, report that its handler is still running, so
+    that the slot stays occupied.
+    """
     asked_at = time.monotonic()
     results = await engine.execute_many([lease.renewal() for lease in leases], namespace=namespace)
     still_running = []

@@ -21,16 +21,16 @@ if TYPE_CHECKING:
     from flowfabric.worker.slots import Slots
 
 ALONE_S: Final = 60.0
-"""How long an execution runs alone after its second worker crash in a row."""
+"""How long an execution runs in isolation after two workers in a row have crashed while running it."""
 PATIENCE_S: Final = 60.0
-"""How long a suspect execution waits for the other handlers to finish."""
+"""How long an execution that is suspected of crashing workers waits for the other handlers to finish."""
 GIVEN_BACK_MS: Final = 60_000
-"""How long a suspect execution is delayed after it has given up waiting to run alone."""
+"""How long an execution that is suspected of crashing workers is delayed if it could not run alone."""
 POLL_S: Final = 0.02
 
 
 class Isolation:
-    """The workers of one event loop, and their executions that are suspected of crashing workers.
+    """Runs executions that are suspected of crashing workers alone, across all workers of one event loop.
 
     Attributes:
         workers: the slot pool of each worker.
@@ -39,11 +39,14 @@ class Isolation:
     def __init__(self) -> None:
         self.workers: WeakSet[Slots] = WeakSet()
         self._suspects: list[Lease] = []
-        """The leases of the execution that runs alone and of those waiting to. Each holds a slot."""
+        """The leases of the executions that are running alone or waiting to run alone.
+
+        Each occupies a slot.
+        """
 
     @property
     def is_wanted(self) -> bool:
-        """Whether claiming is paused because an execution is running alone or waiting to."""
+        """Whether an execution is running alone or waiting to run alone, so that claiming must pause."""
         return bool(self._suspects)
 
     async def begin(self, lease: Lease) -> bool:
@@ -70,9 +73,10 @@ class Isolation:
             self._suspects.remove(lease)
 
     def _others_at_work(self) -> bool:
-        """Return whether other handlers hold slots.
+        """Return whether any handler is running, other than those of the executions to be isolated.
 
-        Lent slots do not count: their handlers may await the suspect.
+        A handler that has lent its slot while it waits is ignored, because it may be waiting for the isolated
+        execution.
         """
         return sum(slots.taken for slots in self.workers) > len(self._suspects)
 

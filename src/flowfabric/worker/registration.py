@@ -30,7 +30,10 @@ if TYPE_CHECKING:
 log = logging.getLogger("flowfabric.worker")
 
 HEARTBEATS: Final = 3
-"""The number of heartbeats per registration TTL, after which a worker counts as silent."""
+"""The number of heartbeats that a worker sends within the TTL of its registration.
+
+A worker that sends none for a whole TTL is considered unresponsive.
+"""
 ANSWER_S: Final = 2.0
 """The timeout for registry calls while a worker starts or stops."""
 
@@ -102,7 +105,8 @@ class Registration:
             self._is_registered = not isinstance(answer, WorkerNotRegistered)
         if not self._is_registered:
             self._is_registered = await self._try(worker, self._period_s) is not None
-        self._is_registered &= worker is self._worker  # false if the registration changed during the call
+        # If the worker's details changed during the call, it has to register again.
+        self._is_registered &= worker is self._worker
         await (self._publisher.withdraw if worker.draining else self._publisher.publish)(self._period_s)
 
     async def _try(self, command: Command[Any], timeout_s: float) -> Any:
@@ -117,7 +121,11 @@ class Registration:
 
 @lru_cache(16)
 def release_of(kinds: frozenset[str]) -> str:
-    """Return a digest that identifies a release by its handler kinds and loaded module files."""
+    """Return a digest that identifies the running code release.
+
+    The digest covers the handler kinds, and the path, size and modification time of each loaded module's
+    file.
+    """
     digest = hashlib.sha256(repr(sorted(kinds)).encode())
     for path in sorted({getattr(module, "__file__", None) or "" for module in list(sys.modules.values())}):
         try:

@@ -141,12 +141,14 @@ class Runner:
             hooks.uninstall(self.loop)
 
     async def close(self) -> None:
-        """Stop, and close the worker-scoped dependencies."""
+        """Stop the runner, and close the worker-scoped dependencies."""
         self.stop()
         await self.providers.close()
 
     def run(self, lease: HeldLease, slot: Slot) -> Coroutine[Any, Any, object]:
-        """Run a claimed execution until it ends, suspends or loses its lease. Run this in its own task.
+        """Run a claimed execution until it ends, suspends or loses its lease.
+
+        The returned coroutine must run in an asyncio task of its own.
 
         Args:
             lease: the lease of the claimed execution.
@@ -161,7 +163,10 @@ class Runner:
                 mark_failed(report.failure_category)
 
     async def _run(self, lease: HeldLease, slot: Slot) -> Command[Any] | None:
-        """Call the handler and report its outcome, retrying until that succeeds or the lease is lost."""
+        """Call the handler and report its outcome.
+
+        The report is retried until it succeeds or the lease is lost.
+        """
         claim = lease.claim
         bind(
             execution_id=claim.execution_id,
@@ -203,13 +208,17 @@ class Runner:
         if lease.has_compensations and (lease.must_stop or lease.stopped is not None):
             current_guard.set(None)
             stopped = BeginRollbackArgs(execution_id=claim.execution_id, fence=claim.fence)
-            # An error here is harmless: no rollback is pending, or it starts when the lease expires.
+            # An error from this command can be ignored: either no rollback is pending, or the rollback starts
+            # when the lease expires.
             with suppress(errors.FlowFabricError):
                 await self._engine.execute(stopped, namespace=self._namespace)
         return report
 
     async def _report(self, lease: HeldLease, leased: LeasedEngine, report: Command[Any]) -> Any:
-        """Report the outcome, or hold the execution back if the store rejects this particular outcome."""
+        """Report the handler's outcome.
+
+        If the store cannot accept that outcome, hold the execution back instead.
+        """
         try:
             return await leased.report(report, lambda: lease.stopped is Stop.LOST)
         except HeldBackInterrupt as refused:
@@ -228,7 +237,10 @@ class Runner:
         )
 
     async def _call(self, lease: HeldLease, leased: LeasedEngine, slot: Slot) -> Command[Any]:
-        """Load the journal, input and dependencies, call the handler, and return the command to report."""
+        """Call the handler, and return the command that reports its outcome.
+
+        The journal, the input and the dependencies are loaded first.
+        """
         claim = lease.claim
         if claim.lost_leases >= SUSPECT_LOSSES and not await isolation_here().begin(lease):
             log.warning("%s cannot run alone here: other handlers take too long to end", claim.execution_id)
@@ -268,7 +280,8 @@ class Runner:
                             lease, leased, slot, journal, arguments, provided=provided
                         )
                     finally:
-                        # A lease that was given up must not interrupt closing the dependencies.
+                        # If the handler has given up its lease, mark it as ended, so that the worker does not
+                        # cancel this task while the dependencies are being closed.
                         lease.has_ended = leased.gone
         return _completed(claim, value, handler.result_type, leased.unreached_steps)
 
@@ -307,7 +320,8 @@ class Runner:
             except BaseException as error:
                 if isinstance(error, Interrupt) and not (lease.has_compensations and lease.must_stop):
                     raise
-                # A rollback must not overtake a step that is still running. A stopped lease is not renewed.
+                # Wait for running steps, so that a rollback does not start before they end. If the handler
+                # was stopped, its lease is no longer renewed, so wait for at most one lease TTL.
                 is_stopped = lease.must_stop or lease.is_stopped
                 threads_s = claim.lease_ttl_ms / 1_000 if is_stopped else STEPS_S
                 await run.end(threads_s=threads_s if lease.has_compensations else 0.0)
@@ -315,9 +329,9 @@ class Runner:
                     leased.failure_step = printable_name(journal.step_of(error))
                     await journal.end_attempt(journal.root_log, error)
                 raise
-            run.run_calls = (
-                None  # calls from asyncio tasks that outlive the handler are not repeated on a re-run
-            )
+            # Stop journalling calls. Calls from asyncio tasks that outlive the handler are not repeated on a
+            # re-run.
+            run.run_calls = None
             await journal.end_run()
             leased.unreached_steps = printable(journal.guard.unreached_steps())
             return value
@@ -325,7 +339,10 @@ class Runner:
     async def _unfinished(
         self, lease: HeldLease, leased: LeasedEngine, result: Command[Any] | None, error: BaseException | None
     ) -> Command[Any] | None:
-        """Return the command to report for a handler that raised, was stopped or lost its lease, or None."""
+        """Return the command that reports the outcome of a handler that raised an exception or was stopped.
+
+        Returns None if there is nothing to report, because the handler has suspended or lost its lease.
+        """
         claim = lease.claim
         if isinstance(error, asyncio.CancelledError) and _is_cancelled_from_outside(lease):
             raise error
@@ -343,7 +360,8 @@ class Runner:
         assert error is not None
         lease.error, retry_after_ms = error, None
         if retry := timed_retry(error):
-            # Ignore errors here: reporting the failure will hit the same error and handle it.
+            # Ignore an error from reading the store's clock. Reporting the failure will hit the same error
+            # and handle it.
             with suppress(Interrupt, errors.FlowFabricError):
                 retry_after_ms = wait_ms_of(retry, await leased.now())
         return FailExecutionArgs(
@@ -403,9 +421,10 @@ def _warn_of_swallowed_interrupt(
 
 
 def _completed(claim: ClaimedWork, result: Any, expected: Any, unreached_steps: str) -> CompleteExecutionArgs:
-    """Build the completion command.
+    """Build the command that completes an execution with the handler's result.
 
-    A result that does not match its annotation is kept if it can be encoded.
+    A result that does not match the handler's return annotation is still stored, provided that it can be
+    encoded.
     """
     data: bytes | None = None
     encoding: str | None = None
@@ -441,7 +460,7 @@ def _completed(claim: ClaimedWork, result: Any, expected: Any, unreached_steps: 
 def _given_back(claim: ClaimedWork, until: int) -> DelayExecutionArgs:
     """Build the command that returns an execution to the queue.
 
-    Any worker continues the attempt at ``until``.
+    From the time ``until``, any worker can claim the execution and continue the same attempt.
     """
     return DelayExecutionArgs(
         execution_id=claim.execution_id,

@@ -17,9 +17,15 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
 LENT_MAX: Final = 10_000
-"""The most handlers per worker that may wait for other executions. Each keeps its lease and uses memory."""
+"""The maximum number of handlers per worker that may be waiting for other executions.
+
+The number is limited because each waiting handler keeps its lease and uses memory.
+"""
 LINGER_S: Final = 300.0
-"""How long a thread that cannot be stopped keeps its handler's slot, so that a hung thread cannot leak it."""
+"""How long a handler's slot stays occupied if the handler has ended but one of its threads still runs.
+
+After this time the slot is freed, so that a hung thread cannot occupy it for ever.
+"""
 
 
 class Slots:
@@ -43,7 +49,10 @@ class Slots:
         self._claiming = 0
         """The number of slots reserved for claims in progress."""
         self._returning: deque[asyncio.Future[None]] = deque()
-        """The handlers waiting to get their slots back. They take priority over new handlers."""
+        """One future for each handler that lent its slot and is waiting to get a slot back.
+
+        These handlers take priority over new handlers.
+        """
 
     @property
     def free(self) -> int:
@@ -85,7 +94,7 @@ class Slots:
             raise
 
     def _return(self) -> None:
-        """Hand free slots to the handlers that are waiting to get theirs back, in order."""
+        """Give free slots to the handlers that lent their slot and are waiting to continue, oldest first."""
         while self._returning and self.taken + self._claiming < self._size:
             waiter = self._returning.popleft()
             if not waiter.done():
@@ -121,25 +130,30 @@ class Slot:
             self._slots.give()
 
     async def take_back(self) -> None:
-        """Take the lent slot back, waiting until one is free."""
+        """Take a slot again after ``lend``, waiting until a slot is free."""
         self._taking_back = self._taking_back or asyncio.Lock()
-        async with self._taking_back:  # several branches may resume at the same time
+        # The lock is needed because several concurrent branches of the handler may resume at the same time.
+        async with self._taking_back:
             if not self._is_held and not self._is_over:
                 await self._slots.wait()
                 self._is_held = True
                 self._slots.lent -= 1
 
     def keep_for(self, threads: set[object]) -> None:
-        """Keep the slot after the handler ends, for as long as this set of its threads is not empty."""
+        """Keep the slot occupied after the handler ends, until the set ``threads`` is empty."""
         self._threads = threads
 
     def thread_ended(self) -> None:
-        """Release a lingering slot if the handler's last thread has ended."""
+        """Release the slot if the handler has ended and its last thread has now ended too."""
         if not self._threads:
             self._stop_lingering()
 
     def leave(self) -> None:
-        """Release the slot because the handler has ended, or let it linger while its threads still run."""
+        """Release the slot because the handler has ended.
+
+        If threads of the handler are still running, the slot is released when they end, or after
+        ``LINGER_S``.
+        """
         if self._is_over:
             return
         self._is_over = True

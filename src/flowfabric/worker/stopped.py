@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("flowfabric.worker")
 
 POLL_S: Final = 0.02
-"""The interval between checks for whether the threads have ended."""
+"""The interval between checks for whether a stopped handler's threads have ended."""
 
 
 async def report_when_stopped(engine: AnyEngine, namespace: str, lease: HeldLease, period_s: float) -> None:
@@ -32,7 +32,8 @@ async def report_when_stopped(engine: AnyEngine, namespace: str, lease: HeldLeas
     async def report(*, has_stopped: bool) -> None:
         try:
             await engine.execute(lease.stop_report(has_stopped=has_stopped), namespace=namespace)
-        except errors.FlowFabricError as error:  # without reports, the slot is released after one lease TTL
+        except errors.FlowFabricError as error:
+            # Logging is enough: if no report arrives, the store releases the quota slot after one lease TTL.
             engine.fault_log.warn(
                 log, f"could not update the quota slot of {lease.claim.execution_id}", error
             )

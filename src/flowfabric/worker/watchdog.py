@@ -68,7 +68,8 @@ class Watchdog:
         self._stopped.set()
 
     def _watch(self, loop: asyncio.AbstractEventLoop, thread_id: int) -> None:
-        # Count checks instead of measuring time: a pause of the whole process is not a blocked loop.
+        # Count failed checks instead of measuring elapsed time, so that a pause of the whole process is not
+        # mistaken for a blocked event loop.
         beat_at, checks = 0.0, 0
         while not self._stopped.wait(self._blocked_s / CHECKS):
             checks = checks + 1 if self._is_blocked(beat_at) else 0

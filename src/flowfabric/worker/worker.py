@@ -51,13 +51,16 @@ log = logging.getLogger("flowfabric.worker")
 
 SAFETY_POLL_MS: Final = 1_000
 RUNS_PER_SLOT: Final = 2
-"""The maximum number of runs per slot: one in its handler, and one whose outcome is being committed."""
+"""The maximum number of claimed executions per slot.
+
+One execution can be running its handler while the outcome of the previous execution is being committed.
+"""
 FIRST_PAUSE_MS: Final = 100
 PAUSE_MS_MAX: Final = 5_000
 NO_KINDS: Final = frozenset({" "})
-"""The kinds claimed by a worker without handlers.
+"""The set of kinds that a worker without handlers claims.
 
-It matches nothing, whereas an empty set matches all kinds.
+It holds a placeholder that matches no kind, because an empty set would match every kind.
 """
 GIVE_BACK_S: Final = 1.0
 """How long stopped handlers may take to exit before the worker abandons them."""
@@ -148,9 +151,12 @@ class Worker:
         )
         self._running: dict[asyncio.Task[Any], tuple[HeldLease, Slot]] = {}
         self._reporting: set[asyncio.Task[None]] = set()
-        """The tasks that release the quota slots of stopped runs."""
+        """The asyncio tasks that release stopped handlers' quota slots once their threads have ended."""
         self._slots = Slots(self.options.concurrency, self._wake_up)
-        """The slots of running handlers. A run outlives its slot until its outcome is committed."""
+        """The pool of slots for running handlers.
+
+        A slot is freed as soon as its handler ends, before the handler's outcome is committed.
+        """
         self._wake = asyncio.Event()
         self._stopping = asyncio.Event()
         self._at_once = False
@@ -161,7 +167,8 @@ class Worker:
         """The event loop that the worker runs in, once started."""
 
     async def __aenter__(self) -> Self:
-        # Publish first, so that submissions by name in the block get the handlers' options.
+        # Publish the handler declarations before the `async with` block starts, so that executions that the
+        # block submits by name get the handlers' options.
         await self._registration.publish()
         self._background = asyncio.create_task(self._run_in_background(), name="flowfabric worker")
         return self
@@ -173,7 +180,9 @@ class Worker:
     async def _run_in_background(self) -> None:
         try:
             await self.run()
-        except Exception:  # log now: the `async with` block may run for days before it sees the error
+        except Exception:
+            # Log the error now, because it is raised only when the `async with` block ends, which may be days
+            # later.
             log.exception("worker %s has stopped", self.instance_id)
             raise
 
@@ -224,9 +233,9 @@ class Worker:
         self._wake.set()
 
     async def run(self) -> None:
-        """Work until ``stop`` is called, then drain.
+        """Claim and run executions until ``stop`` is called, then wait for the running handlers to finish.
 
-        If cancelled, return running executions to the queue at once.
+        If this call is cancelled, running executions are returned to the queue immediately.
         """
         self._loop = asyncio.get_running_loop()
         self._runner.providers.context = copy_context()
@@ -235,7 +244,7 @@ class Worker:
         registration = asyncio.create_task(self._registration.run(), name="flowfabric registration")
         self._watchdog.start()
         isolation_here().workers.add(self._slots)
-        # Match every kind, since handlers may be added while the worker waits.
+        # Subscribe to new work of every kind, since handlers may be added while the worker waits.
         serves = QueueMatcher(self._namespace, self.options.lanes, self.options.capabilities).may_serve
         try:
             await self._runner.start()
@@ -261,7 +270,10 @@ class Worker:
                 await self._runner.close()
 
     def _wake_up(self) -> None:
-        """Wake the loop for a freed slot, unless the queues were empty: new work wakes it anyway."""
+        """Wake the worker's main loop because a slot has become free.
+
+        This is skipped if the queues were empty at the last claim, since new work wakes the loop anyway.
+        """
         if not self._queues_empty or self._stopping.is_set():
             self._wake.set()
 
@@ -280,7 +292,10 @@ class Worker:
                 self._observer.at_capacity()
 
     def _must_not_claim(self) -> bool:
-        """Return whether the worker is stopping, cannot store results, or has work that must run alone."""
+        """Return whether claiming must pause.
+
+        It pauses while the worker is stopping, the store is full, or an execution has to run alone.
+        """
         return self._stopping.is_set() or self._outage.is_full or isolation_here().is_wanted
 
     def _free_slots(self) -> int:
@@ -325,9 +340,10 @@ class Worker:
             self._outage.end(self)
 
     def _is_fatal(self, error: Exception) -> bool:
-        """Return whether a claim error should stop the worker.
+        """Return whether an error from a claim should stop the worker.
 
-        A token that was accepted before may work again.
+        An authorisation error is fatal only if no claim has succeeded yet, because an API token that was
+        accepted before may be accepted again.
         """
         if isinstance(error, errors.Unauthorized):
             return not self._has_claimed
@@ -336,7 +352,7 @@ class Worker:
         return isinstance(error, errors.StoreReplaced)
 
     def _start(self, leases: list[HeldLease]) -> None:
-        """Start the handlers.
+        """Start the handlers of newly claimed executions.
 
         Executions claimed during shutdown return to the queue without being started.
         """
@@ -354,7 +370,9 @@ class Worker:
     def _finished(self, task: asyncio.Task[Any]) -> None:
         lease, slot = self._running.pop(task)
         self._heartbeat.let_go(lease)
-        slot.leave()  # the task may have been cancelled before it started, or frozen by a simulation
+        # Release the slot in case the runner did not: the task may have been cancelled before it started, or
+        # frozen by a simulation.
+        slot.leave()
         self._wake_up()
         if lease.may_hold_quota_slot and not task.cancelled():
             reporting = asyncio.create_task(
@@ -388,7 +406,9 @@ class Worker:
 
     def _make_claim_args(self) -> ClaimBatchArgs:
         options = self.options
-        # Work submitted before its kind had a declaration lacks the handler's required capabilities.
+        # Leave out handlers that require capabilities which this worker lacks. The queues alone do not ensure
+        # this, because an execution submitted before its handler was declared does not list those
+        # capabilities.
         handlers = {
             kind: handler
             for kind, handler in self._handlers.items()
@@ -427,7 +447,8 @@ class Worker:
             kinds=self._kinds,
             versions={kind: handler.version for kind, handler in self._handlers.items() if handler.version},
             release=self._release,
-            # At least the lease TTL, so that missed heartbeats never take work away before its lease expires.
+            # The registration lasts at least as long as a lease, so that missed heartbeats never cause an
+            # execution to be taken away before its lease expires.
             ttl_ms=max(options.lease_ttl_ms, WORKER_TTL_MS),
             concurrency=options.concurrency,
             host=socket.gethostname(),
