@@ -39,11 +39,11 @@ FRESH_S: Final = 5.0
 """How long a reading is reused for later scrapes."""
 SCOPES_MAX: Final = 200
 COUNT_MAX: Final = 20_000
-"""The most rows counted per lane. A gauge with this value means "at least this many"."""
+"""The maximum number of rows counted per lane. A gauge that shows this value means "at least this many"."""
 ROWS_MAX: Final = 200_000
 WORKERS_MAX: Final = 1_000
 LAST: Final = "\U0010ffff"
-"""A string that sorts after every member of an index."""
+"""A string that sorts after every id in an index."""
 
 STATES: Final = {
     "eligible": indexes.ELIGIBLE,
@@ -52,7 +52,7 @@ STATES: Final = {
     "active": indexes.ACTIVE,
     "suspended": indexes.SUSPENDED,
 }
-"""The states by which executions are counted, each with its index."""
+"""The execution states that have a gauge, each with the index in which its executions are counted."""
 
 
 _MEANINGS: Final = {
@@ -187,7 +187,7 @@ class Counts:
         """Whether every count so far was exact, rather than cut off at a limit."""
 
     async def of(self, index: str, scope: str) -> int:
-        """Count the rows of one scope, up to the remaining budget."""
+        """Count the rows in one scope of an index, stopping when the limit on rows is reached."""
         limit = min(COUNT_MAX, self._rows_left)
         count = await self._store.count_index(index, scope, limit=limit) if limit else 0
         self._rows_left -= count
@@ -198,7 +198,9 @@ class Counts:
         """Count the executions in one state by lane, summed over all namespaces."""
         scopes = await self._store.index_scopes(index, "", limit=SCOPES_MAX)
         self.complete = self.complete and len(scopes) < SCOPES_MAX
-        totals = dict.fromkeys(self._lanes.known, 0)  # an emptied lane reports zero instead of disappearing
+        # Start every known lane at zero, so that the gauge of a lane that has become empty does not
+        # disappear.
+        totals = dict.fromkeys(self._lanes.known, 0)
         for scope in scopes:
             lane = self._lanes.of(scope.split(SEPARATOR)[1])
             totals[lane] = totals.get(lane, 0) + await self.of(index, scope)
@@ -208,7 +210,7 @@ class Counts:
 
 
 async def _lags(store: Store, duties: Iterable[Duty], now: int) -> list[Sample]:
-    """Measure each duty's lag from the oldest due entries of its index."""
+    """Measure the lag of each background duty, which is how long its oldest due entry has been overdue."""
     samples = []
     for duty in duties:
         if duty.index:

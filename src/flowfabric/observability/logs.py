@@ -40,7 +40,7 @@ _SECRETS: Final = re.compile(
 )
 STRUCK_OUT: Final = "<redacted>"
 CONTINUED: Final = "  | "
-"""The prefix for the continuation lines of an exception's message, and for its notes."""
+"""The prefix for the second and later lines of an exception's message, and for the exception's notes."""
 OWN_LOGGERS: Final = (
     "flowfabric",
     *(
@@ -111,7 +111,8 @@ class EscapedTracebacks(logging.Formatter):
     def formatException(self, ei: Any) -> str:  # noqa: N802 - overrides `logging.Formatter`
         lines, in_message = [], False
         for part in traceback.format_exception(*ei):
-            if part.startswith("\n") and part.strip():  # Python's sentence between two chained exceptions
+            if part.startswith("\n") and part.strip():
+                # This part is the sentence that Python prints between two chained exceptions.
                 lines += part.splitlines()
                 in_message = False
                 continue
@@ -138,7 +139,8 @@ class TextLines(EscapedTracebacks):
     def format(self, record: logging.LogRecord) -> str:
         """Format a complete entry, including any traceback."""
         if record.exc_info:
-            record.exc_text = None  # another handler may have cached its own formatting
+            # Discard the cached traceback text, which another log handler may have formatted differently.
+            record.exc_text = None
         return escape_lines(without_secrets(super().format(record)))
 
 
@@ -156,13 +158,18 @@ class JsonLines(logging.Formatter):
         }
         if record.exc_info:
             entry["exception"] = without_secrets(self.formatException(record.exc_info))
-        elif record.exc_text:  # the record comes from another process
+        elif record.exc_text:
+            # A record from another process has its traceback only as text.
             entry["exception"] = without_secrets(record.exc_text)
         return escape_json(json.dumps(entry, ensure_ascii=False, separators=(",", ":"), default=str))
 
 
 def fields_of(record: logging.LogRecord) -> dict[str, str | int]:
-    """Return a record's context fields. A log handler in another thread relies on ``FieldsFilter``."""
+    """Return the context fields of a log record.
+
+    They come from ``FieldsFilter`` if it has processed the record, and otherwise from the current context. A
+    log handler that runs in another thread therefore needs that filter.
+    """
     fields: dict[str, str | int] = getattr(record, "fields", None) or dict(_FIELDS.get())
     return fields
 
@@ -186,7 +193,8 @@ def configure_logging(form: str = "text", level: str = "info", stream: IO[str] |
 
 def _escape_record(record: logging.LogRecord) -> bool:
     """Escape a FlowFabric log record before it reaches any log handler, including the application's."""
-    with suppress(Exception):  # leave formatting errors to the log handler: here they would propagate
+    # An exception in a filter would reach the code that logs, so leave formatting errors to the log handler.
+    with suppress(Exception):
         message = record.getMessage()
         if escape_line(message) != message:
             record.msg, record.args = escape_line(without_secrets(message)), ()

@@ -64,12 +64,21 @@ if TYPE_CHECKING:
 
 CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 OTHER: Final = "OTHER"
-"""The label value for lanes and dimensions beyond the first hundred, and for unknown HTTP methods."""
+"""The label value that replaces lane and dimension names once a hundred distinct names have been seen.
+
+It is also the label value for unknown HTTP methods.
+"""
 UNKNOWN: Final = "unknown"
-"""The label value for the lane of an attempt not claimed in this process, and for an unrouted path."""
+"""The label value for an unknown lane, and for a request path that matches no route.
+
+The lane of an attempt is unknown if the attempt was not claimed in this process.
+"""
 NAMES_MAX: Final = 100
 CLAIMS_MAX: Final = 65_536
-"""The most claims tracked until their attempts end. Beyond this, the oldest are dropped."""
+"""The maximum number of claims that are remembered until their attempts end.
+
+If there are more, the oldest claims are forgotten.
+"""
 VERBS: Final = frozenset({"GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"})
 DURABILITY_LEVELS: Final = {"D0": 0, "D1": 1, "D2": 2, "D3": 3}
 
@@ -111,7 +120,8 @@ _METRICS: Final = {
 }
 """The help text of each metric.
 
-A name that ends in ``_total`` is a counter, one with a suffix in ``_BUCKETS`` a histogram, any other a gauge.
+A metric is a counter if its name ends in ``_total``, a histogram if its name ends in a suffix listed in
+``_BUCKETS``, and a gauge otherwise.
 """
 _BUCKETS: Final = {
     "_duration_seconds": QUICK_S,
@@ -204,7 +214,8 @@ class Metrics:
             families[name] = kind(name, meaning, labels, registry=self.registry, **options)
             self.definitions.append(Definition(name, kind.__name__.lower(), tuple(labels), meaning))
 
-        @cache  # looking up a series takes longer than updating it
+        # Cache the labelled series, because looking one up takes longer than updating it.
+        @cache
         def series(name: str, *labels: object) -> Any:
             return families[name].labels(*labels) if labels else families[name]
 
@@ -283,7 +294,7 @@ class Metrics:
         self._series("ff_attempt_outcome_total", UNKNOWN if claim is None else claim.lane, outcome).inc()
         return claim
 
-    # The engine
+    # Events reported by the engine
 
     def committed(self, commands: int, elapsed_s: float) -> None:
         """Record a successful commit."""
@@ -316,7 +327,7 @@ class Metrics:
             DURABILITY_LEVELS.get(durability.level, 0)
         )
 
-    # The worker and the server
+    # Events reported by the worker and the server
 
     def at_capacity(self) -> None:
         """Record that a claim has filled a worker's last free slot."""

@@ -1,7 +1,8 @@
-"""Logging in the processes of a worker's pool.
+"""Logging in the processes of a worker's process pool.
 
-A pool process has only the logging configuration that its imports set up. Its records are therefore sent to
-the worker and written by the worker's log handlers, skipping loggers that also have handlers in the process.
+A pool process has only the logging configuration that its imports set up. Its log records are therefore sent
+to the worker and written by the worker's log handlers. If a logger also has handlers in the pool process, the
+worker skips that logger's handlers, so that no record is written twice.
 """
 
 from __future__ import annotations
@@ -52,7 +53,7 @@ class LogContext:
 
     Attributes:
         fields: the context fields to add to each line.
-        levels: the level of each logger that has its own.
+        levels: the levels that are set explicitly, by logger name.
         disabled: the level that was passed to ``logging.disable``.
     """
 
@@ -97,12 +98,14 @@ class _Sender(logging.Handler):
         )
         try:
             if os.getpid() == self._pid:
-                self.format(record)  # formatting sets `message` and `exc_text`
+                # Format the record in order to set its `message` and `exc_text` attributes.
+                self.format(record)
                 attributes = {name: _to_builtins(value) for name, value in vars(record).items()}
                 attributes |= {"msg": record.message, "args": None, "exc_info": None}
                 self._send(SentRecord(attributes, handled_by))
             elif not handled_by and logging.lastResort and record.levelno >= logging.lastResort.level:
-                logging.lastResort.handle(record)  # a forked process must not write to the pipe
+                # This is a fork of the pool process, which must not write to the pipe to the worker.
+                logging.lastResort.handle(record)
         except Exception:  # noqa: BLE001 - like any log handler, report the error instead of raising it
             self.handleError(record)
 

@@ -45,14 +45,17 @@ if TYPE_CHECKING:
 
 SERVICE: Final = "flowfabric"
 LINKS_MAX: Final = 32
-"""The most caller spans that are linked to one batched request."""
+"""The maximum number of callers' spans that the span of one batched request links to."""
 SERVER_ERRORS: Final = 500
 EXPORT_S: Final = 2.0
 """The timeout for exporting one batch of spans. An unreachable collector delays shutdown by this long."""
 EXPORT_VARIABLES: Final = ("OTEL_EXPORTER_OTLP_TIMEOUT", "OTEL_EXPORTER_OTLP_TRACES_TIMEOUT")
 
 UNTRACED: Final = "ff.append_frame"
-"""The operation that gets no span, because a streamed model response appends one frame per token."""
+"""The name of the only operation that gets no span.
+
+A streamed model response appends one frame per token, which would produce far too many spans.
+"""
 
 HOST_CHARS_MAX: Final = 253
 _PORTS: Final = {"http": 80, "https": 443}
@@ -114,7 +117,7 @@ class Tracing:
         with self._start(name, attributes={**attributes, **backend}) as span, _marking_errors(span):
             yield span
 
-    # From the submitter to the handler
+    # Propagating the trace from the submitter to the handler
 
     def carried(self) -> dict[str, str]:
         """Return the current trace context as tags for a submission, or no tags outside a trace."""
@@ -186,7 +189,7 @@ class Tracing:
         return headers
 
     def caller(self) -> SpanContext:
-        """Return the current span's context, to link it to the request that carries its command."""
+        """Return the current span's context, so that the span of a batched HTTP request can link to it."""
         return trace.get_current_span().get_span_context()
 
     @contextmanager
@@ -248,7 +251,10 @@ class Tracing:
 
 
 def _unsampled() -> Span:
-    """Return an unsampled parent span, which suppresses its children on both the client and the server."""
+    """Return an unsampled span.
+
+    While it is current, neither the client nor the server records child spans.
+    """
     current = trace.get_current_span().get_span_context()
     return trace.NonRecordingSpan(
         SpanContext(current.trace_id or 1, current.span_id or 1, is_remote=False, trace_flags=TraceFlags())
