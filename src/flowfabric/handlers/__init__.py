@@ -104,7 +104,10 @@ class Handler(Generic[P, R]):
         self.takes_input = parameter is not None
         self.input_type = Any if parameter is None else _type_of(function, parameter.name)
         self._options = others if parameter is None else ()
-        """The parameters that a submitter might expect the input to fill, although it does not."""
+        """The names of the function's parameters, if the function has no parameter for the input.
+
+        A submitter might wrongly expect the input to fill these parameters.
+        """
         self._has_warned = False
         self.has_default = parameter is not None and parameter.default is not parameter.empty
         self.result_type = _type_of(function, "return")
@@ -176,13 +179,15 @@ class Handler(Generic[P, R]):
         return payload, encoding
 
     def decode_input(self, payload: bytes, encoding: str | None, *, has_begun: bool) -> list[Any]:
-        """Decode an input into a list of arguments, which is empty if none is taken or the default applies.
+        """Decode an input into a list of arguments for the function.
+
+        The list is empty if the function takes no input, or if the input parameter's default applies.
 
         Args:
             payload: the encoded input.
             encoding: the payload's encoding.
-            has_begun: whether an earlier run has accepted the input. If so, validators cannot reject it, so
-                that work is not stopped half-way.
+            has_begun: whether an earlier run has already accepted the input. If so, the input type's
+                validators cannot reject the input, so that the execution is not stopped half-way.
 
         Raises:
             Undecodable: the input has the wrong type, or the handler has no parameter that can take it.
@@ -222,7 +227,11 @@ def _is_async(function: Callable[..., Any]) -> bool:
 def _parameters(
     function: Callable[..., Any], dependencies: Container[str], *, is_async: bool
 ) -> tuple[bool, inspect.Parameter | None, tuple[str, ...]]:
-    """Return whether the function takes a task, its input parameter, and its unfilled parameters' names."""
+    """Classify the parameters of a handler function.
+
+    Return whether the function takes a task, the parameter that receives the input, and the names of the
+    parameters that receive no argument.
+    """
     parameters = [p for p in signature_of(function).parameters.values() if p.name not in dependencies]
     takes_task = bool(parameters) and _is_task(function, parameters[0], is_async=is_async)
     rest = parameters[1:] if takes_task else parameters
@@ -248,7 +257,7 @@ def _is_task(function: Callable[..., Any], parameter: inspect.Parameter, *, is_a
     hint = _type_of(function, parameter.name, None) if is_positional else None
     if not (isinstance(hint, type) and issubclass(hint, TaskParameter)):
         return hint is None and parameter.name == "task"
-    # The attribute is private only to keep it out of the handler API.
+    # `_is_async` has a leading underscore only to keep it out of the public API of `Task`.
     if hint._is_async is not is_async:  # noqa: SLF001
         expected = "an async handler takes a Task" if is_async else "a sync handler takes a SyncTask"
         raise TypeError(f"{expected}, not a {hint.__name__}")
@@ -256,7 +265,10 @@ def _is_task(function: Callable[..., Any], parameter: inspect.Parameter, *, is_a
 
 
 def _type_of(function: Callable[..., Any], name: str, default: Any = Any) -> Any:
-    """Resolve the annotation of one parameter, or of the result. Other annotations need not resolve."""
+    """Resolve the annotation of one parameter, or the return annotation.
+
+    The function's other annotations are not evaluated, so they may contain undefined names.
+    """
     written = underlying_function(function)
     annotations = annotations_of(written) or annotations_of(inspect.unwrap(written))
     if name not in annotations:

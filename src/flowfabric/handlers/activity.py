@@ -28,16 +28,23 @@ if TYPE_CHECKING:
 
 
 STILL_TURNS: Final = 2
-"""A handler is quiescent after this many event loop iterations in which it has scheduled no callback."""
+"""The number of event loop iterations without a new callback after which a handler counts as idle."""
 TURNS_MAX: Final = 1_000
 """The maximum number of event loop iterations to wait for a branch that keeps yielding to the loop."""
 
 THREADS_S: Final = 0.05
-"""How long to wait for the next call from a handler's own thread pool, whose jobs cannot be observed."""
+"""How long to wait for further calls of ``task`` from a thread pool that the handler has started.
+
+A fixed delay is used because the jobs in such a pool cannot be observed.
+"""
 LEND_S: Final = 0.1
-"""How often to check whether a handler that waits for other executions can lend its slot."""
+"""How often to check whether a handler that waits for other executions can free its worker slot."""
 GRACE_S: Final = 30.0
-"""How long a failed group's running steps, or a failed step's asyncio tasks, may take to finish."""
+"""The grace period for work that is still running after a failure.
+
+It applies to the other steps of a failed ``gather`` or similar group, and to the asyncio tasks that a failed
+step has started.
+"""
 STEPS_S: Final = 300.0
 """How long running steps may take to finish after their handler has failed."""
 POLL_S: Final = 1.0
@@ -69,15 +76,15 @@ class Participant(Protocol):
 
     @property
     def is_framework_owned(self) -> bool:
-        """Whether a framework started this branch for its own use."""
+        """Whether a framework, such as an agent library, started this branch for its internal use."""
 
     @property
     def gate(self) -> object:
-        """The branch's gate, which all branches of a step share."""
+        """The ``Gate`` that orders the branch's events. All branches inside one step share a gate."""
 
     @property
     def scopes(self) -> tuple[object, ...]:
-        """The group members and step tries that enclose this branch."""
+        """The cancel scopes that enclose this branch: group members, as in a ``race``, and tries of steps."""
 
 
 class NoSlot:
@@ -117,20 +124,23 @@ class HandlerRun:
     Args:
         slot: the handler's slot on its worker.
         task: the asyncio task that runs the handler or waits for its thread. Defaults to the current task.
-        running_threads: the set to use for the attribute of this name, if the caller needs to inspect it
-            after the handler has ended.
+        running_threads: an existing set in which to track the running threads. Pass a set to inspect it after
+            the handler has ended.
 
     Attributes:
         caller: the asyncio task, or the id of the thread, that runs the handler function itself.
         package: the top-level package of the handler function.
         salt: a number that makes the hashes of this run's asyncio tasks differ from other executions'.
         has_old_names: whether the journal uses the branch names of store formats 1 and 2.
-        framework: a predicate for the modules of the framework that the handler has entered, if any.
+        framework: a predicate that matches the module names of the framework, such as an agent library, that
+            the handler has called. None if there is no such framework.
         has_pool_threads: whether a thread started by the handler itself has called ``task``.
-        has_lent: whether the slot is lent out while the handler waits on the worker.
-        waiting: the number of pending waits for ``task``, by caller and by gate.
-        awaiting_others: the number of pending on-worker waits for other executions, by caller.
-        threads: the branches in threads started by ``task`` that keep the handler on its worker.
+        has_lent: whether other handlers may use the worker slot while this handler waits on the worker.
+        waiting: the number of pending waits in calls of ``task``, counted for each asyncio task or thread and
+            for each ``Gate``.
+        awaiting_others: for each asyncio task or thread, the number of its waits for other executions that
+            keep the handler on its worker.
+        threads: the branches that run in threads started by ``task``. They keep the handler on its worker.
         running_threads: a token for each thread that runs handler code, even if it is no longer awaited.
         moves: the number of callbacks that the handler's code has scheduled.
         changed: an event that is set when a branch ends. None until the first waiter needs it.
@@ -165,9 +175,12 @@ class HandlerRun:
         self._slot = slot
         self._branches: dict[asyncio.Task[Any], Participant] = {}
         self._steps = Counts()
-        """The number of nested steps that each caller is in."""
+        """The number of nested steps that each asyncio task or thread is currently in."""
         self._left_behind: dict[object, float] = {}
-        """The gates of finished tries whose tasks still run, with the time until which those tasks count."""
+        """The gates of the finished step tries that have left asyncio tasks running.
+
+        Each gate maps to the monotonic time until which those tasks are still treated as part of the handler.
+        """
 
     def add(self, task: asyncio.Task[Any], branch: Participant) -> None:
         """Register a branch that has started."""
@@ -179,7 +192,7 @@ class HandlerRun:
         self.notify()
 
     def leave_behind(self, gate: object, *, has_failed: bool) -> None:
-        """Disown the asyncio tasks that outlive the try that started them, such as a connection pool's.
+        """Disown the asyncio tasks that a step leaves running, such as the tasks of a connection pool.
 
         The tasks belong to the process from now on. The handler neither waits for them nor cancels them.
         """
@@ -208,7 +221,10 @@ class HandlerRun:
 
     @contextmanager
     def in_step(self, caller: object) -> Iterator[None]:
-        """Keep the handler on its worker while ``caller`` is in this block. Any thread may use it."""
+        """Keep the handler on its worker while ``caller`` is inside the ``with`` block.
+
+        This context manager may be used from any thread.
+        """
         self._steps[caller] += 1
         try:
             yield
@@ -218,7 +234,10 @@ class HandlerRun:
                 self.loop.call_soon_threadsafe(self.notify, context=Context())
 
     def enter_step(self, task: asyncio.Task[Any]) -> None:
-        """Keep the handler on its worker during a journalled call. Call this in the event loop."""
+        """Mark the start of a journalled call, which keeps the handler on its worker.
+
+        This method must be called in the event loop's thread.
+        """
         self._steps[task] += 1
 
     def leave_step(self, task: asyncio.Task[Any]) -> None:
@@ -243,7 +262,11 @@ class HandlerRun:
         return self.caller is self.task and caller is not self.task
 
     def leave(self) -> None:
-        """Cancel the handler, unless its main code is in a wait, which raises an interrupt instead."""
+        """Cancel the handler's asyncio task, so that the handler leaves its worker.
+
+        If the handler function itself is blocked in a wait, nothing is cancelled, because that wait raises an
+        interrupt instead.
+        """
         if not self.is_over and not self.waiting[self.caller]:
             self.has_left = True
             self.task.cancel()
@@ -276,7 +299,10 @@ class HandlerRun:
     # Lending the worker slot
 
     async def lend_slot(self, caller: object) -> None:
-        """Lend the slot while ``caller`` waits for another execution, which may need it."""
+        """Let other handlers use the worker slot while ``caller`` waits for another execution.
+
+        The awaited execution may need that slot in order to run.
+        """
         self.awaiting_others[caller] += 1
         if self.needs_slot():
             self._lend_when_idle()
@@ -284,7 +310,10 @@ class HandlerRun:
             self._slot.lend()
 
     def lend_at_locks(self) -> bool:
-        """Lend the slot if every branch waits for ``task`` or for a lock, an event or a queue."""
+        """Let other handlers use the worker slot if all branches are blocked.
+
+        A branch is blocked if it waits for a call of ``task``, a lock, an event or a queue.
+        """
         states = {self.state_of(task) for task in self._tasks()}
         if states <= {State.IDLE, State.LOCK} and not self.has_busy_steps():
             self._slot.lend()
@@ -292,7 +321,7 @@ class HandlerRun:
         return self.has_lent
 
     def lend_unless_steps_busy(self) -> None:
-        """Lend the slot unless a step is busy.
+        """Let other handlers use the worker slot, unless one of this handler's steps is busy.
 
         Busy code outside steps may itself be waiting for the executions that need the slot.
         """
@@ -305,12 +334,12 @@ class HandlerRun:
             self.has_lent = True
 
     async def take_slot_back(self, caller: object) -> None:
-        """Take the slot back after the execution that ``caller`` waited for has ended."""
+        """Reacquire the worker slot after the execution that ``caller`` waited for has ended."""
         self.awaiting_others.subtract(caller)
         await self.keep_slot()
 
     async def keep_slot(self) -> None:
-        """Take the slot back for a branch that continues. Other branches may still be waiting."""
+        """Reacquire the worker slot because one branch continues, although others may still be waiting."""
         await self._slot.take_back()
         self.has_lent = False
         if self.awaiting_others:
@@ -321,9 +350,9 @@ class HandlerRun:
             self._lending = asyncio.create_task(self._lend_later(), name="flowfabric slot")
 
     async def _lend_later(self) -> None:
-        """Lend the slot as soon as the handler and its steps are idle."""
+        """Let other handlers use the worker slot as soon as this handler and its steps are idle."""
         await self.settle()
-        # Polled, because no event signals every way to become idle.
+        # This loop polls, because the handler can become idle in ways that trigger no notification.
         while self.awaiting_others and self.needs_slot():  # noqa: ASYNC110
             await asyncio.sleep(LEND_S)
         if self.awaiting_others:
@@ -339,18 +368,18 @@ class HandlerRun:
     # Finding busy branches
 
     def needs_slot(self) -> bool:
-        """Return whether the handler's main code or one of its steps is busy.
+        """Return whether the handler function itself or one of its steps is busy.
 
-        Other branches are ignored outside steps, because they may run indefinitely.
+        Background tasks that run outside steps are ignored, because they may run indefinitely.
         """
         own = [self.task] if self.caller is self.task else []
         return self._threads_at_work(lending=True) or self._any_needs_slot(own + self._in_steps())
 
     def _any_needs_slot(self, tasks: Iterable[asyncio.Task[Any]]) -> bool:
-        """Return whether any of the tasks is busy.
+        """Return whether any of the asyncio tasks is busy.
 
-        A step's inner task that waits for a lock does not count if a sibling waits for an execution, since
-        the sibling may hold that lock.
+        A task inside a step is not considered busy while it waits for a lock and another task of that step
+        waits for an execution, since the other task may hold the lock.
         """
         gates = {branch.gate for task, branch in self._branches.items() if self.awaiting_others[task]}
         return any(
@@ -361,15 +390,19 @@ class HandlerRun:
         )
 
     def _is_inner_task(self, task: asyncio.Task[Any], gates: set[object]) -> bool:
-        """Return whether a task was started by a step with one of these gates, and is in no nested step."""
+        """Return whether an asyncio task was started inside a step whose gate is in ``gates``.
+
+        The result is False while the task is running a nested step.
+        """
         branch = self._branches.get(task)
         return branch is not None and branch.is_in_step and branch.gate in gates and not self._steps[task]
 
     def has_busy_steps(self, *, members: bool = True, within: object = None) -> bool:
-        """Return whether any running step is busy, as opposed to waiting for ``task``.
+        """Return whether any running step is doing work, as opposed to waiting in a call of ``task``.
 
         Args:
-            members: whether group members count too, unless they are waiting for a lock.
+            members: whether the members of a group, such as a ``gather``, are treated like steps. A member
+                that is waiting for a lock is not considered busy.
             within: a group member to which the check is restricted.
         """
         if within is None and self._threads_at_work(lending=False):
@@ -386,9 +419,9 @@ class HandlerRun:
         )
 
     def has_busy_branches(self, *, at_locks: bool) -> bool:
-        """Return whether any branch but the handler's main task is busy.
+        """Return whether any branch other than the handler's main asyncio task is busy.
 
-        With ``at_locks``, lock waits count.
+        If ``at_locks`` is true, a branch that is waiting for a lock is considered busy too.
         """
         idle = {State.IDLE} if at_locks else {State.IDLE, State.LOCK}
         states = map(self.state_of, self._own_branches())
@@ -397,8 +430,9 @@ class HandlerRun:
     def busy_branch_names(self) -> list[str]:
         """Return the function names of the busy branches that keep the handler on its worker.
 
-        While the handler's main code waits for ``task``, only steps count. A branch that is blocked on a lock
-        held by a waiting branch never counts, because the end of that wait resumes the handler.
+        While the handler function itself waits in a call of ``task``, only branches in steps are included. A
+        branch that is blocked on a lock is left out if the lock's holder is waiting, because the handler is
+        resumed when that wait ends.
         """
         is_waiting = self.waiting[self.caller] or self.caller is not self.task
         states = {task: self.state_of(task) for task in self._tasks()}
@@ -433,9 +467,10 @@ class HandlerRun:
         return waits_for_framework(task, self.framework, is_framework_owned=is_framework_owned)
 
     def _is_busy(self, task: asyncio.Task[Any]) -> bool:
-        """Return whether a task is busy.
+        """Return whether an asyncio task is busy.
 
-        A step that waits for a lock is busy, unless another of its branches waits for ``task``.
+        A step that waits for a lock is considered busy, unless another branch of that step is waiting in a
+        call of ``task``.
         """
         state = self.state_of(task)
         if state is not State.LOCK:
@@ -454,7 +489,10 @@ class HandlerRun:
         return {task: branch for task, branch in self._branches.items() if self._is_own(task)}
 
     def _is_own(self, task: Any) -> bool:
-        """Return whether a task is one of the handler's branches and was not disowned by a finished step."""
+        """Return whether an asyncio task is a branch of the handler.
+
+        The result is False for a task that a finished step has left running; see ``leave_behind``.
+        """
         if (branch := self._branches.get(task)) is None:
             return False
         until = self._left_behind.get(branch.gate)
@@ -464,7 +502,7 @@ class HandlerRun:
         return bool(self._steps[task]) or (task in self._branches and self._branches[task].is_in_step)
 
     def _in_steps(self) -> list[asyncio.Task[Any]]:
-        """Return the asyncio tasks that run a step, part of a step, or a group member."""
+        """Return the asyncio tasks that run a step, part of a step, or a member of a group such as a race."""
         return [
             task
             for task, branch in self._own_branches().items()

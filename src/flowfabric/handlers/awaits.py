@@ -29,10 +29,13 @@ _JOINS: Final = frozenset({"_wait", "_wait_for_one", "__aexit__", "_aexit"})
 """The functions in which ``wait``, ``as_completed`` and task groups wait for other tasks."""
 _GENERATOR_STEPS: Final = frozenset({"async_generator_asend", "async_generator_athrow", "coroutine_wrapper"})
 _HANDOVERS: Final = ("Event.wait", "Queue.get", "MemoryObject", "UnreliableObjectReceiveStream.__anext__")
-"""Name prefixes of the asyncio and AnyIO functions in which a task waits for a message from another."""
+"""The name prefixes of the asyncio and AnyIO functions in which one task waits for another's message."""
 
 Framework = Callable[[str], bool]
-"""A predicate for the modules of a framework that runs handler code in its own asyncio tasks."""
+"""A predicate that tells by a module's name whether the module belongs to a framework.
+
+A framework is a library that runs handler code in its own asyncio tasks.
+"""
 
 
 class Join(asyncio.Future[Any]):
@@ -48,13 +51,13 @@ class State(Enum):
     """The activity of an asyncio task or a thread."""
 
     IDLE = auto()
-    """Finished, or waiting for a call of ``task`` or for another of the handler's tasks."""
+    """The asyncio task has finished, or is waiting for a call of ``task`` or another task of the handler."""
     LOCK = auto()
-    """Waiting for a lock, a semaphore, an event or a queue."""
+    """The task or thread is waiting for a lock, a semaphore, an event or a queue."""
     SLEEP = auto()
-    """Sleeping in ``asyncio.sleep``."""
+    """The task is sleeping in ``asyncio.sleep``."""
     WORK = auto()
-    """Runnable, or waiting for I/O or an unrecognised object."""
+    """The task or thread is runnable, or is waiting for I/O or for an unrecognised object."""
 
 
 def state_of(task: asyncio.Task[Any], is_own: Callable[[Any], bool], is_idle: Callable[[Any], bool]) -> State:
@@ -92,12 +95,15 @@ def state_of(task: asyncio.Task[Any], is_own: Callable[[Any], bool], is_idle: Ca
 
 
 def waits_for_framework(task: asyncio.Task[Any], framework: Framework, *, is_framework_owned: bool) -> bool:
-    """Return whether framework code is waiting for another of its tasks, at a future, event, queue or stream.
+    """Return whether an asyncio task is blocked in framework code, waiting for another framework task.
+
+    Such a task awaits a future, an event, a queue or a stream.
 
     Args:
         task: the task to inspect.
         framework: a predicate for the framework's modules.
-        is_framework_owned: whether the framework started the task, which may then contain only the wait.
+        is_framework_owned: whether the framework started the task. If so, the task's stack may consist of the
+            wait alone, without any framework code.
     """
     awaited = getattr(task, "_fut_waiter", None)
     if type(awaited) is not asyncio.Future or any(
@@ -132,13 +138,15 @@ def held_locks(tasks: Iterable[asyncio.Task[Any]]) -> set[int]:
     held, leave = set(), asyncio.Lock.__aexit__
     for task in tasks:
         for coroutine, frame in _stack(task):
-            # The block keeps ``__aexit__`` on the frame's stack, even while ``__aenter__`` is still waiting.
+            # An `async with` block keeps the lock's `__aexit__` method on the frame's value stack, even while
+            # `__aenter__` is still waiting for the lock.
             values = gc.get_referents(coroutine)
             for value, following in zip(values, [*values[1:], None], strict=True):
                 if getattr(type(value), "__name__", "") == "method" and value.__func__ is leave:
                     held.add(id(value.__self__))
                 elif value is leave and frame.f_code is not leave.__code__:
-                    # Since Python 3.14, the stack holds the unbound method, followed by the lock.
+                    # Since Python 3.14, the frame's value stack holds the unbound `__aexit__`, followed by
+                    # the lock.
                     held.add(id(following))
     return held
 
@@ -163,9 +171,8 @@ def _is_own_future(future: Any, is_own: Callable[[Any], bool]) -> bool:
         if getattr(callback, "__qualname__", "").startswith("shield.<locals>._outer"):
             cells = dict(zip(callback.__code__.co_freevars, callback.__closure__, strict=True))
             inner += [cells["inner"].cell_contents] if "inner" in cells else []
-    pending = [
-        child for child in inner if not child.done()
-    ]  # a `gather` or `shield` without pending futures resolves in the next loop iteration
+    # A `gather` or `shield` without pending futures resolves in the next loop iteration.
+    pending = [child for child in inner if not child.done()]
     return bool(pending) and all(_is_own_future(child, is_own) for child in pending)
 
 

@@ -39,11 +39,14 @@ active_branch: Final[ContextVar[Branch | None]] = ContextVar("flowfabric_branch"
 UNORDERED: Final = object()
 """The ``caller`` of a branch whose calls have no known order."""
 FRAMEWORK: Final = object()
-"""The ``caller`` of a framework's branch. Frameworks move contexts between tasks, so any task may call."""
+"""The ``caller`` of a branch that belongs to a framework, such as an agent library.
+
+Frameworks move contexts between asyncio tasks, so any task may make calls in such a branch.
+"""
 
 
 class ExitInBranch(BaseException):
-    """``SystemExit`` or ``KeyboardInterrupt`` in a branch, wrapped so that only its execution fails."""
+    """A wrapper for ``SystemExit`` or ``KeyboardInterrupt`` that fails the execution but not the worker."""
 
 
 class CancelScope:
@@ -109,15 +112,17 @@ class Branch:
         run: the handler run that the branch belongs to.
         path: the prefix of the branch's journal names.
         caller: the asyncio task or thread id that makes the branch's calls. None until the branch starts.
-        begun_by: the parent branch, whose gate and scopes are shared. None for the root branch.
+        begun_by: the parent branch, from which this branch inherits ``gate`` and ``scopes``. None for the
+            root branch.
 
     Attributes:
-        gate: the gate that delivers the branch's events. None if the handler takes no ``task``.
+        gate: the ``Gate`` that delivers the branch's events in a reproducible order. None if the handler has
+            no ``task`` parameter.
         scopes: the group members and step tries that enclose the branch, outermost first.
         framework: a predicate for the modules of the framework that the branch runs in, if any.
-        begun_at: the tick at which the branch was started.
-        continued_at: the latest tick at which the branch made a journalled call, or started a branch that has
-            made one.
+        begun_at: the value of ``next_tick`` when the branch was started.
+        continued_at: the value of ``next_tick`` when the branch last made a journalled call, or last started
+            a child branch that has made such a call.
     """
 
     __slots__ = (
@@ -148,12 +153,15 @@ class Branch:
         self.begun_at = next_tick()
         self.continued_at = 0
         self.begun: dict[str, int] = begun_by.begun if begun_by and begun_by.path == path else {}
-        """The counters that number the child branches of this path, by label."""
+        """The number of the latest child branch with each label.
+
+        Branches with the same path share the dict.
+        """
 
     @property
     def is_calling(self) -> bool:
         """Whether the current task or thread owns the branch, so that its calls are ordered."""
-        # A sync handler's thread owns the branch, whichever event loop it runs.
+        # The thread of a sync handler owns the branch even while that thread runs an event loop of its own.
         if isinstance(self.caller, int):
             return self.caller == threading.get_ident()
         if self.caller is FRAMEWORK:
@@ -162,12 +170,12 @@ class Branch:
 
     @property
     def is_framework_owned(self) -> bool:
-        """Whether a framework started this branch for its own use."""
+        """Whether a framework, such as an agent library, started this branch for its internal use."""
         return self.caller is FRAMEWORK
 
     @property
     def is_stopped(self) -> bool:
-        """Whether the branch has lost a race or belongs to an abandoned try."""
+        """Whether the branch has lost a race, or belongs to a try of a step that was abandoned."""
         return any(scope.is_stopped for scope in self.scopes)
 
     def path_below(self, label: str) -> str:
@@ -183,7 +191,10 @@ class Branch:
             branch = branch.begun_by
 
     def note_progress(self) -> None:
-        """Note that the branch makes a journalled call, so its earlier failures count as handled."""
+        """Record that the branch is making a journalled call.
+
+        From then on, the failures of the branch's earlier calls are considered handled.
+        """
         self.continued_at, branch = next_tick(), self
         while (parent := branch.begun_by) is not None and parent.continued_at < branch.begun_at:
             parent.continued_at, branch = branch.begun_at, parent
@@ -196,7 +207,8 @@ class CoroutineWrapper(Coroutine[Any, Any, Any]):
         self.wrapped = wrapped
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self.wrapped, name)  # lets tools inspect the wrapped coroutine's frames
+        # Delegating attribute access lets tools inspect the wrapped coroutine's frames.
+        return getattr(self.wrapped, name)
 
     def __await__(self) -> Self:
         return self
@@ -257,7 +269,8 @@ class BranchCoroutine(CoroutineWrapper):
 
     def _resume(self, resume: Callable[..., Any], *values: Any) -> Any:
         branch = self._branch
-        if self._task is None:  # the first resumption runs in the branch's own task and context
+        if self._task is None:
+            # This is the first resumption, which runs in the branch's own asyncio task and context.
             self._task = asyncio.current_task()
             assert self._task is not None
             branch.run.add(self._task, branch)
@@ -267,7 +280,8 @@ class BranchCoroutine(CoroutineWrapper):
             active_branch.set(branch)
         try:
             return resume(*values)
-        except BaseException as error:  # StopIteration here means that the coroutine has returned
+        except BaseException as error:
+            # This clause also catches the StopIteration that is raised when the coroutine returns.
             self._end()
             if isinstance(error, (SystemExit, KeyboardInterrupt)):
                 raise ExitInBranch(f"{type(error).__name__} in a branch of the handler") from error
@@ -322,7 +336,10 @@ def begin_member(
     *,
     is_concurrent: bool = True,
 ) -> asyncio.Task[None]:
-    """Start a group member as a branch. It counts as busy at once, even before its task first runs."""
+    """Start a member of a group, such as a race, as a new branch.
+
+    The branch is considered busy immediately, even before its asyncio task first runs.
+    """
     branch = Branch(parent.run, path, None, parent)
     branch.is_member = True
     branch.scopes += (member,)
@@ -336,7 +353,10 @@ def begin_member(
 
 @contextmanager
 def recording() -> Iterator[None]:
-    """Protect a journal write: a decided group does not cancel this member until the block ends."""
+    """Protect a journal write inside the ``with`` block from cancellation.
+
+    A race or other group that is decided meanwhile does not cancel the writing branch until the block ends.
+    """
     scopes = current_scopes()
     for scope in scopes:
         scope.recording += 1
@@ -354,12 +374,12 @@ def current_scopes() -> tuple[CancelScope, ...]:
 
 
 def current_members() -> tuple[Member, ...]:
-    """Return the group members that enclose the current code, outermost first."""
+    """Return the members of groups, such as races, that enclose the current code, outermost first."""
     return tuple(scope for scope in current_scopes() if isinstance(scope, Member))
 
 
 def current_tries() -> tuple[Try, ...]:
-    """Return the step tries that enclose the current code, outermost first."""
+    """Return the current try of each step that encloses the current code, outermost first."""
     return tuple(scope for scope in current_scopes() if isinstance(scope, Try))
 
 
@@ -370,7 +390,10 @@ def current_lineage() -> tuple[str, ...]:
 
 @asynccontextmanager
 async def waiting_for_others() -> AsyncIterator[None]:
-    """Mark a block that waits on the worker for another execution. A handler lends its slot meanwhile."""
+    """Mark a block that waits for another execution without leaving the worker.
+
+    If the block is in a handler, other handlers may use that handler's worker slot meanwhile.
+    """
     branch = active_branch.get()
     if branch is None or branch.run.is_over:
         yield
@@ -436,4 +459,4 @@ def current_caller() -> object:
 
 
 _NO_TASK: Final = object()
-"""The caller of code in an event loop callback, which belongs to no branch."""
+"""The value of ``current_caller`` in an event loop callback, which belongs to no branch."""

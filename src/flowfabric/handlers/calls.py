@@ -1,4 +1,4 @@
-"""The events that pass through a gate: calls of ``task``, and asyncio timers set by handler code."""
+"""The events that a ``Gate`` puts in order: calls of ``task``, and asyncio timers set by handler code."""
 
 from __future__ import annotations
 
@@ -19,28 +19,43 @@ if TYPE_CHECKING:
     from flowfabric.handlers.awaits import Join
 
 REPEATS_MAX: Final = 1_000
-"""The maximum number of timers and progress reports ordered between two journalled calls of a branch."""
+"""The limit on the timers and progress reports between two journalled calls of a branch.
+
+Timers and reports beyond this number are not included in the event order.
+"""
 
 Moment = tuple[float, float]
-"""A call's end time by the store's clock, plus a tie-breaker. It sorts events not in the stored order."""
+"""A call's end time by the store's clock, plus a tie-breaker.
+
+It is the sort key for the events whose order no earlier run has stored.
+"""
 FIRST: Final[Moment] = (-1, 0)
 NOW: Final[Moment] = (math.inf, 0)
 LAST: Final[Moment] = (math.inf, math.inf)
 AFTER_SIGNALS: Final = 2.0**62
-"""The tie-breaker for ordinary calls. Within a millisecond they come after signals and before timers."""
+"""The tie-breaker in the ``Moment`` of an ordinary call.
+
+Within one millisecond, ordinary calls sort after signals and before timers.
+"""
 
 SLEEP: Final = "sleep"
 TIMEOUT: Final = "timeout"
 ANYIO: Final = "anyio"
 OWN_KINDS: Final = (SLEEP, TIMEOUT, ANYIO)
-"""The handler's own timer kinds. Libraries may read the clock, so their timers can differ in a re-run."""
+"""The kinds of timers that handler code sets itself, as opposed to the timers of libraries.
+
+Libraries may read the clock, so their timers can differ in a re-run.
+"""
 READINGS: Final = ("now", "inputs")
-"""The unjournalled calls whose results are stored in the event order."""
+"""The names of the calls that have no journal entry, and whose results are stored in the event order."""
 
 current_call: Final[ContextVar[object | None]] = ContextVar("flowfabric_call", default=None)
-"""The ``Call`` that is being executed, ``ENGINE`` in other engine code, or None in handler code."""
+"""A context variable that holds the ``Call`` being executed.
+
+The value is ``ENGINE`` in other engine code, and None in handler code.
+"""
 ENGINE: Final = object()
-"""The ``current_call`` of engine code that a handler has started without calling ``task``."""
+"""The value of ``current_call`` in engine code that a handler has started without calling ``task``."""
 
 next_tick: Final = itertools.count(1).__next__
 """Return the next value of a process-wide counter, which shows which of two events came first."""
@@ -48,7 +63,11 @@ next_tick: Final = itertools.count(1).__next__
 
 @contextmanager
 def engine_code() -> Iterator[None]:
-    """Run engine code in a handler's context: its tasks are not branches, and its timers bypass the gate."""
+    """Mark the code in the ``with`` block as engine code, although it runs in a handler's context.
+
+    The asyncio tasks that the block creates do not become branches of the handler, and the block's timers are
+    not included in the event order.
+    """
     token = current_call.set(current_call.get() or ENGINE)
     try:
         yield
@@ -63,11 +82,11 @@ class Origin(Protocol):
 
     @property
     def is_stopped(self) -> bool:
-        """Whether the branch's group is decided, so that the branch may not start new calls."""
+        """Whether the branch may not start new calls, because its race or other group is already decided."""
 
 
 class Call:
-    """One call of ``task`` on its way through a gate.
+    """One call of ``task``, as tracked by the ``Gate`` that orders the handler's events.
 
     Attributes:
         key: the call's key in the event order.
@@ -76,9 +95,11 @@ class Call:
         is_wait: whether the call was ended by a signal, a timer or the end of another execution.
         is_waiting: whether the call is a wait that the store has not answered yet.
         is_alone: whether no other event was possible when the call was made.
-        listed: the call's event in the stored order, until the gate reaches that event.
+        listed: the event that an earlier run stored for this call, or None if there is no such event or the
+            gate has skipped it.
         value: a result to store in the call's event.
-        on_cancel: a callback for a cancellation of the call that no earlier run has recorded.
+        on_cancel: a callback that runs if the call is cancelled, unless an earlier run has already recorded
+            the cancellation.
     """
 
     moment = NOW
@@ -140,10 +161,12 @@ class Timer:
         owners: the objects that the callback refers to, used to trace a ``TimeoutError`` to this timer.
         handle: the event loop's timer handle.
         due_at: the deadline by the store's clock, once it is in the journal.
-        is_dormant: whether ``due_at`` comes from an earlier run and is not in effect yet.
+        is_dormant: whether ``due_at`` was recorded by an earlier run and has not been applied to this timer
+            yet.
         not_before: the earliest time, by the store's clock, at which the timer can be due.
-        set_at: the tick at which the timer was set.
-        fired_at: the tick and the position in the event order at which the timer was delivered.
+        set_at: the value of ``next_tick`` when the timer was set.
+        fired_at: the value of ``next_tick`` when the timer fired, and the timer's position in the event
+            order.
     """
 
     handle: Any = None
@@ -168,7 +191,9 @@ class Timer:
         self._is_cancelled = False
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self.handle, name)  # the event loop inspects the result of ``call_at``
+        # The event loop reads attributes of the object that `call_at` returns, so delegate to the real
+        # handle.
+        return getattr(self.handle, name)
 
     @property
     def moment(self) -> Moment:
@@ -176,7 +201,11 @@ class Timer:
         return NOW if self.due_at is None else (self.due_at, math.inf)
 
     def event(self) -> Event:
-        """Return the timer's event, with the duration that identifies it if a deployment changes its key."""
+        """Return the event that represents this timer in the event order.
+
+        Unless the timer is a sleep, the event includes the timer's duration. The duration identifies the
+        timer if a code change has altered the timer's key.
+        """
         return Event(self.key, int(Flag.OPTIONAL), None if self.kind == SLEEP else self._delay_ms)
 
     def has_duration_of(self, event: Event) -> bool:
@@ -204,16 +233,10 @@ class Timer:
 
 
 class Line:
-    """The counters that name the unjournalled calls and timers of one branch path.
+    """The counters that generate event keys for the timers and unjournalled calls of one branch path.
 
-    These have no journal key, so they are numbered from the path's latest step or wait, called the anchor.
-
-    Attributes:
-        anchor: the event key of the latest step or wait.
-        repeats: the number of sleeps and unjournalled calls delivered since the last journalled call.
-        timeouts: the number of other timers delivered since the last journalled call.
-        readings: the number of ``READINGS`` calls since the last journalled call.
-        tasks: the number of asyncio tasks that have used this path.
+    Timers and unjournalled calls have no journal key. They are numbered starting from the path's latest step
+    or wait, which is called the anchor.
     """
 
     __slots__ = ("_uses", "anchor", "readings", "repeats", "tasks", "timeouts")
@@ -225,7 +248,8 @@ class Line:
     def restart(self, anchor: str | None) -> None:
         """Reset the counters after a journalled call.
 
-        ``anchor`` is None for a call that a deployment may add, such as a note.
+        ``anchor`` is the call's event key, from which later timers are numbered. It is None for a call that a
+        code change may add, such as a note, so that the numbering is not affected.
         """
         self.repeats = self.timeouts = self.readings = 0
         if anchor is not None:
@@ -233,7 +257,10 @@ class Line:
             self._uses: dict[str, int] = {}
 
     def count_call(self, kind: str) -> bool:
-        """Count an unjournalled call, and return False if there have been too many to order it."""
+        """Count an unjournalled call, and return whether the call is included in the event order.
+
+        Calls beyond ``REPEATS_MAX`` are not included.
+        """
         if kind in READINGS:
             self.readings += 1
             return self.readings <= REPEATS_MAX
@@ -254,7 +281,10 @@ class Line:
 
 
 def anchor_and_kind(key: str) -> tuple[str, str] | None:
-    """Split a key from ``Line.next_key`` into anchor and kind. Return None for a journalled call's key."""
+    """Split a key from ``Line.next_key`` into the preceding step's or wait's key and the event's kind.
+
+    Return None for the key of a journalled call.
+    """
     parts = key.rsplit(" ", 2)
     return (parts[0], parts[1]) if len(parts) == 3 and parts[2].isdigit() else None  # noqa: PLR2004
 

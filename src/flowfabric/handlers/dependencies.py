@@ -13,7 +13,7 @@ from flowfabric.util.arguments import refusal
 Provider: TypeAlias = Callable[..., Any]
 
 
-# Capitalised, because it is used like a class.
+# The function's name is capitalised because the function is used like a class.
 def Depends(provider: Provider, *, scope: Literal["run", "worker"] = "run") -> Any:  # noqa: N802
     """Declare that a parameter of a handler or a provider is filled with the result of ``provider``.
 
@@ -34,7 +34,7 @@ def Depends(provider: Provider, *, scope: Literal["run", "worker"] = "run") -> A
 
 
 class Dependency:
-    """A provider with its scope and its own dependencies, keyed by parameter name."""
+    """A provider function, together with its scope and the dependencies of its own parameters."""
 
     def __init__(self, provider: Provider, scope: str) -> None:
         if scope not in ("run", "worker"):

@@ -12,11 +12,15 @@ _FINAL = "_flowfabric_final"
 class Fatal(Exception):
     """Raise this for a permanent failure, which is never retried, regardless of the retry policy."""
 
-    __module__ = "flowfabric"  # journals store this module name, which every release can resolve
+    # Journals store the class's module name, so use a name that every release can resolve.
+    __module__ = "flowfabric"
 
 
 def mark_final(error: BaseException) -> None:
-    """Mark a library's exception so that neither step nor execution is retried, without wrapping it."""
+    """Mark a library's exception as permanent, so that neither the step nor the execution is retried.
+
+    The exception is modified in place instead of being wrapped in ``Fatal``.
+    """
     vars(error)[_FINAL] = True
 
 
@@ -40,10 +44,11 @@ class Retry(Exception):
         InvalidInput: ``after`` is not a number, a timedelta or a timezone-aware datetime.
     """
 
-    __module__ = "flowfabric"  # journals store this module name, as for `Fatal`
+    # Journals store the class's module name, so use a name that every release can resolve.
+    __module__ = "flowfabric"
 
     after: datetime | timedelta | float | None = None
-    # `after` as plain numbers, which survive a round trip through the journal unchanged.
+    # These fields hold `after` as plain numbers, which survive a round trip through the journal.
     delay_ms: int | None = None
     instant_ms: int | None = None
 

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from flowfabric.handlers.order import Order, Store
 
     class GatedCode(Protocol):
-        """The state of the code that a gate controls; see ``Gate``."""
+        """The state of the handler code whose events a ``Gate`` orders."""
 
         run: HandlerRun
         order: Order
@@ -34,22 +34,26 @@ if TYPE_CHECKING:
 OUTSIDE_S: Final = 30.0
 """How long I/O and sleeps outside steps may delay the call that is next in the stored order."""
 LOCK_S: Final = 2.0
-"""How long a lock, which another handler may hold, may delay a stored call that can be skipped."""
+"""How long a re-run waits for a skippable stored call while the code is blocked on a lock.
+
+The limit is short because another handler may hold the lock.
+"""
 
 _DIGEST: Final = re.compile(r"[0-9a-f]{64}")
 """Matches a name that was shortened to a digest, and so does not reveal its branch."""
 
 
 class ExpectedEvents:
-    """The matching of stored events with the code that one gate controls.
+    """A matcher between the events that earlier runs stored and the calls and timers of this run.
 
     Args:
-        code: the gate, which tracks the code's tasks, threads and timers.
+        code: the ``Gate``, which tracks the handler code's asyncio tasks, threads and timers.
         store: the journal.
         calls: the code's pending calls, by key.
 
     Attributes:
-        passed_anchors: the anchors that their branches have moved past, so that no new key can use them.
+        passed_anchors: the keys of the steps and waits that their branches have already moved past. No new
+            timer or unjournalled call can get a key that is based on these keys.
     """
 
     def __init__(self, code: GatedCode, store: Store, calls: Mapping[str, Call]) -> None:
@@ -63,7 +67,8 @@ class ExpectedEvents:
 
         Args:
             event: the next stored event.
-            cancelled: the event after ``event``, if it belongs to a call whose task was cancelled.
+            cancelled: the stored event that follows ``event``, if that event belongs to a call whose asyncio
+                task was cancelled. Otherwise None.
         """
         timer, parts = self._code.timers.get(event.key), anchor_and_kind(event.key)
         call = None if cancelled is None else self._calls.get(cancelled.key)
@@ -78,15 +83,22 @@ class ExpectedEvents:
         return around[-1] if around else timer
 
     def may_pass_key_on(self, timer: Timer, event: Event) -> bool:
-        """Return whether a timer may still be cancelled, leaving the event's key to the next timer."""
-        # A library's due timer is awaited by its own task, as in a rate limiter.
+        """Return whether a stored event may belong to a later timer instead of ``timer``.
+
+        If ``timer`` is cancelled before it fires, the next timer reuses its key.
+        """
+        # A library timer that is already due will not be cancelled. The task that set the timer is waiting
+        # for it, as in a rate limiter.
         if timer.is_ready and timer.kind not in OWN_KINDS:
             return False
         is_outside = timer.task is not None and self._run.state_of(timer.task) is State.WORK
         return is_outside and not timer.has_duration_of(event)
 
     def is_left_out(self, event: Event) -> bool:
-        """Return whether to skip a stored timer or report. A timer that cancelled a call is never skipped."""
+        """Return whether to skip the stored event of a timer or an unjournalled call, such as ``progress``.
+
+        A timer that cancelled a call is never skipped.
+        """
         ahead, parts = self._code.order.ahead, anchor_and_kind(event.key)
         if parts is None or (len(ahead) > 1 and ahead[1].flags & Flag.INTERRUPTED):
             return False
@@ -94,7 +106,10 @@ class ExpectedEvents:
         return is_library_timer or parts[0] in self.passed_anchors
 
     def harmless_timer_among(self, ready: Iterable[Call | Timer]) -> Timer | None:
-        """Return a due library timer that cancelled no call in earlier runs, such as a rate limiter's."""
+        """Return a due timer that a library has set and that cancelled no call in earlier runs, or None.
+
+        A rate limiter's timer is an example.
+        """
         for pending in ready:
             if isinstance(pending, Timer) and pending.kind not in OWN_KINDS:
                 pairs = itertools.pairwise(
@@ -108,19 +123,28 @@ class ExpectedEvents:
         return None
 
     def advance_permit(self, event: Event) -> bool:
-        """Let an event's branch pass a semaphore, and return whether it was waiting at one."""
+        """Lend an extra semaphore permit to the branch that must produce a stored event.
+
+        Return False if that branch is not waiting for a semaphore.
+        """
         waiting = (task for task in self._tasks_of(event) if self._run.state_of(task) is State.LOCK)
         return any(map(advance_permit, waiting))
 
     def _tasks_of(self, event: Event) -> list[asyncio.Task[Any]]:
-        """Return the tasks of an event's branch, or else the tasks of its nearest running ancestor."""
+        """Return the asyncio tasks of the branch that an event belongs to.
+
+        If that branch is not running, return the tasks of its nearest running ancestor.
+        """
         paths = {task: self._run.path_of(task) for task in self._code.tasks}
         matching = [task for task, path in paths.items() if event.key.startswith(path)]
         longest = max((len(paths[task]) for task in matching), default=0)
         return [task for task in matching if len(paths[task]) == longest]
 
     def _was_removed(self, event: Event) -> bool:
-        """Return whether changed code has moved on to a different call in the branch of a stored call."""
+        """Return whether a code change has removed a stored call.
+
+        This is assumed if the call's branch is already making a different call.
+        """
         if (
             self._store.is_strict
             or self._code.threads
@@ -132,7 +156,7 @@ class ExpectedEvents:
         return bool(tasks) and {call.task for call in self._calls.values()}.issuperset(tasks)
 
     def may_still_come(self, event: Event) -> bool:
-        """Return whether to keep waiting for an event, because code outside steps is still busy."""
+        """Return whether a stored event may still occur, because handler code outside steps is still busy."""
         if anchor_and_kind(event.key) is None and self._was_removed(event):
             return False
         code, run = self._code, self._run
@@ -144,7 +168,8 @@ class ExpectedEvents:
             self._missing = event, time.monotonic()
         waited_s = time.monotonic() - self._missing[1]
         in_calls = {call.task for call in self._calls.values()}
-        if run.caller is not run.task:  # the run's asyncio task only waits for the sync handler's thread
+        if run.caller is not run.task:
+            # The handler is sync, so the run's asyncio task only waits for the handler's thread.
             in_calls.add(run.task)
         states: dict[object, State | None] = {
             task: run.state_of(task) for task in code.tasks - in_calls - self._not_awaited

@@ -42,9 +42,12 @@ if TYPE_CHECKING:
     from flowfabric.handlers.order import Store
 
 TURNS_MAX: Final = 1_000
-"""Code that keeps yielding to the event loop counts as quiescent after this many iterations."""
+"""The number of loop iterations after which code that keeps yielding to the loop is treated as idle."""
 SPINNING_TURNS_MAX: Final = 8
-"""The lower limit that replaces ``TURNS_MAX`` once it was hit, until the code is really quiescent."""
+"""The lower iteration limit that applies after ``TURNS_MAX`` has been reached once.
+
+``TURNS_MAX`` applies again when the handler code has stopped scheduling callbacks.
+"""
 POLL_S: Final = 0.005
 
 _CANCELLED_TASK: Final = Flag.CANCELLED | Flag.INTERRUPTED
@@ -59,7 +62,7 @@ class Parked(NamedTuple):
 
 
 class Gate:
-    """The gate for one handler run, or for one try of a step.
+    """A gate that delivers the events of one handler run, or of one try of a step, in a reproducible order.
 
     Args:
         run: the handler run.
@@ -72,12 +75,14 @@ class Gate:
         threads: the gate's threads that are not currently in a call.
         timers: the pending timers, by key.
         fired: the delivered timers, except sleeps.
-        called_at: the tick of the latest step or wait.
-        fires_timeouts: False during a rollback, which must not get further than the handler did.
+        called_at: the value of ``next_tick`` when the latest step or wait was called.
+        fires_timeouts: whether timeouts fire even if they did not fire in an earlier run. It is False during
+            a rollback, whose re-run must not get further than the handler did.
         has_missed_timer: whether a timeout was set that the timer hook did not intercept.
     """
 
-    # Most steps make no calls, so a gate has to be cheap until it is opened.
+    # Every try of a step gets a gate, but most steps never call `task` and so never open it. These
+    # class-level defaults keep an unopened gate cheap.
     store: Store | None = None
     order: Order
     moves = called_at = 0
@@ -108,11 +113,11 @@ class Gate:
         self._is_catching_up = has_history
         self._calls: dict[str, Call] = {}
         self._looking: set[Call] = set()
-        """The calls that are still checking whether their outcome is already available."""
+        """The calls that are still looking up whether their outcome is already recorded."""
         self._parked: list[Parked] = []
         self._ready: dict[str, Call | Timer] = {}
         self._unlisted: list[tuple[Moment, int, Call | Timer]] = []
-        """A heap of the calls and timers that are ready but not in the stored order."""
+        """A heap of the finished calls and due timers that are not in the stored event order."""
         self._alone: Call | None = None
         self._last_alone: Call | None = None
         self._starting: deque[Join] = deque()
@@ -146,9 +151,9 @@ class Gate:
 
     @property
     def is_ordering(self) -> bool:
-        """Whether events go through the gate.
+        """Whether the gate currently controls the order of events.
 
-        They bypass it before it opens and once the handler is ending.
+        Events bypass the gate before it is opened, and once the handler is ending.
         """
         return not (self.store is None or self._is_closed or self.store.is_ending)
 
@@ -164,12 +169,12 @@ class Gate:
 
     @property
     def has_history_ready(self) -> bool:
-        """Whether outcomes from the journal are still to be delivered."""
+        """Whether a re-run has read outcomes from the journal that the gate has not delivered yet."""
         return self._is_catching_up and bool(self._ready) and not self.order.ahead
 
     @property
     def has_branches(self) -> bool:
-        """Whether the gate's code has concurrent branches."""
+        """Whether the code that this gate controls has concurrent branches."""
         return self._branches > 0
 
     def line(self, path: str) -> Line:
@@ -186,7 +191,8 @@ class Gate:
         """Register a branch that runs concurrently with the others."""
         self._branches += 1
         self._activity += 1
-        # Apply the limit to a polling loop that starts a new task in each iteration too.
+        # A new branch inherits its parent's exhausted `REPEATS_MAX` limit. Otherwise a polling loop that
+        # starts a new task in each iteration would never reach the limit.
         if self.line(parent_path).repeats >= REPEATS_MAX:
             self.line(path).repeats = self.line(path).readings = REPEATS_MAX
 
@@ -197,7 +203,10 @@ class Gate:
             self.line(parent_path).repeats += 1
 
     async def take_turn(self) -> None:
-        """Wait until the code is quiescent, releasing one caller at a time. Threads start this way."""
+        """Wait until the handler code has no pending callbacks.
+
+        Concurrent callers are released one at a time, so that branch threads start in a fixed order.
+        """
         if self.is_ordering:
             self._starting.append(Join())
             self.wake()
@@ -206,7 +215,7 @@ class Gate:
     # Calls
 
     def enter(self, call: Call) -> None:
-        """Register a call that the code has just made."""
+        """Register a call of ``task`` that the handler code has just made."""
         ahead = self.order.ahead
         call.listed = self.order.listed.get(call.key)
         call.is_alone = call.listed is None and not (
@@ -223,7 +232,8 @@ class Gate:
             line.restart(None if call.is_optional else call.key)
             self._looking.add(call)
         elif self._is_catching_up:
-            # Deliver this call first, since the code after it may reach a wait that ended earlier.
+            # Deliver this unjournalled call before other events. The code that follows the call may reach a
+            # wait that ended earlier than those events.
             call.moment = FIRST
             self._looking.add(call)
 
@@ -249,20 +259,20 @@ class Gate:
             self.stop_looking(call)
 
     def start_looking(self, call: Call) -> None:
-        """Note that a wait has ended and its call is reading the outcome."""
+        """Record that a wait has ended and that its call is reading the outcome."""
         if self.is_ordering and not call.is_ready and self._calls.get(call.key) is call:
             self._looking.add(call)
 
     def stop_looking(self, call: Call) -> None:
-        """Note that a call will not end soon, so that other events need not wait for it."""
+        """Record that a call will not end soon, so that the gate can deliver other events first."""
         self._looking.discard(call)
         if self._ready or self._parked or self.order.ahead:
             self.wake()
 
     async def deliver(self, call: Call) -> None:
-        """Wait for a finished call's turn to be delivered.
+        """Block a finished call until it is that call's turn to return to the handler.
 
-        A cancellation meanwhile becomes the call's error.
+        If the caller is cancelled meanwhile, the ``CancelledError`` becomes the call's error.
         """
         self._looking.discard(call)
         if not self.is_ordering:
@@ -271,7 +281,8 @@ class Gate:
             if self.moves == self._rested_at:
                 self._last_alone = call
                 return
-            self._alone = call  # the handler's pending callbacks must run first, in every run
+            # Defer the delivery, so that the handler's pending callbacks run first in every run.
+            self._alone = call
         self._arrive(call)
         while not call.is_delivered and self.is_ordering:
             call.turn = Join()
@@ -293,7 +304,10 @@ class Gate:
         return call.is_alone and call.activity == self._activity
 
     def _needs_listing(self, call: Call) -> bool:
-        """Return whether to store a call's end, because a re-run could not infer its time and outcome."""
+        """Return whether a call's end must be stored in the event order.
+
+        It must be stored if a re-run could not infer when and how the call ended.
+        """
         if not self._is_alone(call) or call.value is not None or call.is_cancel_requested:
             return True
         return call.is_wait and any(timer.due_at is not None for timer in self.timers.values())
@@ -301,7 +315,11 @@ class Gate:
     # Timers
 
     def add_timer(self, timer: Timer) -> bool:
-        """Take over a timer. Return False, leaving it to the event loop, if its branch has set too many."""
+        """Put a timer under the gate's control, and return whether that succeeded.
+
+        If the gate is closed or the timer's branch has set too many timers, the event loop handles the timer
+        as usual.
+        """
         line = self.line(timer.branch.path)
         if self._is_closed or (line.repeats if timer.kind == SLEEP else line.timeouts) >= REPEATS_MAX:
             return False
@@ -337,9 +355,10 @@ class Gate:
             self.wake()
 
     def apply_deadlines(self) -> None:
-        """Activate the recorded deadlines of timers whose tasks are waiting, as they were when recorded.
+        """Apply the deadlines that earlier runs recorded to the timers whose asyncio tasks are waiting.
 
-        A timeout whose block finished in an earlier run is never activated, so it cannot fire late.
+        The tasks were also waiting when the deadlines were recorded. A timeout whose block finished in an
+        earlier run never gets its old deadline, so it cannot fire late.
         """
         assert self.store is not None
         for timer in self._dormant[:]:
@@ -384,13 +403,13 @@ class Gate:
     # Waiting for quiescence
 
     def wake(self) -> None:
-        """Schedule delivery of the next event for when the code is quiescent."""
+        """Schedule the next event to be delivered once the handler code has no pending callbacks."""
         if self.store is not None and not (self._is_scheduled or self._is_closed):
             self._is_scheduled, self._seen_moves = True, self.moves
             self.run.loop.call_soon(self._check, context=self._context)
 
     def _check(self) -> None:
-        """Deliver the next event if the code is quiescent: its earlier callbacks have scheduled no others."""
+        """Deliver the next event if the handler code has scheduled no callbacks since the last check."""
         self._is_scheduled = False
         if not self.is_ordering:
             self.close()
@@ -438,12 +457,13 @@ class Gate:
         return self._follow_order() if self.order.ahead else self._extend_order()
 
     def _extend_order(self) -> bool:
-        """Deliver the earliest ready event, now that no stored event is left."""
+        """Deliver the earliest ready event. This is called when all stored events have been delivered."""
         if self._dormant:
             self.apply_deadlines()
         earliest = self._earliest()
         if not self._is_catching_up:
-            # Another wait may have ended earlier.
+            # Hold a finished wait back while other calls are looking up their outcomes, since one of them may
+            # have ended earlier.
             must_wait = isinstance(earliest, Call) and earliest.is_wait and self._looking
             return self._release() or (not must_wait and self._deliver_unlisted(earliest))
         if self._looking:
@@ -476,7 +496,7 @@ class Gate:
         if call is None or (event.flags & Flag.CANCELLED and not is_cancelled):
             return self._pass_missing(event, call)
         if not call.is_ready:
-            # The call is in the stored order, but its journal entry is missing.
+            # The call is in the stored event order, but the journal has no outcome for the call.
             if call.is_waiting and not event.flags & Flag.CANCELLED:
                 self._skip()
                 return True
@@ -492,9 +512,14 @@ class Gate:
         return self._deliver(call)
 
     def _pass_missing(self, event: Event, call: Call | None) -> bool:
-        """Handle quiescent code that has not made the next stored call, or has not cancelled it."""
+        """Handle a stored event that has not occurred, although the handler code is idle.
+
+        Either the code has not made the event's call, or it has not cancelled the call as it did in an
+        earlier run.
+        """
         if not (self._ready or self._parked or call):
-            return False  # no call or timer is blocked by the missing event
+            # No call or timer is blocked by the missing event, so there is nothing to do yet.
+            return False
         if any(other.listed is None for other in self._looking):
             return False
         earliest = self._earliest()
@@ -561,7 +586,7 @@ class Gate:
         unlisted_only: bool = False,
         cancel: bool = False,
     ) -> bool:
-        """Let parked calls start, or end them with ``CancelledError``."""
+        """Let the calls that are blocked in ``begin`` start, or end them with ``CancelledError``."""
         parked, self._parked = self._parked, []
         for blocked in parked:
             call = blocked.call
@@ -604,9 +629,8 @@ class Gate:
         if isinstance(pending, Timer):
             self.order.add(pending.event())
             return self._deliver(pending)
-        if (
-            pending.is_wait and pending.branch.is_stopped
-        ):  # a losing branch leaves its signal to the next wait
+        if pending.is_wait and pending.branch.is_stopped:
+            # A branch that has lost a race must not consume the signal, which the next wait receives.
             pending.error = asyncio.CancelledError()
         if pending.is_cancelled and pending.on_cancel is not None:
             pending.on_cancel()

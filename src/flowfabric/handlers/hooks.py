@@ -97,13 +97,17 @@ class LoopHooks:
         self.keep_factory()
 
     def _replace(self, name: str, wrap: Callable[[Any], Any]) -> None:
-        with suppress(AttributeError, TypeError):  # ``verify`` reports the missing hook
+        # If the method cannot be replaced, `verify` reports the missing hook later.
+        with suppress(AttributeError, TypeError):
             before, hook = vars(self._loop).get(name), wrap(getattr(self._loop, name))
             setattr(self._loop, name, hook)
             self._replaced[name] = before, hook
 
     def keep_factory(self) -> None:
-        """Reinstall the task factory as a wrapper if the application has since set its own factory."""
+        """Reinstall FlowFabric's task factory if the application has replaced it.
+
+        The application's factory is wrapped, so it stays in effect.
+        """
         with suppress(NotImplementedError):
             if not isinstance(factory := self._loop.get_task_factory(), BranchTaskFactory):
                 self._loop.set_task_factory(BranchTaskFactory(factory))
@@ -119,7 +123,10 @@ class LoopHooks:
 
 
 def _current_gate() -> tuple[Branch, Gate] | None:
-    """Return the current branch and its gate, or None outside handler code or inside a call of ``task``."""
+    """Return the current branch and the gate that orders its events.
+
+    Return None outside handler code, and inside a call of ``task``.
+    """
     branch = active_branch.get()
     if branch is None or branch.gate is None or branch.run.is_over or current_call.get() is not None:
         return None
@@ -130,7 +137,10 @@ def _current_gate() -> tuple[Branch, Gate] | None:
 
 
 class BranchTask(asyncio.Task[Any]):
-    """A task with a stable hash, so that the sets in ``wait`` and ``TaskGroup`` have a stable order."""
+    """An asyncio task whose hash is the same in every run.
+
+    This gives the sets of tasks in ``asyncio.wait`` and ``TaskGroup`` a reproducible iteration order.
+    """
 
     def __init__(self, coroutine: Any, **options: Any) -> None:
         self._hash: int = coroutine.task_hash
@@ -202,10 +212,11 @@ def _as_branch(parent: Branch, coroutine: Any, creator: FrameType | None) -> Bra
         is_in_order &= not is_ours or module == "flowfabric.task.task"
         if is_in_order and not is_ours:
             path = parent.path_below(function)
-    # Only Python 3.11 runs the awaitable of ``wait_for`` as a task, so that task gets no path of its own. Nor
-    # does a call of ``task``, which belongs to the branch that made it.
+    # Two kinds of asyncio task get no branch path of their own. The first runs the awaitable of `wait_for`,
+    # and exists only on Python 3.11. The second runs a call of `task`, which belongs to the branch that made
+    # the call.
     elif not (is_wait_for or module.startswith("flowfabric.task.")):
-        # A task created in an event loop callback is ordered too.
+        # An asyncio task that is created in an event loop callback also has a reproducible order.
         is_in_order |= parent.caller is not UNORDERED and asyncio.current_task() is None
         if is_in_order:
             path = parent.path_below(_label(function, module, parent.run.package))
@@ -220,7 +231,11 @@ def _is_created_by(framework: Framework, creator: FrameType | None) -> bool:
 
 
 def _label(function: str, module: str, own_package: str) -> str:
-    """Return a branch's name. Private library names change between releases, so the package replaces them."""
+    """Return the name for a branch, which is normally the name of its function.
+
+    For a library's private function, the package name is used instead, because private names change between
+    releases.
+    """
     package, *inner = module.split(".")
     if package in (own_package, "__main__", ""):
         return function if module else "task"
@@ -249,7 +264,10 @@ def _counting(call_soon: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _counting_in_loop(loop: asyncio.AbstractEventLoop, call_soon: Callable[..., Any]) -> Callable[..., Any]:
-    """Count ``call_soon_threadsafe`` calls from the loop's thread, as for closing an async generator."""
+    """Wrap ``call_soon_threadsafe`` so that it counts the callbacks scheduled from the loop's own thread.
+
+    For example, asyncio schedules such a callback to close an async generator.
+    """
     counting = _counting(call_soon)
 
     def in_loop(callback: Any, *args: Any, context: Context | None = None) -> Any:
@@ -289,9 +307,10 @@ def _gating(
 
 
 def _kind_of(callback: Any, own_package: str) -> str:
-    """Return a timer's kind.
+    """Return a timer's kind: ``SLEEP``, ``TIMEOUT``, or the name of the library that set the timer.
 
-    Each kind is numbered separately, so a library cannot shift the handler's keys.
+    Timers of each kind are numbered separately, so a library's timers cannot change the keys of the handler's
+    own timers.
     """
     package = str(getattr(callback, "__module__", None) or "asyncio").partition(".")[0]
     if package in ("asyncio", "_asyncio", own_package, "__main__"):
@@ -300,7 +319,8 @@ def _kind_of(callback: Any, own_package: str) -> str:
 
 
 def _fire(loop: asyncio.AbstractEventLoop, kind: str, context: Context, callback: Any, *args: Any) -> None:
-    # AnyIO compares a scope's deadline with the clock, but a re-run fires the timer before the deadline.
+    # A re-run may fire a timer early, but an AnyIO cancel scope compares its deadline with the clock. So move
+    # the deadline to the present.
     scope: Any = getattr(callback, "__self__", None)
     if kind == ANYIO and hasattr(scope, "_deadline"):
         scope._deadline = min(scope._deadline, loop.time())
@@ -335,7 +355,10 @@ def _set_in_order(*items: Any) -> Any:
 
 
 def _on_task_done(self: Any, task: asyncio.Task[Any]) -> None:
-    """Uncancel the parent task of a group that fails while exiting, or later timeouts would misbehave."""
+    """Uncancel the parent task of a ``TaskGroup`` that fails while it is exiting.
+
+    Otherwise the leftover cancellation request would make later timeouts misbehave.
+    """
     assert _original_on_task_done is not None
     was_requested = self._parent_cancel_requested
     _original_on_task_done(self, task)

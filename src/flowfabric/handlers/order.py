@@ -11,19 +11,22 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Iterable
 
 Change = tuple[int, int, list[Event]]
-"""An edit of the stored order: a position, the number of events to remove, and the events to insert."""
+"""An edit to the stored event order: a position, a number of events to remove, and events to insert."""
 
 
 class Store(Protocol):
-    """The part of the journal that a gate uses."""
+    """The journal operations that a ``Gate`` needs in order to reproduce the order of events."""
 
     @property
     def is_strict(self) -> bool:
-        """Whether this same code and attempt produced the stored order, so that no call may be missing."""
+        """Whether the stored event order was written by the same code in the same attempt.
+
+        If so, a re-run must make every call in that order.
+        """
 
     @property
     def is_ending(self) -> bool:
-        """Whether the handler is being stopped, so that the order no longer matters."""
+        """Whether the handler is being stopped, so that the order of its events no longer matters."""
 
     @property
     def now_ms(self) -> int:
@@ -54,7 +57,10 @@ class Order:
         self.optional = {event.key for event in self.ahead if event.flags & Flag.OPTIONAL}
         self.saved = 0
         self._replaced: list[Event] = []
-        """The stored events between the saved ones and ``ahead``, which the next change replaces."""
+        """The stored events that this run has skipped or reordered, which the next ``Change`` replaces.
+
+        In the stored order, they lie between the first ``saved`` events and the events in ``ahead``.
+        """
 
     @property
     def is_saved(self) -> bool:
@@ -62,7 +68,7 @@ class Order:
         return self.saved == len(self.delivered) and not self._replaced
 
     def add(self, event: Event) -> None:
-        """Append an event that was not the next stored one."""
+        """Append an event to the delivered events, for an event that is not next in the stored order."""
         self.delivered.append(event)
 
     def follow(self) -> None:
@@ -87,11 +93,11 @@ class Order:
         return change
 
     def cut(self, position: int, retried: Collection[str]) -> Change | None:
-        """Return the change to store at the end of a failed attempt, or None if none is needed.
+        """Return the edit to the stored event order after a failed attempt, or None if no edit is needed.
 
         Args:
-            position: the position of the first failure to be retried. Stored events from there on become
-                hints.
+            position: the position of the first failure to be retried. The stored events from that position on
+                become hints, which the next attempt is not required to reproduce.
             retried: the keys of the calls and timers that the next attempt starts again.
         """
         position = min(position, self.saved)

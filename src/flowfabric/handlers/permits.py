@@ -16,7 +16,9 @@ from flowfabric.handlers.awaits import awaited_lock, waiting_task
 
 
 def advance_permit(task: asyncio.Task[Any]) -> bool:
-    """Let a task that is waiting for a semaphore proceed. The next release repays the permit.
+    """Let an asyncio task that is waiting for a semaphore proceed without a free permit.
+
+    The semaphore's next ``release`` makes up for the extra permit.
 
     Returns:
         False if the task is not waiting for a semaphore.
@@ -29,7 +31,8 @@ def advance_permit(task: asyncio.Task[Any]) -> bool:
 
     def repaid(debt: asyncio.Future[Any]) -> None:
         waiters.remove(debt)
-        for _ in range(semaphore._value):  # wake the waiters that queued up while the permit was owed
+        # Wake the tasks that started waiting for the semaphore while the extra permit was in use.
+        for _ in range(semaphore._value):
             semaphore._wake_up_next()
 
     waiters.appendleft(debt := task.get_loop().create_future())

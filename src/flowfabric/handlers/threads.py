@@ -50,7 +50,8 @@ async def run_branch_in_thread(function: Callable[[], Any], *, is_concurrent: bo
 
     Args:
         function: the function to call in the thread.
-        is_concurrent: whether other threads share the gate. Such threads start one at a time.
+        is_concurrent: whether the branch runs concurrently with other threads of the handler. Such threads
+            are started one at a time.
     """
     branch = current_branch()
     assert branch is not None
@@ -68,7 +69,8 @@ async def run_branch_in_thread(function: Callable[[], Any], *, is_concurrent: bo
     def hand_back(_: object) -> None:
         branch.caller = caller
         run.threads.discard(branch)
-        if gate.threads.get(ident) is watch:  # a new thread may have reused the id
+        # Remove only this thread's watch, since a new thread may already have reused the thread id.
+        if gate.threads.get(ident) is watch:
             del gate.threads[ident]
         if is_concurrent:
             gate.remove_branch(branch.path, branch.path)
@@ -131,7 +133,11 @@ class CallingThread:
         return result
 
     async def invoke(self, function: Callable[[], Any]) -> Any:
-        """Call a step's function in the thread and wait for it, since a thread cannot be cancelled."""
+        """Call a step's function in the handler's thread.
+
+        The function is awaited to its end even if the caller is cancelled, since a thread cannot be
+        cancelled.
+        """
         branch = current_branch()
         assert branch is not None
         run, caller = self._run, branch.caller
@@ -192,9 +198,10 @@ class CallingThread:
 
 
 class HandlerThread:
-    """A thread shared by a sync handler and its sync providers, since connections may be bound to a thread.
+    """A thread shared by a sync handler and the sync providers of its dependencies.
 
-    Inside the ``with`` block, this thread is used instead of a new thread whenever it is free.
+    They share a thread because a provider's connection may be bound to the thread that opened it. Inside the
+    ``with`` block, this thread is used instead of a new thread whenever it is free.
     """
 
     def __init__(self, name: str) -> None:
@@ -217,13 +224,19 @@ class HandlerThread:
         self.is_closed = True
 
     async def run(self, function: Callable[[], Any]) -> Any:
-        """Open or close a provider in the thread, without waiting if a stopped handler still occupies it."""
+        """Run a function that opens or closes a dependency in the shared thread.
+
+        If a stopped handler still occupies the thread, the function is queued and is not awaited.
+        """
         job, finished = _job(self._context, function)
         self._jobs.put(job)
         return None if self.is_busy else _result(await finished)
 
     def start(self, function: Callable[..., Any], *args: Any) -> asyncio.Future[_Outcome]:
-        """Call a function in the caller's context, with the context variables that providers have set."""
+        """Start a function in the shared thread, and return a future for its outcome.
+
+        The function sees the caller's context variables, plus those that dependency providers have set.
+        """
 
         def call() -> Any:
             for variable, value in self._context.items():
