@@ -54,11 +54,14 @@ if TYPE_CHECKING:
 log = logging.getLogger("flowfabric.worker")
 
 REMINDERS_MAX: Final = 500
-"""The maximum number of reminders per approval. Each lengthens the journal that every re-run reads."""
+"""The maximum number of reminders per approval.
+
+The number is limited because each reminder lengthens the journal, which every re-run reads.
+"""
 
 
 class ApprovalWait:
-    """One call of ``Task.wait_for_approval``, where the arguments are documented."""
+    """The state of one call of ``Task.wait_for_approval``. See that method for the arguments."""
 
     def __init__(
         self,
@@ -94,7 +97,10 @@ class ApprovalWait:
         self._question = Question(task, self._first, Prompt(signal_name=name, question=question))
         self._notified: set[tuple[str, int, int]] = set()
         self._set_aside: Counter[str] = Counter()
-        """The number of each person's answers that were set aside. The person is asked again each time."""
+        """The number of invalid answers from each person.
+
+        A person is asked again after each invalid answer.
+        """
         self._prepare_request()
 
     def _prepare_request(self) -> None:
@@ -127,8 +133,8 @@ class ApprovalWait:
         async with journal.call(self._first) as call:
             assert call.log is not None
             call.on_cancel = partial(self._give_up, call)
-            # A failure of ``notify`` fails the whole wait. A rollback raises an earlier attempt's failure
-            # again, unless a later attempt has received the decision.
+            # If `notify` raises, the whole wait for the approval fails. The re-run for a rollback raises such
+            # a failure from an earlier attempt again, unless a later attempt has received the decision.
             call.on_handled = self._withdraw
             is_outdated = journal.repeats_failures and self._journal_key in journal.recorded
             await call.raise_stored_failure(None if is_outdated else self._notify)
@@ -144,7 +150,11 @@ class ApprovalWait:
             return due
 
     def _step_name(self, request: ApprovalRequest) -> str:
-        """Return a notification's step name. A fork has its own links, so it notifies people again."""
+        """Return the name of the step that sends a notification.
+
+        In a forked execution, the name includes the execution id. A fork has its own answer links, so people
+        must be notified again.
+        """
         verb = f"reminder {request.reminder} to" if request.reminder else "ask"
         fork = f" about {self._task.execution_id}" if FORKED_FROM_TAG in self._task.tags else ""
         again = f" after answer {count}" if (count := self._set_aside[request.person]) else ""
@@ -225,7 +235,7 @@ class ApprovalWait:
         return make_link(request.execution_id, request.waitpoint_id, token, name=request.name, person=person)
 
     def _wait(self, requested: ApprovalRequested) -> Wait:
-        """Return a wait for the decision, the deadline or the next notification, whichever is first."""
+        """Build a ``Wait`` that ends at the decision, the deadline or the next notification's due time."""
         request, terms, asked_at = self._request, requested.terms, requested.asked_at
         elapsed_ms = requested.now_ms - asked_at
         upcoming_ms = []
@@ -247,10 +257,14 @@ class ApprovalWait:
         )
 
     def _read(self, call: JournalCall, entry: JournalEntry) -> Decision | None:
-        """Return the decision, or None if answers that passed the schema fail the type's validation."""
+        """Return the decision in a journal entry, or None if the wait must continue.
+
+        The wait continues if an answer matched the JSON Schema but fails the validation of ``payload_type``.
+        """
         request = self._request
         ordinal = request.journal_ordinal + WAIT_ORDINAL_STRIDE
-        # Earlier releases set refusals aside too, and the handler may have acted on the next decision.
+        # Earlier releases also discarded invalid refusals and kept waiting. If the journal has a later
+        # decision, the handler may have acted on it, so the refusal must not be accepted now.
         is_last_round = (request.journal_name, ordinal) not in self._task._journal.recorded
         answers, unreadable = [], []
         for signal in entry.signals:
@@ -285,7 +299,10 @@ class ApprovalWait:
         return Decision(all(_approves(answer.payload) for answer in answers), answers)
 
     def _as_refusal(self, payload: bytes) -> Any:
-        """Return the valid fields of an undecodable answer if it is a refusal, or else None."""
+        """Return the payload of an invalid answer if the answer is a refusal, or else None.
+
+        The payload is decoded without validation. If that fails too, only ``approved=False`` is kept.
+        """
         with suppress(Undecodable):
             if not decode_value(payload, None, dict).get("approved", True):
                 for data in (payload, b'{"approved":false}'):

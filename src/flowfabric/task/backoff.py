@@ -29,7 +29,7 @@ def hint_ms(error: BaseException, now: int) -> int | None:
     if retry := timed_retry(error):
         return wait_ms_of(retry, now)
     for source in (error, error.__cause__):
-        # The exception and the header come from other code. A hint that cannot be read is ignored.
+        # The exception and its headers come from third-party code, so ignore any error in reading them.
         with suppress(Exception):
             headers = source.response.headers  # type: ignore[union-attr]
             text = str(next(value for name, value in headers.items() if name.lower() == "retry-after"))
@@ -42,7 +42,7 @@ def _retry_after_ms(text: str, now: int) -> int | None:
     try:
         seconds = float(text)
     except ValueError:
-        # This module is slow to import and rarely needed.
+        # `email.utils` is imported here because it is slow to import and rarely needed.
         from email.utils import parsedate_to_datetime  # noqa: PLC0415
 
         moment = parsedate_to_datetime(text)

@@ -43,15 +43,15 @@ _STEP_KEYS: Final = uuid.UUID("0d0c7c1e-3f56-4f0b-8a0e-5b1f6f2c9a44")
 
 
 class TaskNotes:
-    """The handler's copy of the execution's notes.
+    """The handler's local copy of the execution's notes.
 
-    Only the lease holder writes notes, so it stays current.
+    Only the worker that holds the lease writes notes, so the copy never becomes stale.
     """
 
     def __init__(self, document: bytes | None) -> None:
         self.document = document or EMPTY_DOCUMENT
         self.writing = asyncio.Lock()
-        """Serialises concurrent writes, so that the copy and the store apply them in the same order."""
+        """A lock that makes the local copy and the store apply concurrent writes in the same order."""
 
 
 def lazy(factory: Callable[[Any], T]) -> T:
@@ -108,7 +108,10 @@ class TaskBase(TaskParameter):
         self._parts: dict[object, Any] = {}
         self._budget_ids = () if claim.policy is None else claim.policy.budget_ids or ()
         self._reopened: set[str] = set()
-        """The ids of published waitpoints that may be reopened, because their outcome was discarded."""
+        """The ids of the published waitpoints that a later wait may reopen.
+
+        The signal or timeout that closed each of these waitpoints was discarded.
+        """
 
     @property
     def attempt(self) -> int:
@@ -156,7 +159,10 @@ class TaskBase(TaskParameter):
 
     @property
     def notes(self) -> dict[str, Any]:
-        """A copy of the current notes, including notes that earlier runs wrote later in the handler."""
+        """A copy of the execution's current notes.
+
+        In a re-run, it includes the notes that earlier runs wrote at later points in the handler.
+        """
         self._note_run_state()
         return msgspec.json.decode(self._notes.document, type=dict[str, Any])
 
@@ -166,18 +172,28 @@ class TaskBase(TaskParameter):
         return self._fence.lease_id, self._fence.lease_epoch, self._fence.attempt_id
 
     def _note_run_state(self, *, differs: bool = True) -> None:
-        """Note that the handler has read a value that differs between runs, so its code path may differ."""
+        """Record that the handler has read a value that differs between runs, such as ``task.attempt``.
+
+        The handler may then take a different code path than in earlier runs.
+        """
         if differs and not is_inside_step():
             self._journal.guard.has_read_run_state = True
 
     def _with(self, options: StepOptions) -> Self:
-        """Return a shallow copy with other step options. All run state must be in objects that it shares."""
+        """Return a shallow copy of this task with other step options.
+
+        Mutable state must therefore be held in objects that the copy shares with the original.
+        """
         task = copy.copy(self)
         task._options = options
         return task
 
     def _usage_key(self, journal_key: JournalKey, run: int | None = None) -> str:
-        """Return a usage report's deduplication key: for all runs, or for one try if ``run`` is given."""
+        """Return the deduplication key for a usage report.
+
+        By default the key is the same in every run. If ``run`` is given, the key is specific to that run and
+        to the current try of each enclosing step.
+        """
         tries = (enclosing.index for enclosing in current_tries())
         key = "/".join(map(str, journal_key if run is None else (*journal_key, run, *tries)))
         room = NAME_CHARS_MAX - len(self.idempotency_key) - 1
@@ -186,23 +202,35 @@ class TaskBase(TaskParameter):
         return f"{self.idempotency_key}/{key}"
 
     async def _begin(self, *, is_wait: bool = False) -> None:
-        """Call ``Journal.begin``, then wait until the budgets admit the call, unless it is a wait."""
+        """Wait until the current call may start; see ``Journal.begin``.
+
+        Unless ``is_wait`` is true, also wait until the execution's budgets allow the call.
+        """
         await self._journal.begin(is_wait=is_wait)
         if not is_wait and (self._budget_ids or enclosing_reservations.get()):
             await self._spending.admit()
 
     async def _sleep_until(self, wake_at: int) -> None:
-        """Wait until a recorded wake-up time. A time before the claim needs no request to the store."""
+        """Wait until a recorded wake-up time.
+
+        If that time had already passed when the execution was claimed, return without contacting the store.
+        """
         if wake_at > self._journal.claimed_at:
             await self._begin(is_wait=True)
             if wake_at > self._journal.now_ms:
                 await self._waits.until_over(Wait(wake_at=wake_at))
 
     async def _give_back(self) -> None:
-        """Release the lease and leave the handler. The same attempt resumes as soon as possible."""
+        """Release the lease and stop this run of the handler.
+
+        The same attempt resumes as soon as possible.
+        """
         delay = DelayExecutionArgs(**self._journal.work, delay_until=0, source="lease_holder")
         await self._waits.until_over(Wait(command=delay))
 
 
 class Claimed(TaskBase):
-    """The former name of ``TaskBase``. It stays a base class of both tasks, for existing programs."""
+    """The former name of ``TaskBase``.
+
+    It remains a base class of ``Task`` and ``SyncTask`` for backward compatibility.
+    """

@@ -1,7 +1,9 @@
 """Pausing a handler while a budget is closed or lacks headroom.
 
-- A closed budget lets running steps finish, and lets waits and notifications continue. Other work waits.
-- Code that has made a paid call but is not recorded yet waits on its worker, since a re-run would pay again.
+- While a budget is closed, running steps finish, and waits and notifications continue. Other calls are
+  delayed until the budget reopens.
+- If code has made a paid call whose result is not recorded yet, the handler keeps its worker while it is
+  paused, since a re-run would pay for the call again.
 """
 
 from __future__ import annotations
@@ -32,7 +34,7 @@ class Spending:
         self._paid: set[Try | None] = set()
         """The step tries that have made a paid call. None represents the code outside steps."""
         self._overdrawn: set[Try | None] = set()
-        """The step tries whose usage reports have exceeded a budget that pauses."""
+        """The step tries that have reported usage beyond the limit of a budget whose policy is to pause."""
 
     @property
     def is_paused(self) -> bool:
@@ -40,7 +42,7 @@ class Spending:
         return bool(self._closed)
 
     def note_payment(self) -> None:
-        """Note that the current code makes a paid call, which it would repeat in a re-run."""
+        """Record that the current code is making a paid call, which a re-run would repeat."""
         self._paid.add(_innermost_try())
 
     async def admit(self) -> None:
@@ -58,14 +60,15 @@ class Spending:
             await self._journal.begin()
 
     async def until_open(self) -> None:
-        """Wait until the budgets known to be closed have reopened. Inside a step, return at once."""
+        """Wait until all budgets that are known to be closed have reopened. Inside a step, do not wait."""
         while self._closed and not is_inside_step():
             await self._wait_until_open(self._closed[0])
 
     async def pause(self, budget_ids: Collection[str]) -> None:
-        """Mark budgets as closed after a usage report has exceeded them.
+        """Mark budgets as closed after a usage report has exceeded their limits.
 
-        The current step may finish and be recorded, but a second such report in the same step waits.
+        The current step may still finish and be recorded. If the same step exceeds a limit a second time,
+        this method waits until the budgets reopen.
         """
         self._closed += [budget_id for budget_id in budget_ids if budget_id not in self._closed]
         if (current_try := _innermost_try()) in self._overdrawn:

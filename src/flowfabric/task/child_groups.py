@@ -1,4 +1,4 @@
-"""The child groups that one handler run has submitted or found in its journal."""
+"""Tracking the groups of child executions that one handler run has submitted or found in its journal."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 class Children:
-    """The child groups known to one handler run.
+    """The groups of child executions that are known to one handler run.
 
     Attributes:
         submissions: the builder of the children's creation commands and ``Run`` handles.
@@ -32,13 +32,16 @@ class Children:
         self._in_branches: dict[str, ChildGroupEntry] = {}
 
     def sent(self, sending: asyncio.Task[Any]) -> None:
-        """Forget a finished submission. Its error is ignored if its branch was cancelled meanwhile."""
+        """Stop tracking a submission of children that has finished.
+
+        The submission's error is ignored if the submitting branch was cancelled meanwhile.
+        """
         self.sending.discard(sending)
         if not sending.cancelled():
             sending.exception()
 
     def add(self, entry: ChildGroupEntry | None) -> None:
-        """Remember a child group that must be cancelled together with its branch."""
+        """Remember a group of children, so that they can be cancelled with the branch that submitted them."""
         if entry is not None and entry.lineage:
             self._in_branches[entry.first_child_id] = entry
 

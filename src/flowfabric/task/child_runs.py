@@ -1,8 +1,9 @@
 """The ``Run`` handle of a child, as returned by ``task.submit``.
 
-Waiting for the child and cancelling it go through the parent's child group, even inside steps. The other
-methods are journalled as for any run. Retention does not keep a detached child for its parent, so waiting
-for a detached child is also journalled as for any run.
+Waiting for the child and cancelling it use the parent's commands for its children, even inside steps. The
+handle's other methods are journalled like those of any other ``Run``. A detached child may be deleted by
+retention while its parent still runs, so the wait for a detached child is also journalled like the wait for
+any other ``Run``.
 """
 
 from __future__ import annotations
@@ -61,7 +62,10 @@ class ChildRun(Run[T]):
         self._task, self._group = task, group
 
     async def result(self, timeout: timedelta | float | None = None) -> T:
-        """See ``Run.result``. It has its own journal key, so a caught failure or timeout is recorded."""
+        """Wait for the child's result; see ``Run.result``.
+
+        Each call has its own journal key, so that a failure or timeout that the handler catches is recorded.
+        """
         if not self._is_in_parent:
             return await super().result(timeout)
         journal, group, timeout_ms = self._task._journal, self._group, milliseconds(timeout, "timeout")
@@ -83,7 +87,7 @@ class ChildRun(Run[T]):
             return await super().wait()
         journal, group = self._task._journal, self._group
         journal_key = journal.next_key(f"end of child {group.entry.group}", alike="awaited")
-        # Earlier releases stored an unsuccessful child's end as a failure.
+        # Earlier releases journalled this wait as a failed call if the child did not succeed.
         has_stored_failure = (
             companion_key(journal_key, FAILED, journal.count(journal_key, RETRIED)) in journal.recorded
         )

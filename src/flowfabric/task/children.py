@@ -49,11 +49,17 @@ RESULT: Final = " result"
 _NO_RESULT: Final = msgspec.msgpack.encode((b"null", "json"))
 
 RESUBMITTED: Final = " anew"
-"""The suffix of the entry for a group that a fork resubmits, because its original's did not succeed."""
+"""The suffix of the journal entry for children that a forked execution submits again.
+
+A fork does so if the children of the original execution did not succeed.
+"""
 FAILURE_CHARS_MAX: Final = 80_000
 
 FORK_POLL_MS: Final = 60_000
-"""How often a fork polls its original's unfinished children, which wake only their own parent."""
+"""How often a forked execution polls the unfinished children of the original execution.
+
+Polling is needed because a child that ends wakes only its own parent.
+"""
 
 
 def call_child(
@@ -94,15 +100,18 @@ async def cancel_children_of(task: TaskBase, lost: Collection[str]) -> bool:
 
 
 async def _cancel_group(task: TaskBase, entry: ChildGroupEntry) -> None:
-    if entry.parent_id == task.execution_id:  # a fork must not cancel its original's children
+    # A forked execution must not cancel the children of the original execution.
+    if entry.parent_id == task.execution_id:
         reason = "the branch of its parent that waited for it was cancelled"
         await task._leased.execute(CancelChildrenArgs(**task._journal.work, group=entry.group, reason=reason))
 
 
 class FailedChildren(Exception):
-    """The child failures that a handler received as values, in the journal's format for caught failures.
+    """The failures of children that were returned to a handler instead of being raised.
 
-    The exception's arguments are the distinct texts, and one row per failed child that refers to them.
+    This class is an exception so that it can be stored in the journal like a caught error. Its ``args`` are a
+    list of distinct failure texts, and a list with one row per failed child. The rows refer to the texts by
+    index.
     """
 
     @classmethod
@@ -121,7 +130,10 @@ class FailedChildren(Exception):
         return cls([text[:room] for text in texts], rows)
 
     def restore(self, views: Sequence[RunView]) -> list[RunView]:
-        """Return the views with the stored failures applied, even if the children were replayed since."""
+        """Return the children's views, with each failed child's state replaced by its stored failure.
+
+        A re-run thus sees the same failures even if an operator has replayed the children since.
+        """
         (texts, rows), restored = self.args, list(views)
         for position, state, attempts, completed_at, category, reason, cancellation in rows:
             restored[position] = replace(
@@ -173,7 +185,10 @@ class Group:
         self._result_key = companion_key(self._journal_key, RESULT, 0) if is_single else None
         self._entry_key = self._journal_key
         self._resumes = is_inside_step()
-        """Whether to resume children that this attempt cancelled. Each try of a step needs them again."""
+        """Whether to resume the children that were cancelled earlier in this attempt.
+
+        This is true inside a step, because each new try of the step needs the children again.
+        """
         self._fingerprint = 0
         self._is_new = False
         """Whether the group was just submitted, so that there are no results to read yet."""
@@ -242,7 +257,7 @@ class Group:
             raise
 
     def result_of(self, view: RunView) -> Any:
-        """Return a finished child's result. A result of the wrong type holds the parent back."""
+        """Return a finished child's result. If the result has the wrong type, the parent is held back."""
         try:
             return result_of(view, self.result_type)
         except Undecodable as error:
@@ -251,7 +266,11 @@ class Group:
             )
 
     async def stored_failures(self, call: JournalCall) -> FailedChildren | None:
-        """Return the failures that an earlier run received as values, and re-raise any that it caught."""
+        """Return the child failures that were returned to an earlier run, or None if there were none.
+
+        If the call raised an exception in an earlier run and the handler caught it, raise that exception
+        again.
+        """
         try:
             await call.raise_stored_failure()
         except FailedChildren as failures:
@@ -280,9 +299,10 @@ class Group:
         return views
 
     def _give_up(self, call: JournalCall) -> None:
-        """Schedule the children's cancellation for when the handler continues.
+        """Schedule the children of a cancelled call to be cancelled once the handler continues.
 
-        In a member of a race or another group, that group cancels them instead.
+        If the call is in a stopped branch of a race or another group, that group cancels the children
+        instead.
         """
 
         async def cancel() -> None:
@@ -310,7 +330,7 @@ class Group:
         return entry
 
     async def _submit(self, *, concurrency: int | None = None, waits_for_all: bool = False) -> None:
-        """Submit the children that the engine does not have yet or must run again."""
+        """Submit the children that have not been submitted yet, or that must run again."""
         task, size = self._task, len(self._inputs)
         offset = await self._submit_from()
         if offset is None:
@@ -390,15 +410,21 @@ class Group:
         return 0
 
     async def _stop_if_cancelled(self, ended: RunView) -> None:
-        """Stop here if the parent is cancelled. In a rollback, a child's own failure is raised as before."""
+        """Stop the handler at this call if the parent has been cancelled.
+
+        During the re-run for a rollback, a child that failed without being cancelled does not stop the
+        handler, so that its failure is raised as in the original run.
+        """
         if ended.cancellation_reason or not self._task._journal.compensations.replaying():
             await self._task._begin(is_wait=True)
 
     async def _until_decided(self, call: JournalCall, deadline: Deadline | None) -> list[RunView]:
-        """Wait and return all finished children, or only the child whose failure decided the group.
+        """Wait for the children, and return the views of all of them.
+
+        If one child's failure ends the wait early, only that child's view is returned.
 
         Raises:
-            TimeoutError: the deadline passed first.
+            TimeoutError: the deadline passed before the children had finished.
         """
         task, entry = self._task, self.entry
         views: list[RunView] = []
@@ -422,7 +448,8 @@ class Group:
         return views
 
     async def _end_wait(self, call: JournalCall, deadline: Deadline | None, ended_at: int) -> None:
-        # An earlier release may have continued with a result that arrived after the deadline.
+        # Do not enforce the deadline for old journals. Under an earlier release, the handler may have
+        # continued with a result that arrived after the deadline.
         if deadline is not None and not self._task._run.has_old_names:
             await deadline.require_met(ended_at)
         call.ended_at(ended_at)

@@ -33,8 +33,8 @@ class Compensations:
     Attributes:
         registered: the journal keys of the compensations that any run has registered.
         found: the compensations that this run has reached.
-        replay: the scope in which a rollback re-runs the handler. None outside a rollback.
-        undoing: the scope in which a rollback runs the compensations. None outside a rollback.
+        replay: the cancel scope in which a rollback re-runs the handler. None outside a rollback.
+        undoing: the cancel scope in which a rollback runs the compensations. None outside a rollback.
     """
 
     def __init__(self, journal: Iterable[JournalEntry], *, is_rollback: bool) -> None:
@@ -48,12 +48,18 @@ class Compensations:
         self.undoing = CancelScope() if is_rollback else None
 
     def replaying(self) -> Member | None:
-        """Return the rollback's re-run scope if the current code is in it. No new call may start there."""
+        """Return the cancel scope of a rollback's re-run if the current code is part of that re-run.
+
+        Otherwise return None. No new call may start during such a re-run.
+        """
         return None if self.replay is None or self.undoing in current_scopes() else self.replay
 
 
 async def park(replay: Member) -> None:
-    """Block at an unrecorded call until the rollback cancels this branch, once all branches are blocked."""
+    """Block a branch that has reached an unrecorded call during the re-run for a rollback.
+
+    The rollback cancels the branch once all branches are blocked.
+    """
     task = asyncio.current_task()
     if task is not None and not replay.is_stopped:
         replay.tasks[task] = None

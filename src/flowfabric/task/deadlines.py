@@ -1,7 +1,7 @@
 """The timeout of a wait for a child, another run or a flow.
 
-The timeout counts from the first time that the handler had to wait at the call. It starts again in a retry
-that its ``TimeoutError`` caused.
+The timeout is measured from the first time that the handler had to wait at the call. If the resulting
+``TimeoutError`` causes the execution to be retried, the timeout starts again in the retry.
 """
 
 from __future__ import annotations
@@ -60,13 +60,19 @@ class Deadline:
         return self._at
 
     async def require_met(self, ended_at: int | None) -> None:
-        """Raise ``TimeoutError`` if the run ended after the deadline, however late the handler resumes."""
+        """Raise ``TimeoutError`` if the awaited run ended after the deadline.
+
+        The time at which the handler resumes does not affect the outcome.
+        """
         at = self._at
         if at is not None and ended_at is not None and at < ended_at and at <= await self._journal.now():
             await self.expire()
 
     async def expire(self) -> NoReturn:
-        """Store and raise ``TimeoutError``. A retry restarts the timeout only if the failure is stored."""
+        """Store a ``TimeoutError`` in the journal and raise it.
+
+        The error must be stored, or else a retry would not restart the timeout.
+        """
         journal, error = self._journal, TimeoutError(f"{self._subject} has not ended in time")
         await self._task._begin(is_wait=True)
         journal.keep(await journal.record_value(self._failure_key, failure_of(error), StepFailure))

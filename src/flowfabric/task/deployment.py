@@ -13,7 +13,7 @@ class StepTracing(Protocol):
     """A tracer that opens a span around each try of a step; see ``flowfabric.observability.tracing``."""
 
     def step(self, name: str, attributes: Mapping[str, str | int]) -> AbstractContextManager[None]:
-        """Return the span of one try."""
+        """Return a context manager that opens the tracing span for one try of a step."""
 
     def for_thread(self, function: Callable[[], Any]) -> Callable[[], Any]:
         """Wrap a function so that it runs in the current span, in any thread."""

@@ -26,11 +26,14 @@ JournalKey = tuple[str, int]
 FAILED: Final = " failed"
 """The suffix of the entry that stores a call's failure."""
 RETRIED: Final = " begun anew"
-"""The suffix of the marker that a call's failure, stored under the same ordinal, is retried."""
+"""The suffix of the journal entry that marks a failed call as retried.
+
+The marker has the same ordinal as the entry that stores the failure.
+"""
 WAITS_AGAIN: Final = " waits again"
-"""The suffix of the marker that a wait's outcome is discarded, so that the wait starts again."""
+"""The suffix of the journal entry that marks a wait's outcome as discarded, so that the wait restarts."""
 CLOSED: Final = " closed"
-"""The suffix of the marker that a failed call has left no waits or children open."""
+"""The suffix of the journal entry that records that a failed call's waits and children were closed."""
 
 
 class Entries:
@@ -40,7 +43,8 @@ class Entries:
         recorded: the entries by key. This run's entries are added only if it needs to look them up again.
         work: the fields that identify this run in every command.
         now_ms: the latest reading of the store's clock.
-        repeats_failures: whether retried failures are raised again, as a rollback requires.
+        repeats_failures: whether a stored failure is raised again even if it was marked for a retry. A
+            rollback requires this.
     """
 
     def __init__(self, leased: LeasedEngine, entries: Iterable[JournalEntry]) -> None:
@@ -56,21 +60,24 @@ class Entries:
         self.repeats_failures = False
 
     def get(self, journal_key: JournalKey, kind: JournalKind) -> JournalEntry | None:
-        """Return the entry with a key, if any. An entry of the wrong kind holds the execution back."""
+        """Return the entry with this key, or None.
+
+        If the entry has another kind, the execution is held back.
+        """
         entry = self.recorded.get(journal_key)
         if entry is not None and entry.kind is not kind:
             self.leased.hold_back(f"{journal_key[0]!r} is a {kind}, and the journal has a {entry.kind} there")
         return entry
 
     def count(self, journal_key: JournalKey, suffix: str) -> int:
-        """Return the number of a key's companion entries that have this suffix."""
+        """Return how many auxiliary entries with this suffix, such as retry markers, a call has."""
         count = 0
         while companion_key(journal_key, suffix, count) in self.recorded:
             count += 1
         return count
 
     def value_of(self, entry: JournalEntry, returns: Any) -> Any:
-        """Decode a recorded value. A value of the wrong type holds the execution back."""
+        """Decode a recorded value. If the value has the wrong type, the execution is held back."""
         try:
             return step_value(entry, returns)
         except Undecodable as error:
@@ -118,7 +125,10 @@ class Entries:
             self.keep(await self.record_value(journal_key, value, Any, **fields))
 
     async def record_sleep(self, journal_key: JournalKey, wake_at: int, **fields: Any) -> JournalEntry:
-        """Record a sleep's wake-up time. If the sleep is already recorded, its first time is kept."""
+        """Record a sleep's wake-up time.
+
+        If the sleep is already recorded, the original time stays in effect.
+        """
         command = RecordSleepArgs(
             **self.work, name=journal_key[0], ordinal=journal_key[1], wake_at=wake_at, **fields
         )
@@ -126,10 +136,13 @@ class Entries:
 
 
 def label_of(journal_key: JournalKey) -> str:
-    """Format a journal key as a string, for use in the event order and in companion entries' names."""
+    """Format a journal key as ``name[ordinal]``.
+
+    The label is used in event keys and in the names of related entries.
+    """
     return f"{journal_key[0]}[{journal_key[1]}]"
 
 
 def companion_key(journal_key: JournalKey, suffix: str, ordinal: int) -> JournalKey:
-    """Return the key of a companion entry, which holds extra data about a call, such as its failure."""
+    """Return the key of a journal entry that holds extra data about a call, such as its failure."""
     return journal_name(label_of(journal_key), suffix), ordinal

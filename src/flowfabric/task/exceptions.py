@@ -38,7 +38,7 @@ class StepFailure(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     cancelled_after_ms: int | None = None
     """How long the step had run when it was cancelled, or None if it was not cancelled."""
     inner: tuple[tuple[str, int], ...] = ()
-    """The keys of the retry markers for nested calls that are stored with the same exception."""
+    """The journal keys of the retry markers for the nested calls that failed with this same exception."""
     objects: tuple[StoredObject, ...] = ()
     """The exception, followed by the objects that it refers to."""
     object_classes: tuple[StoredClass, ...] = ()
@@ -67,7 +67,9 @@ def failure_of(error: BaseException) -> StepFailure:
     with inspecting(), suppress(Exception):
         redactor = Redactor()
         writer = Writer(error, redactor)
-        if redactor.seen:  # write again: a credential may appear in a text written before it was recognised
+        if redactor.seen:
+            # Encode the exception again, since a credential may appear in a text that was encoded before the
+            # credential was recognised.
             writer = Writer(error, redactor)
         first = writer.objects[0]
         failure = StepFailure(
@@ -119,7 +121,11 @@ def error_of(failure: StepFailure, function: Any, hold_back: HoldBack) -> BaseEx
 
 
 def _error_of_old_format(failure: StepFailure, function: Any, hold_back: HoldBack) -> BaseException:
-    """Rebuild an exception stored by an earlier release. Only its constructor can set native fields."""
+    """Rebuild an exception that an earlier release has stored.
+
+    The exception's constructor is called, because the old format has no other way to restore fields that are
+    implemented in C.
+    """
     from flowfabric.task.stored_errors.classes import ClassFinder
     from flowfabric.task.stored_errors.instances import allocate
 

@@ -39,7 +39,8 @@ class Failure:
         inner_notes: the keys of retry markers for nested calls, as stored by earlier releases.
         on_handled: the cleanup to run once the handler has continued past the failure.
         key: the call's key in the event order.
-        position: the call's position in the event order, or the position it would have if it were listed.
+        position: the call's position in the event order. If the call is not stored in that order, this is the
+            position that it would have.
     """
 
     journal_key: JournalKey
@@ -57,13 +58,18 @@ class Failure:
 
     @property
     def is_handled(self) -> bool:
-        """Whether code has continued past the failure: in its branch, an ancestor or a newer branch."""
+        """Whether the handler has made another journalled call since the failure.
+
+        The call may be in the failure's own branch, in an ancestor of that branch, or in a branch that was
+        started later.
+        """
         return any(branch.continued_at > self.tick for branch in self.branch.lineage())
 
     def is_handled_despite(self, fatal: Failure) -> bool:
-        """Return whether code has continued past this failure, given that ``fatal`` ended the attempt.
+        """Return whether the handler has continued past this failure, given that ``fatal`` ended the attempt.
 
-        A common ancestor that continues is only cleaning up after ``fatal``, and may never see this failure.
+        Later calls in a common ancestor of the two failures' branches are ignored. That ancestor is only
+        cleaning up after ``fatal``, and may never see this failure.
         """
         below, shared = self.branch, set(fatal.branch.lineage())
         for branch in self.branch.lineage():
@@ -90,10 +96,11 @@ def retried_failures(failures: Sequence[Failure], reasons: Iterable[BaseExceptio
 def retried_timers(
     timers: Iterable[Timer], failures: Sequence[Failure], reasons: Iterable[BaseException], called_at: int
 ) -> list[Timer]:
-    """Return the fired timers to restart: those that caused a ``TimeoutError`` or enclose a retried call.
+    """Return the fired timers that a retry must start again.
 
-    Timers that fired after ``called_at``, the tick of the last step or wait, also restart, because
-    ``asyncio.wait`` does not raise on a timeout and leaves that to its caller.
+    These are the timers that caused a ``TimeoutError``, and the timers that enclose a retried call. The
+    timers that fired after the last step or wait (``called_at``) are included too, because ``asyncio.wait``
+    does not raise on a timeout and leaves that to its caller.
     """
     raisers = {
         id(value) for reason in reasons if isinstance(reason, TimeoutError) for value in _raised_among(reason)
@@ -111,7 +118,10 @@ def retried_timers(
 
 
 def _raised_among(error: BaseException) -> Iterable[object]:
-    """Return the local variables of the frame that raised an exception, such as a timeout's object."""
+    """Return the values of the local variables in the frame that raised an exception.
+
+    For a ``TimeoutError``, these include the ``asyncio.Timeout`` object.
+    """
     entry = error.__traceback__
     while entry is not None and entry.tb_next is not None:
         entry = entry.tb_next

@@ -1,7 +1,7 @@
 """Call fingerprints: digests of a call's name and of the plain data among its arguments.
 
-The journal guard compares fingerprints to detect results that reach the wrong call. They are never used
-to look up an entry.
+``JournalGuard`` compares fingerprints to detect a recorded result that is returned to the wrong call.
+Fingerprints are never used to look up a journal entry.
 """
 
 from __future__ import annotations
@@ -48,7 +48,10 @@ def fingerprint_of(name: str, function: functools.partial[Any]) -> tuple[int, bo
 
 
 def _head(value: Any) -> Any:
-    """Truncate a long list or dict, which a loop may pass to every one of its steps."""
+    """Truncate a long list or dict before it is hashed.
+
+    A loop may pass the same large collection to every one of its steps.
+    """
     if type(value) in (list, tuple) and len(value) > _ITEMS_MAX:
         return value[:_ITEMS_MAX]
     if type(value) is dict and len(value) > _ITEMS_MAX:
@@ -57,7 +60,10 @@ def _head(value: Any) -> Any:
 
 
 def fingerprint_of_inputs(name: str, inputs: Sequence[Any]) -> int:
-    """Return the fingerprint of a child group. Only its low bits depend on the order of the inputs."""
+    """Return the fingerprint of the inputs of a group of children.
+
+    Only the fingerprint's low bits depend on the order of the inputs.
+    """
     digests = [digest_of(name, (item,)) for item in inputs]
     if not any(digests):
         return 0

@@ -1,4 +1,4 @@
-"""Storing the events that have passed one gate: their order, their failures and timer deadlines."""
+"""Storing the events that a ``Gate`` has delivered: their order, their failures and timer deadlines."""
 
 from __future__ import annotations
 
@@ -22,11 +22,14 @@ if TYPE_CHECKING:
 log = logging.getLogger("flowfabric.worker")
 
 EVENTS_PER_ENTRY: Final = 500
-"""The maximum events per order entry, which fits the size limit of a step result with any keys."""
+"""The maximum number of events in one journal entry that stores the event order.
+
+This many events fit within the size limit of a step result, however long their keys are.
+"""
 
 
 class GateLog:
-    """The journal's record of one gate: the handler's gate, or the gate of one try of a step.
+    """The stored event order of one ``Gate``, which belongs to the handler or to one try of a step.
 
     Args:
         entries: the journal's entries.
@@ -37,8 +40,8 @@ class GateLog:
         may_diverge: a function that returns whether the handler has read a value that differs between runs.
 
     Attributes:
-        given_up: the waitpoints and wait groups that the next order entry closes.
-        cleanups: the cleanups for cancelled calls, which run before the next order entry is written.
+        given_up: the ids of the waitpoints and groups of waits to close when the event order is next written.
+        cleanups: the cleanup functions of cancelled calls, which run before the event order is next written.
         is_frozen: whether the stored order must not be changed.
     """
 
@@ -64,7 +67,7 @@ class GateLog:
         self._failures: list[Failure] = []
         self._unstored: list[Failure] = []
         self._unhandled: list[Failure] = []
-        """The failures that have a cleanup to run once the code has continued past them."""
+        """The failures whose cleanup function must run once the handler has continued past the failure."""
         self._saving: asyncio.Task[None] | None = None
 
         splices: list[Splice] = []
@@ -75,18 +78,22 @@ class GateLog:
             splice.writer == writer for splice in splices
         )
         while self.is_frozen and splices and not splices[-1].writer:
-            splices.pop()  # a rollback follows the path of the failed attempt
+            # Undo the edits that were made for a retry, since a rollback follows the failed attempt's path.
+            splices.pop()
         events: list[Event] = []
         for splice in splices:
             events[splice.start : splice.start + splice.removed] = splice.events
         self._order = Order(events)
         gate.open(self, self._order, has_history=bool(entries.recorded), is_nested=bool(path))
 
-    # The ``Store`` protocol, which the gate uses
+    # The methods of the `Store` protocol, which `Gate` calls
 
     @property
     def is_strict(self) -> bool:
-        """Whether this same code and attempt produced the stored order, so that no call may be missing."""
+        """Whether the stored event order was written by the same code in the same attempt.
+
+        If so, a re-run must make every call in that order.
+        """
         return self._is_same_code and not self._may_diverge()
 
     @property
@@ -115,7 +122,7 @@ class GateLog:
     # Writing to the journal
 
     def add_failure(self, failure: Failure) -> None:
-        """Register a failure that was delivered to the gate's code."""
+        """Register the failure of a call after the failure was delivered to the handler or step."""
         delivered = self._order.delivered
         failure.position = len(delivered) - bool(delivered and delivered[-1].key == failure.key)
         self._failures.append(failure)
@@ -125,7 +132,10 @@ class GateLog:
             self._unhandled.append(failure)
 
     def take_cleanups(self) -> list[Cleanup]:
-        """Remove and return the pending cleanups, for when the gate's code has ended without a retry."""
+        """Remove and return all pending cleanup functions.
+
+        This is called when the step that owns the gate has ended and will not be tried again.
+        """
         cleanups = [
             *self.cleanups,
             *(failure.on_handled for failure in self._unhandled if failure.on_handled),
@@ -153,7 +163,10 @@ class GateLog:
         )
 
     async def save(self) -> None:
-        """Store all delivered events. Concurrent callers share one write, and none can cancel it."""
+        """Store all delivered events in the journal.
+
+        Concurrent callers share one write, and cancelling a caller does not cancel the write.
+        """
         earlier = self._saving
         if earlier is not None and not earlier.done():
             await asyncio.shield(earlier)
@@ -165,7 +178,8 @@ class GateLog:
 
     async def _write(self, earlier: asyncio.Task[None] | None) -> None:
         if earlier is not None:
-            earlier.result()  # no entry may follow an entry whose write failed
+            # Re-raise the previous write's error, because no entry may follow an entry that was not written.
+            earlier.result()
         cleanups, failures, self.cleanups, self._unstored = self.cleanups, self._unstored, [], []
         handled = [failure for failure in self._unhandled if failure.is_handled]
         self._unhandled = [failure for failure in self._unhandled if failure not in handled]
@@ -173,7 +187,8 @@ class GateLog:
         if not self.is_frozen and (self.given_up or not self._order.is_saved):
             change = self._order.take_change()
         given_up, self.given_up = self.given_up, []
-        # Clean up first: a re-run does not repeat the cleanups of a call stored as cancelled or failed.
+        # Run the cleanups before storing anything. Once a call is stored as cancelled or failed, a re-run
+        # does not run the call's cleanups.
         for cleanup in cleanups:
             await cleanup()
         if failures:
@@ -199,7 +214,10 @@ class GateLog:
         failure.recorded_at = self._entries.keep(entry).recorded_at
 
     async def _store_change(self, change: Change, writer: str, given_up: Sequence[str] = ()) -> None:
-        """Write a change as a series of order entries. Each leaves an order that a re-run can follow."""
+        """Write an edit of the event order as one or more journal entries.
+
+        The stored order is valid for a re-run after each entry, even if the later entries are never written.
+        """
         start, removed, events = change
         for offset in range(0, max(len(events), len(given_up), 1), EVENTS_PER_ENTRY):
             part = slice(offset, offset + EVENTS_PER_ENTRY)
@@ -235,7 +253,7 @@ class GateLog:
             and self._entries.leased.lease.has_compensations
             and not (was_frozen or self._order.is_saved)
         ):
-            # A rollback must see these timers fire.
+            # Store the timers' events now, so that the timers also fire in the re-run for a rollback.
             await self._store_change(self._order.take_change(), self._writer)
         positions = [*(failure.position for failure in failures), *(timer.fired_at[1] for timer in timers)]
         keys = {failure.key for failure in failures} | {timer.key for timer in timers}
@@ -243,7 +261,8 @@ class GateLog:
         change = self._order.cut(min(positions, default=self._order.saved), keys)
         if change is not None and not was_frozen:
             await self._store_change(change, "")
-        # A marker's value is the time from which the handler reacted to the failure; see ``versions``.
+        # Each retry marker stores the time at which the handler began to react to the failure.
+        # `versions._detours` reads that time.
         notes = [(companion_key((timer.key, 0), RETRIED, self._count), 0) for timer in stored_timers]
         for failure in failures:
             if failure.recorded_at is not None:

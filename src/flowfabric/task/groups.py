@@ -1,8 +1,10 @@
-"""Groups of branches: ``gather``, ``race``, ``quorum`` and ``map``.
+"""Groups of branches: ``gather``, ``race``, ``quorum`` and ``map``. Each branch is a member of its group.
 
 - A member's journal keys derive from the group's key and the member's index, so timing does not affect them.
-- A group is handler code: a re-run runs all members again, and the gate repeats each member's events.
-- Once a group is decided, no member starts a new call. After a failure, running steps get time to finish.
+- A group is handler code. A re-run runs all members again, and each member receives its events in the stored
+  order.
+- Once a group's outcome is decided, no member starts a new call. After a failure, running steps get time to
+  finish.
 - The winners of a race are recorded, so that no deployment or retry can change them.
 - A failed group's children are cancelled only once the handler continues, because a retry needs them.
 """
@@ -38,12 +40,12 @@ if TYPE_CHECKING:
     from flowfabric.task.journal import JournalCall
 
 Start = Callable[[], Awaitable[Any]]
-"""A function that starts the work of a group member."""
+"""A function that starts one branch of a ``gather``, ``race``, ``quorum`` or ``map``."""
 
 POLL_S: Final = 0.002
 
 CHILDREN_CANCELLED: Final = " children cancelled"
-"""The suffix of the marker that the children of a group's losers have been cancelled."""
+"""The suffix of the journal entry that records that the losing branches' children were cancelled."""
 
 
 async def gather(task: TaskBase, branches: Sequence[Awaitable[Any]], *, return_exceptions: bool) -> list[Any]:
@@ -77,7 +79,10 @@ async def map_items(
     return_exceptions: bool,
     invoke: Invoke | None = None,
 ) -> list[Any]:
-    """Implement ``Task.map``. Its steps pass the gate as one call: no handler code runs between them."""
+    """Implement ``Task.map``.
+
+    All of its steps form a single call in the event order, because no handler code runs between them.
+    """
     if concurrency is not None and (type(concurrency) is not int or concurrency < 1):
         raise arguments.refusal("concurrency", concurrency, "a whole number, 1 or more")
     if is_handler(function):
@@ -160,24 +165,25 @@ class Group:
         self._changed = Join()
 
     async def all(self, *, return_exceptions: bool) -> list[Any]:
-        """Return the outcomes of all members, or raise the first failure."""
+        """Run all branches of the group and return their outcomes, or raise the first failure."""
         await self._raise_stored_failure()
         with self._closed_on_failure():
             return await self.outcomes(return_exceptions=return_exceptions)
 
     async def outcomes(self, *, return_exceptions: bool) -> list[Any]:
-        """Run all members like ``all``, but leave storing a failure and cleaning up to the caller."""
+        """Run all branches as ``all`` does, except that the caller must store any failure and clean up."""
         count = len(self._starts)
         await self._run(needed=count, tolerated=count if return_exceptions else 0)
         if self._failures and not return_exceptions:
             raise next(iter(self._failures.values()))
         if any(isinstance(error, asyncio.CancelledError) for error in self._failures.values()):
-            self._journal.require_unstopped(self._branch)  # members stopped with the branch have no outcome
+            # If the enclosing branch was stopped, its members were cancelled with it and have no outcome.
+            self._journal.require_unstopped(self._branch)
         outcomes = self._results | self._failures
         return [outcomes[index] for index in range(count)]
 
     async def first(self, k: int) -> list[Any]:
-        """Return the results of the first ``k`` members that succeed, in member order."""
+        """Return the results of the first ``k`` branches that succeed, in the order of the branches."""
         journal, count = self._journal, len(self._starts)
         entry = journal.get(self.journal_key, JournalKind.STEP)
         if entry is None:
@@ -215,9 +221,9 @@ class Group:
             raise next(iter(self._failures.values()))
 
     async def _raise_stored_failure(self) -> None:
-        """Raise a failure that store format 2 recorded for the whole group.
+        """Raise the failure of the whole group, if a journal of store format 2 has recorded one.
 
-        The members run only to repeat their recorded calls.
+        The group's branches are still started, but only to repeat their recorded calls.
         """
         entry = self._journal.recorded.get(companion_key(self.journal_key, FAILED, self._round))
         if entry is None:
@@ -251,7 +257,7 @@ class Group:
             raise
 
     async def _run(self, *, needed: int, tolerated: int) -> None:
-        """Run members until enough have succeeded, too many have failed, or all have ended."""
+        """Run the group's branches until enough have succeeded, too many have failed, or all have ended."""
         self._needed, self._tolerated = needed, tolerated
         queued = deque(range(len(self._starts)))
         try:
@@ -270,7 +276,8 @@ class Group:
     def _start(self, index: int) -> None:
         member, path = self._members[index], f"{self._path}/{index} > "
         running = begin_member(self._branch, member, path, self._run_member(index))
-        if not running.done():  # an eager task factory may already have run the member to its end
+        # With an eager task factory, the branch may already have finished.
+        if not running.done():
             self._running[index] = running
             member.is_stopped = self._is_decided
 
@@ -280,7 +287,9 @@ class Group:
             try:
                 result = await self._starts[index]()
             except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 - the error is the member's outcome
-                self._task._leased.require()  # waits cancelled by a suspending handler have not failed
+                # If the handler is being suspended, its waits are cancelled. That is not a failure of the
+                # branch.
+                self._task._leased.require()
                 if counts and not self._is_decided:
                     self._failures[index] = error
             else:
@@ -298,16 +307,20 @@ class Group:
         self._changed.wake()
 
     def _decide(self) -> None:
-        """Mark the group as decided: later outcomes are ignored, and no member starts a new call."""
+        """Mark the group as decided.
+
+        Later outcomes are ignored, and none of the group's branches starts a new call.
+        """
         if not self._is_decided:
             self._is_decided = True
             for index in self._running:
                 self._members[index].is_stopped = True
 
     async def _let_steps_finish(self) -> None:
-        """Wait until the other members' steps have finished, so that they can register compensations.
+        """Wait until the other branches' steps have finished, so that they can register compensations.
 
-        The duration differs between runs, so the wait is a gated call whose end is stored in the event order.
+        The duration of this wait differs between runs, so its end is stored in the event order like the end
+        of a call.
         """
         run = self._task._run
         until = time.monotonic() + (GRACE_S if len(self._failures) > self._tolerated else 0.0)
@@ -322,12 +335,12 @@ class Group:
                 call.log.gate.stop_looking(call)
             if call.listed is None or call.listed.flags & Flag.HINT:
                 for member in [self._members[index] for index in self._running]:
-                    # Polled, because steps may also run in threads.
+                    # This loop polls, because steps may also run in threads.
                     while is_at_work(member):  # noqa: ASYNC110
                         await asyncio.sleep(POLL_S)
 
     async def _stop_the_rest(self) -> None:
-        """Cancel the members that are still running, and wait until they have ended."""
+        """Cancel the group's branches that are still running, and wait until they have ended."""
         self._decide()
         for index in self._running:
             self._members[index].stop()
@@ -335,7 +348,10 @@ class Group:
             await asyncio.wait(list(self._running.values()))
 
     def give_up(self, call: JournalCall) -> None:
-        """Close the waits and children of a cancelled ``map``. Re-runs start none of its steps."""
+        """Close the waits and cancel the children of a cancelled ``map``.
+
+        Re-runs start none of the map's steps.
+        """
         assert call.log is not None
         call.log.given_up.append(self._label)
         call.log.cleanups.append(self.close)
@@ -345,7 +361,7 @@ class Group:
         await self._cancel_children(companion_key(self.journal_key, CLOSED, self._round))
 
     async def _cancel_children(self, note: JournalKey) -> None:
-        """Cancel the children of members without a result, unless an earlier run has already done so."""
+        """Cancel the children of the branches that have no result, unless an earlier run has done so."""
         lost = [member.label for index, member in enumerate(self._members) if index not in self._results]
         if note not in self._journal.recorded and await cancel_children_of(self._task, lost):
             await self._journal.record_note(note)
@@ -362,7 +378,10 @@ def _starts(branches: Sequence[Awaitable[Any]]) -> list[Start]:
 
 
 def _discard(branches: Iterable[Any]) -> None:
-    """Close unstarted coroutines, and those passed to them, to avoid "never awaited" warnings."""
+    """Close unstarted coroutines to avoid "never awaited" warnings.
+
+    Coroutines that were passed to them as arguments are closed too.
+    """
     for branch in branches:
         if isinstance(branch, (list, tuple)):
             _discard(item for item in branch if inspect.iscoroutine(item))

@@ -50,16 +50,18 @@ class Journal(Entries):
     Args:
         leased: the engine, used under the run's lease.
         entries: the entries that earlier runs have recorded.
-        run: the handler run. The constructor gives its root branch a gate.
+        run: the handler run. The constructor creates the ``Gate`` that orders the events of the run's root
+            branch.
         code: the deployment that runs the handler.
 
     Attributes:
         claimed_at: the run's start time by the store's clock. In a rollback, the time of the rollback
             request.
         release: an id of the code and the handler's version.
-        root_log: the log of the handler's own gate.
-        logs: the root log, and the logs of the running steps that have made calls.
-        leaving: a lock held while the lease is released, since a call started then would not be recorded.
+        root_log: the stored event order of the handler's code outside steps.
+        logs: ``root_log``, and the stored event order of each running step that has made calls of its own.
+        leaving: a lock that is held while the lease is being released, since a call that started during the
+            release would not be recorded.
     """
 
     def __init__(
@@ -70,7 +72,10 @@ class Journal(Entries):
         self.run, self.root = run, run.root
         self.tracing = code.tracing
         self.own_names: dict[str, str] = {}
-        """The caller's name for each journal name, which may be a digest. Filled only for tracing."""
+        """A mapping from journal names, which may be digests, to the names that the handler passed.
+
+        It is filled only if tracing is enabled.
+        """
         self.claimed_at = self.now_ms if claim.rollback is None else claim.rollback.requested_at
         self.ordinals: dict[str, int] = {}
         self.guard = JournalGuard(self, entries, self.ordinals, version=code.version)
@@ -82,7 +87,10 @@ class Journal(Entries):
         self.release = f"{code.release}/{code.version}"
         self._writer = hashlib.blake2b(f"{self.release}/{self._series}".encode(), digest_size=4).hexdigest()
         self._used_once: set[str] = set()
-        """The names used by unordered calls, which must not be used again."""
+        """The journal names that must not be used again, because a call with no reproducible order used them.
+
+        Calls from a thread pool are an example.
+        """
         self._origins: dict[int, tuple[BaseException, str]] = {}
         """The exceptions that calls have raised, by id, each with the name of the innermost call."""
         self.root.gate = Gate(run, run.task if claim.rollback is None else None)
@@ -96,7 +104,10 @@ class Journal(Entries):
         return Branch(self.run, "", UNORDERED, self.root)
 
     def log_of(self, branch: Branch) -> GateLog:
-        """Return the log of a branch's gate. A step's log is created by the first call inside the step."""
+        """Return the ``GateLog`` that stores the order of a branch's events.
+
+        A step's log is created by the first call inside the step.
+        """
         gate = branch.gate
         assert gate is not None
         if isinstance(gate.store, GateLog):
@@ -119,8 +130,9 @@ class Journal(Entries):
 
         Args:
             name: the name that the caller gave.
-            alike: a text shared by interchangeable uses of the name. It is added to the name if the call is
-                unordered, to tell different uses apart.
+            alike: a text that is equal for interchangeable uses of the name, such as sleeps of the same
+                duration. If the call has no reproducible order, the text is appended to the name to tell
+                different uses apart.
 
         Raises:
             JournalMismatch: the name was already used, and a re-run may make those uses in another order.
@@ -134,7 +146,7 @@ class Journal(Entries):
         if ordinal and not alike and (not is_in_order or full_name in self._used_once):
             raise errors.JournalMismatch(
                 f"{name!r} is used in several threads or callbacks, and the next run of the handler may "
-                "have another order of them. Give each use a name of its own, or use task.map.",
+                "reach them in a different order. Give each use a name of its own, or use task.map.",
                 name=name,
             )
         if not is_in_order:
@@ -154,9 +166,9 @@ class Journal(Entries):
             self._used_once.discard(name)
 
     def find(self, journal_key: JournalKey, kind: JournalKind) -> JournalEntry | None:
-        """Look up the current call's entry.
+        """Return the current call's journal entry, or None if the call is new.
 
-        If there is none, ``begin`` will have the guard check the call.
+        For a new call, ``begin`` later checks that no recorded step was skipped.
         """
         entry = self.get(journal_key, kind)
         if isinstance(call := current_call.get(), JournalCall):
@@ -170,7 +182,10 @@ class Journal(Entries):
     # Calls
 
     def call(self, journal_key: JournalKey, *, is_optional: bool = False) -> JournalCall:
-        """Return the context manager for a journalled call. A deployment may remove an optional call."""
+        """Return the context manager for a journalled call.
+
+        If ``is_optional`` is true, a later version of the handler may omit the call.
+        """
         return JournalCall(self, journal_key, label_of(journal_key), is_optional=is_optional)
 
     def unjournalled(self, kind: str) -> JournalCall:
@@ -216,13 +231,13 @@ class Journal(Entries):
             raise LeaseLostInterrupt("the handler had ended before this call")
 
     def require_unstopped(self, branch: Branch) -> None:
-        """Raise if the lease is gone or the branch was stopped, as after losing a race."""
+        """Raise if the lease is gone or the branch was stopped, for example because it lost a race."""
         self.leased.require()
         if branch.scopes and branch.is_stopped:
             raise asyncio.CancelledError
 
     async def save(self, log: GateLog | None) -> None:
-        """Store a gate's delivered events. Raise if the handler releases its lease meanwhile."""
+        """Store the events delivered so far in the journal. Raise if the lease is released meanwhile."""
         while True:
             if self.leaving.locked():
                 async with self.leaving:
@@ -235,7 +250,8 @@ class Journal(Entries):
     async def _require_fit(self, call: JournalCall, gate: Gate) -> None:
         """Hold the execution back if the code does not match the journal or needs a broken asyncio hook."""
         journal_key, call.new_key = call.new_key, None
-        # Only the stored order distinguishes steps in the handler's own threads from steps in its branches.
+        # If the handler has run steps in its own threads, the check needs the stored event order. Nothing
+        # else distinguishes those steps from the steps of ordinary branches.
         is_checked = call.branch.is_calling and not call.branch.is_in_step
         is_checked = is_checked and (not self._used_once or bool(gate.order.optional))
         if journal_key is not None and self.guard.has_records and is_checked and not gate.has_history_ready:
@@ -269,13 +285,16 @@ class Journal(Entries):
         return ""
 
     async def end_attempt(self, log: GateLog, error: BaseException) -> None:
-        """Record which of a gate's calls are retried, after an exception has ended the gate's code."""
+        """Record which calls a retry executes again, after the handler or a try of a step has raised."""
         if not self.leased.is_ending():
             with engine_code():
                 await log.end_attempt(reasons_of(error, self._origins))
 
     async def end_run(self) -> None:
-        """Close the waits and children of failed calls, which count as handled once the handler returns."""
+        """Close the waits and cancel the children of failed calls after the handler has returned.
+
+        Once the handler returns, all of its failures are considered handled.
+        """
         if self.root_log.has_cleanups:
             self.root.continued_at = next_tick()
             with engine_code():
@@ -283,14 +302,17 @@ class Journal(Entries):
 
 
 class JournalCall(Call):
-    """One call of ``task``, as an ``async with`` block whose exit passes the gate.
+    """One call of ``task``, used as an ``async with`` block.
 
-    A call made internally by another call, such as a step of ``map``, is part of that outer call.
+    Leaving the block waits until the ``Gate`` lets the call return to the handler. A call that is made
+    internally by another call, such as a step of ``map``, is part of that outer call.
 
     Attributes:
-        log: the log of the call's gate, or None for an unjournalled call that bypasses the gate.
-        gated: the call that passes the gate: this call, or the outer call that it is part of.
-        new_key: the call's journal key if it has no entry yet, until the guard has checked it.
+        log: the log that stores the call's event, or None for an unjournalled call that is not included in
+            the event order.
+        gated: the call that appears in the event order: this call, or the outer call that it is part of.
+        new_key: the call's journal key if the call has no entry yet. It is reset to None when ``begin``
+            checks for skipped steps.
         failure: the call's failure, if a retry would execute the call again.
     """
 
@@ -313,7 +335,7 @@ class JournalCall(Call):
 
     @property
     def gated(self) -> JournalCall:
-        """The call that passes the gate: this call, or the outer call that it is part of."""
+        """The call that appears in the event order: this call, or the outer call that it is part of."""
         return self._outer or self
 
     async def __aenter__(self) -> Self:
@@ -335,7 +357,9 @@ class JournalCall(Call):
         else:
             self.key = gate.line(branch.path).next_key(self.key)
         self.log = journal.log_of(branch)
-        if not is_ordered:  # other code may run concurrently, and a re-run may omit this call
+        if not is_ordered:
+            # The call comes from a thread pool or a callback. Other code may run concurrently with the call,
+            # and a re-run may omit it.
             self.is_optional = self._is_concurrent = True
             gate.add_branch(branch.path, branch.path)
         gate.enter(self)
@@ -344,7 +368,8 @@ class JournalCall(Call):
     async def __aexit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
         journal, log = self._journal, self.log
         is_gated = log is not None and self._outer is None
-        # Switch back to handler code now, so that the gate sees a cancellation that is about to arrive.
+        # Reset `current_call` before the delivery. Callbacks then count as handler code again, so the gate
+        # notices a cancellation that is about to arrive.
         with suppress(ValueError):  # the garbage collector may close a coroutine in another context
             current_call.reset(self._token)
         try:
@@ -372,7 +397,11 @@ class JournalCall(Call):
             self._report_failure()
 
     def deliver(self) -> None:
-        """Deliver the call. A failure is stored together with the first order entry that lists the call."""
+        """Let the call return to its caller.
+
+        If the call has failed, the failure is stored in the same save as the call's position in the event
+        order.
+        """
         super().deliver()
         if not (self.is_cancelled or isinstance(self.error, Interrupt)):
             self._report_failure()
@@ -384,7 +413,7 @@ class JournalCall(Call):
                 self.log.add_failure(self.failure)
 
     def was_acted_on(self, entry: JournalEntry) -> bool:
-        """Return whether an earlier run continued with the answer in a wait's entry, and so accepted it."""
+        """Return whether an earlier run accepted the answer in a wait's journal entry and continued."""
         journal = self._journal
         if (entry.name, entry.ordinal + WAIT_ORDINAL_STRIDE) in journal.recorded:
             return False
@@ -393,7 +422,10 @@ class JournalCall(Call):
         return self.is_alone and journal.guard.has_unreached_since(entry.recorded_at)
 
     def remembered(self, value: Any) -> Any:
-        """Return the value that this unjournalled call had in an earlier run, or else keep ``value``."""
+        """Return the result that this unjournalled call had in an earlier run.
+
+        If there is no such result, return ``value`` and store it for later runs.
+        """
         if self.log is None or self.branch.is_in_step:
             return value
         self.value = value if self.listed is None or self.listed.value is None else self.listed.value
@@ -424,7 +456,10 @@ class JournalCall(Call):
         raise error
 
     async def expect_cancellation(self, after_ms: int) -> None:
-        """Give the code time to cancel this call again. Store format 2 did not record the event order."""
+        """Sleep, so that the handler has time to cancel this call as it did in an earlier run.
+
+        This is needed for journals of store format 2, which did not record the order of events.
+        """
         assert self.log is not None
         self.log.gate.stop_looking(self.gated)
         await asyncio.sleep(1.0 + 2 * after_ms / 1_000)
@@ -446,7 +481,10 @@ class JournalCall(Call):
     def fails_again(
         self, error: BaseException, note: JournalKey, recorded_at: int, inner_notes: Sequence[JournalKey] = ()
     ) -> None:
-        """Fail the call with an exception that re-runs also get, until a retry records ``note``."""
+        """Fail the call with an exception that re-runs reproduce from the journal.
+
+        Re-runs keep raising the exception until a retry writes the marker entry whose key is ``note``.
+        """
         assert self._journal_key is not None
         self._stored_at = None
         self.failure = Failure(

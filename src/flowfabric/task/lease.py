@@ -41,7 +41,7 @@ LEASE_LOST: Final = (
     errors.ExecutionNotFound,
     errors.StoreReplaced,
 )
-"""The errors that mean that the lease is gone. With ``StoreReplaced``, its store is gone too."""
+"""The errors that mean that the lease is lost. ``StoreReplaced`` means that the store itself is gone."""
 
 PATIENCE_S: Final = 60.0
 """How long a call may keep failing with a non-transient error while lease renewals succeed."""
@@ -56,7 +56,8 @@ class Lease:
     Attributes:
         asked_at: the monotonic time at which the claim or the last renewal was sent.
         alone: whether this execution is the only one running in the process.
-        is_abandoned: whether the worker counts as dead although its process lives; see ``Worker.abandon``.
+        is_abandoned: whether the worker is treated as dead although its process is still running; see
+            ``Worker.abandon``.
         has_compensations: whether the execution may need a rollback.
         is_given_up: whether the handler has released the lease in order to wait.
         must_stop: whether the store has forbidden new work under this lease.
@@ -71,7 +72,10 @@ class Lease:
         self.keep(asked_at)
 
     def keep(self, asked_at: float) -> None:
-        """Restart the lease's time from the moment at which a renewal was sent."""
+        """Reset the lease's remaining time.
+
+        ``asked_at`` is the monotonic time at which the claim or renewal was sent.
+        """
         self.asked_at = asked_at
         self._asked_at_wall = time.time() - (time.monotonic() - asked_at)
 
@@ -84,7 +88,10 @@ class Lease:
         )
 
     def fails_alone(self, error: Exception, since: float) -> bool:
-        """Return whether a call has failed for too long since ``since``, although renewals succeed."""
+        """Return whether one call has kept failing for too long, although lease renewals succeed.
+
+        ``since`` is the monotonic time of the call's first error.
+        """
         is_transient = isinstance(error, errors.StoreFull) or getattr(error, "retryable", False)
         return not is_transient and self.asked_at - since >= PATIENCE_S
 
@@ -108,7 +115,7 @@ class LeasedEngine:
     """The engine as one handler run uses it: commands are sent under its lease and retried in outages.
 
     Attributes:
-        gone: whether the lease is lost or released. No fenced command is sent after that.
+        gone: whether the lease is lost or released. After that, no command that requires the lease is sent.
         held_back: the reason why this version of the code cannot continue, or None.
         has_begun: False if the handler could not be called at all and its journal is empty.
         namespace: the execution's namespace.
@@ -168,7 +175,9 @@ class LeasedEngine:
         return engine is self._engine and (not self.gone or self._was_stopped())
 
     def repeat(self, send: Callable[[str], Awaitable[R]]) -> Awaitable[R]:
-        """Retry a call during an outage. Only a task that outlived its handler gets the error.
+        """Retry a call until the store's outage is over.
+
+        The outage error is raised only in an asyncio task that has outlived its handler.
 
         Raises:
             LeaseLostInterrupt: the handler was stopped during an outage.
@@ -176,10 +185,11 @@ class LeasedEngine:
 
         def should_repeat(error: Exception, since: float) -> bool:
             if is_outage(error) and self._was_stopped():
-                raise LeaseLostInterrupt("the handler was stopped while the store was away") from error
+                raise LeaseLostInterrupt("the handler was stopped during a store outage") from error
             if not is_outage(error) or not self._should_repeat(error, since):
                 return False
-            # The caller itself may hold the lock, in a transaction that only an interrupt will end.
+            # The timeout may be caused by a database lock that the handler itself holds, in a transaction
+            # that stays open until the handler is interrupted.
             if isinstance(error, errors.StoreTimeout) and time.monotonic() - since >= PATIENCE_S:
                 self.hold_back(f"one of its calls keeps failing, maybe on a lock that it holds: {error}")
             return True
@@ -187,7 +197,10 @@ class LeasedEngine:
         return self._outage.outlast(send, should_repeat)
 
     def persist(self, send: Callable[[str], Awaitable[R]], request_id: str | None = None) -> Awaitable[R]:
-        """Retry a call while its error is transient. Once the handler is ending, the error is raised."""
+        """Retry a call while it fails with a transient error.
+
+        If the lease is gone or the handler was stopped, raise the error instead.
+        """
         return self._outage.outlast(send, self._should_repeat, request_id)
 
     def _was_stopped(self) -> bool:
@@ -254,9 +267,10 @@ class LeasedEngine:
 
 
 def _is_fenced_outage(error: Exception) -> bool:
-    """Return whether to retry a fenced command after this error.
+    """Return whether a command that was sent under a lease should be retried after this error.
 
-    No rule refuses a lease holder with ``Unauthorized``, so it means that the worker's token lost its role.
+    ``Unauthorized`` is retried too. The engine never raises it for a lease holder's command, so it can only
+    mean that the worker's access token has lost its role.
     """
     return not isinstance(error, errors.StoreReplaced) and (
         may_pass(error) or isinstance(error, errors.Unauthorized)
@@ -266,8 +280,9 @@ def _is_fenced_outage(error: Exception) -> bool:
 class Window:
     """A sliding window that limits how far concurrent calls may get ahead of the oldest running call.
 
-    A call whose response was lost is repeated. The record that it changed keeps the results of only the
-    latest requests, so no more than that many may come between the call and its repetition.
+    A call whose response was lost is sent again, and is deduplicated by its request id. The record that the
+    call changed remembers only a fixed number of recent requests, so no more than that number of other calls
+    may come between a call and its repetition.
 
     Args:
         size: the window size, in calls.

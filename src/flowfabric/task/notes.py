@@ -16,7 +16,11 @@ if TYPE_CHECKING:
 
 
 async def write_notes(task: TaskBase, notes: dict[str, Any]) -> None:
-    """Update the notes: only in the first run if outside steps, and every time if inside a step."""
+    """Update the execution's notes.
+
+    Outside steps, the update is journalled, so re-runs skip it. Inside a step, the notes are written every
+    time the step runs.
+    """
     patch, _ = encode_value(notes)
     journal, journal_key = task._journal, None
     if not is_inside_step():

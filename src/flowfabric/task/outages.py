@@ -38,11 +38,14 @@ class Outage:
 
     @property
     def is_full(self) -> bool:
-        """Whether a call is waiting for storage space. The worker could not record newly claimed work."""
+        """Whether a call is waiting because the store is full.
+
+        If so, the worker could not record the results of any newly claimed work.
+        """
         return any(isinstance(error, errors.StoreFull) for error in self._waiting.values())
 
     def begin(self, waiter: object, error: Exception) -> None:
-        """Note that a call is waiting because of this error."""
+        """Record that a call is waiting for the store because of this error."""
         now = time.monotonic()
         if not self._waiting:
             self._since = now
@@ -56,7 +59,7 @@ class Outage:
             )
 
     def end(self, waiter: object) -> None:
-        """Note that a call has been answered or abandoned."""
+        """Record that a call is no longer waiting, because the store answered or the caller gave up."""
         if self._waiting.pop(waiter, None) is not None and not self._waiting and self._is_logged:
             self._is_logged = False
             log.warning("the store is back after %.1f s", time.monotonic() - self._since)

@@ -37,7 +37,10 @@ if TYPE_CHECKING:
     from multiprocessing.connection import Connection
 
 POLL_S: Final = 0.2
-"""How often to check that a silent process is alive. A process that it forked may keep the pipe open."""
+"""How often to check that a pool process is still alive while it sends no messages.
+
+Waiting for the pipe to close is not enough, because a forked subprocess may keep the pipe open.
+"""
 
 _Outcome: TypeAlias = "tuple[ProcessUsage, Any, _SentError | Exception | None]"
 """A call's resource usage, result and error."""
@@ -145,19 +148,21 @@ class _Process:
                 raise EOFError  # noqa: TRY301
             self._pipe.send_bytes(request)
             self._pipe.send_bytes(call_context)
-            self._receive(math.inf)  # the first message means that the function is imported and starting
+            # Wait for the first message, which means that the function is imported and about to start.
+            self._receive(math.inf)
             deadline = time.monotonic() + timeout_s
             while isinstance(message := self._receive(deadline), SentRecord):
                 message.write()
                 if time.monotonic() >= deadline:
-                    # A process that keeps logging never times out in `_receive`.
+                    # Check the deadline here too, because `_receive` never times out while the process keeps
+                    # sending log records.
                     raise TimeoutError  # noqa: TRY301
             outcome: _Outcome = message
             return outcome
         except TimeoutError:
             error = TimeoutError(f"the step took longer than its timeout of {timeout_s:g} s")
         except (EOFError, OSError):
-            # Wait briefly, to get the process's own exit code.
+            # Wait briefly for the process to exit by itself, so that its real exit code is reported.
             self._process.join(0 if self._is_killed else 1)
         self.close()
         pid, code = self._process.pid or 0, self._process.exitcode or 0
@@ -199,8 +204,10 @@ def _kill_group(pid: int) -> None:
 def _serve(pipe: Connection) -> None:
     """Serve calls until the worker exits."""
     if hasattr(os, "setsid"):
-        os.setsid()  # Ctrl-C is meant for the worker, which lets running work finish
-    multiprocessing.current_process().daemon = False  # lets the function start processes of its own
+        # Leave the terminal's process group. Ctrl-C is meant for the worker, which lets running work finish.
+        os.setsid()
+    # A daemon process may not have children, but the called function may need to start processes.
+    multiprocessing.current_process().daemon = False
     threading.Thread(target=_end_with_worker, daemon=True).start()
     with suppress(EOFError, OSError):
         while True:
@@ -219,11 +226,13 @@ def _answer(pipe: Connection) -> None:
     """Serve one call: report that it is starting, then send its log records and its outcome."""
     request, call_context = pipe.recv_bytes(), pipe.recv_bytes()
     with suppress(OSError):
-        Path("/proc/self/clear_refs").write_bytes(b"5")  # resets the peak memory counter on Linux
+        # On Linux, this write resets the process's peak memory counter.
+        Path("/proc/self/clear_refs").write_bytes(b"5")
     began_s, sending, is_answered = _cpu_s(), threading.RLock(), False
 
     def send_record(record: SentRecord) -> None:
-        with sending:  # any thread may log, even a thread that outlives the call
+        # The lock is needed because any thread may log, even a thread that outlives the call.
+        with sending:
             if not is_answered:
                 pipe.send(record)
 

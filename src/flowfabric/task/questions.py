@@ -1,12 +1,14 @@
 """The question of an approval or a signal wait. An answer is valid only for the text that was shown.
 
 The journal records each question before it is asked. If a re-run has a different text or different choices,
-the old question is withdrawn, and the wait starts again at a later ordinal with a new waitpoint. The
-question is not asked again in these cases:
+the old question is withdrawn, and the wait starts again at a later ordinal with a new waitpoint. The question
+is not asked again in these cases:
 
-- Steps were recorded after the answer, the input is unchanged, and either the text is volatile or a
-  deployment changed it within the same attempt or for an earlier loop iteration.
-- The text is volatile: it differs in every run, as a timestamp does. An extra re-run detects this.
+- The text is volatile, which means that it differs in every run, as a timestamp does. An extra re-run detects
+  this.
+- Steps were recorded after the answer, the execution's input is unchanged, and the text is volatile or was
+  reworded by a deployment. A rewording qualifies only within the same attempt, or if the question belongs to
+  an earlier loop iteration.
 - The question was already repeated too often in this attempt.
 """
 
@@ -40,7 +42,10 @@ QUESTION: Final = " question"
 """The suffix of the journal entries that record a wait's question."""
 
 CHANGES_MAX: Final = 3
-"""How often a changed question is repeated per attempt, since workers may run different releases."""
+"""The maximum number of times per attempt that a question is asked again because its text changed.
+
+Without a limit, workers that run different releases could keep replacing each other's question.
+"""
 RELEASES_MAX: Final = 8
 """The maximum number of releases that are recorded as having asked the same question."""
 
@@ -108,7 +113,8 @@ class Question:
         self._current = self._history[-1] if self._history else self._own
         compensations = journal.compensations
         if compensations.replaying() and compensations.registered - compensations.found.keys():
-            # If the new question is unanswered, a rollback needs the earlier answer to reach compensations.
+            # The re-run for a rollback uses the last question that was answered. If a newer question is
+            # unanswered, the handler needs that earlier answer to reach its compensations.
             answered = [
                 question for question in self._history if (first[0], question.ordinal) in journal.recorded
             ]
@@ -127,7 +133,7 @@ class Question:
 
     @property
     def is_waitpoint_withdrawn(self) -> bool:
-        """Whether links to the published waitpoint were issued for a different question."""
+        """Whether the published waitpoint is unusable because its links were sent for an earlier question."""
         earlier = (question for question in self._history if question.ordinal < self._current.ordinal)
         return any(question.published_id == self._own.published_id for question in earlier)
 
@@ -145,7 +151,9 @@ class Question:
         outcome = None
         while unused in journal.recorded:
             outcome, unused = journal.recorded[unused], (unused[0], unused[1] + WAIT_ORDINAL_STRIDE)
-        if not self._history:  # an outcome without a question comes from an earlier release
+        if not self._history:
+            # No question is recorded yet. If the wait has an outcome nevertheless, an earlier release wrote
+            # it.
             if journal.find(begun, JournalKind.WAIT) is None:
                 await self._task._begin(is_wait=True)
             await self._note(proposed)
@@ -156,7 +164,8 @@ class Question:
             await self._task._begin(is_wait=True)
             changed = replace(
                 proposed,
-                # Skip the first unused ordinal, where an answer may be about to arrive.
+                # Skip the first unused ordinal, because an answer to the old question may be about to be
+                # recorded there.
                 ordinal=unused[1] + WAIT_ORDINAL_STRIDE,
                 changes=last.changes + 1 if proposed.attempt == last.attempt else 0,
                 is_volatile=last.is_volatile,
@@ -165,12 +174,19 @@ class Question:
             log.info("the question %r has changed, and is asked again", self._name)
 
     def find(self, journal_key: JournalKey) -> JournalEntry | None:
-        """Look up the wait's outcome. A repeated question skips the guard, since steps may follow it."""
+        """Look up the wait's outcome in the journal.
+
+        For a question that is asked again, the check for skipped steps is bypassed, since steps may have been
+        recorded after the earlier answer.
+        """
         look_up = self._journal.find if self.journal_key == self._first else self._journal.get
         return look_up(journal_key, JournalKind.WAIT)
 
     async def _is_changed(self, call: JournalCall, answer: JournalEntry | None) -> bool:
-        """Return whether this run's different text counts as a new question; see the module docstring."""
+        """Return whether a question whose text has changed in this run must be asked again.
+
+        The module docstring lists the exceptions.
+        """
         last, proposed = self._current, self._own
         is_same_attempt, is_same_code = (
             proposed.attempt == last.attempt,
@@ -195,9 +211,11 @@ class Question:
                 await self._task._give_back()
             return True
         if answer is not None and has_continued and proposed.input == last.input:
-            # If this same code produced the stored order, the call cannot be dropped from it.
+            # If the same code wrote the stored event order, this call cannot be removed from that order, so
+            # the earlier answer must stand.
             is_bound = call.listed is not None and call.log is not None and call.log.is_strict
-            # A retry may repeat a failed step under this approval, unless the loop has moved on since.
+            # A retry may repeat a failed step on the strength of this approval, so a reworded question is
+            # asked again. The exception is a loop that has already moved on to its next question.
             next_round = companion_key((self._first[0], self._first[1] + 1), QUESTION, 0)
             is_reworded = not is_same_code and (is_same_attempt or next_round in self._journal.recorded)
             if is_bound or ((last.is_volatile or is_reworded) and self._has_steps_since(call, answer)):
@@ -229,7 +247,10 @@ class Question:
         return False
 
     async def _note(self, question: Asked) -> None:
-        """Append an entry that needs no answer. A dry run skips it, since it has no lease for writing."""
+        """Record details of the question without asking it again.
+
+        A dry run skips the write, since it holds no lease.
+        """
         if self._task._claim.lease_epoch:
             await self._append(question)
 
@@ -243,7 +264,7 @@ class Question:
 
 
 def current_round(journal: Journal, first: JournalKey) -> tuple[JournalKey, int]:
-    """Return the journal key of a wait's current round, and the number of discarded earlier rounds."""
+    """Return the journal key at which a wait currently continues, and how often the wait was restarted."""
     name, ordinal = first
     starts = [ordinal]
     while (name, ordinal) in journal.recorded:
@@ -256,7 +277,8 @@ def current_round(journal: Journal, first: JournalKey) -> tuple[JournalKey, int]
         and is_not_over
         and journal.recorded[name, ordinal - WAIT_ORDINAL_STRIDE].timed_out
     ):
-        starts.pop()  # a rollback must see the timeout that ended the attempt
+        # Ignore the last restart, because a rollback must see the timeout that ended the attempt.
+        starts.pop()
     return (name, starts[-1]), len(starts) - 1
 
 

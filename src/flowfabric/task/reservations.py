@@ -1,8 +1,9 @@
-"""Budget reservations in a handler: made before a paid call, and settled when their block ends.
+"""Budget reservations in a handler: made before a paid call, and settled when the ``reserve`` block ends.
 
-- In a block with steps or children, those make the paid calls. The reservation persists across waits and is
-  settled once. A re-run reserves again only before a step that the earlier reservation cannot cover.
-- A block without steps or children is itself the paid call, so it counts every time it runs.
+- If a block contains steps or children, those are assumed to make the paid calls. The reservation persists
+  across waits and is settled once. A re-run makes a new reservation only before a step that the earlier
+  reservation cannot cover.
+- A block without steps or children is itself the paid call, so it is charged every time it runs.
 - The journal records the kind of each block and its reservation; see ``BlockState``. A block inside a step
   writes no entries unless it contains steps.
 """
@@ -80,7 +81,7 @@ class Reservation:
         self._amounts = amounts
         named = task._budget_ids if budget is None else [budget_id_of(task._leased.namespace, budget)]
         self._accounts: list[str | None] = [*sorted(named), None]
-        """The budgets, then None for the execution's own limits.
+        """The accounts to reserve in: the sorted budget ids, followed by None for the execution's own limits.
 
         The fixed order keeps two concurrent reservations from blocking each other.
         """
@@ -125,10 +126,12 @@ class Reservation:
             else:
                 await self._enter_outside_steps()
             if not self._has_steps:
-                # Confirm the lease as before a step, since the block may be the paid call.
+                # The block itself may make the paid call, so check that the lease is still valid, as a step
+                # does.
                 await self._task._leased.confirm()
         except BaseException:
-            if self._id != self._inherited_id:  # the block failed or was cancelled after reserving
+            if self._id != self._inherited_id:
+                # Entering the block failed or was cancelled after the amounts were reserved, so release them.
                 with suppress(errors.FlowFabricError):
                     await self._settle(self._id, {})
             raise
@@ -161,7 +164,7 @@ class Reservation:
         self._id = self._inherited_id = (
             last.reservation_id if last.execution_id == self._task.execution_id else ""
         )
-        """The block's current reservation, and the reservation inherited from an earlier run."""
+        """The ids of the block's current reservation and of the reservation that an earlier run made."""
         self._begun = {
             state.step: state.attempt_index for state in self._states if state.reservation_id == self._id
         }
@@ -180,7 +183,8 @@ class Reservation:
             await call.raise_stored_failure()
             entry = journal.find(self._journal_key, JournalKind.STEP)
             if entry is None:
-                # Earlier releases did not record blocks, but did charge those before a recorded step.
+                # Earlier releases wrote no journal entries for `reserve` blocks. If an old journal has a
+                # recorded step after this block, the block was already charged.
                 if not (self._has_steps or (journal.run.has_old_names and journal.guard.unreached_steps())):
                     await task._begin()
                     await task._spending.until_open()
@@ -193,7 +197,9 @@ class Reservation:
             is_same_attempt = self._states[-1].attempt_index == claim.attempt_index
             if self._has_steps or (self._id and (is_same_attempt or claim.rollback is not None)):
                 return
-            # The block's code runs again. A resumed attempt must take the same path, so it is not refused.
+            # The block's code runs again, so it needs a new reservation. In a resumed attempt, the
+            # reservation is granted even beyond a limit, because the handler must take the same path as
+            # before.
             self._id = self._inherited_id = ""
             if not claim.resumed:
                 await task._spending.until_open()
@@ -202,7 +208,10 @@ class Reservation:
                 await self._record(reservation_id=self._id)
 
     def _open(self) -> None:
-        """Open the block. This runs in the context and thread of the block's own code."""
+        """Mark the ``reserve`` block as open.
+
+        This must be called in the thread and context in which the block's body runs.
+        """
         self._is_open = True
         enclosing_reservations.set(
             (*(block for block in enclosing_reservations.get() if block._is_open), self)
@@ -212,11 +221,11 @@ class Reservation:
     # The steps in the block
 
     def _is_around_caller(self) -> bool:
-        """Return whether the calling code is directly in the block, not inside one of its steps."""
+        """Return whether the calling code is directly in this ``reserve`` block, not in a step inside it."""
         return self._is_open and self._level == _step_level()
 
     def _note_result(self) -> None:
-        """Note that a step in the block was answered from the journal."""
+        """Record that a step in the ``reserve`` block returned its result from the journal."""
         self._has_steps = self._has_results = True
 
     async def _cover(self, step: str) -> None:
@@ -240,7 +249,9 @@ class Reservation:
     async def _record_step(self, step: str) -> None:
         if step in self._begun:
             return
-        if not self._has_steps:  # a worker that died before the block's first step paid nothing
+        if not self._has_steps:
+            # This is the block's first step. Runs that died before it paid for nothing, so release their
+            # reservations.
             for earlier_id in {state.reservation_id: None for state in self._states}:
                 await self._settle("" if earlier_id == self._id else earlier_id, {})
         self._has_steps = self._has_begun_steps = True
@@ -266,9 +277,10 @@ class Reservation:
             await asyncio.shield(leaving)
 
     async def _stop(self) -> None:
-        """Charge the worst case for an interrupted step, whose cost is unknown.
+        """Charge the worst-case cost for an interrupted step, whose actual cost is unknown.
 
-        The state is recorded first, so that the next run finds it before the reservation is gone.
+        The block's state is journalled before the reservation is settled, so that the next run never relies
+        on a reservation that no longer exists.
         """
         if self._has_begun_steps:
             with suppress(errors.FlowFabricError):
@@ -276,7 +288,7 @@ class Reservation:
                 await self._settle(self._id, self._worst_case())
 
     async def _count(self, cost: Amounts, *, has_raised: bool, is_cut_off: bool) -> None:
-        """Charge the part of the block's cost that no earlier run has charged."""
+        """Charge the part of the ``reserve`` block's cost that no earlier run has charged."""
         may_reserve = not (is_cut_off or self._task._leased.is_ending())
         is_stored, has_raised_before = self._is_stored, self._states and self._states[-1].has_raised
         if self._has_steps:
@@ -287,16 +299,16 @@ class Reservation:
             has_run_steps = any(state.step for state in self._states)
             await self._settle(self._id, more if has_run_steps else {})
         else:
-            if (
-                self._id == self._inherited_id and may_reserve
-            ):  # the inherited reservation pays for the earlier run
+            if self._id == self._inherited_id and may_reserve:
+                # The inherited reservation pays for the earlier run, so this run needs a new reservation.
                 await self._settle(self._id, cost)
                 await self._try_to_reserve(new_uuid4(), self._amounts, is_forced=True)
             await self._settle(self._id, cost)
             if any(cost.values()):
                 self._task._spending.note_payment()
         if is_stored and self._task._claim.rollback is None:
-            with suppress(errors.FlowFabricError):  # a re-run settles again, which is idempotent
+            # If this write fails, a re-run settles the reservation again, which is idempotent.
+            with suppress(errors.FlowFabricError):
                 await self._record(counted=_largest(self._counted, cost), has_raised=has_raised)
 
     @property
@@ -320,10 +332,13 @@ class Reservation:
     async def _try_to_reserve(
         self, reservation_id: str, amounts: Amounts, *, is_forced: bool = False
     ) -> HeadroomWait | None:
-        """Reserve in all accounts or in none. Return None on success, or else the headroom to wait for.
+        """Try to reserve the amounts in all budgets and in the execution's own limits.
+
+        Return None on success. If a budget that pauses lacks headroom, release the partial reservations and
+        return a description of the headroom to wait for.
 
         Raises:
-            BudgetExceeded: an account refused the reservation.
+            BudgetExceeded: a budget or one of the execution's own limits refused the reservation.
         """
         task, tried = self._task, self._accounts[:0]
         with task._run.in_step(current_caller()):
@@ -353,14 +368,19 @@ class Reservation:
                 raise
             await self._settle(reservation_id, {}, tried[:-1])
         if refused.on_hard_limit is OnHardLimit.CANCEL and budget_id in task._budget_ids:
-            await task._give_back()  # a cancellation is coming, and a failure must not overtake it
+            # The budget is about to cancel the execution. Release the lease, so that a failure is not
+            # recorded before the cancellation.
+            await task._give_back()
         if budget_id is None or refused.on_hard_limit is not OnHardLimit.PAUSE:
             raise exceeded(refused, is_own=budget_id is None)
         amount = amounts.get(refused.dimension, 0)
         return HeadroomWait(budget_id=budget_id, dimension=refused.dimension, amount=amount)
 
     def _held_around(self, budget_id: str | None) -> Amounts:
-        """Return the amounts that enclosing blocks hold in an account."""
+        """Return the amounts that the enclosing ``reserve`` blocks have reserved in a budget.
+
+        A ``budget_id`` of None stands for the execution's own limits.
+        """
         held: Counter[str] = Counter()
         for block in enclosing_reservations.get():
             if block is not self:
@@ -389,7 +409,10 @@ class Reservation:
         return BlockState(execution_id=claim.execution_id, attempt_index=claim.attempt_index, **fields)
 
     async def _record(self, **fields: Any) -> None:
-        """Append a state to the journal. The write is attempted even while the handler is stopping."""
+        """Append the block's new state to the journal.
+
+        The write is attempted even while the handler stops.
+        """
         leased, state = self._task._leased, self._state(**fields)
         (name, ordinal), self._changes = (
             companion_key(self._journal_key, STATE, self._changes),

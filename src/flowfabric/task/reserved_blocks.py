@@ -24,9 +24,12 @@ class ReservedBlock(Protocol):
 enclosing_reservations: Final[ContextVar[tuple[ReservedBlock, ...]]] = ContextVar(
     "flowfabric_reservations", default=()
 )
-"""The reservation blocks in which the current code was started. Some may have ended since."""
+"""The ``reserve`` blocks inside which the current code was started. Some of them may have ended since."""
 
 
 def reservations_around() -> list[ReservedBlock]:
-    """Return the open blocks that contain the calling code with no step in between, outermost first."""
+    """Return the open ``reserve`` blocks that enclose the calling code, outermost first.
+
+    A block is left out if a step lies between the block and the calling code.
+    """
     return [block for block in enclosing_reservations.get() if block._is_around_caller()]

@@ -35,12 +35,15 @@ if TYPE_CHECKING:
 
 RETRIES: Final = 10
 DONE: Final = " done"
-"""The suffix of the step that executes a compensation."""
+"""The suffix of the journal name of the step that executes a compensation."""
 
 REPLAY_S: Final = 300.0
-"""How long code outside steps may take to reach all registered compensations in a rollback."""
+"""How long the re-run for a rollback may take to reach all registered compensations."""
 GRACE_S: Final = 1.0
-"""The extra time after all compensations are found. The code may be stuck where it was cancelled."""
+"""How long the re-run for a rollback may continue after it has reached all compensations.
+
+The time is limited because the handler may hang at the point where it was originally cancelled.
+"""
 POLL_S: Final = 0.005
 
 
@@ -119,7 +122,10 @@ async def roll_back(task: TaskBase, handler: Callable[[], Any], *, is_async: boo
 
 
 async def _is_left_to_others(task: TaskBase, journal_key: JournalKey) -> bool:
-    """Return whether a compensation is shared with a fork or its original, and is theirs to run."""
+    """Return whether another execution is responsible for running a compensation.
+
+    A forked execution and its original share the compensations that were registered before the fork.
+    """
     if task._claim.rollback is None or not task._claim.rollback.is_shared:
         return False
     claiming = ClaimCompensationArgs(**task._journal.work, name=journal_key[0], ordinal=journal_key[1])
@@ -127,7 +133,10 @@ async def _is_left_to_others(task: TaskBase, journal_key: JournalKey) -> bool:
 
 
 async def _replay(task: TaskBase, handler: Callable[[], Any]) -> str:
-    """Re-run the handler to the end of its journal, cancel it, and return a description of its end."""
+    """Re-run the handler to the end of its journal and cancel it.
+
+    Return a description of how the handler ended, for use in error messages.
+    """
     journal, gate = task._journal, task._journal.root_log.gate
     compensations = journal.compensations
     replay = compensations.replay
@@ -151,7 +160,9 @@ async def _replay(task: TaskBase, handler: Callable[[], Any]) -> str:
                 has_all = compensations.registered <= compensations.found.keys()
                 if not await _is_at_work(task, at_locks=not has_all):
                     break
-                if replay.recording:  # the time limits are for the handler's code, not for the store
+                if replay.recording:
+                    # Time spent writing to the store does not count towards the time limit, so restart the
+                    # limit.
                     while replay.recording:  # noqa: ASYNC110 - a counter has no event to wait for
                         await asyncio.sleep(POLL_S)
                     until = time.monotonic() + REPLAY_S
@@ -168,10 +179,10 @@ async def _replay(task: TaskBase, handler: Callable[[], Any]) -> str:
 
 
 async def _is_at_work(task: TaskBase, *, at_locks: bool) -> bool:
-    """Return whether any part of the re-run handler is still busy, after a short pause if it is.
+    """Return whether any part of the handler is still busy during the re-run for a rollback.
 
-    A branch that is storing a compensation looks idle, but counts as busy. This happens if the previous run
-    stopped between a step and its ``on_rollback``.
+    If so, sleep briefly before returning. A branch that is storing a compensation is considered busy although
+    it looks idle. Such a write happens if the previous run stopped between a step and its ``on_rollback``.
     """
     await task._run.settle()
     journal = task._journal

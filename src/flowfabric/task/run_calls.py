@@ -55,19 +55,26 @@ POLLED_SINCE: Final = " polled since"
 POLL_MS_MIN: Final = 250
 POLL_MS_MAX: Final = 3_600_000
 POLL_SHARE: Final = 10
-"""The polling interval is the time waited so far divided by this number, within the bounds above.
+"""The divisor that turns the time waited so far into the next polling interval.
 
-If the end of an execution will most likely wake the handler, the maximum interval is used from the start.
+The interval stays between ``POLL_MS_MIN`` and ``POLL_MS_MAX``. If the handler will most likely be woken by
+the end of an execution, the maximum interval is used from the start.
 """
 LANE_POLL_MS_MIN: Final = 30_000
-"""The minimum polling interval for a closed lane, which may stay closed long and block many handlers."""
+"""The minimum interval between attempts to submit to a closed lane.
+
+The interval is long because a lane may stay closed for a long time and block many handlers.
+"""
 
 _IDS: Final = uuid.UUID("7c1f4d0a-52b9-4e37-9d6c-0e8a3b5f21c4")
 _PLAIN_WORD: Final = re.compile(r"[\w.:{}/@-]{1,80}")
 
 
 class Recorded(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A call's result in the journal. It uses MessagePack, so that a server can mask tokens in it."""
+    """A call's result as stored in the journal.
+
+    The result is encoded as MessagePack, so that a server can find and mask the tokens in it.
+    """
 
     value: bytes = b""
     ended_at: int | None = None
@@ -97,7 +104,9 @@ class JournalledCalls:
         own_name = _name_of(name)
         fingerprint = digest_of(own_name, arguments)
         journal_key = journal.next_key(own_name, alike=f"{fingerprint:x}")
-        if self._is_left_behind():  # ids derived from the journal key keep a re-run from repeating the effect
+        if self._is_left_behind():
+            # The call cannot be journalled any more. Ids derived from the journal key still keep a re-run
+            # from repeating its effect.
             return await perform(RepeatableSender(task, journal_key, sender))
         async with journal.call(journal_key, is_optional=True) as call:
             entry = journal.get(journal_key, JournalKind.STEP)
@@ -127,7 +136,7 @@ class JournalledCalls:
 
     async def send(self, sender: Sender, name: CallName, command: Command[T]) -> T:
         """Journal a call that consists of a single command; see ``call``."""
-        # The registry imports all record modules.
+        # The registry is imported here because importing it loads all record modules.
         from flowfabric.core.registry import result_type_of  # noqa: PLC0415
 
         returns = result_type_of(type(command))
@@ -149,14 +158,15 @@ class JournalledCalls:
                 return cast("Ended", await awaited.look(sender)).unwrap()
         if running_loop() is self.loop:
             return await wait(may_leave=True)
-        # The other loop's timers and tasks are not journalled, so a suspension would end them.
+        # The caller is in another event loop, whose timers and tasks are not journalled. If that loop has
+        # any, the handler must stay on its worker, since a suspension would end them.
         may_leave = not has_other_work(asyncio.get_running_loop())
         return await self._from_other_loop(lambda: wait(may_leave=may_leave))
 
     def _is_left_behind(self) -> bool:
         """Return whether the caller is an asyncio task that has outlived the handler run.
 
-        Such a task may be serving the whole process.
+        Such a task may be a background service that the whole process depends on.
         """
         run, branch = self._task._run, self._journal.branch()
         return run.is_over and not branch.is_member and run.is_branch(branch.caller)
@@ -210,10 +220,13 @@ class JournalledCalls:
     async def _until_ended(
         self, journal_key: JournalKey, sender: Sender, awaited: Awaited, deadline: Deadline
     ) -> Ended:
-        """Wait without a worker. A run that cannot wake the handler, as in another store, is polled."""
+        """Wait for another run to end, without occupying a worker.
+
+        If that run cannot wake the handler, for example because it is in another store, it is polled.
+        """
         task, journal = self._task, self._journal
         silent = {None, task.execution_id}
-        """The executions whose end the handler's store will not report."""
+        """The ids of the executions that must be polled, because their end will not wake the handler."""
         while isinstance(status := await awaited.look(sender), Open):
             await task._begin(is_wait=True)
             instants = [await deadline.start()]
@@ -225,11 +238,12 @@ class JournalledCalls:
             wake_at = min(filter(None, instants), default=None)
             await task._waits.until_over(Wait(execution_id=waker, wake_at=wake_at))
             if wake_at is None or journal.now_ms < wake_at:
-                silent.add(waker)  # the awaited execution has ended, or is not in this store
+                # The wait returned early, so the awaited execution has already ended or is not in this store.
+                silent.add(waker)
         return status
 
     async def _next_poll(self, journal_key: JournalKey, least_ms: int) -> int:
-        """Return the time of a call's next poll, for a condition that cannot wake the handler."""
+        """Return the time of the next poll, for a condition whose change cannot wake the handler."""
         journal = self._journal
         now, since = await journal.now(), companion_key(journal_key, POLLED_SINCE, 0)
         began_at = (journal.recorded.get(since) or await journal.record_sleep(since, 0)).recorded_at
@@ -238,7 +252,10 @@ class JournalledCalls:
     async def _until_ended_here(
         self, call: JournalCall, sender: Sender, awaited: Awaited, deadline: Deadline
     ) -> Ended:
-        """Wait on the worker, lending the handler's slot meanwhile."""
+        """Wait for another run to end without leaving the worker.
+
+        Other handlers may use the slot meanwhile.
+        """
         assert call.log is not None
         while isinstance(status := await awaited.look(sender), Open):
             call.log.gate.stop_looking(call)
@@ -251,7 +268,11 @@ class JournalledCalls:
         return status
 
     def _blocks_old_rollback(self) -> bool:
-        """Return whether a rollback must get past a call that an earlier release made without an entry."""
+        """Return whether the re-run for a rollback must execute this call although it has no journal entry.
+
+        Earlier releases did not journal calls to other runs. With such a journal, the re-run has to get past
+        the call to reach the remaining compensations.
+        """
         compensations = self._journal.compensations
         is_old_replay = self._task._run.has_old_names and compensations.replaying() is not None
         return is_old_replay and not compensations.registered <= compensations.found.keys()
@@ -280,7 +301,10 @@ class JournalledCalls:
     async def _record(
         self, journal_key: JournalKey, value: Any, ended_at: int | None = None, **fields: Any
     ) -> None:
-        """Record a value of any size. Parts that were orphaned by a crash are skipped."""
+        """Record a value of any size, splitting a large value across several journal entries.
+
+        Entries that an interrupted earlier write has left behind are skipped.
+        """
         journal, data = self._journal, msgspec.msgpack.encode(value)
         recorded = Recorded(data, ended_at)
         if len(data) > PART_BYTES:
@@ -307,14 +331,19 @@ class JournalledCalls:
 
 
 class RepeatableSender(Sender):
-    """The sender for one journalled call. It retries during outages and derives all ids from the key."""
+    """The sender of the commands for one journalled call.
+
+    It retries commands during outages, and derives all request ids and object ids from the call's journal
+    key.
+    """
 
     __slots__ = ("_base", "_count", "_leased")
 
     def __init__(self, task: TaskBase, journal_key: JournalKey, sender: Sender) -> None:
         super().__init__(sender.engine, sender.namespace)
         self._leased = task._leased
-        # Ids sort by ordinal and index, which orders the submissions of one millisecond in every queue.
+        # The generated ids increase with the call's ordinal and the item's index. Queues break ties by id, so
+        # submissions made within one millisecond keep their order.
         self._base = uuid.uuid5(_IDS, f"{task.idempotency_key}/{journal_key[0]!a}").int + (
             journal_key[1] << 32
         )
@@ -332,7 +361,8 @@ class RepeatableSender(Sender):
                 lambda same_id: engine.execute(command, request_id=same_id, namespace=namespace), request_id
             )
         except Exception as error:
-            if may_pass(error) and not was_ending:  # the handler was stopped while it waited for the store
+            if may_pass(error) and not was_ending:
+                # The retries of a transient error ended because the handler was stopped meanwhile.
                 raise LeaseLostInterrupt("the lease was given up or lost during this call") from error
             raise
 
@@ -357,12 +387,18 @@ class RepeatableSender(Sender):
         return (await self.execute(ServerTimeArgs())).now_ms
 
     def uuid(self, index: int = 0) -> str:
-        """Return a deterministic UUID. It has version 4, since 5 marks flows with an idempotency key."""
+        """Return a UUID that is the same in every run.
+
+        It is labelled as version 4, because version 5 identifies flows that have an idempotency key.
+        """
         return str(uuid.UUID(int=(self._base + index) % 2**128, version=4))
 
 
 def _name_of(name: CallName) -> str:
-    """Return a call's journal name. Words that could be mistaken for a path are replaced by digests."""
+    """Return a call's journal name.
+
+    Any part of the name that could be mistaken for a branch path is replaced by its digest.
+    """
     words = [word if _PLAIN_WORD.fullmatch(word) else _digest(word) for word in map(str, name)]
     return f"ff.{' '.join(words)}"
 

@@ -103,7 +103,7 @@ async def wait_for_signal(
             wait = SignalWait(task, call, first, question)
         schema = answer_schema(payload_type, question.prompt if question else None, stated_schema)
         unreadable: UnreadableSignal | None = None
-        # The waitpoint is kept when an answer is set aside, so that its link accepts a corrected answer.
+        # The same waitpoint is reused after an invalid answer, so that its link accepts a corrected answer.
         binding, key = binding_at(wait.journal_key, schema)
         condition = Single(waitpoint_key=key, matcher=ByName(name=name))
         while wait.journal_key[1] < U32_MAX:
@@ -158,7 +158,9 @@ async def suspend(
             validate_suspend(command)
             if resume_policy is None and timeout_behavior is TimeoutBehavior.AUTO_RESUME_WITH_TIMEOUT_SIGNAL:
                 waitpoints = await _lasting(task, wait, waitpoints)
-            else:  # these options apply to the whole execution, so it has no other waits meanwhile
+            else:
+                # A resume policy or a special timeout behaviour applies to the whole execution, so the
+                # execution is suspended for this wait alone.
                 await task._begin(is_wait=True)
                 await task._waits.until_over(Wait(command=command))
                 await journal.read_again()
@@ -192,7 +194,7 @@ def waitpoint_id(task: TaskBase, journal_key: JournalKey, key: str) -> str:
 
 
 def note_end(call: JournalCall, entry: JournalEntry) -> None:
-    """Set a wait's end time from its journal entry, so that the gate can order it."""
+    """Set a wait's end time from its journal entry, so that the wait can be ordered among other events."""
     moments = [(signal.accepted_at, signal.sequence) for signal in entry.signals]
     call.ended_at(*max(moments, default=(entry.recorded_at, AFTER_SIGNALS)))
 
@@ -262,13 +264,17 @@ class SignalWait:
         return entry
 
     def _give_up(self) -> None:
-        """Close a cancelled call's waitpoints, and keep any received signal for the next wait."""
+        """Close the waitpoints of a cancelled wait.
+
+        A signal that the wait has already received is returned to the mailbox for the next wait.
+        """
         gate_log, waits = self._call.log, self._task._waits
         assert gate_log is not None
         gate_log.given_up += [
             waitpoint.waitpoint_id for waitpoint in self.waitpoints if isinstance(waitpoint, FreshWaitpoint)
         ]
-        # If the group is recorded as ended, that record has already returned the signal.
+        # If the journal shows that this branch lost its race, the signal was already returned to the mailbox
+        # when the race's end was recorded.
         if not self._has_lost and (waits.asking.locked() or self.journal_key in self._journal.recorded):
             gate_log.cleanups.append(self._return_signals)
 

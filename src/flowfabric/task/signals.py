@@ -25,10 +25,11 @@ if TYPE_CHECKING:
     from flowfabric.contracts.journal import JournalEntry
 
 WAIT_ORDINAL_STRIDE: Final = 1 << 18
-"""The distance between the ordinals of two rounds of one wait.
+"""The amount by which a wait's journal ordinal increases each time the wait is restarted.
 
-Entries are immutable, so a wait whose answer cannot be decoded continues at a higher ordinal. The distance
-is too large for a loop to reach, and allows more rounds than an execution accepts signals.
+Journal entries are immutable, so a wait whose answer cannot be decoded continues at a higher ordinal. The
+stride is larger than any ordinal that a loop can reach. It still allows more restarts than the number of
+signals that an execution accepts.
 """
 
 
@@ -62,7 +63,10 @@ class PublishedWaitpoint(msgspec.Struct, frozen=True, kw_only=True):
 def binding_for(
     waitpoint: PublishedWaitpoint | None, fresh_id: str, key: str, schema: str, prompt: Prompt | None
 ) -> tuple[FreshWaitpoint | UsePendingWaitpoint, str]:
-    """Return a wait's waitpoint binding, new or published, and the waitpoint's key."""
+    """Return the waitpoint to use for a wait, and that waitpoint's key.
+
+    The result refers to the published ``waitpoint`` if one is given, and to a new waitpoint otherwise.
+    """
     if waitpoint is None:
         fresh = FreshWaitpoint(waitpoint_id=fresh_id, waitpoint_key=key, payload_schema=schema, prompt=prompt)
         return fresh, key
@@ -78,7 +82,10 @@ def prompt_for(name: str, question: str, choices: Mapping[str, Any] | Iterable[s
 
 
 def answer_schema(payload_type: Any, prompt: Prompt | None, schema: Mapping[str, Any] | None) -> str:
-    """Return the JSON Schema for answers: the explicit schema, else the choices, else the type's schema."""
+    """Return the JSON Schema that answers must match.
+
+    An explicit ``schema`` takes precedence, followed by the prompt's choices and then by ``payload_type``.
+    """
     if schema is None and prompt is not None and prompt.choices:
         return msgspec.json.encode(
             {"enum": [msgspec.Raw(choice.payload) for choice in prompt.choices]}
@@ -95,7 +102,7 @@ def has_type_changed(entry: JournalEntry, schema: str) -> bool:
 
 
 def unreadable_signal(entry: JournalEntry, error: Undecodable) -> UnreadableSignal:
-    """Describe an undecodable answer for the engine."""
+    """Build the record that reports to the engine why a signal's payload could not be decoded."""
     reason = str(error).replace("\0", "").encode(errors="replace").decode()
     return UnreadableSignal(sequence=entry.signals[-1].sequence, reason=reason[:TEXT_CHARS_MAX])
 
@@ -103,7 +110,10 @@ def unreadable_signal(entry: JournalEntry, error: Undecodable) -> UnreadableSign
 def received(
     entry: JournalEntry, name: str, payload_type: Any, *, was_accepted: bool = False
 ) -> ReceivedSignal:
-    """Return the signal that ended a wait. Validators cannot reject a signal that was accepted before.
+    """Return the signal that ended a wait.
+
+    If ``was_accepted`` is true, an earlier run has accepted the signal, so the payload type's validators
+    cannot reject it.
 
     Raises:
         SignalTimeout: no signal arrived in time.

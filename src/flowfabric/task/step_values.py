@@ -34,14 +34,17 @@ if TYPE_CHECKING:
     from flowfabric.contracts.journal import JournalEntry
 
 _RUNNERS: Final = {"to_thread": 0, "run_in_executor": 1, "Context.run": 0}
-"""Unannotated standard library functions that call an argument, with that argument's position."""
+"""The standard library functions that call a callable argument and have no return annotation.
+
+Each name maps to the position of the callable among the arguments.
+"""
 _RUNNER_MODULES: Final = ("asyncio.", "uvloop.")
 
 _AWAITABLES: Final = (abc.Awaitable, abc.Coroutine)
 
 
 def step_bytes(name: str, value: Any, returns: Any) -> bytes:
-    """Encode a step's result for the journal. A result that could not be decoded again is refused."""
+    """Encode a step's result for the journal. Raise if the result could not be decoded again."""
     try:
         packed = msgspec.msgpack.encode(encode_result(value, returns, name))
         require_size(packed, JOURNAL_BYTES_MAX, "it")
@@ -141,7 +144,7 @@ def _resolved(annotation: Any, function: Any) -> tuple[Any, bool]:
 
 @functools.lru_cache(1_024)
 def _in_module(annotation: Any, module: str) -> tuple[Any, bool] | None:
-    """Resolve an annotation in its module, or return None if it needs the function's local names.
+    """Resolve an annotation in a module's globals, or return None if it refers to a function's local names.
 
     The result is cached, because steps run often and resolving is slow.
     """
@@ -166,12 +169,17 @@ def _awaited(hint: Any) -> Any:
 
 
 def _type_variables(function: Any, arguments: tuple[Any, ...], keywords: dict[str, Any]) -> dict[Any, Any]:
-    """Infer ``Self``, and ``T`` from parameters annotated ``Callable[..., T]`` or ``type[T]``."""
+    """Infer the values of the type variables in a function's return type from the call's arguments.
+
+    ``Self`` comes from a method's owner, and ``T`` from a parameter annotated ``Callable[..., T]`` or
+    ``type[T]``.
+    """
     owner = getattr(function, "__self__", None)
     inferred: dict[Any, Any] = {
         typing.Self: Any if owner is None else owner if inspect.isclass(owner) else type(owner)
     }
-    with suppress(TypeError, ValueError):  # the call itself will report invalid arguments
+    # Ignore invalid arguments here, because calling the function reports them later.
+    with suppress(TypeError, ValueError):
         call = signature_of(function).bind_partial(*arguments, **keywords)
         for name, argument in call.arguments.items():
             annotation = call.signature.parameters[name].annotation

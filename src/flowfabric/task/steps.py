@@ -1,8 +1,9 @@
 """The life cycle of a step: look it up, run it, record its result and deliver the result.
 
-- A failed try is recorded with the time of the next try. A try whose worker dies leaves no record, so it is
-  not counted.
-- A step's tries are reset in each retry or replay of the execution, and in each try of an outer step.
+- A failed try is recorded with the time of the next try. If the worker dies during a try, the try leaves no
+  record and does not count towards the retry limit.
+- A step's count of failed tries is reset in each retry or replay of the execution, and in each try of an
+  outer step.
 """
 
 from __future__ import annotations
@@ -76,8 +77,8 @@ async def run_step(
     returns = Any if is_compensation else return_type(function)
     fingerprint, is_mutable = fingerprint_of(journal_key[0], function)
 
-    # Leaving this block delivers the result or exception to the handler, when the gate allows.
-    # `call` is rebound to the same object.
+    # Leaving this block waits for the step's turn in the event order, and then delivers the result or
+    # exception to the handler. If `call` was passed in, `as call` rebinds it to the same object.
     async with call or journal.call(journal_key) as call:  # noqa: PLR1704
         # Look up
         entry = journal.find(journal_key, JournalKind.STEP)
@@ -97,7 +98,9 @@ async def run_step(
 
         # Record
         if is_mutable and fingerprint_of(journal_key[0], function)[0] != fingerprint:
-            fingerprint = 0  # the function mutated its arguments, which a re-run will not do
+            # The function mutated its arguments. A re-run skips the function and may see other argument
+            # values, so no fingerprint is stored.
+            fingerprint = 0
         entry = await journal.record_value(
             journal_key,
             None if is_compensation else value,
@@ -111,10 +114,10 @@ async def run_step(
 
 
 def require_recordable(task: TaskBase, journal_key: JournalKey, returns: Any) -> None:
-    """Raise before a step has any effect if the journal could not record it.
+    """Check that the journal can record a step's result, before the step has any effect.
 
     Raises:
-        Unencodable: no result of this type can be decoded.
+        Unencodable: no value of the step's result type can be decoded.
         InvalidInput: the step's name is invalid.
     """
     require_result_type(returns, f"the result of step {journal_key[0]!r}")
@@ -147,7 +150,7 @@ class Tries:
             *(enclosing.index for enclosing in current_tries()),
         )
         self._failed = 0
-        """The number of failed tries since the step's tries were last reset."""
+        """The number of failed tries in the current attempt, or in the current try of an enclosing step."""
         index = 0
         while (
             entry := self._journal.recorded.get(companion_key(journal_key, TRY, index))
@@ -182,9 +185,8 @@ class Tries:
                     await journal.end_attempt(inner, error)
                 if isinstance(error, Exception) and await self._retry_after(error):
                     continue
-                if (
-                    inner is not None
-                ):  # defer the cleanups: a retry of the attempt needs its waits and children
+                if inner is not None:
+                    # Defer the cleanups, since a retried execution needs the step's waits and children.
                     inner.is_frozen = True
                     outer.cleanups += inner.take_cleanups()
                     _close_inner_waits(self._call, self._journal_key)
@@ -215,7 +217,7 @@ class Tries:
             return await call_in_process(self._task, self._journal_key, function)
         if timeout_ms is None:
             return await self._call_function(function, gate, self._invoke)
-        # A sync function runs in a thread, or else the timeout could not interrupt the wait for it.
+        # Run a sync function in a separate thread. Otherwise it would block, and the timeout could not fire.
         invoke = None if inspect.iscoroutinefunction(function) else run_branch_in_thread
         limit = asyncio.timeout(timeout_ms / 1_000)
         try:
@@ -229,7 +231,10 @@ class Tries:
             ) from error
 
     async def _call_function(self, function: Callable[[], Any], gate: Gate, invoke: Invoke | None) -> Any:
-        """Call the function as handler code with its own gate, and with the step's path as its prefix."""
+        """Call the step's function in a new branch that has its own ``Gate``.
+
+        The journal names of the calls that the function makes are prefixed with the step's path.
+        """
         branch = Branch(self._journal.run, step_path(*self._journal_key), self._call.task, self._call.branch)
         branch.gate, branch.is_in_step = gate, True
         branch.scopes += (self._try,)
@@ -262,7 +267,7 @@ class Tries:
         requested_ms = None if is_last else hint_ms(error, now)
         wait_ms = requested_ms or 0
         if requested_ms is None and not is_last:
-            # The random number is only used for jitter.
+            # The random number only adds jitter, so it need not be cryptographically secure.
             wait_ms = retry_delay_ms(options.backoff, self._failed, random.random())  # noqa: S311
         self._failed += 1
         failed_try = FailedTry(
@@ -284,7 +289,7 @@ class Tries:
 
 
 async def call_in_process(task: TaskBase, journal_key: JournalKey, function: functools.partial[Any]) -> Any:
-    """Run one try in the worker's process pool, and record its resource usage."""
+    """Run one try of a step in the worker's process pool, and record the try's resource usage."""
     journal = task._journal
     in_trace = nullcontext if journal.tracing is None else journal.tracing.for_process()
     answer = await task._processes.call(function, task._options.timeout_ms, in_trace)

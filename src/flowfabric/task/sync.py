@@ -121,7 +121,8 @@ class SyncTask(Claimed):
 
         A function runs in up to 64 threads, unless ``concurrency`` is given.
         """
-        items = in_order(items, "items")  # iterate here, since a database cursor may be bound to this thread
+        # Consume the items in the calling thread, since they may come from a thread-bound database cursor.
+        items = in_order(items, "items")
         if concurrency is None and not is_handler(function_or_handler):
             concurrency = MAP_THREADS
         return self._wait(
@@ -256,7 +257,8 @@ class SyncTask(Claimed):
 
     def _call(self, make: Callable[[CallingThread], Awaitable[T]]) -> T:
         """Execute a call of the async task in the event loop, and block until it returns."""
-        if running_loop() is self._run.loop:  # the caller is an async step function of a sync handler
+        if running_loop() is self._run.loop:
+            # The caller is an async step function of a sync handler, so it runs in the worker's event loop.
             raise RuntimeError(
                 "a blocking call would stop the worker here; make this function sync, or the handler async"
             )

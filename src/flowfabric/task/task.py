@@ -104,7 +104,11 @@ class Task(Claimed):
         return self._step(self._journal.next_key(name), functools.partial(function, *args, **kwargs))
 
     async def _step(self, journal_key: JournalKey, call: functools.partial[Any]) -> Any:
-        """Run a step. The task factory recognises a step's asyncio task by this coroutine's module."""
+        """Run a step.
+
+        This wrapper exists because the task factory recognises a step's asyncio task by the module of its
+        coroutine.
+        """
         return await run_step(self, journal_key, call)
 
     def with_options(
@@ -323,7 +327,9 @@ class Task(Claimed):
                 await self._begin(is_wait=True)
                 entry = await journal.record_sleep(journal_key, await journal.now() + duration_ms)
             else:
-                call.new_key = journal_key  # no later step of this branch can be stored while the sleep lasts
+                # Check for skipped steps even though the sleep is recorded. No later step of this branch can
+                # have been recorded while the sleep is still running.
+                call.new_key = journal_key
             await self._sleep_until(entry.wake_at or 0)
             call.ended_at(entry.wake_at or 0)
 
@@ -426,7 +432,8 @@ class Task(Claimed):
             choices: a mapping from label to payload, such as ``{"Yes": True, "No": False}``. Without choices,
                 the page asks for free text.
             public_url: the server's external URL. Defaults to ``FF_PUBLIC_URL``.
-            person: binds the link to a person, so that it can only answer under this name.
+            person: the name of the person that the link is for. If given, the link can only answer under this
+                name.
 
         Raises:
             InvalidInput: no public URL is configured, or the link would be too long.
@@ -504,21 +511,22 @@ class Task(Claimed):
         """Reserve budget for a paid call: ``async with task.reserve(tokens=4_000) as spent``.
 
         The block is entered only if the amounts fit under all hard limits. Report the actual cost with
-        ``spent.settle(tokens=310)``. An unsettled amount is released if the block raises. Otherwise it
-        counts in full, even if the worker dies.
+        ``spent.settle(tokens=310)``. If the block raises, an amount that was not settled is released. In all
+        other cases, even if the worker dies, such an amount is charged in full.
 
-        A block around steps counts once, however often the handler runs. A block without steps is treated
-        as the paid call itself and counts every time it runs, so put it inside a step.
+        A block around steps is charged once, however often the handler runs. A block without steps is treated
+        as the paid call itself and is charged every time it runs, so put such a block inside a step.
 
         Args:
-            budget: a budget's name or id. By default, all of the execution's budgets that have the dimension.
-                The limits of the execution and its ancestors apply in either case.
+            budget: a budget's name or id. By default, the amounts are reserved in each of the execution's
+                budgets that tracks the dimension, such as ``tokens``. The limits of the execution and its
+                ancestors apply in either case.
             amounts: the maximum cost of the call, by dimension.
 
         Raises:
-            BudgetExceeded: the amounts do not fit. A budget that pauses makes the handler wait instead,
-                unless the amounts exceed the limit itself. A budget that cancels also makes it wait, as long
-                as only other reservations are in the way.
+            BudgetExceeded: the amounts would exceed a hard limit. If the budget's policy is to pause, the
+                handler waits instead, unless the amounts alone exceed the limit. If the policy is to cancel,
+                the handler also waits, as long as only other reservations use up the headroom.
             BudgetNotFound: the budget does not exist.
         """
         return Reservation(self, budget, amounts)
@@ -528,12 +536,14 @@ class Task(Claimed):
     ) -> UsageApplied | UsageSoftBreach | UsageAlreadyApplied:
         """Charge usage to a budget after it was spent: ``report_usage("team", tokens=310)``.
 
-        The usage counts even beyond a hard limit, because it is already spent. Inside a step it counts
-        every time the step runs. Outside steps it is recorded like a step, so re-runs do not count it again.
+        The usage is charged even beyond a hard limit, because it is already spent. Inside a step, it is
+        charged every time the step runs. Outside steps, it is recorded like a step, so re-runs do not charge
+        it again.
 
         Args:
-            budget: a budget's name or id. By default, all of the execution's budgets that have the dimension.
-                The limits of the execution and its ancestors apply in either case.
+            budget: a budget's name or id. By default, the usage is charged to each of the execution's budgets
+                that tracks the dimension, such as ``tokens``. The limits of the execution and its ancestors
+                apply in either case.
             *others: more budgets to charge. All are charged before any of them can stop the handler.
             amounts: the amounts spent, by dimension.
 
@@ -542,8 +552,9 @@ class Task(Claimed):
 
         Raises:
             BudgetExceeded: a hard limit is exceeded, so the handler should stop spending. A step that fails
-                with this error is not retried. An attached budget that pauses raises nothing: the current
-                step is recorded, and the next step waits for headroom.
+                with this error is not retried. The error is not raised for a budget of this execution whose
+                policy is to pause. In that case the current step is recorded, and the next step waits for
+                headroom.
             BudgetNotFound: the budget does not exist.
         """
         budgets = others if budget is None else (budget, *others)
@@ -628,7 +639,7 @@ class Task(Claimed):
             return (await self._leased.execute(observe)).signals
 
     async def inputs(self, expected: Any = Any) -> dict[str, Any]:
-        """Return the results of this execution's upstream flow members.
+        """Return the results of the executions that this execution depends on in its flow.
 
         Args:
             expected: the type that every result must have.
@@ -641,7 +652,8 @@ class Task(Claimed):
             upstreams = (
                 await self._leased.execute(ReadParentResultsArgs(execution_id=self.execution_id))
             ).results
-            # The names are stored, because more upstreams may succeed after a quorum is reached.
+            # Store the upstream names for re-runs. If this execution was started by a quorum of its upstream
+            # executions, more of them may succeed later.
             names = call.remembered([upstream.name for upstream in upstreams])
         results: dict[str, Any] = {}
         for upstream in (candidate for candidate in upstreams if candidate.name in names):

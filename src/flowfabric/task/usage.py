@@ -26,7 +26,7 @@ from flowfabric.task.step_options import NO_OPTIONS
 from flowfabric.task.steps import run_step
 
 COUNTED: Final = " counted"
-"""The suffix of the marker that a usage report was charged although it raised an error."""
+"""The suffix of the journal entry that marks a usage report as charged although it raised an error."""
 
 
 async def report_usage(
@@ -57,7 +57,11 @@ async def report_usage(
 async def _report_once(
     task: TaskBase, budgets: tuple[str, ...], amounts: dict[str, int], journal_key: tuple[str, int]
 ) -> UsageApplied | UsageSoftBreach | UsageAlreadyApplied:
-    """Report usage outside steps. If the report has raised, a retry or fork only rechecks the limits."""
+    """Report usage from outside a step, so that the usage is charged only once.
+
+    If the report has already raised ``BudgetExceeded``, a retry or a fork checks the limits again but charges
+    nothing.
+    """
     journal, note = task._journal, companion_key(journal_key, COUNTED, 0)
     if note in journal.recorded:
         return await _report_spent(task, budgets, dict.fromkeys(amounts, 0), journal_key, is_again=False)
@@ -76,7 +80,10 @@ async def _report_spent(
     *,
     is_again: bool,
 ) -> UsageApplied | UsageSoftBreach | UsageAlreadyApplied:
-    """Charge all budgets, then enforce their limits. With ``is_again``, every run is charged."""
+    """Charge the usage to all budgets, then enforce their limits.
+
+    If ``is_again`` is true, the usage is charged again in every run instead of being deduplicated.
+    """
     is_named, budgets = bool(budgets), budgets or task._budget_ids
     results = [
         await _count_spent(task, budget, amounts, journal_key, is_again=is_again, is_named=is_named)
@@ -100,7 +107,8 @@ async def _report_spent(
         budget_id = budget_id_of(task._leased.namespace, budget)
         is_attached = budget_id in task._budget_ids
         if answer.on_hard_limit is not OnHardLimit.PAUSE or not is_attached:
-            # A retry helps only if it waits for headroom and does not repeat a step that has paid.
+            # Allow a retry of the execution only if the retry will wait for headroom in the budget and will
+            # not repeat a step that has already made its paid call.
             may_retry = is_attached and (not is_again or answer.on_hard_limit is OnHardLimit.CANCEL)
             finality: dict[str, Any] = {} if may_retry else {"is_final": True}
             raise errors.BudgetExceeded(
@@ -111,7 +119,8 @@ async def _report_spent(
                 **finality,
             )
         pausing[budget_id] = answer
-    if pausing and task._leased.lease.claim.rollback is None:  # budgets never pause a rollback
+    # A rollback is never paused by a budget.
+    if pausing and task._leased.lease.claim.rollback is None:
         async with task._journal.unjournalled("pause"):
             await task._spending.pause(pausing.keys())
         breach = next(iter(pausing.values()))
@@ -146,5 +155,5 @@ async def _count_spent(
     except errors.IdempotencyConflict:
         if is_again:
             raise
-        # An earlier run reported a different amount here, so this is a separate expense.
+        # An earlier run reported a different amount in this same call, so charge this report separately.
         return await _count_spent(task, budget, amounts, journal_key, is_again=True, is_named=is_named)

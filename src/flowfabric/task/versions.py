@@ -40,23 +40,30 @@ if TYPE_CHECKING:
 log = logging.getLogger("flowfabric.worker")
 
 CATCH_UP_S: Final = 30.0
-"""How long a step in its own asyncio task waits for the code that started it to reach its own steps."""
+"""How long the check for skipped steps waits when a new step runs in an asyncio task of its own.
+
+The code that started that task may still be on its way to the recorded steps.
+"""
 POLL_S: Final = 0.01
 UNREACHED_SHOWN: Final = 10
 
 NOT_REMEMBERED: Final = " not remembered"
-"""The suffix of store format 2's marker that a caught failure could not be stored."""
+"""The suffix of the entry with which store format 2 marked a caught failure that could not be stored."""
 
 _NAME: Final = re.compile(r"(?P<path>(?:.*(?:\[\d+\]|/\d+) > )?)(?P<own>.*)")
 _MEMBER_PATH: Final = re.compile(r"(.*)\[(\d+)\]/\d+ > ")
 _TASK_PATH: Final = re.compile(r"(?:.* > )?[^ \]]+/\d+ > ")
-"""Matches the path of an asyncio task, which is named after its function."""
+"""A pattern for the branch path of an asyncio task, which is named after the task's function."""
 _KEY_END: Final = re.compile(r"\[(\d+)\](?: |/\d+ > )")
-"""Matches the end of a journal key in the name of a companion entry or a nested entry."""
-_NO_STEP: Final = re.compile(r"note '.*|ff\.(?!submit).*|[0-9a-f]{64}|.*\[\d+\] [a-z ]+")
-"""Matches names that are not checked as steps: notes, calls to runs, digests and companion entries.
+"""A pattern for the ``[ordinal]`` that ends a call's journal key inside the name of a related entry.
 
-Submissions are checked. Digests are not, because they do not reveal their branch.
+Related entries hold extra data about the call, or belong to calls nested in it.
+"""
+_NO_STEP: Final = re.compile(r"note '.*|ff\.(?!submit).*|[0-9a-f]{64}|.*\[\d+\] [a-z ]+")
+"""A pattern for the journal names that the check for skipped steps ignores.
+
+It matches notes, calls to other runs except submissions, and entries with extra data about a call. It also
+matches names that were shortened to a digest, because a digest does not reveal the entry's branch.
 """
 _INSIDE_A_CALL: Final = re.compile(r"\[\d+\] > |(?:^| > )map\[\d+\]/")
 _COMPANION_NAME: Final = re.compile(r"\[\d+\] |^[0-9a-f]{64}$")
@@ -64,7 +71,7 @@ _MAY_BE_ADDED: Final = ("note '", "usage ", "on_rollback ")
 
 
 class JournalGuard:
-    """The comparison of one handler run's calls with the entries that earlier runs have recorded.
+    """A checker that compares one handler run's calls with the entries that earlier runs have recorded.
 
     Args:
         journal: the journal, whose lease is used to hold the execution back.
@@ -93,7 +100,10 @@ class JournalGuard:
         self._ordinals = ordinals
         self._version = version
         self._misdelivered: dict[int, JournalKey] = {}
-        """The keys of entries that were returned to calls with other arguments, by recorded fingerprint."""
+        """The keys of the entries whose results were returned to a call with different arguments.
+
+        The dict is indexed by each entry's recorded fingerprint.
+        """
 
     def may_diverge(self) -> bool:
         """Return whether unchanged code may take a different path than in earlier runs."""
@@ -134,7 +144,8 @@ class JournalGuard:
         assert gate is not None
         if self._skipped_step(journal_key, gate) is None:
             return
-        # Without a stored order, calls that run as asyncio tasks may allocate their keys slightly later.
+        # Let the other asyncio tasks run first. If the journal has no event order, calls that run as asyncio
+        # tasks may allocate their journal keys slightly later.
         run, starter, until = branch.run, branch.begun_by, time.monotonic() + CATCH_UP_S
         await asyncio.sleep(0)
         await run.settle()
@@ -168,7 +179,10 @@ class JournalGuard:
                     )
 
     def has_unreached_since(self, instant: int) -> bool:
-        """Return whether a call that this run has yet to make was recorded at or after ``instant``."""
+        """Return whether the journal has a call that this run has not made yet.
+
+        Only calls recorded at or after ``instant`` are considered.
+        """
         return any(
             entry.recorded_at >= instant
             and entry.ordinal % WAIT_ORDINAL_STRIDE >= self._ordinals.get(entry.name, 0)
@@ -192,7 +206,10 @@ class JournalGuard:
         return ", ".join(map(_shown, journal_keys[:UNREACHED_SHOWN])) + more
 
     def _skipped_step(self, new: JournalKey, gate: Gate) -> JournalKey | None:
-        """Return the first recorded step that a new call or its new group would skip in its branch."""
+        """Return the first recorded step that would be skipped if the new call started, or None.
+
+        If the call is in a new group, such as a ``gather``, the branch that started the group is checked too.
+        """
         path = ""
         for path, journal_key in _with_groups(new):
             if journal_key in self._begun:
@@ -202,10 +219,10 @@ class JournalGuard:
         return self._renamed_from(path, gate)
 
     def _renamed_from(self, path: str, gate: Gate) -> JournalKey | None:
-        """Detect a renamed task function, and return a step that was recorded under its old name.
+        """Detect that an asyncio task's function was renamed, and return a step recorded under the old name.
 
-        Tasks are named after their functions. After a rename, the task at ``path`` has no entries, while a
-        sibling with recorded steps has not started.
+        A task's branch path contains its function's name. After a rename, the task at ``path`` has no journal
+        entries, while a sibling task that has recorded steps has not started.
         """
         if not _TASK_PATH.fullmatch(path) or path in self._paths:
             return None
@@ -229,7 +246,11 @@ class JournalGuard:
 
     @cached_property
     def _begun(self) -> set[JournalKey]:
-        """The keys of the calls that earlier runs started, as shown by their companion or nested entries."""
+        """The keys of the calls that earlier runs have started.
+
+        A call is known to have started if the journal has a nested entry or extra data for it, such as a
+        failure.
+        """
         return {
             (entry.name[: end.start()], int(end[1]))
             for entry in self._entries
@@ -268,7 +289,10 @@ def _is_submission(name: str) -> bool:
 
 
 def _detours(entries: Sequence[JournalEntry]) -> list[tuple[int, float]]:
-    """Return the time spans in which the handler reacted to a failure that re-runs may not see again."""
+    """Return the time spans in which the handler reacted to a failure that re-runs may not see again.
+
+    Steps recorded in these spans are not expected in a re-run.
+    """
     at = {(entry.name, entry.ordinal): entry.recorded_at for entry in entries}
     spans: list[tuple[int, float]] = []
     for entry in entries:

@@ -52,14 +52,23 @@ log = logging.getLogger("flowfabric.worker")
 POLL_S: Final = 1.0
 """How often to poll the store while a branch is busy, unless a commit notification arrives first."""
 POLL_S_MIN: Final = 0.02
-"""The minimum polling interval, for when commits arrive constantly, as from a branch emitting frames."""
+"""The minimum polling interval.
+
+It applies when commit notifications arrive constantly, for example while a branch emits frames.
+"""
 
 PATIENCE_S: Final = 300.0
-"""How long a branch that is busy outside steps initially delays the handler's suspension."""
+"""The initial limit on how long a branch that is busy outside steps can delay the handler's suspension."""
 SLEEP_FACTOR: Final = 10
-"""After interrupting a busy branch, the handler sleeps for this multiple of the time that it waited."""
+"""The factor that sets how long a handler sleeps after its suspension has interrupted a busy branch.
+
+The sleep lasts this many times as long as the handler had waited for the branch.
+"""
 LEFT_AT_WORK: Final = "left at work"
-"""The journal name of the sleeps after which an interrupted branch restarts with a longer time limit."""
+"""The journal name of the sleep that is recorded when a suspension interrupts a busy branch.
+
+After each such sleep, the branch restarts with a longer time limit.
+"""
 
 
 class Wait:
@@ -99,7 +108,10 @@ class Wait:
         self.must_stay = must_stay
         self.execution_id = execution_id
         self.queued: QueuedWait | None = None
-        """The wait's queued form, used while there are more signal waits than one command can open."""
+        """A compact form of this signal wait that does not open its waitpoint yet.
+
+        It is sent while the handler has more signal waits than one command can open.
+        """
         match signals:
             case BranchWait(resume_condition=Single(matcher=ByName(name=name)), waitpoints=(only,)):
                 self.queued = QueuedWait(
@@ -120,7 +132,7 @@ class Wait:
         return bool(self.signals or self.headroom or self.execution_id) or self.group is not None
 
     def mark_pending(self) -> None:
-        """Note that the wait is not over yet, so that the gate can deliver other events first."""
+        """Record that the wait is not over yet, so that other events can be delivered first."""
         was_new, self.is_new = self.is_new, False
         if was_new and not self.over.done() and self.call.log is not None:
             self.call.is_waiting = True
@@ -140,7 +152,8 @@ class Waits:
     """The waits of one handler run.
 
     Attributes:
-        asking: a lock held from a request to the store until its results are in the journal.
+        asking: a lock that is held from the moment the store is asked about the waits until the answers are
+            in the journal.
     """
 
     def __init__(self, journal: Journal) -> None:
@@ -174,7 +187,7 @@ class Waits:
         return outcome
 
     async def _attend(self) -> None:
-        """Resolve waits until none is left, or suspend the handler with all remaining waits."""
+        """Resolve the waits as they end, until no wait is left or the handler is suspended."""
         current_call.set(ENGINE)
         with self._leased.notifier.subscribe(
             execution_topic(self._journal.claim.execution_id)
@@ -213,7 +226,7 @@ class Waits:
         if (patience_s := self._patience_s()) > 0:
             return await self._stay(waits, patience_s)
 
-        # No event may occur between these writes and the command that releases the lease.
+        # No event may be delivered between the following writes and the command that releases the lease.
         for gate_log in list(self._journal.logs.values()):
             await gate_log.save()
         instants += await self._record_timers()
@@ -242,7 +255,10 @@ class Waits:
             raise ExecutionSuspendedInterrupt
 
     async def _stay(self, waits: list[Wait], patience_s: float) -> float:
-        """Resolve finished waits and due timers while keeping the lease, and return the next pause."""
+        """Resolve finished waits and due timers without releasing the lease.
+
+        Return the number of seconds until the next check.
+        """
         too_early_s = self._stayed_at + POLL_S_MIN - self._run.loop.time()
         if too_early_s > 0 and not any(wait.is_new for wait in waits):
             await asyncio.sleep(too_early_s)
@@ -312,7 +328,8 @@ class Waits:
         if ended or not due:
             return ended
         for wait in due:
-            # Promote a queued wait only once, so that the recursion ends even if its signal is of no use.
+            # Send each queued wait as a full wait only once, so that the recursion ends even if the wait's
+            # signal turns out to be unusable.
             wait.queued = None
         return await self._ask(due, keep_lease=True) or await self._ask(
             waits, wake_at=wake_at, keep_lease=keep_lease
@@ -328,7 +345,7 @@ class Waits:
             await asyncio.gather(*writes)
 
     def _timers(self) -> list[tuple[GateLog, Timer]]:
-        """Return the pending asyncio timers of all gates, except sleeps."""
+        """Return the pending asyncio timers of the handler and its running steps, except those of sleeps."""
         return [
             (gate_log, timer)
             for gate_log in self._journal.logs.values()
@@ -364,7 +381,8 @@ class Waits:
         if must_stay or self._is_gate_busy() or run.has_busy_steps() or run.awaiting_others:
             self._patient_since = now
             return math.inf
-        # A rollback must not overtake the thread of a cancelled step.
+        # If the handler has compensations, also wait for the threads of cancelled steps. A rollback must not
+        # start while such a thread is still running.
         own_threads = len(run.threads) + (run.caller is not run.task)
         has_strays = self._leased.lease.has_compensations and len(run.running_threads) > own_threads
         if not (has_strays or run.busy_branch_names()):
@@ -383,7 +401,7 @@ class Waits:
         return count
 
     async def _come_back(self, interrupted: Iterable[str], now: int) -> int:
-        """Record and return the time at which the handler restarts the busy branches that it interrupts."""
+        """Record and return the time at which to resume a handler whose busy branches are interrupted."""
         count = self._interruption_count()
         log.warning(
             "the handler of %s is suspended while %s is still running outside a step; "
@@ -403,7 +421,11 @@ class Waits:
         return 0.0
 
     def _refuse(self, error: Exception) -> float:
-        """Raise an error in the waits on the waitpoint that it names, or in all waits if it names none."""
+        """Raise an error from the store in the waits that the error concerns.
+
+        If the error names a waitpoint, these are the waits on that waitpoint. Otherwise all waits get the
+        error.
+        """
         named = getattr(error, "details", {}).get("waitpoint_id")
         waits = [
             wait

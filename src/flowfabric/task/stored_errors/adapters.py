@@ -1,4 +1,4 @@
-"""Adapters for library objects whose state is native, is a stream, or contains credentials.
+"""Adapters for library objects that hold their state in C code, in a stream, or with credentials.
 
 Most exceptions need no adapter. This module imports no library, and recognises classes by name.
 """
@@ -21,19 +21,28 @@ if TYPE_CHECKING:
 
 BODY_BYTES_MAX: Final = 128 * 1024
 BODY_TIMEOUT_S: Final = 2.0
-"""The timeout for each read of a urllib ``HTTPError`` body, which is still in the socket when raised."""
+"""The timeout for each read of the body of a urllib ``HTTPError``.
+
+The body is still unread in the socket when the error is raised.
+"""
 
 Fields = dict[str, Any]
 
 
 class Withheld(NamedTuple):
-    """A value that is omitted on purpose, without a warning. It is rebuilt as a placeholder."""
+    """A wrapper for a value that is deliberately not stored.
+
+    No warning is logged for the value, and a re-run gets a placeholder instead.
+    """
 
     value: Any
 
 
 class Adapter(NamedTuple):
-    """A class's replacement for ``attributes_of``, and optionally for ``allocate`` and ``set_attributes``."""
+    """The functions that store and rebuild the instances of one library class.
+
+    ``fields`` replaces ``attributes_of``. ``build``, if given, replaces ``allocate`` and ``set_attributes``.
+    """
 
     fields: Callable[[Any, Redactor], Fields]
     build: Callable[[Any, Fields], Any] | None = None
@@ -46,11 +55,15 @@ def adapter_for(kind: type) -> Adapter | None:
 
 
 def simplified(value: Any) -> Any:
-    """Return a plain value that libraries accept in place of ``value``, or else ``value`` itself."""
+    """Convert a special library object, such as a lazy string, to an equivalent plain value.
+
+    Return any other value unchanged.
+    """
     if is_lazy(value):
         return evaluated(value)
     names = {(package_of(str(base.__module__)), base.__name__) for base in type(value).__mro__}
-    if ("django", "Promise") in names:  # a lazy string from another library, based on Django's `Promise`
+    if ("django", "Promise") in names:
+        # The value is a lazy string that another library has built on Django's `Promise`.
         return str(value)
     if not names.isdisjoint(
         {("psycopg", "PGresult"), ("psycopg_binary", "PGresult"), ("psycopg_c", "PGresult")}
@@ -61,8 +74,9 @@ def simplified(value: Any) -> Any:
 
 def without_request_data(fields: Fields, redactor: Redactor) -> Fields:
     """Return the fields of any library's HTTP request, with its headers and body withheld."""
-    with suppress(Exception):  # the headers may already be a placeholder
-        # Remember the request's credentials, since the response may repeat them.
+    # Let the redactor see the request's credentials, since the response may repeat them.
+    # Reading the headers fails if they are already a placeholder.
+    with suppress(Exception):
         _masked(fields["headers"].items(), redactor)
     private = ("headers", "unredirected_hdrs", "body", "data", "content", "json", "files", "extensions")
     return {
@@ -76,7 +90,11 @@ def _masked(headers: Iterable[tuple[str, str]], redactor: Redactor) -> list[list
 
 
 def _only(value: Any, stored: str, withheld: str) -> Fields:
-    """Return an object's attributes named in ``stored``, and those in ``withheld`` as ``Withheld``."""
+    """Select attributes of an object.
+
+    ``stored`` and ``withheld`` are space-separated attribute names. The values of the ``withheld`` attributes
+    are wrapped in ``Withheld``, so that they are not stored.
+    """
     attributes = attributes_of(value)
     fields = {name: attributes[name] for name in stored.split() if name in attributes}
     return fields | {
@@ -86,7 +104,7 @@ def _only(value: Any, stored: str, withheld: str) -> Fields:
     }
 
 
-# httpx and httpx2, which the model providers' clients also use
+# Adapters for httpx and httpx2, which the clients of model providers also use
 
 
 def _httpx_request(request: Any, redactor: Redactor) -> Fields:
@@ -153,7 +171,10 @@ def _urllib_error(error: Any, _: Redactor) -> Fields:
 
 
 def _peek_body(error: Any) -> Any:
-    """Read an error's body while keeping it readable for the handler. Return the stream on failure."""
+    """Return the body of a urllib ``HTTPError``, and keep the body readable for the handler.
+
+    If the body cannot be read in full, return its stream instead.
+    """
     stream = error.fp
     if stream is None or snapshot_of(stream) is not None:
         return stream
@@ -164,18 +185,20 @@ def _peek_body(error: Any) -> Any:
     with suppress(AttributeError):
         stream.fp.raw._sock.settimeout(BODY_TIMEOUT_S)
     body, is_whole = b"", False
-    with suppress(Exception):  # the handler gets the same error when it continues reading
+    # A read error can be ignored here, because the handler gets the same error when it continues reading.
+    with suppress(Exception):
         while not is_whole and len(body) <= BODY_BYTES_MAX:
             part = stream.read1(BODY_BYTES_MAX)
             body, is_whole = body + part, not part
     for name in [name for name, value in vars(error).items() if callable(value)]:
-        del vars(error)[name]  # urllib's wrapper caches methods of the old stream
+        # urllib's wrapper caches bound methods of the old stream, so remove them.
+        del vars(error)[name]
     error.fp = error.file = io.BytesIO(body) if is_whole else io.BufferedReader(_Prefixed(body, stream))
     return body if is_whole else error.fp
 
 
 class _Prefixed(io.RawIOBase):
-    """A stream of bytes already read from another stream, followed by that stream's remainder."""
+    """A stream that returns the bytes already read from another stream, and then the rest of that stream."""
 
     def __init__(self, start: bytes, rest: Any) -> None:
         self._start, self._rest = io.BytesIO(start), rest
@@ -200,7 +223,11 @@ def _build_urllib_error(kind: Any, fields: Fields) -> Any:
 
 
 def _validation_error(error: Any, redactor: Redactor) -> Fields:
-    """Return a Pydantic error's fields. Inputs are separate, so a large input cannot displace the errors."""
+    """Return the fields of a Pydantic ``ValidationError``.
+
+    Each invalid input is stored in a field of its own, so that a large input cannot push the error details
+    over the size limit.
+    """
     title, _, input_type, hide_input = error.__reduce__()[1]
     lines = error.errors()
     inputs: dict[int, tuple[str, Any]] = {}

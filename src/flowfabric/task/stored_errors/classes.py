@@ -1,8 +1,8 @@
 """Describing a class for the journal, and finding the class again in another run or process.
 
-Most classes are found by name. A class that is defined in a function or generated at run time is searched
-for among the existing classes. If an exception's class does not exist yet or is ambiguous, a stand-in is
-used.
+Most classes are found by name. A class that is defined in a function or generated at run time is searched for
+among the existing classes. If an exception's class does not exist yet or is ambiguous, a substitute class is
+built; see ``stand_ins``.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ class ClassFinder:
         return candidates[0] if len(candidates) == 1 else None
 
     def find_exception(self, stored: StoredClass, *, is_raised: bool = True) -> type[BaseException]:
-        """Return the exception class, or a stand-in that the same ``except`` clauses catch.
+        """Return the stored exception's class, or a substitute that the same ``except`` clauses catch.
 
         Args:
             stored: the stored description of the class.
@@ -119,12 +119,16 @@ class ClassFinder:
         if lookup == "local" and not any(_defines(home, qualname) for home in (module, *self._homes())):
             raise _gone(name)
         existing = _with_name(_subclasses(), name)
-        if lookup == "generated":  # a generated class may have taken another class's name
+        if lookup == "generated":
+            # A generated class may reuse the name of an importable class, which must not be mistaken for it.
             existing = [kind for kind in existing if kind is not _named(module, qualname)]
         return existing
 
     def _moved(self, name: ClassName, stored: StoredClass) -> type:
-        """Find a moved class, by its name and bases, in the modules of the step and its callers."""
+        """Find a class that has moved to another module, by its name and its base classes.
+
+        The modules of the step's function and of its callers are searched.
+        """
         qualnames = {qualname for _, qualname, _ in stored.mro}
         for home in self._homes():
             kind = _named(home, name[1])
@@ -138,7 +142,10 @@ class ClassFinder:
         return [str(name) for name in dict.fromkeys((getattr(self.function, "__module__", ""), *callers))]
 
     def _held_by_variables(self, name: ClassName) -> list[type]:
-        """Return the classes of this name in the variables of the step's function, or else its callers'."""
+        """Return the classes with this name that the step function's variables refer to.
+
+        If there are none, the local variables of the calling frames are searched instead.
+        """
         function = imports.plain_function(self.function)
         of_step = [
             getattr(self.function, "__self__", None),
@@ -162,7 +169,8 @@ def _name_of(kind: type) -> ClassName:
         return module, qualname, "name"
     if _defines(module, qualname):
         return module, qualname, "local"
-    # A class from a factory, as in `Declined = make_error("Declined")`, has the factory's module.
+    # A class that a factory creates, as in `Declined = make_error("Declined")`, reports the factory's module
+    # as its own. So search for the module that holds the class under its name.
     if issubclass(kind, BaseException):
         for home, loaded in list(sys.modules.items()):
             if type(loaded) is ModuleType and vars(loaded).get(kind.__name__) is kind:
@@ -171,7 +179,10 @@ def _name_of(kind: type) -> ClassName:
 
 
 def _named(module: str, qualname: str) -> type | None:
-    """Look up a class by name, descending only into classes and evaluating no properties."""
+    """Look up a class by module and qualified name.
+
+    Only classes are searched for nested names, and no properties are evaluated.
+    """
     first, *inner = qualname.split(".")
     target: Any = None
     with suppress(Exception):  # the `__getattr__` of a module may warn or raise
@@ -212,7 +223,10 @@ def _is_main(module: str) -> bool:
 
 
 def _loads_on_attribute_access(module: str) -> bool:
-    """Return whether ``except package.Error`` could import this module after the exception is raised."""
+    """Return whether a parent package may import this module lazily, on attribute access.
+
+    If so, ``except package.Error`` could import the module only after the exception has been raised.
+    """
     parts = module.split(".")
     packages = (sys.modules.get(".".join(parts[:count])) for count in range(1, len(parts)))
     return any(

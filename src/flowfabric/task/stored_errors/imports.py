@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 FUNCTIONS_MAX: Final = 100
-"""The maximum number of a step's functions to search for ``import`` statements."""
+"""The maximum number of functions, reachable from a step's function, to search for imports."""
 
 LIBRARY_MODULES: Final = (
     "asyncpg",
@@ -49,13 +49,17 @@ LIBRARY_MODULES: Final = (
 
 
 def import_for(module: str, function: Any) -> None:
-    """Run the imports that the step or a known library would run, until ``module`` is loaded."""
+    """Try to load ``module`` by running the ``import`` statements in the step's function.
+
+    The modules of the same package that are listed in ``LIBRARY_MODULES`` are tried first.
+    """
     libraries = [name for name in LIBRARY_MODULES if package_of(name) == package_of(module)]
     step_imports = sorted(_imported_by(function), key=lambda name: package_of(name) != package_of(module))
     for name in (*libraries, *step_imports):
         if module in sys.modules:
             return
-        with suppress(Exception):  # the import may be optional, or the name may not be a submodule
+        # The import may be optional, or the imported name may be an attribute and not a submodule.
+        with suppress(Exception):
             importlib.import_module(name)
 
 
@@ -114,7 +118,10 @@ def variables_of(function: FunctionType) -> Iterator[Any]:
 
 
 def _imported_by(step: Any) -> list[str]:
-    """Return the modules imported by a function and by the functions of its package that it refers to."""
+    """Return the names of the modules that a step's function imports.
+
+    The imports of the functions that it refers to are included, if those functions are in the same package.
+    """
     first = plain_function(step)
     functions = [first] if first else []
     modules: list[str] = []

@@ -18,7 +18,7 @@ import msgspec
 from flowfabric.task.stored_errors.imports import package_of
 
 BUILTIN_BASES: Final = (OrderedDict, dict, list, tuple, set, frozenset, deque, str, bytes, int, float)
-"""The built-in types whose subclasses have content in addition to their attributes."""
+"""The built-in types whose subclasses hold items or a value, in addition to their attributes."""
 
 _NOT_STATE: Final = ("__dict__", "__weakref__", "__class__")
 
@@ -60,12 +60,13 @@ def builtin_base(kind: type) -> Any:
 
 
 def attributes_of(value: Any) -> dict[str, Any]:
-    """Return an object's slots, native fields and ``__dict__``, without evaluating properties."""
+    """Return an object's slots, C-level fields and ``__dict__`` items, without evaluating properties."""
     attributes = {}
     for name, descriptor in _descriptors(type(value)).items():
         with suppress(Exception):  # a slot may not be set
             item = descriptor.__get__(value)
-            # An unset field of a built-in exception reads as None, but setting it to None changes `str`.
+            # Skip the None fields of built-in exceptions. An unset field also reads as None, but setting it
+            # to None explicitly would change the result of `str()`.
             if item is not None or descriptor.__objclass__.__module__ != "builtins":
                 attributes[name] = item
     with suppress(AttributeError):

@@ -14,7 +14,10 @@ LAZY_TEXT: Final = "lazy text"
 
 _MODULE: Final = "django.utils.translation"
 _FUNCTIONS: Final = {name: f"{name}_lazy" for name in ("gettext", "pgettext", "ngettext", "npgettext")}
-"""The only functions that stored data may call. ``format_lazy`` would let it read any attribute."""
+"""The only Django functions that may be called to rebuild a stored translation.
+
+``format_lazy`` is excluded, because a stored format string could read any attribute.
+"""
 
 
 def is_lazy(value: Any) -> bool:

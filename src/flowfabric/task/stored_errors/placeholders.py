@@ -1,4 +1,4 @@
-"""Placeholders for values that were not stored. A handler that uses a placeholder is held back."""
+"""Placeholders for values that were not stored. If a handler uses one, its execution is held back."""
 
 from __future__ import annotations
 
@@ -24,7 +24,10 @@ class NotStored(Exception):
 
 @contextmanager
 def inspecting() -> Iterator[None]:
-    """Make placeholders raise ``NotStored``, instead of holding back, while FlowFabric reads an exception."""
+    """Make placeholders raise ``NotStored`` inside the block, instead of holding the execution back.
+
+    This is used while FlowFabric itself reads an exception.
+    """
     token = _is_inspecting.set(True)
     try:
         yield
@@ -59,7 +62,11 @@ class Snapshot:
 
 
 class Placeholder:
-    """A proxy with an object's stored public attributes and texts. Any other use holds the execution back."""
+    """A substitute for an object that could not be stored in full.
+
+    It provides the object's stored public attributes, ``str()`` and ``repr()``. Any other use holds the
+    execution back.
+    """
 
     __slots__ = ("_flowfabric_snapshot",)
 
@@ -149,7 +156,7 @@ def _use(placeholder: Placeholder, *_: Any, **__: Any) -> NoReturn:
     refuse(snapshot.hold_back, f"{snapshot.path} ({snapshot.stored_class.name})")
 
 
-# Python looks up operators on the class, bypassing `__getattr__`.
+# Python looks up operator methods on the class, bypassing `__getattr__`, so each is defined explicitly.
 _BINARY: Final = "add sub mul matmul truediv floordiv mod divmod pow lshift rshift and or xor"
 _OTHERS: Final = (
     "eq ne lt le gt ge hash len iter next reversed contains getitem setitem delitem call enter exit aenter "

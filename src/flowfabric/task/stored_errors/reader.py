@@ -107,7 +107,8 @@ class Reader:
         else:
             try:
                 error = instances.allocate(kind)
-            except TypeError:  # an extension class may require its state as arguments
+            except TypeError:
+                # A class implemented in C may require its state as arguments to `__new__`.
                 error = instances.allocate(kind, *self._value(stored.content, path))
         self._built[index] = error
         arguments = self._value(stored.content, _at(path, "args"))
@@ -137,7 +138,8 @@ class Reader:
             return self._object(data, path)
         if tag == "lost":
             return Placeholder(self._snapshot(self._classes[data], path))
-        # Decoding fails for a placeholder as a key, a missing class, or an unknown time zone or tag.
+        # Fall back to a placeholder if decoding fails. That happens if a dict key is a placeholder, a class
+        # is missing, or a time zone or tag is unknown.
         with suppress(Exception):
             if tag == "class":
                 kind = self._finder.find(self._classes[data])
@@ -184,7 +186,8 @@ class Reader:
             return adapter.build(kind, self._fields(stored, path))
         if not adapter and not instances.may_be_instantiated(kind, self._own_package):
             raise NotStored(kind.__name__)
-        if issubclass(kind, msgspec.Struct):  # a Struct cannot be allocated without its fields
+        if issubclass(kind, msgspec.Struct):
+            # A `msgspec.Struct` cannot be created without its fields, so call its constructor.
             fields = self._fields(stored, path)
             return kind(**{name: fields[name] for name in kind.__struct_fields__ if name in fields})
         base = instances.builtin_base(kind)
@@ -214,10 +217,15 @@ class Reader:
 
 
 def _shows_as(error: BaseException, text: str | None) -> bool:
-    """Return whether ``str(error)`` gives the stored text, and ``str`` and ``repr`` use no placeholder."""
+    """Return whether a rebuilt exception can be displayed like the original.
+
+    ``str(error)`` must give the stored text, and neither ``str`` nor ``repr`` may use a value that was not
+    stored.
+    """
     if isinstance(error, (UnicodeDecodeError, UnicodeEncodeError, UnicodeTranslateError)):
         object_type = bytes if isinstance(error, UnicodeDecodeError) else str
-        # `__str__` of the Unicode errors does not validate these fields.
+        # The `__str__` of Unicode errors uses `object` and `start` without validating them, so check them
+        # first.
         if type(error.object) is not object_type or error.start < 0:
             return False
     try:

@@ -20,7 +20,10 @@ ClassName: TypeAlias = tuple[str, str, Lookup]
 
 
 class StoredClass(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The description of a class, with enough detail to build a stand-in for an exception class."""
+    """The stored description of a class.
+
+    For an exception class, it has enough detail to build a substitute if the class cannot be found.
+    """
 
     mro: tuple[ClassName, ...]
     constants: dict[str, Any] = {}
@@ -40,14 +43,18 @@ class StoredObject(msgspec.Struct, kw_only=True, omit_defaults=True):
 
     cls: int
     form: Literal["exception", "instance", "snapshot", "omitted"]
-    """How completely the object is stored: a snapshot has only public attributes, omitted only a class."""
+    """How the object is stored.
+
+    An ``exception`` or ``instance`` is stored in full. For a ``snapshot``, only the public data is stored,
+    and for ``omitted``, only the class.
+    """
     content: Any = None
     """The ``args`` of an exception, the items of a collection, or the value of an enum member."""
     fields: dict[str, Any] = {}
     text: str | None = None
     """The result of ``str()`` on the object."""
     shown: str | None = None
-    """The result of ``repr()`` on the object, stored only for a snapshot."""
+    """The result of ``repr()`` on the object. It is stored only if ``form`` is ``snapshot``."""
     members: tuple[int, ...] = ()
     cause: int | None = None
     context: int | None = None
@@ -55,7 +62,7 @@ class StoredObject(msgspec.Struct, kw_only=True, omit_defaults=True):
 
 
 def tagged(tag: str, data: Any) -> dict[str, Any]:
-    """Return the stored form of a value whose type JSON lacks."""
+    """Return the stored form of a value that has no JSON type: its data, with a tag that names the type."""
     return {TAG: tag, "v": data}
 
 

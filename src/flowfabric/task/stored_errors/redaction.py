@@ -11,7 +11,10 @@ from typing import Any, Final
 
 MASK: Final = "***"
 CREDENTIAL_CHARS_MIN: Final = 8
-"""Shorter credentials are not searched for in other texts, where they could match by chance."""
+"""The minimum length of a credential that is also masked in other texts.
+
+A shorter credential could match unrelated text by chance.
+"""
 CREDENTIALS_MAX: Final = 100
 
 _HUMP: Final = re.compile(r"(?<=[a-z0-9])(?=[A-Z])")
@@ -23,7 +26,10 @@ _SECRET_NAME: Final = re.compile(
 _HARMLESS_TOKEN: Final = re.compile(r"(next|page|pagination|continuation|sync|idempotency|request)_token$")
 _SECRET_HOLDER: Final = re.compile(r"(^|_)(auth|credentials?|cookies?|secrets|env|environ|request_headers)$")
 _AMBIGUOUS_NAME: Final = re.compile(r"token|auth|credentials?", re.IGNORECASE)
-"""Names under which a short value is likely a parser token or a method name, not a credential."""
+"""A pattern for names such as ``token``, under which a short value is probably not a credential.
+
+The value is more likely a parser token or the name of an authentication method.
+"""
 _SECRET_IN_QUERY: Final = re.compile(r"(^|_)(key|sig|signature)$")
 _HEADER: Final = re.compile(r"(authorization|cookie)$", re.IGNORECASE)
 _PLAIN_WORD: Final = re.compile(r"[a-z]{1,12}")
@@ -65,7 +71,10 @@ class Redactor:
         return True
 
     def is_secret_item(self, key: Any, value: Any) -> bool:
-        """Return whether a mapping item or header is a credential, as opposed to a message about one."""
+        """Return whether a mapping item or header holds a credential.
+
+        A message about a credential, as in ``{"password": "required"}``, is not one.
+        """
         name, text = _as_text(key), _as_text(value)
         if not name or not text or not _is_credential(name, text):
             return False
@@ -75,7 +84,10 @@ class Redactor:
         return True
 
     def is_secret_after(self, previous: Any, value: Any) -> bool:
-        """Return whether a sequence item is a credential, as in a header pair or after ``--password``."""
+        """Return whether a sequence item is a credential, judging by the item before it.
+
+        Examples are the value in a header's name-value pair and the argument after ``--password``.
+        """
         name, text = _as_text(previous), _as_text(value)
         if not name or not text or " " in name:
             return False

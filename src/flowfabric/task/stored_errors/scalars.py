@@ -52,6 +52,6 @@ SCALARS: Final[dict[type, tuple[Callable[[Any], Any], Callable[[Any], Any]]]] = 
         lambda data: dt.timedelta(*data),
     ),
 }
-"""The encoder and decoder for each type. The type's name is its tag."""
+"""The encoder and decoder for each supported type. A stored value is tagged with its type's name."""
 
 SCALAR_READERS: Final = {kind.__name__: read for kind, (_, read) in SCALARS.items()}

@@ -1,4 +1,7 @@
-"""Stand-ins: exception classes with a stored class's name, caught by the same ``except`` clauses."""
+"""Stand-ins, which are substitutes for stored exception classes that cannot be found.
+
+A stand-in has the original class's name and is caught by the same ``except`` clauses.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,11 @@ _ADOPTING: Final = "_flowfabric_stand_ins"
 
 
 class _Unregistered:
-    """The first base of every stand-in. It stops other bases' ``__init_subclass__`` from registering it."""
+    """The first base class of every substitute exception class.
+
+    It keeps the ``__init_subclass__`` of the other bases from running, since that method might register the
+    substitute.
+    """
 
     __slots__ = ()
 
@@ -27,7 +34,10 @@ class _Unregistered:
 
 
 class _Missing:
-    """A descriptor for an attribute or method of the original class that a stand-in lacks."""
+    """A descriptor for an attribute or method that a substitute exception class lacks.
+
+    Reading it from an instance holds the execution back.
+    """
 
     def __init__(self, name: str, hold_back: HoldBack) -> None:
         self._name, self._hold_back = name, hold_back
@@ -37,7 +47,7 @@ class _Missing:
 
 
 def described_by(kind: type) -> StoredClass | None:
-    """Return the description of the class that a stand-in replaces, or None for any other class."""
+    """Return the stored description of the class that ``kind`` substitutes for, or None for a real class."""
     stored: StoredClass | None = vars(kind).get(_DESCRIPTION)
     return stored
 
@@ -69,7 +79,8 @@ def with_fixed_text(kind: type, stored: StoredClass, text: str) -> type[BaseExce
 
 def without_attributes(kind: type, stored: StoredClass, hold_back: HoldBack) -> type[BaseException]:
     """Build a subclass for an exception of which only the class was stored."""
-    # Tracebacks read the fields of these classes.
+    # The `traceback` module reads attributes of these exception classes, so their attributes must stay
+    # readable.
     is_shown = issubclass(kind, (AttributeError, ImportError, NameError, SyntaxError))
 
     def get(error: BaseException, name: str) -> Any:
@@ -81,9 +92,10 @@ def without_attributes(kind: type, stored: StoredClass, hold_back: HoldBack) -> 
 
 
 def adopt_future_classes(substitute: type, base: type) -> None:
-    """Make a stand-in inherit from each class of the same name that later derives from ``base``.
+    """Make a substitute class inherit from any subclass of ``base`` that is later created with its name.
 
-    ``except client.exceptions.NoSuchKey`` generates that class only after the exception has been raised.
+    With botocore, ``except client.exceptions.NoSuchKey`` generates the real class only after the exception
+    has been raised.
     """
     if _ADOPTING not in vars(base):
         waiting: weakref.WeakSet[type] = weakref.WeakSet()
@@ -100,7 +112,8 @@ def adopt_future_classes(substitute: type, base: type) -> None:
 
         try:
             setattr(base, _ADOPTING, waiting)
-        except TypeError:  # a built-in class cannot be modified
+        except TypeError:
+            # The base is a built-in class, which cannot be modified.
             return
         base.__init_subclass__ = classmethod(adopt)  # type: ignore[assignment]
     vars(base)[_ADOPTING].add(substitute)

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
 BUDGET_BYTES: Final = 256 * 1024
 OBJECT_BYTES: Final = 40
-"""The size that an empty entry in the object table takes from the budget."""
+"""The number of bytes that an empty entry in the object table counts towards the size budget."""
 DEPTH_MAX: Final = 50
 """The maximum nesting depth of objects, collections and causes. Deeper values are not stored."""
 SNAPSHOT_DEPTH_MAX: Final = 3
@@ -48,7 +48,10 @@ _OPAQUE_TYPES: Final = (type, ModuleType, FunctionType, MethodType, FrameType)
 _OPAQUE_NAME: Final = re.compile(
     r"(Client|Session|Connection|Engine|Config|Settings|Credentials?|Auth|Environ)$"
 )
-"""Matches the names of classes that may hold credentials in any attribute, so none is stored."""
+"""A pattern for the names of classes that may hold credentials in any attribute.
+
+No attribute of such an object is stored.
+"""
 
 
 class _TooLarge(Exception):
@@ -62,7 +65,7 @@ class _Position(NamedTuple):
     depth: int = 0
     snapshots: int = 0
     is_reported: bool = True
-    """Whether a value that is dropped here is reported in a warning."""
+    """Whether to log a warning if the value at this location cannot be stored."""
 
     def at(self, name: str) -> _Position:
         return self._replace(path=f"{self.path}.{name}".removeprefix("."), depth=self.depth + 1)
@@ -83,12 +86,15 @@ class Writer:
         self._own_package = _package_of_step(error)
         self._remaining = BUDGET_BYTES
         self._floor = 0
-        """The remaining budget below which the attribute being written counts as too large."""
+        """The number of bytes of the size budget that the current attribute must leave unused.
+
+        An attribute that needs more is not stored.
+        """
         self._sources: list[tuple[Any, _Position]] = []
         self._indexes: dict[int, int] = {}
         self._class_indexes: dict[int, tuple[int, object]] = {}
         self._reference(error, _Position(""))
-        # Both lists grow during the loop, as new objects are referenced.
+        # `objects` and `_sources` both grow during the loop, as references to new objects are found.
         for stored, (value, position) in zip(self.objects, self._sources, strict=False):
             try:
                 self._write_object(stored, value, position)
@@ -101,7 +107,8 @@ class Writer:
         self._floor = 0
         if issubclass(kind, BaseException):
             self._write_exception(stored, value, position)
-        elif snapshot is not None:  # a rebuilt exception is stored again by an enclosing step
+        elif snapshot is not None:
+            # The value is a placeholder in a rebuilt exception, which an enclosing step is storing again.
             stored.form, stored.text, stored.shown = "snapshot", snapshot.text, snapshot.shown
             content = [snapshot.is_true, snapshot.items, snapshot.ignores_case]
             stored.content = self._attribute(content, position)
@@ -133,7 +140,9 @@ class Writer:
             at = position.at("exceptions")
             stored.members = tuple(self._reference(member, at) for member in error.exceptions)
             arguments = (self._redactor.mask(error.message[:TEXT_CHARS_MAX]),)
-        if "__notes__" in fields:  # tracebacks show notes, so they must not become a placeholder
+        if "__notes__" in fields:
+            # Tracebacks print `__notes__`, so truncate the notes instead of replacing them with a
+            # placeholder.
             notes = fields["__notes__"][:NOTES_MAX]
             fields["__notes__"] = [
                 note[:TEXT_CHARS_MAX] if type(note) is str else str(note) for note in notes
@@ -152,7 +161,7 @@ class Writer:
                 stored.context = self._reference(error.__context__, at)
 
     def _write_snapshot(self, stored: StoredObject, value: Any, position: _Position) -> None:
-        """Store the public data of an object whose class is not instantiated from stored data."""
+        """Store only the public data of an object whose class may not be instantiated in a re-run."""
         kind = type(value)
         self._report(position, value)
         if position.snapshots >= SNAPSHOT_DEPTH_MAX or _OPAQUE_NAME.search(kind.__name__):
@@ -163,7 +172,9 @@ class Writer:
             items = {str.__str__(key) if isinstance(key, str) else key: value[key] for key in value}
             names = [key.swapcase() for key in items if type(key) is str and key.swapcase() not in items]
             ignores_case = bool(names) and names[0] in value
-        elif not hasattr(kind, "__iter__"):  # formatting a lazy collection would run its query
+        elif not hasattr(kind, "__iter__"):
+            # Iterables are excluded, because calling `str` or `repr` on a lazy collection would run its
+            # query.
             stored.text, stored.shown = self._text(str, value), self._text(repr, value)
         is_true = None if hasattr(kind, "__bool__") or hasattr(kind, "__len__") else True
         stored.content = self._attribute([is_true, items, ignores_case], inside)
@@ -194,7 +205,11 @@ class Writer:
         return written
 
     def _attribute(self, value: Any, position: _Position) -> Any:
-        """Return an attribute's stored form, or a placeholder's stored form if the attribute does not fit."""
+        """Return an attribute's stored form.
+
+        If the attribute exceeds its share of the size budget, return a marker that is rebuilt as a
+        placeholder.
+        """
         remaining, count, lost = self._remaining, len(self.objects), len(self.lost)
         self._floor = remaining // 2
         try:
@@ -326,12 +341,18 @@ class Writer:
 
 
 def stored_text(text: str, redactor: Redactor) -> str:
-    """Return a message as it is stored: masked first, so that truncating leaves no partial credential."""
+    """Mask the credentials in a message and truncate it for storage.
+
+    Masking comes first, so that truncating cannot leave part of a credential visible.
+    """
     return printable(redactor.mask(text[: 2 * TEXT_CHARS_MAX]))[:TEXT_CHARS_MAX]
 
 
 def _package_of_step(error: BaseException) -> str:
-    """Return the step function's package: the first in the traceback outside FlowFabric and Python."""
+    """Return the package of the step's function.
+
+    This is the first package in the traceback that belongs to neither FlowFabric nor the standard library.
+    """
     frames = traceback.walk_tb(error.__traceback__)
     packages = (package_of(str(frame.f_globals.get("__name__"))) for frame, _ in frames)
     return next(
