@@ -42,7 +42,8 @@ def within(ff: FlowFabric | sync.FlowFabric, session: Any) -> Any:
     def join(sync_session: Session) -> Any:
         sync_session.flush()
         connection = sync_session.connection()
-        # SQLAlchemy's asyncpg adapter defers BEGIN until the first statement.
+        # Run a statement to start the transaction, because SQLAlchemy's asyncpg adapter defers BEGIN until
+        # the first statement.
         if connection.dialect.driver == "asyncpg":
             connection.exec_driver_sql("SELECT 1")
         driver_connection: Any = connection.connection.driver_connection

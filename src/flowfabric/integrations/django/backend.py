@@ -66,7 +66,11 @@ _tasks: Final[dict[str, base.Task]] = {}
 _lock: Final = threading.RLock()
 
 _unjournalled: Final = engine_code()
-"""Disables journalling. Django tasks have no steps: a retry repeats all calls, and a wait must not."""
+"""A decorator that turns off journalling for the calls that a function makes.
+
+Django tasks have no steps. A retry must therefore repeat all of a task's calls, and a wait must not cause a
+re-run, which would repeat them too.
+"""
 
 
 class FlowFabricBackend(BaseTaskBackend):
@@ -92,7 +96,10 @@ class FlowFabricBackend(BaseTaskBackend):
         self.ff = _apps.setdefault((alias, options), app)
 
     def started(self) -> FlowFabric:
-        """Return the app, opening its store on first use, which is after a web server has forked."""
+        """Return the FlowFabric app, opening its store on first use.
+
+        Opening it late ensures that a web server has already forked its processes.
+        """
         with _lock:
             if self.ff not in _started:
                 self.ff.start(scanners=False)
@@ -154,7 +161,7 @@ class FlowFabricBackend(BaseTaskBackend):
     def get_result(self, result_id: str) -> base.TaskResult:
         """Return a task's state, errors and return value.
 
-        They are available while its execution is retained.
+        The result is available until the task's execution is deleted by retention.
         """
         ff = self.started()
         try:
@@ -208,7 +215,8 @@ class FlowFabricBackend(BaseTaskBackend):
         try:
             signals.task_started.send(type(self), task_result=result)
             value = normalize_json(result.task.call(*context, *call["args"], **call["kwargs"]))
-        except (Exception, SystemExit) as error:  # management commands call `sys.exit`
+        # SystemExit is caught too, because management commands call `sys.exit`.
+        except (Exception, SystemExit) as error:
             result.errors.append(_error(traceback.format_exception_only(error)[0], traceback.format_exc()))
             finished("FAILED")
             raise

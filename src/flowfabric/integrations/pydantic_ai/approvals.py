@@ -15,7 +15,10 @@ from flowfabric.integrations.pydantic_ai.context import current_context
 from flowfabric.integrations.pydantic_ai.streaming import emit_text
 
 ITEM_CHARS: Final = 8
-"""When arguments are shortened, collections keep one item per this many characters that strings keep."""
+"""The number of string characters that one collection item is worth when tool arguments are shortened.
+
+If strings are cut to ``n`` characters, lists and dicts are cut to ``n // ITEM_CHARS`` items.
+"""
 
 _ARGUMENTS: Final = uuid.UUID("5d0f6c1b-8f0b-4a55-9a7e-3c1f0e6b2d94")
 
@@ -42,12 +45,17 @@ async def wait_for_approvals(requests: DeferredToolRequests) -> DeferredToolResu
 
 
 async def _question(tool: str, arguments: dict[str, Any]) -> str:
-    """Return the approval question for a tool call. Arguments too long for it are emitted as frames."""
+    """Return the approval question for a tool call.
+
+    If the arguments are too long for the question, they are shortened there and emitted in full as stream
+    frames.
+    """
     whole = _json(arguments)
     if len(question := f"Call {tool} with {whole}?") <= TEXT_CHARS_MAX:
         return question
 
-    # The digest gives different questions to calls that differ only in the omitted part.
+    # Include a digest of the full arguments, so that calls that differ only in the omitted part get different
+    # questions.
     digest, task = uuid.uuid5(_ARGUMENTS, whole).hex, current_context().task
     await task.step(f"{tool} arguments", emit_text, task, "tool_arguments", whole, digest)
     notice = (

@@ -1,11 +1,12 @@
 """The handler context of a running agent, and the branches in which the agent's calls are journalled.
 
-An agent is handler code, so its asyncio tasks pass the gate like any others. Those tasks change between
-versions of Pydantic AI, so they do not appear in journal names:
+An agent is handler code, so the events of its asyncio tasks are ordered like those of any other task. Those
+tasks change between versions of Pydantic AI, so they do not appear in journal names:
 
 - Model requests belong to the branch that runs the agent.
 - Each tool call is a branch, named after the tool and its index among the response's calls of that tool.
-- Store formats 1 and 2 have no such branches. In their executions, tools still run one at a time.
+- Store formats 1 and 2 have no such branches. In executions that were started under those formats, tools
+  still run one at a time.
 """
 
 # ruff: noqa: SLF001 - the integration uses the task's internals
@@ -33,7 +34,8 @@ class AgentContext:
     Attributes:
         output_type: the ``output_type`` passed to ``run_agent``, if any.
         tool_call: the agent run id and tool call id of the current tool call branch.
-        is_in_step: whether the current code runs in a step started by the agent of ``run_agent``.
+        is_in_step: whether the current code runs inside a step that the agent has started, such as a tool
+            call.
     """
 
     task: Task
@@ -53,9 +55,9 @@ _context: Final[ContextVar[AgentContext | None]] = ContextVar("flowfabric_agent"
 
 
 def find_context() -> AgentContext | None:
-    """Return the current context, or None outside ``run_agent``.
+    """Return the current agent context, or None outside ``run_agent``.
 
-    The result is also None in another thread's event loop, which cannot call the task.
+    The result is also None in another thread's event loop, from which the handler's ``Task`` cannot be used.
     """
     context, loop = _context.get(), running_loop()
     return context if context is not None and loop in (None, context.task._run.loop) else None
@@ -80,7 +82,10 @@ def using(context: AgentContext) -> Iterator[None]:
 
 
 def agent_branch(label: str = "") -> AbstractContextManager[None]:
-    """Run Pydantic AI's tasks in the current branch, or in a new child branch if ``label`` is given."""
+    """Return a context manager that assigns Pydantic AI's asyncio tasks to a branch of the handler.
+
+    It uses the current branch, or a new child branch if ``label`` is given.
+    """
     parent = current_context().task._journal.branch()
     return framework_branch(parent, parent.path_below(label) if label else parent.path, _is_agent_loop)
 
@@ -106,7 +111,10 @@ def tool_call_branch(ctx: RunContext[Any] | None) -> Iterator[bool]:
 
 
 def _position_of_call(ctx: RunContext[Any]) -> str | None:
-    """Return a name such as ``price/1`` for the second call of ``price``, or None if not a model's call."""
+    """Return a tool call's name within its model response, such as ``price/1`` for a second ``price`` call.
+
+    Return None if the call is not part of the latest response.
+    """
     if ctx.tool_call_id is None:
         return None
     response = next(
@@ -121,6 +129,10 @@ def _position_of_call(ctx: RunContext[Any]) -> str | None:
 
 
 def _is_agent_loop(module: str) -> bool:
-    """Return whether a module is part of the agent loop. Model modules are not: they wait for I/O."""
+    """Return whether a module belongs to Pydantic AI's agent loop.
+
+    The modules in ``pydantic_ai.models`` are excluded, because they wait for network I/O and not for other
+    tasks.
+    """
     is_library = module.partition(".")[0] in ("pydantic_ai", "pydantic_graph")
     return is_library and not module.startswith("pydantic_ai.models.")

@@ -70,8 +70,8 @@ async def run_agent(
         agent: an agent with the ``FlowFabricDurability`` capability.
         prompt: the user prompt.
         reserve_tokens: how many ``tokens`` to reserve in the execution's budgets and limits before each model
-            request. The reservation is settled with the response's usage. It counts in full if the request is
-            interrupted or the response reports no usage.
+            request. The reservation is settled with the response's usage. The full amount is charged if the
+            request is interrupted or the response reports no usage.
         approval: options for ``Task.wait_for_approval``, such as ``of`` and ``timeout``.
         options: keyword arguments for ``Agent.run``.
 
@@ -151,7 +151,8 @@ class FlowFabricDurability(BaseDurabilityCapability[Any]):
                     running.remove(finished)
                     finished.wake()
             except Exception:
-                # Pydantic AI would cancel the other calls in mid-step, and a retry would repeat those steps.
+                # Wait for the other tool calls before raising. Otherwise Pydantic AI would cancel them in the
+                # middle of their steps, and a retry would repeat those steps.
                 with suppress(TimeoutError):
                     async with asyncio.timeout(GRACE_S if running else None):
                         while running:
@@ -188,7 +189,8 @@ class FlowFabricDurability(BaseDurabilityCapability[Any]):
     async def durable_sleep(self, seconds: float) -> None:
         """Wait between two model requests, such as polls of a batch job, without holding a worker."""
         context = current_context()
-        if context.has_old_names:  # old journals have no sleeps between the requests
+        if context.has_old_names:
+            # Journals of store formats 1 and 2 have no entries for these sleeps, so do not record one.
             await asyncio.sleep(seconds)
         else:
             await context.task.sleep(max(seconds, 0), f"{self.name}__sleep")

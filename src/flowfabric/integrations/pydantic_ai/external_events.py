@@ -32,7 +32,7 @@ PREFIX: Final = "ff_"
 """The prefix of resume tokens. Tokens with this prefix are masked in logs."""
 RESOLVED: Final = "external_event"
 FAILED: Final = "external_event_failure"
-"""The source type of a signal that fails the wait. The payload is the failure reason."""
+"""The ``source_type`` of a signal that makes an agent's wait fail. The signal's payload is the reason."""
 FOR_EVER: Final = timedelta(days=100 * 365)
 
 
@@ -74,7 +74,7 @@ class SignalWaiter(ExternalEventWaiter):
 
 
 async def _close(task: Task, waitpoint: PublishedWaitpoint) -> None:
-    """Close an unused waitpoint, because an execution can have only a limited number open."""
+    """Close an unused waitpoint, because an execution can have only a limited number of open waitpoints."""
     journal = task._journal
     journal_key = journal.next_key(f"close {waitpoint.waitpoint_key}")
     async with journal.call(journal_key):

@@ -29,7 +29,10 @@ log = logging.getLogger("flowfabric.worker")
 
 
 def needs_step(ctx: RunContext[Any], output: OutputContext) -> bool:
-    """Return whether application code produces the output. Plain text is the same in every run."""
+    """Return whether the agent's output must be processed in a step, because application code is involved.
+
+    Plain text output is the same in every run, so it needs no step.
+    """
     if ctx.partial_output or current_context().has_old_names:
         return False
     return bool(output.has_function or output.object_def or getattr(ctx.agent, "_output_validators", ()))
@@ -48,7 +51,8 @@ async def process_in_step(
             try:
                 processed[:] = [await process()]
             except (ModelRetry, ToolRetryError, ValidationError) as error:
-                mark_final(error)  # the model is asked to retry, so the step must not be retried
+                # These errors ask the model to try again, so the step itself must not be retried.
+                mark_final(error)
                 raise
         if _survives(name, processed, returns):
             return processed

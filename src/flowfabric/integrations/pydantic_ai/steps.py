@@ -39,7 +39,7 @@ W = TypeVar("W")
 R = TypeVar("R")
 
 REJECTED: Final = frozenset(range(400, 500)) - {408, 409, 425, 429}
-"""The HTTP statuses that a retry of the same request would get again."""
+"""The HTTP status codes that indicate a permanent error, so that a retry would get the same status."""
 
 _REFUSALS: Final = (
     ModelHTTPError,
@@ -79,9 +79,8 @@ class StepBackend(JournalCallableOperationBackend[None]):
         try:
             return await context.task.step(name, step)
         finally:
-            record_durable_unit(
-                executed=has_run
-            )  # keeps recorded steps out of the library's spans and metrics
+            # Report whether the step ran, so that Pydantic AI leaves recorded steps out of spans and metrics.
+            record_durable_unit(executed=has_run)
 
 
 @dataclass
@@ -116,7 +115,10 @@ def _is_final(error: BaseException) -> bool:
 
 
 async def _request_within_budget(task: Task, tokens: int, request: Callable[[], Awaitable[Any]]) -> Any:
-    """Make a model request under a reservation, which counts in full unless the actual cost is known."""
+    """Make a model request under a budget reservation.
+
+    The reserved tokens are charged in full unless the actual usage is known.
+    """
     async with task.reserve(tokens=tokens) as spent:
         spent.settle(tokens=tokens)
         try:
@@ -125,9 +127,11 @@ async def _request_within_budget(task: Task, tokens: int, request: Callable[[], 
             if _has_cost_nothing(error):
                 spent.settle(tokens=0)
             raise
-        response = result.get("response", result)  # the result is a bare response or a wrapper with details
+        # The result is either the response itself, or a wrapper that holds the response and further details.
+        response = result.get("response", result)
         used = response["usage"]["input_tokens"] + response["usage"]["output_tokens"]
-        # A background job at the provider reports its usage only in its last response.
+        # A suspended response belongs to a background job at the provider. Such a job reports its usage only
+        # in its last response, so the earlier responses are not charged the full reservation.
         is_known = response["usage"]["output_tokens"] or response.get("state") == "suspended"
         spent.settle(tokens=used if is_known else max(used, tokens))
     return result

@@ -21,8 +21,8 @@ async def emit_tokens(context: RunContext[Any], events: AsyncIterable[AgentStrea
     """Emit the model's text as ``token`` frames. Pass this function as the ``event_stream_handler``.
 
     Each response is enclosed in two empty frames, ``answer_start`` and ``answer_end``. An interrupted
-    response
-    has no ``answer_end``. The frames of a model request and its retries share one ``correlation_id``.
+    response has no ``answer_end``. The frames of a model request and its retries share one
+    ``correlation_id``.
     """
     agent = find_context()
     if agent is None:
