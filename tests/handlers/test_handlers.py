@@ -241,7 +241,7 @@ def test_a_callable_without_a_name_needs_one() -> None:
     ("options", "words"),
     [
         ({"retries": -1}, "policy"),
-        ({"timeout": 0}, "timeout: seconds or a timedelta, above 0; a policy .* got 0"),
+        ({"timeout": 0}, "timeout: seconds or a timedelta, above 0; omit the option .* got 0"),
         ({"deadline": "1h"}, "deadline: .* got '1h'"),
         ({"capabilities": {"a b"}}, "capabilities"),
         ({"capabilities": "gpu"}, r"capabilities: a list of names, such as \['gpu'\], got 'gpu'"),

@@ -167,7 +167,7 @@ def test_after_a_notice_without_names_nothing_is_known(notice):
     heard, work = notifications.Notices(), {"{fp:7}:" + "0" * 36: notifications.queue_digest("queue")}
     named = notifications.Notices().format(work)
     for one in (named, notice, named):
-        heard.hear(one)
+        heard.receive(one)
     assert heard.pop() is None
-    heard.hear(named)
+    heard.receive(named)
     assert heard.pop() == work

@@ -59,7 +59,7 @@ from flowfabric.testing.conformance.quotas import (
     WINDOW_MS,
     active,
     ask,
-    asking_for_work,
+    grant_request,
     limited,
     new_quota,
 )
@@ -140,7 +140,7 @@ async def test_a_damaged_budget_admits_nothing(damaged):
     with pytest.raises(errors.StoreCorrupt):
         await claim_work(bed)
     with pytest.raises(errors.StoreCorrupt):
-        await bed.execute(asking_for_work())
+        await bed.execute(grant_request())
     assert await bed.situation(execution_id) is Situation.ELIGIBLE
 
 
@@ -414,7 +414,7 @@ class GappyStore(StoreAround):
         await self.inner.commit(replace(commit, relied_on=here))
 
 
-@pytest.mark.parametrize("asking", [claim_some, lambda bed: bed.execute(asking_for_work())])
+@pytest.mark.parametrize("asking", [claim_some, lambda bed: bed.execute(grant_request())])
 async def test_a_budget_that_opens_in_the_gap_keeps_nobody_waiting(asking):
     store = GappyStore(MemoryStore())
     async with Bed(store) as bed, Bed(store.inner, clock=bed.clock) as other:

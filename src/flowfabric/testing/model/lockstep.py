@@ -20,6 +20,7 @@ import msgspec
 from flowfabric import errors
 from flowfabric.contracts.backend import BackendCapabilities
 from flowfabric.core.records import Record
+from flowfabric.core.records.workers import worker_identity
 from flowfabric.core.registry import RULES
 from flowfabric.engine import ids
 from flowfabric.engine.operations.registry import operation_for
@@ -284,6 +285,8 @@ def _grouped(events: list[Any]) -> list[Any]:
 
 
 def _partition_of(event: Any) -> str:
+    if event["name"] == "worker_dead":
+        return worker_identity(event["namespace"], event["data"]["worker_instance_id"])
     # Events of lanes, budgets and schedules have no execution id, so group them by their name's prefix.
     if not event["execution_id"]:
         return str(event["name"]).partition("_")[0]
