@@ -176,8 +176,8 @@ class AccessMiddleware:
     def _authenticate(self, scope: Scope, *, is_open: bool) -> None:
         """Authenticate a request, and store the caller's principal in the ASGI scope.
 
-        Unless ``is_open`` is set, the route requires a token. The request's ``Grant`` and a newly acquired
-        concurrency slot are then stored in the scope too.
+        If the route requires a token (``is_open`` is false), also store the request's ``Grant`` and a newly
+        acquired concurrency slot in the scope.
 
         Raises:
             Refused: there is no valid token, or the token's tenant has no free slot.

@@ -79,7 +79,7 @@ class Principal(msgspec.Struct, frozen=True):
     def require(self, needed: frozenset[Role]) -> None:
         """Raise ``Unauthorized`` unless this principal has one of the roles."""
         if not self.may(needed):
-            raise Unauthorized(f"This needs a token with the role {' or '.join(sorted(needed))}.")
+            raise Unauthorized(f"This operation needs a token with the role {' or '.join(sorted(needed))}.")
 
 
 @cache
@@ -88,7 +88,7 @@ def _effective_roles(held: frozenset[Role]) -> frozenset[Role]:
 
 
 ANYONE: Final = Principal("anonymous", None, frozenset({Role.ADMIN}))
-"""The principal of every request when the server has no tokens configured. It has full access."""
+"""The principal that is used for every request when the server has no tokens. It has full access."""
 NOBODY: Final = Principal("nobody", None, frozenset())
 """The principal of an unauthenticated request to a server that has tokens configured.
 
@@ -121,7 +121,7 @@ class Grant(msgspec.Struct, frozen=True):
 
     entry: TokenEntry
     ends_at: int | None = None
-    """When the web session expires, in milliseconds since the epoch by this machine's clock."""
+    """The time at which the web session expires, in milliseconds since the epoch by this machine's clock."""
 
 
 class Tokens:
@@ -140,7 +140,9 @@ class Tokens:
         replacement: dict[bytes, TokenEntry] = {}
         for entry in entries:
             replacement.setdefault(bytes.fromhex(entry.sha256), entry)
-        assert replacement or not self._entries, "reloading must never turn authentication off"
+        assert replacement or not self._entries, (
+            "the new token set is empty, but a reload must never turn authentication off"
+        )
         if replacement == self._entries:
             return False
         self._entries = replacement
@@ -174,7 +176,7 @@ class Tokens:
     def holds(self, grant: Grant | None) -> bool:
         """Return whether the access that ``grant`` gave to a request is still valid.
 
-        A ``grant`` of None means that no token was required, and is always valid.
+        If ``grant`` is None, the request needed no token, so its access is always valid.
         """
         return grant is None or self._remaining_ms(grant) > 0
 
@@ -197,7 +199,7 @@ class Tokens:
 
 
 def wall_clock_ms() -> int:
-    """Return this machine's time in milliseconds. Bearer tokens expire by this clock."""
+    """Return this machine's time in milliseconds, which is used to check whether a token has expired."""
     return time.time_ns() // 1_000_000
 
 
@@ -229,7 +231,7 @@ def read_tokens(path: Path) -> list[TokenEntry]:
         raise wrong_file(path, f"{rule}. `flowfabric new-token` prints such a table")
     entries = [_entry_of(table, path, number) for number, table in enumerate(tables)]
     if len({entry.sha256.lower() for entry in entries}) < len(entries):
-        raise wrong_file(path, "has a token twice. Remove the duplicate")
+        raise wrong_file(path, "lists the same token twice. Remove the duplicate")
     return entries
 
 

@@ -14,9 +14,9 @@ class ServerOptions(msgspec.Struct, frozen=True, kw_only=True):
     tokens: tuple[TokenEntry, ...] = ()
     """The accepted tokens. If empty, requests need no token."""
     insecure: bool = False
-    """Whether other machines may reach the server although it has no tokens.
+    """Whether other machines may connect to the server even though it has no API tokens.
 
-    If they may, every response has a warning header.
+    If true, every response has a warning header.
     """
     cors_origins: tuple[str, ...] = ()
     """The origins whose web pages may call the server (CORS). By default, no other origin may call it."""
@@ -48,7 +48,7 @@ class ServerOptions(msgspec.Struct, frozen=True, kw_only=True):
     heartbeat_ms: int = 15_000
     """How long a live stream may be idle before a heartbeat is sent, which keeps proxies from closing it."""
     send_timeout_ms: int = 30_000
-    """How long a live stream's client may take to receive a message before it is disconnected."""
+    """How long a live stream's client may take to receive a message before the server disconnects it."""
     hmac_grace_ms: int = constants.DEFAULT_HMAC_GRACE_MS
     """How long a rotated-out signing key still verifies waitpoint tokens."""
     access_log: bool = False

@@ -24,8 +24,8 @@ SINGLE_HEADERS: Final = frozenset(
 MAY_BE_EMPTY: Final = frozenset({"after", "cursor", "from", "reason", "to", "wait"})
 """The query parameters whose value may be empty.
 
-An empty value for any other parameter usually comes from an unset variable in the caller's script, and would
-match everything if it were accepted.
+For any other parameter, an empty value is rejected. It usually comes from an unset variable in the caller's
+script, and as a filter it would match everything.
 """
 
 
@@ -74,7 +74,7 @@ def _decoded(data: bytes, source: str) -> dict[str, str]:
         raise refused(400, f"invalid {source}: it is not UTF-8") from None
     values = dict(pairs)
     if len(values) < len(pairs):
-        raise refused(400, f"invalid {source}: each parameter at most once")
+        raise refused(400, f"invalid {source}: send each parameter at most once")
     return values
 
 

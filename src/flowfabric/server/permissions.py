@@ -266,7 +266,7 @@ def as_principal(principal: Principal, command: C) -> C:
     """
     if principal.namespace is not None and type(command) in STORE_WIDE:
         raise Unauthorized(
-            "This operation affects all namespaces, but the token is bound to one. "
+            "This operation affects all namespaces, but the token is bound to a single namespace. "
             "Use a token from `flowfabric new-token --everywhere`."
         )
     if isinstance(command, AnswerQuestionArgs) and not principal.may(_OPERATES):
@@ -293,6 +293,7 @@ def _confirming_only(command: C) -> C:
 def _own_name(principal: Principal, requested_name: str | None) -> str:
     if requested_name and requested_name != principal.name:
         raise Unauthorized(
-            f"This token may act only as {principal.name!r}. Acting as others needs the role operator."
+            f"This token may act only as {principal.name!r}. "
+            "Acting as another person requires the role operator."
         )
     return principal.name

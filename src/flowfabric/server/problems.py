@@ -55,9 +55,9 @@ CONTENDED: Final = (
     "no_active_lease",
     "waitpoint_not_found",
 )
-"""Error codes reported as retryable contention, because another caller won a race."""
+"""The error codes that mean that another caller won a race. They are reported as retryable contention."""
 INPUT_LIMITS: Final = ("signal_limit_exceeded", "flow_too_large")
-"""Limit errors caused by the request's own content. Retrying later does not help."""
+"""The errors for limits that the request's own content exceeds, so that retrying later does not help."""
 STORE_KINDS: Final = {"store_timeout": "timeout", "store_corrupt": "protocol"}
 RETRY_AFTER_S: Final = 1
 FAULT_STATUS_MIN: Final = 500

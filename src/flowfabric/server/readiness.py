@@ -1,4 +1,4 @@
-"""The part of the readiness check that tests writes, since a store can serve reads while commits fail."""
+"""The write test of the readiness check, which is needed because a store can be readable but not writable."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ A test commit cannot detect this condition, because an empty commit may succeed 
 
 
 class CommitCheck:
-    """Tracks whether the store accepts commits. If there was no recent commit, it makes an empty one."""
+    """A check of whether the store accepts writes. It makes an empty commit if there was no recent commit."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
@@ -58,7 +58,7 @@ class CommitCheck:
             self._full_until = monotonic() + FULL_S
 
     def close(self) -> None:
-        """Stop listening to commits."""
+        """Unsubscribe from commit notifications."""
         if self._committed in self._engine.commit_listeners:
             self._engine.commit_listeners.remove(self._committed)
         if self._test is not None:
@@ -73,7 +73,7 @@ class CommitCheck:
             await store.commit(Commit(await store.now(), [], [], [], [], [], [], []))
         except errors.FlowFabricError as error:
             if not self._is_failing:
-                log.warning("not ready, because commits to the store fail: %s", error)
+                log.warning("the server is not ready because commits to the store are failing: %s", error)
             self._is_failing = True
         else:
             self._proven_until, self._is_failing = monotonic() + FRESH_S, False

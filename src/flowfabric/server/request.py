@@ -55,7 +55,10 @@ JSON: Final = "application/json"
 REQUEST_ID: Final = b"idempotency-key"
 NAMESPACE: Final = b"flowfabric-namespace"
 TOKEN_VIEWER_ROLES: Final = frozenset({Role.WORKER, Role.OPERATOR})
-"""The roles that may see waitpoint tokens: workers create them, and operators can answer without them."""
+"""The roles that may see waitpoint tokens.
+
+Workers create these tokens, and operators can answer a waitpoint even without its token.
+"""
 SUBMITTER_READS: Final = (
     ReadRunArgs,
     GetExecutionResultArgs,
@@ -64,7 +67,7 @@ SUBMITTER_READS: Final = (
     ReadSummaryArgs,
     ReadNotesArgs,
 )
-"""The read commands whose results also show waitpoint tokens to the ``submit`` role.
+"""The read commands whose results are returned to the ``submit`` role with waitpoint tokens unmasked.
 
 A handler may return or stream an answer link for its submitter to forward.
 """
@@ -129,7 +132,7 @@ class ApiRequest:
         """
         bound, requested = self.principal.namespace, self._requested_namespace
         if bound is not None and requested not in (None, bound):
-            raise errors.Unauthorized(f"This token is for the namespace {bound!r} only.")
+            raise errors.Unauthorized(f"This token is valid only in the namespace {bound!r}.")
         return bound if requested is None else requested
 
     @property
@@ -265,8 +268,8 @@ class ApiRequest:
         if self.headers.get(b"content-length", b"0") == b"0" and b"transfer-encoding" not in self.headers:
             return
         if not self.route.body_bytes_max or (await self.raw_body()).strip() not in (b"", b"{}", b"null"):
-            parameters = ", ".join(sorted(self.route.query)) or "nothing"
-            raise refused(400, f"this route takes no body; in its query it takes {parameters}")
+            parameters = ", ".join(sorted(self.route.query)) or "none"
+            raise refused(400, f"this route takes no body; accepted query parameters: {parameters}")
 
     async def body(self) -> bytes:
         """Return the body, never reading past the route's size limit.

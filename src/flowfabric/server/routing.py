@@ -59,7 +59,7 @@ class Route(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     roles: frozenset[Role]
     endpoint: Endpoint
     operation: str | None = None
-    """The main operation that the route executes, from which ``roles`` is derived."""
+    """The main operation that the route executes. The route's ``roles`` are derived from this operation."""
     summary: str = ""
     body: Any = None
     """The type of the request body. Fields that appear in the path may be omitted from the body."""

@@ -1,4 +1,4 @@
-"""Running the application under uvicorn, with connection limits and graceful shutdown.
+"""The uvicorn server that runs the application, with connection limits and graceful shutdown.
 
 On shutdown, the server stops accepting connections, interrupts waiting requests and gives the remaining
 requests time to finish. Only then is the store closed.
@@ -116,9 +116,9 @@ class GuardedProtocol(HttpToolsProtocol):
         if self._is_in_head:
             self._expect_head()
         elif not self._is_arriving and self.cycle is not None and self.cycle.response_complete:
-            # The data consisted of blank lines or the rest of a rejected request's body. uvicorn cancelled
-            # its keep-alive timer on receiving the data, and no response follows that would restart the
-            # timer, so restart it now.
+            # The received data was only blank lines or the rest of a rejected request's body. uvicorn
+            # cancelled its keep-alive timer when the data arrived, and normally restarts the timer after the
+            # response. There will be no response, so restart the timer here.
             self.timeout_keep_alive_task = self.loop.call_later(self.timeout_keep_alive, self.transport.close)
 
     def on_message_begin(self) -> None:
@@ -135,7 +135,7 @@ class GuardedProtocol(HttpToolsProtocol):
         self._head_arrived()
         version = self.parser.get_http_version()
         if version not in VERSIONS:
-            raise httptools.HttpParserError("unknown version of HTTP")
+            raise httptools.HttpParserError("unsupported HTTP version")
         super().on_headers_complete()
         if version == "1.0":
             self.cycle.send = _ended_by_closing(self.cycle)  # type: ignore[assignment, method-assign]
@@ -201,9 +201,9 @@ def _ended_by_closing(cycle: RequestResponseCycle) -> Callable[[Any], Coroutine[
 
 
 class Server(uvicorn.Server):
-    """A uvicorn server that interrupts waiting requests at shutdown, then lets the others finish.
+    """A uvicorn server that, at shutdown, interrupts waiting requests and lets the other requests finish.
 
-    It installs no signal handlers. The caller does, because it has more to shut down than the server.
+    It installs no signal handlers. That is left to the caller, which has other components to shut down too.
     """
 
     def __init__(

@@ -57,7 +57,7 @@ class Site:
         if host is not None and not self._is_own(host, (scope.get("server") or ("",))[0]):
             raise Unauthorized(
                 f"This server has no tokens, so it rejects the host {host[:100].decode('latin-1')!r}. "
-                "Add that name to FF_ALLOWED_HOSTS (allowed_hosts in ServerOptions), or set tokens."
+                "Add that name to FF_ALLOWED_HOSTS (allowed_hosts in ServerOptions), or configure API tokens."
             )
         if self._is_cross_origin(scope, headers):
             raise Unauthorized(
@@ -88,8 +88,8 @@ class Site:
         if not root:
             forwarded = headers.get(b"x-forwarded-prefix", b"").decode("latin-1").rstrip("/")
             root = forwarded if forwarded and _PREFIX.fullmatch(forwarded) else self._prefix
-            # If the prefix is also the start of one of the server's own paths, it is impossible to tell
-            # whether the proxy stripped it. Assume that the proxy did.
+            # If one of the server's own paths starts with the prefix, it is impossible to tell whether the
+            # proxy has stripped the prefix. Assume that it has.
             if root in _OWN_SEGMENTS:
                 path = root + path
         if not root:

@@ -47,7 +47,9 @@ class ConcurrencyLimit:
     """
 
     def __init__(self, label: str, *, per_tenant: int | None = None, total: int | None = None) -> None:
-        assert per_tenant is not None or total is not None, "a limit has a bound"
+        assert per_tenant is not None or total is not None, (
+            "expected a per-tenant limit, a total limit, or both"
+        )
         self._label = label
         self._per_tenant = per_tenant
         self._total = total
@@ -68,12 +70,12 @@ class ConcurrencyLimit:
             raise _too_many(f"too many concurrent {self._label} (server max: {self._total})")
         share = self._per_tenant
         if share is None and self._total is not None and tenant.namespace is not None:
-            # A namespace may use half of the slots. Only a token that is not bound to a namespace may use
-            # all.
+            # One namespace may use at most half of the slots. Only a token that is not bound to a namespace
+            # may use all of them.
             share = max(1, self._total // 2)
         if share is not None and self._taken.get(tenant, 0) >= share:
             tenant_kind = "token" if tenant.namespace is None else "namespace"
-            raise _too_many(f"too many concurrent {self._label} of one {tenant_kind} (max: {share})")
+            raise _too_many(f"too many concurrent {self._label} for one {tenant_kind} (max: {share})")
 
     def take(self, tenant: Tenant) -> None:
         """Take a slot without checking the limits. The caller must release it."""

@@ -49,8 +49,8 @@ class TokensFile:
 
     async def watch(self) -> None:
         """Reload the file whenever its content changes, until cancelled."""
-        # Start with a value that equals no content, so that the first poll reloads the file. The file may
-        # have changed since the server first read it.
+        # Start with a placeholder that differs from any file content, so that the first poll reloads the
+        # file. The file may have changed since the server first read it.
         seen: object = object()
         while True:
             with suppress(TimeoutError):
@@ -83,7 +83,7 @@ class TokensFile:
 
     def _apply(self, entries: list[TokenEntry] | InvalidInput) -> None:
         if isinstance(entries, InvalidInput):
-            log.error("the tokens file was not reloaded, and the last good tokens still apply: %s", entries)
+            log.error("the tokens file was not reloaded, so the previous tokens still apply: %s", entries)
         elif (
             self._tokens.replace([*entries, *self._others])
             or self._is_broken

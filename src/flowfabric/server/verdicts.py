@@ -1,4 +1,4 @@
-"""Delivery of a form's answer, with a short wait to see whether the handler accepts it.
+"""Delivery of an answer from a form, followed by a short wait to see whether the handler accepts it.
 
 The engine validates an answer against its schema, but only the handler can run the payload type's own
 validators. The request therefore waits briefly for the handler, so that the person can correct the answer.

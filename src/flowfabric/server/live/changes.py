@@ -18,7 +18,8 @@ PAUSE_S: Final = 2.0
 class ChangeSource:
     """An endless source of notifications that the store may have changed.
 
-    It reports changes after ``mark``, a value of the server's change counter, or from now if that is None.
+    ``mark`` is a value of the server's change counter, and only later changes are reported. If ``mark`` is
+    None, changes are reported from now on.
     """
 
     def __init__(self, changes: Changes, mark: str | None) -> None:
@@ -28,7 +29,7 @@ class ChangeSource:
         self.is_finished = False
 
     async def poll(self, block_ms: int) -> list[Message]:
-        """Return the next change message, first waiting out the pause after the previous message."""
+        """Return the next change message, no sooner than ``PAUSE_S`` seconds after the previous message."""
         await asyncio.sleep(max(0, self._quiet_until - time.monotonic()))
         before, self.cursor = self.cursor, await self._changes.next(self.cursor, block_ms)
         if before in ("", self.cursor):

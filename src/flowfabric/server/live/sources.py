@@ -122,10 +122,10 @@ class ExecutionSource(RunSource):
         self._call = request
         self._families = families
         self._sent_steps: set[StepInfo] = set()
-        """The steps that were already sent and share the latest recording time, in milliseconds.
+        """The already sent steps that were recorded in the same millisecond as the latest step.
 
-        That millisecond is read again, because more steps may be recorded in it. This set prevents
-        duplicates.
+        The next poll reads that millisecond again, because more steps may be recorded in it. This set keeps a
+        step from being sent twice.
         """
 
     async def poll(self, block_ms: int) -> list[Message]:

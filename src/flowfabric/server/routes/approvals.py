@@ -36,7 +36,10 @@ class AnswerDocument(msgspec.Struct):
 
     approved: bool
     by: str = ""
-    """The person answering. Defaults to the token's name; only operators may name another person."""
+    """The name of the person answering.
+
+    Defaults to the token's name; only operators may give another name.
+    """
 
 
 class Revocation(msgspec.Struct, forbid_unknown_fields=True):
@@ -52,13 +55,13 @@ class Revocation(msgspec.Struct, forbid_unknown_fields=True):
     "list_questions",
     returns=ApprovalsPage,
     query={
-        "of": text("only approvals that wait for this person"),
+        "of": text("only approvals that are waiting for this person's answer"),
         "cursor": CURSOR,
         "limit": whole_number("maximum number of rows", 1, QUESTIONS_PAGE_MAX),
     },
 )
 async def list_approvals(request: ApiRequest) -> Response:
-    """List open approvals. A token with only the signal role sees only approvals that wait for its owner."""
+    """List open approvals. A token with only the signal role sees only those awaiting its owner's answer."""
     limit = request.query_number("limit", QUESTIONS_PAGE, QUESTIONS_PAGE_MAX)
     command = ListQuestionsArgs(
         of=request.query("of"), approvals_only=True, cursor=request.query("cursor"), limit=limit
@@ -77,7 +80,7 @@ async def list_approvals(request: ApiRequest) -> Response:
     ignores_members=True,
 )
 async def answer_approval(request: ApiRequest) -> Response:
-    """Approve or refuse an open approval, by default under the token's name."""
+    """Approve or refuse an open approval. By default, the answer is recorded under the token's name."""
     execution_id, document = request.path_id("execution_id"), await request.json()
     answer = AnswerQuestionArgs(
         execution_id=execution_id,

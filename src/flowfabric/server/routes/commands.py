@@ -1,4 +1,4 @@
-"""Routes that expose every operation, singly or in batches, and long polls for work and changes.
+"""Routes that execute any operation, singly or in batches, and routes that long-poll for work or changes.
 
 Bodies are msgpack, or JSON with bytes in base64. The response uses the same format as the request.
 """
@@ -62,7 +62,7 @@ class CommandBatch(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class CommandReply(msgspec.Struct, omit_defaults=True):
-    """The reply to one command in a batch: an outcome, or an error status with its problem."""
+    """The reply to one command in a batch: either its outcome, or an HTTP status and an error description."""
 
     outcome: Any = msgspec.UNSET
     status: int = 200
@@ -183,12 +183,15 @@ async def claim_work(request: ApiRequest) -> Response:
     roles=Role,
     statuses={200: dict[str, str]},
     query={
-        "after": text("the mark from the previous response"),
+        "after": text("the value of the mark field in the previous response"),
         "wait_ms": whole_number("how long to wait for a change", 0, WAIT_MS_MAX),
     },
 )
 async def wait_for_change(request: ApiRequest) -> Response:
-    """Wait until anything changes, without learning what changed. Also available as text/event-stream."""
+    """Wait until any data changes.
+
+    The response has no details, and is also available as text/event-stream.
+    """
     if EVENT_STREAM in request.http.headers.get("accept", ""):
         return await live_response(request, lambda mark: ChangeSource(request.service.changes, mark))
     wait_ms = request.query_number("wait_ms", 0, WAIT_MS_MAX)

@@ -143,7 +143,7 @@ async def read_result(request: ApiRequest) -> Response:
 
 @route("POST", f"{EXECUTION}/cancel", "cancel_execution", body=CancelExecutionArgs)
 async def cancel_execution(request: ApiRequest) -> Response:
-    """Cancel an execution. A lease holder must include its fence."""
+    """Cancel an execution. A worker that holds the lease must include the lease's fencing token."""
     return await request.relay()
 
 

@@ -49,7 +49,7 @@ async def add_member(request: ApiRequest) -> Response:
     f"{FLOW}/cancel",
     "cancel_flow",
     body=CancelFlowArgs,
-    query={"wait": text("true or 1: respond only after all members are cancelled")},
+    query={"wait": text("if true or 1, respond only after all members are cancelled")},
 )
 async def cancel_flow(request: ApiRequest) -> Response:
     """Cancel a flow, and cancel its members according to the cancellation policy."""

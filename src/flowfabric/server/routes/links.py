@@ -166,7 +166,7 @@ async def answer_waitpoint(request: ApiRequest) -> Response:
     try:
         return received(await send_answer(request, signal, schema))
     except (errors.NotFound, errors.MissingToken, errors.InvalidToken, errors.TokenExpired) as error:
-        # Raise the same error in all these cases, so that a caller without a valid token learns nothing.
+        # Raise the same error for every invalid link, so that a caller without a valid token learns nothing.
         raise _invalid_link() from error
 
 

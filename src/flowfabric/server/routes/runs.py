@@ -89,7 +89,7 @@ class ManyRuns(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class Submitted(msgspec.Struct, omit_defaults=True):
-    """The outcome of one submission in a batch: the execution id, or an error status with its problem."""
+    """The outcome of one submission in a batch: an execution id, or an HTTP status and an error."""
 
     status: int
     execution_id: str = ""
@@ -130,7 +130,8 @@ class GraphDocument(FlowDocument, forbid_unknown_fields=True, kw_only=True):
 async def submit_run(request: ApiRequest) -> Response:
     """Submit a run, and optionally wait for it to end."""
     command = await _creation(request, await request.document(RunDocument))
-    # Reserve the waiting slot first, so that a request that is not allowed to wait submits nothing.
+    # Reserve a slot for a waiting request before submitting the run, so that nothing is submitted if no such
+    # slot is free.
     _prepare_wait(request)
     outcome = await request.execute(command)
     duplicate = isinstance(outcome, ExecutionDuplicate)
@@ -180,7 +181,7 @@ async def submit_runs(request: ApiRequest) -> Response:
     "submit_flow",
     body=GraphDocument,
     statuses={200: GraphAnswer, 201: GraphAnswer},
-    query={"validate": whole_number("1: validate the flow without submitting it", 0, 1)},
+    query={"validate": whole_number("if 1, validate the flow without submitting it", 0, 1)},
     body_bytes_max=DATA_BODY_BYTES,
 )
 async def submit_graph(request: ApiRequest) -> Response:
@@ -266,8 +267,8 @@ async def submission_of(
 async def _wait_for_run(request: ApiRequest, execution_id: str) -> RunView:
     """Wait until a run ends, ``wait_ms`` elapses or the server stops, and return the run's current view.
 
-    If the request submitted the run, it gets a normal response even if its token becomes invalid during the
-    wait, so that the client does not submit the run again.
+    A request that has just submitted the run gets a normal response even if its token becomes invalid during
+    the wait. An error response could make the client submit the run again.
     """
     loop = asyncio.get_running_loop()
     deadline = loop.time() + _prepare_wait(request) / 1_000
@@ -286,10 +287,10 @@ async def _wait_for_run(request: ApiRequest, execution_id: str) -> RunView:
 
 
 def _prepare_wait(request: ApiRequest) -> int:
-    """Return the ``wait_ms`` query parameter. If it is not zero, count the request as a waiting request.
+    """Return the ``wait_ms`` query parameter. Unless it is zero, reserve a slot for a waiting request.
 
     Raises:
-        Refused: ``wait_ms`` is invalid, or no waiting slot is available.
+        Refused: ``wait_ms`` is invalid, or the limit on waiting requests has been reached.
     """
     wait_ms = request.query_number("wait_ms", 0, WAIT_MS_MAX)
     if wait_ms:

@@ -47,7 +47,7 @@ SCHEDULE: Final = "/v1/schedules/{name}"
 
 
 class TimingDocument(ScheduleTiming, forbid_unknown_fields=True):
-    """When a schedule runs: ``cron`` with ``tz``, or ``every_ms``."""
+    """A schedule's timing: either a cron expression (``cron``, ``tz``) or an interval (``every_ms``)."""
 
     def timing(self) -> ScheduleTiming:
         """Return only the timing fields, as a ``ScheduleTiming``."""
@@ -95,7 +95,7 @@ class BackfillDocument(ScheduleReason):
     query={"cursor": CURSOR, "limit": whole_number("maximum number of schedules", 1, PAGE_ROWS_MAX)},
 )
 async def list_schedules(request: ApiRequest) -> Response:
-    """List schedules by name."""
+    """List schedules, sorted by name."""
     limit = request.query_number("limit", 100, PAGE_ROWS_MAX)
     return request.respond(
         await request.execute(ListSchedulesArgs(cursor=request.query("cursor"), limit=limit))
@@ -173,7 +173,7 @@ _register_action(
     "backfill",
     BackfillScheduleArgs,
     BackfillDocument,
-    "Run a schedule's past times that have not run, one at a time.",
+    "Run a schedule for a past period, one run at a time, skipping times that already ran.",
 )
 _register_action("change", ChangeScheduleArgs, ScheduleChange, "Change a schedule's timing from now on.")
 _register_action(

@@ -235,7 +235,9 @@ view(f"{EXECUTION}/waitpoints", ListPendingWaitpointsArgs, "List the pending wai
 view(f"{EXECUTION}/journal", ReadJournalArgs, "Read the journal of an execution's current generation.")
 view(f"{EXECUTION}/events", ListEventsArgs, "Read the history of an execution, oldest events first.")
 view(f"{EXECUTION}/children", ListChildrenArgs, "List the children of an execution, oldest first.")
-view(f"{EXECUTION}/cost", ReadCostArgs, "Read the cost of an execution, its steps and its descendants.")
+view(
+    f"{EXECUTION}/cost", ReadCostArgs, "Read the costs of an execution, of its steps and of its descendants."
+)
 view("/v1/view/budgets", ListBudgetsArgs, "List budgets with their spent and reserved amounts.")
 view("/v1/view/budgets/{budget_id}/top", ListTopSpendersArgs, "List the top spenders of a budget.")
 view("/v1/view/inbox", ListQuestionsArgs, "List open questions and approvals, earliest deadline first.")

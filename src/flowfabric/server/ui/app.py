@@ -77,7 +77,7 @@ async def _admit(request: PageRequest) -> Response:
     """Check the origin, the session and the role, in that order, and then call the route's function."""
     http, roles = request.http, request.route.roles
     if http.method == "POST" and not request.service.site.is_same_origin(request.headers):
-        raise refused(403, "This form was not sent from a page of this server.")
+        raise refused(403, "This form was rejected because it was not sent from one of this server's pages.")
     request.check_head()
     if roles:
         grant = http.scope[GRANT] = await grant_of(request.service, http) if request.service.tokens else None

@@ -48,7 +48,7 @@ async def change_limits(request: PageRequest) -> Dialog:
     def submitted_limit(dimension: str) -> int:
         limit = parse_unsigned(request.form.get(f"limit.{dimension}", ""), SAFE_INTEGER_MAX)
         if limit is None:
-            raise refused(400, f"The limit of {dimension} must be a whole number.")
+            raise refused(400, f"The limit for {dimension} must be a whole number.")
         return limit
 
     async def act(reason: str) -> FlashMessage:

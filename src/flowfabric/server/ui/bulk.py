@@ -53,7 +53,7 @@ async def _bulk_dialog(request: PageRequest, bulk_act: BulkAct, text: str) -> Di
         submitted = request.form.get("at_once", "all")
         at_once = parse_unsigned(submitted, PAGE_ROWS_MAX)
         if at_once is None and submitted != "all":
-            raise refused(400, f"The concurrency must be a number up to {PAGE_ROWS_MAX:,}, or all.")
+            raise refused(400, f"The concurrency must be 'all' or a whole number up to {PAGE_ROWS_MAX:,}.")
         started = await request.execute(
             StartBulkArgs(
                 bulk_id=request.request_id or new_uuid4(),
@@ -106,6 +106,8 @@ async def bulk(request: PageRequest) -> Context:
 @action("bulk/{bulk_id}/stop", "stop_bulk")
 async def stop(request: PageRequest) -> Dialog:
     progress = await _progress(request)
-    act = request.act(StopBulkArgs(bulk_id=progress.bulk_id), FlashMessage("The bulk action is stopped."))
+    act = request.act(
+        StopBulkArgs(bulk_id=progress.bulk_id), FlashMessage("The bulk action has been stopped.")
+    )
     text = "Changes made so far are not undone. The remaining executions are left unchanged."
     return Dialog(title=f"Stop this bulk {progress.act}?", text=text, button="Stop", act=act)

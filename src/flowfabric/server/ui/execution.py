@@ -51,9 +51,10 @@ OUTPUT_READS_MAX: Final = 30
 
 
 async def _progress(request: PageRequest) -> object:
-    """Read the page's data that can change without an event, so that the live stream can detect changes.
+    """Read the parts of the execution page that can change without an event being logged.
 
-    This data is the execution's children and, while the execution is running, its progress.
+    These are the execution's children and, while the execution is running, its progress. The page's live
+    stream polls this function to detect changes.
     """
     execution_id = request.execution_id
     run = await request.read(ReadRunArgs(execution_id=execution_id))

@@ -33,7 +33,7 @@ FILTERS: Final = (
     "open",
 )
 ROWS_COUNTED: Final = 200
-"""The maximum number of executions that are scanned to count them when no index narrows the filter.
+"""The maximum number of executions to scan when counting the matches of a filter that no index covers.
 
 If there are more executions, the count is marked as inexact.
 """
@@ -79,7 +79,8 @@ async def executions(request: PageRequest) -> Context:
     )
     counts = {"": total(counted.states.values()), **counted.states, "retrying": counted.retrying}
     is_complete = cursor is None and listed.next_cursor is None
-    # Use the number of listed rows as the count if the list is complete, or if the count is lower than that.
+    # Replace the queried count with the number of listed rows if this page lists every match, or if it has
+    # more rows than the query counted.
     if is_complete or counts[state].count < len(listed.executions):
         counts[state] = CappedCount(count=len(listed.executions), exact=is_complete)
     kinds = {kind for worker in (await request.read(WORKERS)).workers for kind in worker.kinds}
@@ -95,9 +96,10 @@ async def executions(request: PageRequest) -> Context:
 
 @route("GET", "search", "list_execution_summaries", query=(*FILTERS, "q"))
 async def search(request: PageRequest) -> Response:
-    """Redirect a search to the execution with that id, or to a filtered list of executions.
+    """Redirect to the execution whose id is the search term, or else to a filtered list of executions.
 
-    A search term that is not an id is read as a tag, such as ``order.id=7``, or else as part of a reason.
+    A term such as ``order.id=7`` filters by tag. Any other term is searched for in the executions' failure or
+    cancellation reasons.
     """
     term, filters = (request.query("q") or "").strip(), filter_query(request)
     try:

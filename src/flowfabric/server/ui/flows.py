@@ -128,7 +128,7 @@ async def replay(request: PageRequest) -> Dialog:
 
 @action("flows/{flow_id}/cancel", "cancel_flow")
 async def cancel(request: PageRequest) -> Dialog:
-    """Cancel a flow with its members."""
+    """Cancel a flow and its members."""
     snapshot = await request.read(DescribeFlowArgs(flow_id=request.path_id("flow_id")))
     policy = FlowCancellationPolicy.CANCEL_ALL
     command = CancelFlowArgs(flow_id=snapshot.flow_id, reason="", cancellation_policy=policy)

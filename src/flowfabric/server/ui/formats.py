@@ -56,7 +56,7 @@ class Counted(Protocol):
 
     @property
     def count(self) -> int:
-        """The number counted, which is a lower bound unless ``exact`` is true."""
+        """The count, which is only a lower bound unless ``exact`` is true."""
 
     @property
     def exact(self) -> bool:
@@ -70,7 +70,7 @@ def look(state: str) -> Look:
 
 
 def total(counts: Iterable[Counted]) -> CappedCount:
-    """Return the sum of counts, which is exact only if all of them are."""
+    """Return the sum of the counts. The sum is marked as exact only if every count is exact."""
     parts = list(counts)
     return CappedCount(count=sum(part.count for part in parts), exact=all(part.exact for part in parts))
 
@@ -102,7 +102,7 @@ def duration(length_ms: int) -> str:
 
 
 def relative(at: int, now: int) -> str:
-    """Format a time relative to ``now``. ``page.js`` uses the same wording to keep it up to date."""
+    """Format a time relative to ``now``. ``page.js`` uses the same wording when it refreshes the text."""
     length = _whole_units(abs(at - now))
     return "now" if length == "0 s" else f"in {length}" if at > now else f"{length} ago"
 

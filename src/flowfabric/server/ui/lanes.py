@@ -22,7 +22,7 @@ OPEN_WORK: Final = CountStatesArgs(filter=ExecutionFilter(open=True))
 WORKERS: Final = ListWorkersArgs(limit=200)
 BAR_MINUTES: Final = 5
 EXPLAINED_MAX: Final = 8
-"""The maximum number of queues for which a page looks up why their executions are waiting."""
+"""The maximum number of queues that a page checks for the reason why their executions are waiting."""
 NEEDS_OPERATOR: Final = frozenset(
     {
         WaitingReason.PAUSED_BY_OPERATOR,
@@ -91,7 +91,7 @@ async def lanes(request: PageRequest) -> Context:
     workers = await request.read(ListWorkersArgs(limit=WORKERS.limit, count_leases=True))
     series = await request.read(ReadTalliesArgs(by=TallyGrouping.LANE, minutes=BAR_MINUTES))
     loads = {(lane.namespace, lane.lane_id): lane for lane in (await request.read(OPEN_WORK)).lanes}
-    # Count the failed executions themselves, because the aggregated counts (tallies) still include failures
+    # Query the number of failed executions directly, because the precomputed totals still include failures
     # that have since been replayed.
     failures = await request.read(
         CountStatesArgs(filter=ExecutionFilter(state=PublicState.FAILED, since="1h"))
@@ -132,7 +132,7 @@ async def set_lane_state(request: PageRequest) -> Dialog:
     )
     state = request.required("state")
     if state not in _CHANGES:
-        raise refused(400, f"The state of a lane is one of {', '.join(_CHANGES)}.")
+        raise refused(400, f"The state of a lane must be one of {', '.join(_CHANGES)}.")
     verb, outcome, effect = _CHANGES[state]
     change = SetLaneStateArgs(namespace=lane.namespace, lane_id=lane.lane_id, state=LaneState(state))
     act = request.act(

@@ -71,8 +71,8 @@ class PageSource:
                     break
                 await commits.wait(((deadline if is_due else self._compare_at) - monotonic()) * 1_000)
                 await asyncio.sleep(OUTPUT_S)
-        # A page that shows aggregated counts (tallies) is refreshed once more after a change, because workers
-        # write those counts a few seconds after the work, without logging an event.
+        # A page that shows precomputed totals is refreshed a second time after a change, because workers
+        # update those totals a few seconds later, without logging an event.
         messages = [Message("changed", {}, self.cursor)] if self._awaits_tallies else []
         self._awaits_tallies = False
         return messages
@@ -89,7 +89,8 @@ class PageSource:
         log = await self._request.execute(_events_after(self._request, cursor))
         if len(log.events) == EVENTS_READ or not all(map(is_renewal, log.events)):
             return True
-        # Continue after the last event read, because that read may not have reached the end of the event log.
+        # Move the cursor only as far as the last event that was read, because the event log may contain
+        # further events.
         self.cursor = f"{log.next_cursor}.{digest}"
         return False
 

@@ -33,8 +33,8 @@ async def overview(request: PageRequest) -> Context:
     completions = ExecutionFilter(state=PublicState.COMPLETED, since=since_ms)
     completed = (await request.read(CountStatesArgs(filter=completions, by_lane=False))).states["completed"]
     return {
-        # The aggregated counts (tallies) lag by a few seconds, so use them only when there are too many
-        # completed executions to count exactly.
+        # The precomputed totals lag by a few seconds, so use them only when there are too many completed
+        # executions to count exactly.
         "completed": completed
         if completed.exact or sum(bars.completed) < completed.count
         else sum(bars.completed),

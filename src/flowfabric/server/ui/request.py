@@ -46,7 +46,7 @@ class FlashMessage(msgspec.Struct, frozen=True):
 
     text: str
     undo: str = ""
-    """The URL of the action that undoes this action."""
+    """The URL that undoes the action that this message reports."""
     link: str = ""
     """The URL of a page that shows the action's outcome."""
 
@@ -60,7 +60,7 @@ class PageRequest(ApiRequest):
         self.request_id = None
         """The id embedded in the submitted form, which makes a double submission idempotent."""
         self.now = 0
-        """The store's clock when the request arrived."""
+        """The time at which the request arrived, according to the store's clock."""
         self.form: dict[str, str] = {}
         self._reads: dict[str, Any] = {}
 
@@ -73,7 +73,7 @@ class PageRequest(ApiRequest):
         """Return a required query parameter, raising a 400 error if it is missing."""
         value = self.query(name)
         if value is None:
-            raise refused(400, f"This URL is incomplete: {name}= is missing.")
+            raise refused(400, f"This URL is incomplete: the query parameter {name!r} is missing.")
         return value
 
     async def read_form(self) -> None:
@@ -85,7 +85,7 @@ class PageRequest(ApiRequest):
     # Commands
 
     def may(self, operation: str) -> bool:
-        """Return whether the user has a role for an operation. Templates use this to hide buttons."""
+        """Return whether the user's roles allow an operation. Templates use this to hide buttons."""
         return self.principal.may(roles_for(operation))
 
     async def execute(self, command: Command[R]) -> R:
@@ -104,7 +104,9 @@ class PageRequest(ApiRequest):
         outcome: R | None = self._reads[key]
         if outcome is None:
             raise refused(
-                404, "This item is in another namespace, was deleted after its retention, or never existed."
+                404,
+                "This item is in another namespace, was deleted after its retention period, "
+                "or never existed.",
             )
         return outcome
 

@@ -1,4 +1,4 @@
-"""The schedule page, with upcoming times, recent runs, and missed or skipped times, and its actions."""
+"""The schedule page and its actions. It shows upcoming times, recent runs, and missed or skipped times."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ async def pause(request: PageRequest) -> Dialog:
         f"{info.name} is paused.", undo=request.url("schedule/resume", name=info.name, back=request.back)
     )
     act = request.act(PauseScheduleArgs(namespace=info.namespace, name=info.name), flash)
-    text = "Runs that fall due during the pause are not caught up afterwards."
+    text = "Runs that fall due during the pause are skipped, and are not made up later."
     return Dialog(title=f"Pause {info.name}?", text=text, button="Pause", act=act)
 
 
