@@ -52,11 +52,12 @@ class Setting(msgspec.Struct, frozen=True, kw_only=True):
     """An alternative environment variable. ``variable`` takes precedence over it."""
     has_flag: bool = False
     may_be_empty: bool = False
-    """Whether an empty string is a valid value, instead of meaning unset."""
+    """Whether an empty string is a valid value, rather than a way to leave the setting unset."""
     rejects_empty: bool = False
-    """Whether an empty string is an error, instead of meaning that the setting is unset.
+    """Whether an empty string is an error, rather than a way to leave the setting unset.
 
-    This is true where falling back to the default could allow unintended access, or lose or move data.
+    This is true for settings whose default, if used by accident, could allow unintended access, or lose or
+    move data.
     """
 
     @property
@@ -200,7 +201,7 @@ COMMON: Final = (
         name="waitpoint_hmac_secret",
         variable="FF_WAITPOINT_HMAC_SECRET",
         read=secret_hex,
-        default_shown="a random one, kept in the store",
+        default_shown="a random secret, kept in the store",
         summary="secret of the first key that signs waitpoint tokens, as 64 hexadecimal digits",
     ),
     Setting(
@@ -291,7 +292,7 @@ SERVER: Final = (
         alias="FF_MAX_CONCURRENT_TAIL",
         default=64,
         read=whole_number,
-        summary="maximum number of concurrent stream reads and tails",
+        summary="maximum number of concurrent requests that read or wait for an attempt's frames",
     ),
     Setting(
         name="live_max",
@@ -320,7 +321,7 @@ SERVER: Final = (
         variable="FF_HEARTBEAT_MS",
         default=15_000,
         read=whole_number,
-        summary="maximum silence on a live stream before the server sends a heartbeat",
+        summary="how long a live stream may be idle before the server sends a heartbeat",
     ),
     Setting(
         name="send_timeout_ms",
@@ -497,13 +498,16 @@ OTHERS: Final = {
     "FF_CONFIG": "The settings file. `--config` overrides it.",
     "FF_DEBUG": "If set, the command line prints a traceback with every error.",
     "FF_BENCH_DIR": "The folder in which benchmarks create their databases. Default: the temporary folder.",
-    "FF_BENCH_HISTORY": "The number of waiting and of ended executions in `bench growth`. Default: 1000000.",
+    "FF_BENCH_HISTORY": (
+        "The number of waiting executions, and of finished executions, that `bench growth` uses. Default: "
+        "1000000."
+    ),
 }
 """The environment variables that FlowFabric reads in addition to the server and worker settings."""
 
 _ONE_URL: Final = "Use `FF_URL`, which describes any store in a single URL."
 _NO_DRIFT: Final = (
-    "Not needed: the data is derived from the records in the commit that changes them, so it cannot drift."
+    "Not needed: derived data is updated in the same commit as its source records, so it cannot drift."
 )
 
 _BY_MESSAGE: Final = "Cancellation is delivered as a message; see `FF_DEPENDENCY_RECONCILER_INTERVAL_S`."
@@ -512,23 +516,32 @@ REPLACED: Final = {
     "FF_BACKEND": _ONE_URL,
     "FF_HOST": _ONE_URL,
     "FF_PORT": _ONE_URL,
-    "FF_TLS": "Write `valkeys://` or `?sslmode=verify-full` in `FF_URL`.",
-    "FF_CLUSTER": "Write `valkey+cluster://` in `FF_URL`.",
+    "FF_TLS": "Use `valkeys://` or `?sslmode=verify-full` in `FF_URL`.",
+    "FF_CLUSTER": "Use `valkey+cluster://` in `FF_URL`.",
     "FF_POSTGRES_URL": _ONE_URL,
-    "FF_POSTGRES_POOL_SIZE": "Write `?connections=10` in `FF_URL`.",
+    "FF_POSTGRES_POOL_SIZE": "Add `?connections=10` to `FF_URL`.",
     "FF_SQLITE_PATH": _ONE_URL,
-    "FF_SQLITE_POOL_SIZE": "Not needed: one connection writes, and commands share its commits.",
+    "FF_SQLITE_POOL_SIZE": (
+        "Not needed: all writes use a single connection, which commits commands in batches."
+    ),
     "FF_DEV_MODE": "Not needed: SQLite gives the same guarantees as the other stores.",
-    "FF_LANES": "Not needed: duties cover every lane. `FF_WORKER_LANES` sets the lanes that a worker uses.",
-    "FF_FLOW_PARTITIONS": "Fixed at 256: ids carry their partition, and only Valkey uses it.",
-    "FF_BUDGET_PARTITIONS": "Fixed: a budget's partition follows from its id.",
-    "FF_QUOTA_PARTITIONS": "Fixed: a quota policy's partition follows from its id.",
-    "FF_FORCE_LUA_RELOAD": "Not needed: the function library is loaded again whenever it differs.",
+    "FF_LANES": (
+        "Not needed: background duties cover every lane. `FF_WORKER_LANES` sets the lanes that a worker uses."
+    ),
+    "FF_FLOW_PARTITIONS": (
+        "Fixed at 256, because each id contains its partition number. Only Valkey uses partitions."
+    ),
+    "FF_BUDGET_PARTITIONS": "Not configurable: a budget's partition is derived from its id.",
+    "FF_QUOTA_PARTITIONS": "Not configurable: a quota policy's partition is derived from its id.",
+    "FF_FORCE_LUA_RELOAD": (
+        "Not needed: the Valkey function library is reloaded automatically when it "
+        "differs from the expected version."
+    ),
     "FF_SENTRY_DSN": "Log with `FF_LOG_FORMAT=json` and let your collector forward errors.",
     "FF_SENTRY_ENVIRONMENT": "See `FF_SENTRY_DSN`.",
     "FF_SENTRY_RELEASE": "See `FF_SENTRY_DSN`.",
-    "FF_BACKEND_ACCEPT_UNREADY": "Not offered: a server that cannot reach its store does not start.",
-    "FF_ENV": "Not needed: nothing depends on it.",
+    "FF_BACKEND_ACCEPT_UNREADY": "Not supported: a server that cannot reach its store does not start.",
+    "FF_ENV": "Not needed: FlowFabric behaves the same in every environment.",
     "RUST_LOG": "Use `FF_LOG_LEVEL`.",
     "FF_INDEX_RECONCILER_INTERVAL_S": _NO_DRIFT,
     "FF_BUDGET_RECONCILER_INTERVAL_S": _NO_DRIFT,

@@ -36,8 +36,8 @@ def main(argv: Sequence[str] | None = None) -> int:
 
     def run_verb() -> int:
         verb = getattr(import_module(module), name)
-        # Without argv, this is the command's own process, so it is safe to exempt the loaded modules from
-        # garbage collection.
+        # If argv is None, this process runs only the command line, so it is safe to exempt the loaded modules
+        # from garbage collection.
         if argv is None:
             gc.freeze()
         code = verb(arguments)

@@ -1,7 +1,7 @@
-"""Checks for mistakes that argparse would silently ignore.
+"""Checks for command-line mistakes that argparse would silently ignore.
 
-These are an option that is repeated with different values, and an option that belongs to a different action
-of the same subcommand.
+The checks reject an option that is repeated with different values, and an option that belongs to a different
+action of the same subcommand.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ class ActionSpec(NamedTuple):
     None means that the option's general help text is used.
     """
     strict: bool
-    """Whether ``misplaced_option`` rejects the options of other actions."""
+    """Whether this action rejects options that belong only to the subcommand's other actions."""
 
 
 class CheckedOption(argparse.Action):
@@ -48,7 +48,7 @@ class CheckedOption(argparse.Action):
                 parser.error(f"{option_string} has two values for {values[0]!r}. Give each key once")
             values = [*previous, values]
         elif option_string in seen and previous != values:
-            parser.error(f"{option_string} is given twice, and takes one value. Give it once")
+            parser.error(f"{option_string} is given twice, but it takes only one value")
         seen.add(option_string)
         setattr(namespace, self.dest, values)
 

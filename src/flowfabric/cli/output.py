@@ -122,7 +122,7 @@ def print_note(text: str) -> None:
 
 
 def print_progress(text: str) -> None:
-    """Overwrite the progress line on standard error. Does nothing unless that is a terminal."""
+    """Overwrite the progress line on standard error. Do nothing if standard error is not a terminal."""
     if sys.stderr.isatty():
         print(f"\r\x1b[K{text}", end="", file=sys.stderr, flush=True)
 

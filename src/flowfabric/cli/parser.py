@@ -38,7 +38,7 @@ ENVIRONMENT: Final = {
 _POSITIONAL: Final = argparse.SUPPRESS
 """The placeholder help text for the positional arguments of an ``ActionParser``.
 
-It hides the argument, because each action supplies its own help text for it.
+The placeholder hides an argument from the general help, because each action describes the argument itself.
 """
 _APP: Final = "the FlowFabric app as module:attribute, such as app:ff"
 _JSON: Final = "JSON text, @file, or - for stdin"
@@ -298,7 +298,7 @@ def _running_verbs(verbs: Any) -> None:
     verb.add("--worker-id NAME", text, shown=constants.DEFAULT_WORKER_ID)
     _process_options(verb)
 
-    summary = "list the unfinished executions that an app's code could not continue; writes nothing"
+    summary = "list the unfinished executions that an app's code could not resume, without changing the store"
     verb = _verb(verbs, "check", summary, "check:check")
     verb.add("APP", _APP)
     verb.add("--kind KIND", "only executions of this kind")
@@ -310,7 +310,7 @@ def _running_verbs(verbs: Any) -> None:
     verb.add("--many FILE", "submit one execution per line of JSON in FILE (- for stdin)")
     verb.add("--lane NAME", "lane to submit to", default=constants.DEFAULT_LANE, shown="the handler's lane")
     verb.add("--priority N", _PRIORITY, int, default=0, shown="the handler's priority")
-    verb.add("--idempotency-key KEY", "submitting again with the same key returns the existing execution")
+    verb.add("--idempotency-key KEY", "deduplication key; submitting it again returns the existing execution")
     text = "how long the idempotency key stays in effect after the execution ends"
     verb.add("--key-window TIME", text, values.duration_ms, shown=f"{constants.DEFAULT_KEY_WINDOW_DAYS}d")
     verb.add("--quota-key KEY", "quota key, such as a customer id; the quota's limits apply per key")
@@ -337,7 +337,9 @@ def _reading_verbs(verbs: Any) -> None:
     verb = _verb(verbs, "tail", summary, "events:tail")
     _id(verb)
     either = verb.add_mutually_exclusive_group()
-    either.add_argument("--attempt", type=int, metavar="N", help="only this attempt's frames, counted from 0")
+    either.add_argument(
+        "--attempt", type=int, metavar="N", help="only the frames of this attempt; the first attempt is 0"
+    )
     either.add_argument("--all", action="store_true", help="also print state changes, progress and notes")
 
     verb = _verb(verbs, "events", "print or follow the event log", "events:events")
@@ -401,15 +403,15 @@ def _signal_verbs(verbs: Any) -> None:
 
     verb = _verb(verbs, "signal", "send a signal to an execution", "signals:send_signal")
     verb.add("ID", "the execution's full id; omit it with --key", dest="execution_id")
-    # NAME is declared optional, although the user omits ID. If ID were declared as [ID], argparse would parse
-    # an id that is followed by an option as the signal's name.
+    # With --key, the user omits ID, but it is NAME that is declared optional. If ID were optional instead,
+    # argparse would mistake an id that is followed by an option for the signal's name.
     verb.add("NAME", "the signal's name").required = False
     verb.add("--key KEY", "identify the execution by the idempotency key it was submitted with")
     verb.add("--payload JSON", f"the signal's payload: {_JSON}")
     text = "deliver only to this waitpoint; by default the signal goes to a current or future wait for NAME"
     verb.add("--waitpoint ID", text, values.uuid)
     verb.add("--token TOKEN", "use this waitpoint token instead of looking it up; needs --waitpoint")
-    verb.add("--idempotency-key KEY", "signals with the same key are delivered only once")
+    verb.add("--idempotency-key KEY", "deduplication key; signals with the same key are delivered only once")
     verb.add("--as PERSON", "name to record as the sender", dest="identity", shown="your user name")
 
     summary = "print an open waitpoint's token, which lets its holder send a signal"
@@ -424,18 +426,24 @@ def _signal_verbs(verbs: Any) -> None:
     verb.add("--question TEXT", "question to show on the link's page", str, default="")
     text = "an answer to offer, and the payload that it sends; repeatable"
     verb.add("--choice LABEL=JSON...", text, values.choice, dest="choices", shown="a text field")
-    verb.add("--person PERSON", "record the link's answer under this name only")
+    verb.add(
+        "--person PERSON", "make the link personal, so that its answer is always recorded under this name"
+    )
     verb.add("--public-url URL", "the server's public URL", shown="FF_PUBLIC_URL")
 
 
 def _budget_verb(verbs: Any) -> None:
     verb = _verb_with_actions(verbs, "budget", "manage budgets and show their usage", "budgets:manage_budget")
-    # NAME is made optional this way because, if it were declared as [NAME], argparse would reject a name that
-    # follows an option.
+    # Make NAME optional by clearing "required". If it were declared as [NAME], argparse would reject a name
+    # that follows an option.
     verb.add("NAME", _POSITIONAL).required = False
     verb.add("--reason TEXT", _REASON, str, default="")
     verb.add("--setting NAME...", "remove only the override of this setting, such as hard.tokens; repeatable")
-    verb.add("--dimension NAME", "dimension to rank by", shown="the dimension closest to its hard limit")
+    verb.add(
+        "--dimension NAME",
+        "budget dimension by which to rank the spenders",
+        shown="the dimension closest to its hard limit",
+    )
     verb.add("--limit N", "number of spenders to list", values.positive, default=10, shown=10)
     for flag, effect in (("--hard", "usage above it is rejected"), ("--soft", "usage above it is flagged")):
         text = f"{flag[2:]} limit of a dimension, such as tokens=1000: {effect}; 0 for no limit; repeatable"
@@ -492,7 +500,7 @@ def _quota_verb(verbs: Any) -> None:
 def _flow_verb(verbs: Any) -> None:
     verb = _verb_with_actions(verbs, "flow", "submit, inspect and cancel flows", "flows:manage_flows")
     verb.add("[SUBJECT]", _POSITIONAL)
-    verb.add("--idempotency-key KEY", "submitting again with the same key returns the existing flow")
+    verb.add("--idempotency-key KEY", "deduplication key; submitting it again returns the existing flow")
     _page_options(verb)
     verb.add("--reason TEXT", "reason to record with the cancellation", default="cancelled by an operator")
     verb.add(
@@ -515,11 +523,22 @@ def _flow_verb(verbs: Any) -> None:
 def _lane_verb(verbs: Any) -> None:
     verb = _verb_with_actions(verbs, "lane", "list lanes and change their state", "lanes:manage_lanes")
     verb.add("[NAME...]", _POSITIONAL, dest="lanes")
-    verb.add("--reason TEXT", "reason to record, and to show for waiting executions", str, default="")
+    verb.add(
+        "--reason TEXT",
+        "reason for the change, which is also shown on the lane's waiting executions",
+        str,
+        default="",
+    )
     verb.add("--limit N", "maximum number of lanes to list", values.positive, default=100, shown=100)
     verb.add("--cursor NAME", "start the list after this lane")
     count = constants.FLOW_PARTITIONS
-    verb.add("--partitions N", "number of partitions to assume", values.positive, default=count, shown=count)
+    verb.add(
+        "--partitions N",
+        "number of partitions to assume when looking for collisions",
+        values.positive,
+        default=count,
+        shown=count,
+    )
 
     verb.add_action("list", "list lanes with their states", *_PAGE)
     for action, summary in {
@@ -571,8 +590,8 @@ def _schedule_verb(verbs: Any) -> None:
         "--cron": "run at the times of this cron expression: five fields, or a macro such as @daily",
         "--tz": "IANA time zone of the cron expression",
         "--every": "run at this fixed interval instead of by a cron expression",
-        "--overlap": f"policy if the previous run has not ended: {_either(constants.OVERLAP_POLICIES)}",
-        "--catch-up": f"which missed times to run: {_either(constants.CATCH_UP_POLICIES)}",
+        "--overlap": f"what to do if the previous run has not ended: {_either(constants.OVERLAP_POLICIES)}",
+        "--catch-up": f"which missed runs to catch up on: {_either(constants.CATCH_UP_POLICIES)}",
         "--jitter": "start each run up to this much later than scheduled",
     }
     verb.add("--cron EXPRESSION", timing["--cron"])
@@ -588,7 +607,7 @@ def _schedule_verb(verbs: Any) -> None:
     verb.add("--quota-key KEY", "quota key of the scheduled executions")
     verb.add("--tag KEY=VALUE...", "tag for the scheduled executions; repeatable", values.tag)
     verb.add("--reason TEXT", _REASON, str, default="")
-    verb.add("--after INSTANT", "list times after this ISO 8601 time with a UTC offset", shown="now")
+    verb.add("--after INSTANT", "list only times after this one (ISO 8601 with a UTC offset)", shown="now")
     verb.add("--count N", "number of times to list", values.positive, default=5, shown=5)
 
     name = {"NAME": "the schedule's name"}
@@ -606,22 +625,24 @@ def _schedule_verb(verbs: Any) -> None:
     summary = "restore a schedule's declared timing"
     verb.add_action("remove-overrides", summary, "--setting", "--reason", takes=name)
     verb.add_action("pause", "stop a schedule from submitting executions", "--reason", takes=name)
-    verb.add_action("resume", "resume a paused schedule at its next time", "--reason", takes=name)
+    verb.add_action(
+        "resume", "resume a paused schedule, starting with its next scheduled time", "--reason", takes=name
+    )
     verb.add_action("trigger", "submit one execution of a schedule now", "--reason", takes=name)
     period = {
         "START": "start of the period, as an ISO 8601 time with a UTC offset",
         "[END]": "end of the period, exclusive (default: now)",
     }
-    summary = "run a schedule for the times in a past period that have not run"
+    summary = "run a schedule for a past period, skipping the times that have already run"
     verb.add_action("backfill", summary, "--reason", takes=name | period)
     verb.add_action("delete", "delete a schedule", "--reason", takes=name)
     verb.add_action(
         "next",
-        "print the next times of a cron expression; needs no store",
+        "print the next times that match a cron expression, without connecting to a store",
         *("--tz", "--after", "--count"),
         takes={
             "EXPRESSION": "a cron expression, in quotes",
-            "--jitter": "validated, but not added to the times",
+            "--jitter": "maximum random delay; it is validated, but does not affect the printed times",
         },
     )
 
@@ -659,7 +680,11 @@ def _store_verbs(verbs: Any) -> None:
     )
     most = constants.PAGE_ROWS_MAX
     verb.add(
-        "--limit N", f"maximum number to delete, up to {most}", values.positive, default=most, shown=most
+        "--limit N",
+        f"maximum number of executions and flows to examine, up to {most}",
+        values.positive,
+        default=most,
+        shown=most,
     )
 
     verb = _verb(verbs, "migrate", "bring the store's schema up to date", "maintenance:migrate")

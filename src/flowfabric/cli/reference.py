@@ -33,7 +33,8 @@ def render_cli_reference() -> str:
     parts = [INTRODUCTION, "## Global options\n", _table("option", _help_texts(common))]
     parts += ["## Environment\n", _table("variable", ENVIRONMENT)]
     parts += ["## Exit codes\n", _table("code", EXIT_CODES)]
-    # Some subcommands have their own --version option, a filter, which must stay in their argument tables.
+    # In some subcommands, --version is a filter rather than the global option, so it must stay in their
+    # argument tables.
     common_names = {argument.dest for argument in common} - {"version"}
     for verb in verb_parsers(parser).values():
         actions = verb_parsers(verb)

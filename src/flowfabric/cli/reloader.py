@@ -30,7 +30,10 @@ if TYPE_CHECKING:
 
 POLL_S: Final = 0.3
 DRAIN_S: Final = 2
-"""How long handlers may keep running at a reload before their executions are released to the next worker."""
+"""How long handlers may keep running after a code change.
+
+After that time, their executions are released so that the restarted worker can claim them.
+"""
 KILL_AFTER_S: Final = 15
 FOLDERS_MAX: Final = 2_000
 """The maximum number of folders to watch for changes."""
@@ -63,7 +66,7 @@ class ReloadingWorker:
                     if is_alive and child.returncode is not None:
                         is_alive = False
                         print(
-                            "The worker has stopped. It starts again when you save a file.", file=sys.stderr
+                            "The worker has stopped. It will restart when you save a file.", file=sys.stderr
                         )
                     await asyncio.sleep(POLL_S)
                 changed = sorted({path for path, _ in current.items() ^ watched.items()})

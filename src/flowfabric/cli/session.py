@@ -136,7 +136,10 @@ def stop_on_signals(stop: Callable[[], None]) -> list[signal.Signals]:
     def on_signal(number: signal.Signals) -> None:
         received.append(number)
         if len(received) == 1:
-            log.info("%s received: draining; send it again to exit immediately", number.name)
+            log.info(
+                "%s received: draining before shutdown; send the signal again to exit immediately",
+                number.name,
+            )
             stop()
         else:
             main.cancel()

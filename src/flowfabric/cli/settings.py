@@ -59,4 +59,4 @@ def worker_settings(arguments: Namespace) -> dict[str, Any]:
 def warn_of_unread_variables() -> None:
     """Warn about environment variables that look like settings but are not, usually because of a typo."""
     for name, advice in unread_variables(os.environ).items():
-        log.warning("the variable %s is not read. %s", name, advice)
+        log.warning("the environment variable %s is not read. %s", name, advice)

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 def make_metrics() -> Metrics:
-    """Create the metrics, including process metrics, since the command line owns the whole process."""
+    """Create the metrics. They include process metrics, because FlowFabric owns the whole process here."""
     with needing_extra("metrics"):
         from prometheus_client import disable_created_metrics
 

@@ -42,7 +42,7 @@ def since(text: str) -> str:
 
     # A bare number is most likely a duration whose unit was forgotten, not a timestamp in 1970.
     if text.isdigit():
-        raise ArgumentTypeError(f"{text!r} has no unit; write {text}h or {text}d")
+        raise ArgumentTypeError(f"{text!r} has no unit; add one, as in {text}h or {text}d")
     try:
         parse_since(text, 0)
     except InvalidInput as error:
@@ -60,7 +60,7 @@ def choice(text: str) -> tuple[str, Any]:
 
     label, equals, value = text.partition("=")
     if not equals:
-        raise ArgumentTypeError(f"{text!r} is not a choice; write LABEL=JSON, such as Yes=true")
+        raise ArgumentTypeError(f"{text!r} is not a choice; use the form LABEL=JSON, such as Yes=true")
     data = value.encode("utf-8", "surrogateescape")
     if (fault := _json_error(data)) is not None:
         raise ArgumentTypeError(f"the value of {label!r} {fault[1]}")
@@ -99,7 +99,7 @@ def tag(text: str) -> tuple[str, str]:
     """
     key, separator, value = text.partition("=")
     if not separator:
-        raise ArgumentTypeError(f"{text!r} is not a tag; write key=value, such as team.name=media")
+        raise ArgumentTypeError(f"{text!r} is not a tag; use the form key=value, such as team.name=media")
     return key, value
 
 
@@ -111,7 +111,7 @@ def amount(text: str) -> tuple[str, int]:
     """
     name, _, number = text.partition("=")
     if not (name and number.isascii() and number.isdigit()):
-        raise ArgumentTypeError(f"{text!r} is not an amount; write name=number, such as tokens=1200")
+        raise ArgumentTypeError(f"{text!r} is not an amount; use the form name=number, such as tokens=1200")
     return name, int(number)
 
 
@@ -136,7 +136,7 @@ def uuid(text: str) -> str:
     try:
         return parse_uuid(text)
     except InvalidInput as error:
-        raise ArgumentTypeError(f"{text!r} is not a uuid") from error
+        raise ArgumentTypeError(f"{text!r} is not a UUID") from error
 
 
 def json_payload(text: str, label: str, bytes_max: int | None = None) -> bytes:
@@ -168,7 +168,9 @@ def json_payload(text: str, label: str, bytes_max: int | None = None) -> bytes:
     if (fault := _json_error(data)) is not None:
         line, problem = fault
         location = source and (f" ({source}, line {line})" if line else f" ({source})")
-        advice = "Write text in double quotes, as in '\"text\"'." if line else "Rename or remove one."
+        advice = (
+            "Write text in double quotes, as in '\"text\"'." if line else "Rename or remove the duplicate."
+        )
         raise UsageError(f"{label}{location} {problem}. {advice}")
     return data
 

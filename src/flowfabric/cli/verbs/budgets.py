@@ -49,7 +49,7 @@ def manage_budget(arguments: Namespace) -> int:
         "remove-overrides": partial(_remove_overrides, Budget),
     }
     if arguments.name is None and arguments.action != "list":
-        raise UsageError(f"name the budget: flowfabric budget {arguments.action} NAME")
+        raise UsageError(f"the budget's name is missing. Usage: flowfabric budget {arguments.action} NAME")
     return run(actions[arguments.action](arguments))
 
 
@@ -163,7 +163,9 @@ def manage_quota(arguments: Namespace) -> int:
         "remove-overrides": partial(_remove_overrides, Quota),
     }
     if arguments.name is None and arguments.action != "list":
-        raise UsageError(f"name the quota policy: flowfabric quota {arguments.action} NAME")
+        raise UsageError(
+            f"the quota policy's name is missing. Usage: flowfabric quota {arguments.action} NAME"
+        )
     return run(actions[arguments.action](arguments))
 
 

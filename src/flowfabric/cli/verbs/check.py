@@ -1,6 +1,7 @@
-"""The ``check`` subcommand, which finds unfinished executions whose journals do not fit an app's code.
+"""The ``check`` subcommand, which finds unfinished executions whose journals do not match an app's code.
 
-A worker running that code would hold those executions back.
+A worker running that code could not resume those executions, so they would wait until compatible code is
+deployed.
 """
 
 from __future__ import annotations

@@ -22,9 +22,11 @@ if TYPE_CHECKING:
 def manage_declarations(arguments: Namespace) -> int:
     """Run ``flowfabric declarations``."""
     if arguments.kind is None and arguments.action != "list":
-        raise UsageError(f"declarations {arguments.action} takes a kind; 'declarations list' shows them.")
+        raise UsageError(
+            f"'declarations {arguments.action}' needs a kind. Run 'declarations list' to see the known kinds."
+        )
     if arguments.reason and arguments.action != "delete":
-        raise UsageError("--reason belongs to 'declarations delete'. Leave it out.")
+        raise UsageError("--reason can only be used with 'declarations delete'.")
     return run({"list": _list, "show": _show, "delete": _delete}[arguments.action](arguments))
 
 
@@ -50,7 +52,10 @@ async def _list(arguments: Namespace) -> int:
 async def _show(arguments: Namespace) -> int:
     declarations, lines = await _read(arguments), list[str]()
     if not declarations:
-        raise NotFound(f"No worker has published {arguments.kind!r}. Check the kind and the namespace.")
+        raise NotFound(
+            f"No worker has published a handler declaration for {arguments.kind!r}. "
+            "Check the kind and the namespace."
+        )
     for declaration in declarations:
         fields = [
             ("kind", declaration.kind),

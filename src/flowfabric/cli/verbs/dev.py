@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 PORTS_TRIED: Final = 20
 
 STARTER_APP: Final = '''\
-"""A first FlowFabric app. Edit it while `flowfabric dev` runs: the worker reloads."""
+"""A starter FlowFabric app. `flowfabric dev` reloads it whenever you save this file."""
 
 from flowfabric import FlowFabric, Task
 
@@ -58,13 +58,13 @@ def init(arguments: Namespace) -> int:
     """Run ``flowfabric init``. An existing file is never overwritten."""
     path = Path(arguments.file)
     if path.suffix != ".py" or not path.stem.isidentifier() or path.stem == "flowfabric":
-        raise UsageError(f"{path.name!r} could not be imported as an app. Choose a name such as app.py.")
+        raise UsageError(f"{path.name!r} cannot be imported as an app. Choose a name such as app.py.")
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
         with path.open("x", encoding="utf-8") as file:
             file.write(STARTER_APP)
     except OSError as error:
-        raise UsageError(f"{path} was not written: {error.strerror}. Name another file.") from error
+        raise UsageError(f"{path} was not written: {error.strerror}. Choose a different path.") from error
     text = f"Wrote {path}. Start it, and submit work from a second terminal:\n\n"
     text += f"  flowfabric dev {path}\n  flowfabric submit greet '\"Ada\"'"
     return print_result(arguments, {"file": str(path)}, text)
@@ -86,7 +86,9 @@ def dev(arguments: Namespace) -> int:
     attribute = _name_of_app(module, attribute)
     url = arguments.url_given or getattr(module, attribute).url
     if is_server(url):
-        raise UsageError("the app uses a server, and `dev` starts its own. Name a store with --url.")
+        raise UsageError(
+            "the app's URL points to a server, but `dev` starts its own. Use --url to specify a store."
+        )
     with ExitStack() as stack:
         # The server and the worker are separate processes and cannot share an in-memory store, so use a
         # temporary SQLite file.
@@ -112,7 +114,9 @@ def _locate(app: str) -> tuple[Path, str, str]:
         return Path.cwd(), target, attribute
     path = Path(target).absolute()
     if not path.is_file():
-        raise UsageError(f"there is no file {target}. `flowfabric init {target}` writes a first app.")
+        raise UsageError(
+            f"there is no file {target}. Run `flowfabric init {target}` to create a starter app."
+        )
     folder = next(parent for parent in path.parents if not (parent / "__init__.py").exists())
     return folder, ".".join(path.relative_to(folder).with_suffix("").parts), attribute
 
@@ -131,19 +135,22 @@ def _name_of_app(module: ModuleType, attribute: str) -> str:
             raise UsageError(f"{module.__name__} has no app. Add `{attribute or 'ff'} = FlowFabric()` to it.")
         case names:
             choices = " or ".join(f"{module.__name__}:{name}" for name in names)
-            raise UsageError(f"{module.__name__} has several apps. Name one: {choices}.")
+            raise UsageError(f"{module.__name__} has several apps. Specify which one to run: {choices}.")
 
 
 def _listen(settings: Settings, tries: int) -> socket.socket:
-    """Bind a socket to the first free port among ``tries`` ports, starting at the configured port."""
+    """Bind a socket to the first free port, trying up to ``tries`` ports from the configured port upwards."""
     family = socket.AF_INET6 if ":" in settings.host else socket.AF_INET
     for port in range(settings.port, settings.port + tries):
         try:
             return socket.create_server((settings.host, port), family=family)
         except OSError as error:
             if error.errno != errno.EADDRINUSE:
-                raise UsageError(f"cannot listen: {error.strerror}. Try another --listen.") from error
-    raise UsageError(f"port {settings.port} is in use. Name another one with --listen.")
+                raise UsageError(
+                    f"cannot listen for connections: {error.strerror}. "
+                    "Use --listen to choose another address."
+                ) from error
+    raise UsageError(f"port {settings.port} is in use. Use --listen to choose another port.")
 
 
 async def _serve(

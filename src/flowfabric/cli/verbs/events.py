@@ -58,7 +58,7 @@ async def events(arguments: Namespace) -> int:
                 print_result(arguments, event, event_line(event))
             return OK
         previous, cursor = "", arguments.cursor or FROM_START
-        while cursor != previous:  # the cursor stops advancing at the end of the log
+        while cursor != previous:  # The cursor stops advancing at the end of the event log.
             page = await engine.execute(TailEventsArgs(families=families, after=cursor, **filters))
             print_each(arguments, page.events, *map(event_line, page.events))
             previous, cursor = cursor, page.next_cursor

@@ -68,11 +68,14 @@ def operate(arguments: Namespace) -> int:
     if getattr(arguments, "no_rollback", False):
         if not ids:
             raise UsageError(
-                "--no-rollback takes ids, not a filter: you must undo each execution's effects by hand."
+                "--no-rollback takes ids, not a filter, "
+                "because you will have to undo each execution's effects by hand."
             )
         fields["rollback"] = False
     if bool(ids) == (selection != ExecutionFilter()):
-        raise UsageError(f"{arguments.verb} takes either ids or a filter, such as --kind invoice.")
+        raise UsageError(
+            f"{arguments.verb} takes either ids or a filter (such as --kind invoice), but not both."
+        )
     command_class, _, _ = ACTS[arguments.verb]
     commands = [command_class(execution_id=execution_id, **fields) for execution_id in ids]
     return run(_execute_each(arguments, commands)) if commands else _act_on_filter(arguments, selection)
@@ -164,7 +167,7 @@ def _result_line(execution_id: str, result: Any) -> str:
         case ExecutionCancelled(public_state=PublicState.CANCELLED, cancelled_from=before):
             return f"cancelled {execution_id}" + (f", which was {before}" if before else "")
         case ExecutionCancelled():
-            return f"{execution_id} is rolling back, and ends after that"
+            return f"{execution_id} is rolling back, and will end when the rollback is complete"
         case ExecutionPaused():
             return f"paused {execution_id}, which is {result.public_state}"
         case ExecutionUnpaused():

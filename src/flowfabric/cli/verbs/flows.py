@@ -52,10 +52,12 @@ def manage_flows(arguments: Namespace) -> int:
     """Run ``flowfabric flow``."""
     if arguments.action == "list":
         if arguments.subject is not None:
-            raise UsageError("'flow list' takes neither a file nor an id")
+            raise UsageError("'flow list' does not take a file or an id")
         return run(_list(arguments))
     if arguments.subject is None:
-        expected = "a file, or -" if arguments.action == "submit" else "the flow's id"
+        expected = (
+            "a file name (or - for standard input)" if arguments.action == "submit" else "the flow's id"
+        )
         raise UsageError(f"'flow {arguments.action}' needs {expected}")
     return run(_ACTIONS[arguments.action](arguments))
 
@@ -74,7 +76,7 @@ async def _submit(arguments: Namespace) -> int:
         command, ids = await flow.command(engine, submissions, arguments.idempotency_key)
         submitted = flow.run(lambda: engine, submissions, await engine.execute(command), ids)
     document = {"flow_id": submitted.flow_id, "duplicate": submitted.duplicate, "members": ids}
-    note = "this was submitted before; showing the existing id" if submitted.duplicate else ""
+    note = "this flow was submitted before; showing the existing id" if submitted.duplicate else ""
     return print_result(arguments, document, submitted.flow_id, note=note)
 
 
@@ -120,7 +122,11 @@ async def _show(arguments: Namespace) -> int:
         {**msgspec.to_builtins(member), "after": upstreams[member.execution_id]} for member in page.members
     ]
     lines = [*field_lines(fields), "", *_graph_lines(page.members, upstreams)]
-    note = "" if page.next_cursor is None else f"there are more members: flowfabric flow members {flow_id}"
+    note = (
+        ""
+        if page.next_cursor is None
+        else f"there are more members; to list them, run: flowfabric flow members {flow_id}"
+    )
     return print_result(arguments, {"flow": view, "members": members}, *lines, note=note)
 
 
@@ -131,7 +137,8 @@ def _graph_lines(members: tuple[FlowMemberInfo, ...], upstreams: dict[str, list[
     rows = []
     for member in members:
         upstream_ids = upstreams[member.execution_id]
-        # An upstream member that is listed later has no depth yet, and counts as depth 0.
+        # An upstream member that comes later in the list has not been given a depth yet, so its depth is
+        # taken to be 0.
         depth = depths[member.execution_id] = max(
             (depths.get(upstream, 0) + 1 for upstream in upstream_ids), default=0
         )

@@ -29,7 +29,7 @@ async def manage_keys(arguments: Namespace) -> int:
     if arguments.action == "list":
         kids, now = await read_with_time(arguments, ListWaitpointHmacKidsArgs())
         if kids.current_kid is None:
-            note = "there is no key yet; a worker seeds one when it starts, or run: flowfabric keys seed"
+            note = "there is no key yet; start a worker to create one, or run: flowfabric keys seed"
             return print_result(arguments, kids, note=note)
         rows = [[kids.current_kid, "signs and verifies", ""]]
         rows += [[old.kid, "verifies", shown_age(old.expires_at_ms, now)] for old in kids.verifying]
@@ -39,7 +39,7 @@ async def manage_keys(arguments: Namespace) -> int:
     if arguments.action == "seed":
         seeding = SeedWaitpointHmacSecretArgs(kid=arguments.kid or "k1", secret_hex=secret)
         seeded = await execute(arguments, seeding, create=True)
-        text = f"key {seeded.kid} signs from now on"
+        text = f"key {seeded.kid} is now the signing key"
         if isinstance(seeded, SecretAlreadySeeded):
             same = "the same" if seeded.same_secret else "another"
             text = f"there is a key already: {seeded.kid}, with {same} secret; nothing was changed"
@@ -48,7 +48,7 @@ async def manage_keys(arguments: Namespace) -> int:
     kid = arguments.kid or f"k-{secrets.token_hex(4)}"
     rotation = RotateWaitpointHmacSecretArgs(new_kid=kid, new_secret_hex=secret, grace_ms=arguments.grace)
     rotated = await execute(arguments, rotation)
-    text = f"key {kid} was installed already; nothing was changed"
+    text = f"key {kid} was already installed; nothing was changed"
     if isinstance(rotated, SecretRotated):
-        text = f"key {kid} signs from now on; {rotated.gc_count} expired keys were removed"
+        text = f"key {kid} is now the signing key; {rotated.gc_count} expired keys were removed"
     return print_result(arguments, rotated, text)

@@ -34,12 +34,14 @@ def manage_lanes(arguments: Namespace) -> int:
     """Run ``flowfabric lane``."""
     if arguments.action == "list":
         if arguments.lanes:
-            raise UsageError("'lane list' takes no name")
+            raise UsageError("'lane list' does not take a lane name")
         return run(_list(arguments))
     if arguments.action == "collisions":
         return run(_show_collisions(arguments))
     if not arguments.lanes:
-        raise UsageError(f"name the lanes: flowfabric lane {arguments.action} NAME")
+        raise UsageError(
+            f"at least one lane name is required. Usage: flowfabric lane {arguments.action} NAME"
+        )
     return run(_set(arguments))
 
 

@@ -66,7 +66,7 @@ async def trim(arguments: Namespace) -> int:
     command = TrimRetentionArgs(retention_ms=kept_ms, failed_retention_ms=failed_ms, limit=arguments.limit)
     trimmed = await execute(arguments, command, everywhere=True)
     lines = field_lines((name, getattr(trimmed, name)) for name in ("executions", "flows", "events"))
-    note = "There may be more; run it again." if trimmed.more else ""
+    note = "There may be more to delete; run this command again." if trimmed.more else ""
     return print_result(arguments, trimmed, *lines, note=note)
 
 

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 def override_fields(overrides: Sequence[Override]) -> list[tuple[str, str]]:
-    """Return a ``show`` field for each override, with its value, declared value, time, actor and reason."""
+    """Return a ``show`` output field for each override: its value, declared value, time, actor and reason."""
     fields = []
     for override in overrides:
         actor, reason = override.actor and f" by {override.actor}", override.reason and f": {override.reason}"

@@ -169,7 +169,9 @@ def _when(
         expression, every_ms = current.cron or None, current.every_ms or None
     current = current or ScheduleTiming()
     if (expression is None) == (every_ms is None) or (every_ms and arguments.tz):
-        raise UsageError('specify when it runs: --cron "0 8 * * *" (optionally with --tz), or --every 6h.')
+        raise UsageError(
+            'specify when the schedule runs: --cron "0 8 * * *" (optionally with --tz), or --every 6h.'
+        )
     options: dict[str, Any] = {
         "overlap": arguments.overlap if "--overlap" in flags else str(current.overlap),
         "catch_up": arguments.catch_up if "--catch-up" in flags else str(current.catch_up),
@@ -178,8 +180,8 @@ def _when(
     with invalid_as_usage():
         if expression is None:
             return Every(every_ms / 1_000, **options)
-        # Suppress Python's warning, which would include a line of source code. Its text is printed
-        # afterwards.
+        # Suppress the Python warning about the cron expression, because it would include a line of source
+        # code. The warning's text is printed below instead.
         with warnings.catch_warnings(action="ignore"):
             cron = Cron(expression, tz=arguments.tz or current.tz, **options)
     if warning := cron.timing.warning:

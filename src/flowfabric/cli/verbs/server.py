@@ -127,7 +127,7 @@ def _reload_on_hangup(server: Server, settings: Settings) -> None:
 
     def reload() -> None:
         if server.tokens_file is None:
-            log.info("SIGHUP received, and there is no tokens file to reload")
+            log.info("SIGHUP received, but there is no tokens file to reload")
         else:
             server.tokens_file.reload_soon()
 
@@ -144,7 +144,9 @@ async def _stop(duty_loop: DutyRunner, timeout_ms: int, metrics: Metrics | None)
         async with asyncio.timeout(timeout_ms / 1_000):
             await duty_loop.stop()
     except TimeoutError:
-        log.exception("background duties were cut off, because they did not end in time")
+        log.exception(
+            "background duties were cut off because they did not finish before the shutdown timeout"
+        )
         if metrics is not None:
             metrics.ended_late()
 
@@ -158,7 +160,10 @@ def _announce(durability: Durability | None, settings: Settings, url: str, *, as
     now_ms = time.time_ns() // 1_000_000
     for token in settings.options.tokens:
         if token.expires_at is not None and token.expires_at <= now_ms:
-            log.warning("the token %r has expired, so it is rejected; see expires_at", token.name)
+            log.warning(
+                "the token %r has expired and will be rejected; check its expires_at in the tokens file",
+                token.name,
+            )
     if settings.options.insecure:
         log.warning("anyone who can reach this address has full access; configure API tokens")
     if as_json:

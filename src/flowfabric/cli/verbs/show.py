@@ -147,8 +147,8 @@ async def _read(engine: AnyEngine, execution_id: str) -> Report:
     events: list[AnyEvent] = []
     async for page in pages(engine, ListEventsArgs(execution_id=execution_id, limit=PAGE_ROWS_MAX)):
         events += page.events
-        # The event log can only be read from oldest to newest, so limit how far to read for the latest
-        # events.
+        # The event log can only be read from oldest to newest, so finding the latest events means reading the
+        # earlier events too. Limit how many are read.
         if len(events) >= EVENTS_READ_MAX:
             break
     timeline = [

@@ -48,11 +48,11 @@ if TYPE_CHECKING:
 
 EFFECTS: Final = {
     SignalEffect.RESUME_CONDITION_SATISFIED: "the execution resumes",
-    SignalEffect.APPENDED_TO_WAITPOINT: "recorded; the execution waits for more",
+    SignalEffect.APPENDED_TO_WAITPOINT: "recorded; the execution is waiting for more signals",
     SignalEffect.NO_OP: "recorded; it changed nothing",
-    SignalEffect.SIGNAL_IGNORED_NOT_IN_CONDITION: "ignored: the execution does not wait for it",
-    SignalEffect.SIGNAL_IGNORED_MATCHER_FAILED: "ignored: the execution waits for another signal",
-    SignalEffect.APPENDED_TO_WAITPOINT_DUPLICATE: "this source has signalled before; it counts once",
+    SignalEffect.SIGNAL_IGNORED_NOT_IN_CONDITION: "ignored: the execution is not waiting for this signal",
+    SignalEffect.SIGNAL_IGNORED_MATCHER_FAILED: "ignored: the execution is waiting for a different signal",
+    SignalEffect.APPENDED_TO_WAITPOINT_DUPLICATE: "this source has signalled before and counts only once",
     SignalEffect.BUFFERED_FOR_PENDING_WAITPOINT: "kept until the execution waits for it",
 }
 
@@ -104,7 +104,9 @@ async def _approve(arguments: Namespace, answer: bytes, payload: bytes) -> int:
 async def send_signal(arguments: Namespace) -> int:
     """Run ``flowfabric signal``."""
     if (arguments.key is None) == (arguments.name is None):
-        raise UsageError("name one execution and the signal: signal ID NAME, or signal --key KEY NAME.")
+        raise UsageError(
+            "specify one execution and a signal name. Usage: signal ID NAME, or signal --key KEY NAME."
+        )
     if arguments.token is not None and arguments.waitpoint is None:
         raise UsageError(
             "--token needs --waitpoint, because a token does not identify its waitpoint. Add --waitpoint ID."
@@ -113,7 +115,7 @@ async def send_signal(arguments: Namespace) -> int:
     try:
         execution_id = None if arguments.key else values.execution_id(arguments.execution_id)
     except ArgumentTypeError as error:
-        raise UsageError(f"{error}. For an idempotency key, add --key.") from error
+        raise UsageError(f"{error}. If this is an idempotency key, pass it with --key.") from error
     fields: dict[str, Any] = {
         "signal_id": new_signal_id(),
         # With --key, the signal's name is the first positional argument, which is parsed as execution_id.
@@ -194,16 +196,18 @@ async def find_waitpoint(
             name for entry in page.entries for name in entry.required_signal_names or [entry.waitpoint_key]
         }
         raise errors.WaitpointNotFound(
+            "The execution is not waiting for that signal. "
             f"It waits for {', '.join(map(repr, sorted(names)))}. "
-            "Name one of these; approve and refuse take --signal."
+            "Use one of these names (with `approve` or `refuse`, pass it as --signal)."
             if names
-            else "It waits for no signal or approval. `flowfabric explain` shows its state.",
+            else "The execution is not waiting for a signal or an approval. "
+            "Run `flowfabric explain` to see its state.",
             execution_id=execution_id,
             signal_name=signal_name or "any",
         )
     if len(matches) > 1:
         candidates = ", ".join(f"{entry.waitpoint_id} ({entry.waitpoint_key})" for entry in matches)
-        raise UsageError(f"several waitpoints of {execution_id} are open; name one of them: {candidates}.")
+        raise UsageError(f"several waitpoints of {execution_id} are open; specify one of them: {candidates}.")
     return matches[0]
 
 
@@ -239,7 +243,7 @@ async def list_approvals(arguments: Namespace) -> int:
         execute = partial(engine.execute, namespace=arguments.namespace)
         approvals = [approval async for approval in open_approvals(execute, arguments.of)]
     if not approvals:
-        return print_each(arguments, [], note="no approval waits for an answer")
+        return print_each(arguments, [], note="no approvals are waiting for an answer")
     rows = [
         [
             approval.execution_id,

@@ -40,9 +40,11 @@ BATCH: Final = 500
 def submit(arguments: Namespace) -> int:
     """Run ``flowfabric submit``."""
     if arguments.timeout is not None and not arguments.wait:
-        raise UsageError("--timeout belongs to --wait. Add --wait, or leave --timeout out.")
+        raise UsageError("--timeout can only be used with --wait. Add --wait, or remove --timeout.")
     if arguments.key_window is not None and arguments.idempotency_key is None:
-        raise UsageError("--key-window belongs to --idempotency-key. Add that, or leave --key-window out.")
+        raise UsageError(
+            "--key-window can only be used with --idempotency-key. Add a key, or remove --key-window."
+        )
     if arguments.many is None:
         return run(_submit_one(arguments))
     if arguments.input is not None or arguments.idempotency_key is not None:
@@ -62,7 +64,7 @@ async def _submit_one(arguments: Namespace) -> int:
                 print_note(f"submitted {outcome.execution_id}, waiting for it to end")
             return await _wait(engine, arguments, outcome.execution_id)
     if isinstance(outcome, ExecutionDuplicate) and not arguments.json:
-        print_note("this was submitted before; showing the existing id")
+        print_note("this execution was submitted before; showing the existing id")
     return print_result(arguments, outcome, outcome.execution_id)
 
 
@@ -80,7 +82,7 @@ async def _submit_many(arguments: Namespace, payloads: list[bytes]) -> int:
                     codes.append(print_refusal(arguments, outcome))
                     continue
                 submitted.append(outcome.execution_id)
-                # With --wait, each execution's final result is printed later, instead of its id now.
+                # With --wait, skip the ids, because each execution's final result is printed later.
                 if not arguments.wait:
                     print_result(arguments, outcome, outcome.execution_id)
             print_progress(f"submitted {len(submitted)} of {len(payloads)}")
@@ -93,7 +95,7 @@ async def _submit_many(arguments: Namespace, payloads: list[bytes]) -> int:
 async def _creations(
     engine: AnyEngine, arguments: Namespace, payloads: list[bytes]
 ) -> list[CreateExecutionArgs]:
-    """Build a creation command for each payload. The commands differ only in id and input."""
+    """Build a create-execution command for each payload. The commands differ only in id and input."""
     delay_ms, window_ms, quota_key = arguments.delay, arguments.key_window, arguments.quota_key
     first = CreateExecutionArgs(
         execution_id=new_execution_id(),

@@ -70,7 +70,7 @@ def _exit_if_threads_hang(code: int) -> None:
         thread.join(max(0.0, deadline - time.monotonic()))
     hung = [thread.name for thread in threads if thread.is_alive()]
     if hung:
-        log.warning("exiting although handlers hang in %d thread(s)", len(hung))
+        log.warning("exiting even though handlers hang in %d thread(s)", len(hung))
         logging.shutdown()
         sys.stdout.flush()
         os._exit(code)
@@ -84,7 +84,7 @@ def load_app(name: str) -> FlowFabric:
     """
     module_name, separator, attribute = name.partition(":")
     if not (module_name and separator and attribute):
-        raise UsageError(f"{name!r} does not name an app; write module:attribute, such as app:ff.")
+        raise UsageError(f"{name!r} does not name an app; use the form module:attribute, such as app:ff.")
     if (folder := str(os.getcwd())) not in sys.path:  # noqa: PTH109 - sys.path holds strings
         sys.path.insert(0, folder)
     try:
@@ -93,14 +93,15 @@ def load_app(name: str) -> FlowFabric:
         if error.name is None or not f"{module_name}.".startswith(f"{error.name}."):
             raise
         raise UsageError(
-            f"there is no module {error.name!r} here. Run this in its folder, or set PYTHONPATH."
+            f"there is no module {error.name!r} here. "
+            "Run this command in the folder that contains the module, or set PYTHONPATH."
         ) from error
     app = getattr(module, attribute, None)
     if isinstance(app, SyncFlowFabric):
         return async_app_of(app)
     if not isinstance(app, FlowFabric):
         raise UsageError(
-            f"{attribute!r} in module {module_name!r} is {type(app).__name__}, not a FlowFabric."
+            f"{attribute!r} in module {module_name!r} is {type(app).__name__}, not a FlowFabric app."
         )
     return app
 

@@ -22,10 +22,10 @@ def manage_workers(arguments: Namespace) -> int:
     """Run ``flowfabric workers``."""
     if arguments.action == "list":
         if arguments.instance is not None:
-            raise UsageError("'workers list' takes no instance id; '--lane' narrows it")
+            raise UsageError("'workers list' does not take an instance id. Use --lane to filter the list.")
         return run(_list(arguments))
     if arguments.instance is None:
-        raise UsageError("name the instance id of the dead worker; 'workers list' shows it")
+        raise UsageError("the dead worker's instance id is missing. Run 'workers list' to find it.")
     return run(_mark_dead(arguments))
 
 
