@@ -107,7 +107,7 @@ def all_codes() -> tuple[str, ...]:
 
 
 class InvalidInput(FlowFabricError, ValueError):
-    """The request is invalid. Correct the named field and send it again."""
+    """The request is invalid. Correct the field named in the error, then send the request again."""
 
     @property
     def field(self) -> str:
@@ -140,7 +140,7 @@ class Conflict(FlowFabricError):
 
 
 class StateRefusal(FlowFabricError):
-    """The current state does not allow the operation. Read the state before you try again."""
+    """The operation is not allowed in the current state. Check the state before you try again."""
 
 
 class Contention(FlowFabricError, retryable=True):
@@ -148,11 +148,11 @@ class Contention(FlowFabricError, retryable=True):
 
 
 class LimitExceeded(FlowFabricError):
-    """A limit was reached. Increase the limit or send less."""
+    """A limit was reached. Increase the limit or reduce your usage."""
 
 
 class Unavailable(FlowFabricError):
-    """This deployment does not offer the operation. Use a store that does."""
+    """This deployment does not support the operation. Use a store that supports it."""
 
 
 class RunEnded(FlowFabricError):
@@ -160,7 +160,7 @@ class RunEnded(FlowFabricError):
 
 
 class StoreError(FlowFabricError):
-    """The store failed. Look at the store's own log."""
+    """The store failed. Check the store's own log for the cause."""
 
 
 class StoreUnreachable(StoreError, retryable=True):
@@ -168,7 +168,7 @@ class StoreUnreachable(StoreError, retryable=True):
 
 
 class StoreReadOnly(StoreUnreachable):
-    """The store accepts no writes now. Connect to the primary, or make it writable; then try again."""
+    """The store is read-only and accepts no writes. Connect to the primary, or make the store writable."""
 
 
 class StoreOverloaded(StoreUnreachable):
@@ -184,11 +184,11 @@ class StoreCorrupt(StoreError):
 
 
 class StoreFull(StoreError):
-    """The store has no room left. Free space or enable retention, then try again."""
+    """The store is full. Free space on it or enable retention, then try again."""
 
 
 class StoreRejected(StoreError):
-    """The store cannot hold a value in this request. Nothing was written; send a shorter value."""
+    """The store cannot hold one of the request's values, so nothing was written. Send a shorter value."""
 
 
 class StoreUnusable(StoreError):
@@ -203,11 +203,11 @@ class StoreReplaced(StoreUnusable):
 
 
 class RunFailed(RunEnded):
-    """The execution failed. See the reason and the category."""
+    """The execution failed. See its failure reason and category for details."""
 
 
 class RunCancelled(RunEnded):
-    """The execution was cancelled. See the reason."""
+    """The execution was cancelled. See its cancellation reason for details."""
 
 
 class RunExpired(RunEnded):
@@ -223,14 +223,14 @@ class FlowRunFailed(RunEnded):
 
 
 class FlowRunCancelled(RunEnded):
-    """The flow was cancelled. See the reason."""
+    """The flow was cancelled. See its cancellation reason for details."""
 
 
 # Invalid input
 
 
 class InvalidCapabilities(InvalidInput):
-    """A capability list is invalid. Correct the list; the details name the failed rule."""
+    """A list of capabilities is invalid. Correct it to satisfy the rule named in the error's details."""
 
 
 class InvalidPolicyJson(InvalidInput):
@@ -238,11 +238,11 @@ class InvalidPolicyJson(InvalidInput):
 
 
 class CapabilityMismatch(InvalidInput):
-    """The worker lacks required capabilities. Claim with a worker that has them."""
+    """The worker lacks required capabilities. Claim the execution with a worker that has them."""
 
 
 class PartialFenceTriple(InvalidInput):
-    """The fence is incomplete. Send lease id, lease epoch and attempt id, or none of them."""
+    """The fence is incomplete. Send the lease id, lease epoch and attempt id together, or omit all three."""
 
 
 class FenceRequired(InvalidInput):
@@ -250,11 +250,11 @@ class FenceRequired(InvalidInput):
 
 
 class InvalidTagKey(InvalidInput):
-    """A tag key is not allowed. Use printable text; a tag set after creation needs the form owner.name."""
+    """A tag key is not allowed. Use printable text, in the form owner.name for tags set after creation."""
 
 
 class InvalidKid(InvalidInput):
-    """A key id must be non-empty and without a colon. Choose another key id."""
+    """A signing key's id must not be empty or contain a colon. Choose another key id."""
 
 
 class InvalidSecretHex(InvalidInput):
@@ -262,7 +262,7 @@ class InvalidSecretHex(InvalidInput):
 
 
 class InvalidGraceMs(InvalidInput):
-    """The grace period must be a whole number of milliseconds from 0 to 2**53-1. Correct it."""
+    """The grace period is invalid. Use a whole number of milliseconds from 0 to 2**53-1."""
 
 
 class InvalidBlockingReason(InvalidInput):
@@ -270,7 +270,7 @@ class InvalidBlockingReason(InvalidInput):
 
 
 class InvalidQuotaSpec(InvalidInput):
-    """The quota policy is not valid. Correct the field that is named."""
+    """The quota policy is not valid. Correct the field named in the error's details."""
 
 
 class InvalidToken(InvalidInput):
@@ -294,27 +294,27 @@ class WaitpointNotTokenBound(InvalidInput):
 
 
 class InvalidLeaseForSuspend(InvalidInput):
-    """The attempt index is not the current one. Suspend with the claim's attempt index."""
+    """The attempt index is not that of the current attempt. Use the index that the claim returned."""
 
 
 class AdditionalWaitpointBindingMalformed(InvalidInput):
-    """An additional waitpoint must be fresh and have a key. Correct that binding."""
+    """An additional waitpoint is invalid. Make sure that each one is new and has a key of its own."""
 
 
 class UsePendingWithExtrasUnsupported(InvalidInput):
-    """A pending waitpoint cannot be combined with other waitpoints. Suspend on fresh waitpoints instead."""
+    """A pending waitpoint cannot be combined with other waitpoints. Suspend on new waitpoints instead."""
 
 
 class InvalidWaitpointKey(InvalidInput):
-    """The waitpoint key is invalid. Use 1 to 256 characters without control characters."""
+    """The waitpoint key is invalid. Use 1 to 256 characters and no control characters."""
 
 
 class InvalidFrameType(InvalidInput):
-    """The frame type is invalid. Use 1 to 256 characters without control characters."""
+    """The frame type is invalid. Use 1 to 256 characters and no control characters."""
 
 
 class InvalidOffset(InvalidInput):
-    """The stream position is not valid. Use a cursor that a read returned."""
+    """The stream position is not valid. Use a cursor returned by an earlier read."""
 
 
 class InvalidDependency(InvalidInput):
@@ -326,7 +326,7 @@ class PayloadTooLarge(InvalidInput):
 
 
 class RetentionLimitExceeded(InvalidInput):
-    """The frame exceeds the stream's payload size limit. Split it into smaller frames."""
+    """The frame exceeds the stream's payload size limit. Split the payload across several frames."""
 
 
 class InvalidEventCursor(InvalidInput):
@@ -365,7 +365,7 @@ class ExecutionNotFound(NotFound):
 
 
 class WaitpointNotFound(NotFound):
-    """The waitpoint does not exist. Check the waitpoint id; it may have been consumed."""
+    """The waitpoint does not exist. Check its id, and whether the waitpoint was already consumed."""
 
 
 class AttemptNotFound(NotFound):
@@ -393,22 +393,22 @@ class QuotaPolicyNotFound(NotFound):
 
 
 class ScheduleNotFound(NotFound):
-    """The schedule does not exist. Create it, or start a worker whose handler declares it."""
+    """The schedule does not exist. Create it, or start a worker with a handler that declares it."""
 
 
 # Conflicts
 
 
 class IdempotencyConflict(Conflict):
-    """The idempotency key was used for another request. Use a new key for new content."""
+    """The idempotency key was already used for a different request. Use a new key for this request."""
 
 
 class JournalMismatch(Conflict):
-    """The journal has a different kind of entry for this call. The handler's steps changed; restore them."""
+    """The journal has a different kind of entry for this call. Undo the change to the handler's steps."""
 
 
 class ActiveAttemptExists(Conflict):
-    """An attempt is running already. Wait for it to end."""
+    """An attempt is already running. Wait for it to end."""
 
 
 class WaitpointAlreadyExists(Conflict):
@@ -416,7 +416,7 @@ class WaitpointAlreadyExists(Conflict):
 
 
 class RotationConflict(Conflict):
-    """The key id is installed with another secret. Rotate to a new key id."""
+    """A signing key with this id is already installed with a different secret. Choose a new key id."""
 
 
 class InstanceIdReassigned(Conflict):
@@ -424,7 +424,7 @@ class InstanceIdReassigned(Conflict):
 
 
 class DependencyAlreadyExists(Conflict):
-    """The edge exists already. Nothing needs to be done."""
+    """The dependency edge already exists. No action is needed."""
 
 
 class CycleDetected(Conflict):
@@ -436,7 +436,7 @@ class SelfReferencingEdge(Conflict):
 
 
 class ExecutionAlreadyInFlow(Conflict):
-    """The execution is a member of a flow already. Use the flow it belongs to."""
+    """The execution is already a member of a flow. Use that flow instead."""
 
 
 class AlreadyMemberOfDifferentFlow(Conflict):
@@ -444,50 +444,50 @@ class AlreadyMemberOfDifferentFlow(Conflict):
 
 
 class BudgetConflict(Conflict):
-    """The budget exists with another definition. Change its limits, or use another name."""
+    """The budget already exists with a different definition. Change its limits, or use another name."""
 
 
 class QuotaPolicyConflict(Conflict):
-    """The quota policy exists with other limits. Change its limits, or use another name."""
+    """The quota policy already exists with different limits. Change its limits, or use another name."""
 
 
 class ScheduleConflict(Conflict):
-    """The schedule exists with another definition. Change it, delete it, or use another name."""
+    """The schedule already exists with a different definition. Change or delete it, or use another name."""
 
 
 # Operations that the current state does not allow
 
 
 class ExecutionNotActive(StateRefusal):
-    """The execution is not running. Read the details for its phase and outcome, and stop."""
+    """The execution is not running. Stop working on it; the error's details give its phase and outcome."""
 
 
 class StaleLease(StateRefusal):
-    """The lease was replaced by a newer lease. Stop: another worker continues the execution."""
+    """The lease was replaced by a newer lease. Stop working on the execution; another worker now owns it."""
 
 
 class LeaseExpired(StateRefusal):
-    """The lease has expired (only older servers report this). Stop: the work will be reclaimed."""
+    """The lease has expired (only older servers report this). Stop working on the execution."""
 
 
 class LeaseRevoked(StateRefusal):
-    """An operator revoked the lease. Stop: the work will be reclaimed."""
+    """An operator revoked the lease. Stop working on the execution, which will be reclaimed."""
 
 
 class NoActiveLease(StateRefusal):
-    """The execution has no live lease. Nothing needs to be done."""
+    """The execution has no active lease. No action is needed."""
 
 
 class ExecutionNotEligible(StateRefusal):
-    """The execution is not waiting for a worker. Read its state to see what it waits for."""
+    """The execution is not ready to be claimed by a worker. Check its state to find out why."""
 
 
 class ExecutionNotInEligibleSet(StateRefusal):
-    """The execution is not in its lane's queue. Check the lane."""
+    """The execution is not in its lane's queue. Check that you specified the right lane."""
 
 
 class AdmissionMissing(StateRefusal):
-    """The quota policy has not admitted this claim. Ask for admission first."""
+    """The quota policy has not admitted this claim. Request admission before claiming the execution."""
 
 
 class GrantAlreadyExists(StateRefusal):
@@ -503,7 +503,7 @@ class MaxRetriesExhausted(StateRefusal):
 
 
 class ExecutionNotSuspended(StateRefusal):
-    """The execution is not suspended. Nothing needs to be resumed."""
+    """The execution is not suspended. There is no need to resume it."""
 
 
 class AlreadySuspended(StateRefusal):
@@ -511,7 +511,7 @@ class AlreadySuspended(StateRefusal):
 
 
 class WaitpointClosed(StateRefusal):
-    """The waitpoint is closed. Its wait is over; nothing needs to be sent."""
+    """The waitpoint is closed because its wait has ended. There is no need to send a signal."""
 
 
 class WaitpointNotPending(StateRefusal):
@@ -519,7 +519,7 @@ class WaitpointNotPending(StateRefusal):
 
 
 class WaitpointNotOpen(StateRefusal):
-    """The waitpoint is not open. Nothing needs to be closed."""
+    """The waitpoint is not open. There is no need to close it."""
 
 
 class PendingWaitpointExpired(StateRefusal):
@@ -527,19 +527,19 @@ class PendingWaitpointExpired(StateRefusal):
 
 
 class TargetNotSignalable(StateRefusal):
-    """The execution does not accept signals now. Check that it is waiting."""
+    """The execution cannot receive signals. Check whether it has already ended."""
 
 
 class StreamClosed(StateRefusal):
-    """The attempt has ended, so its stream is closed. Stop writing."""
+    """The attempt has ended, so its stream is closed. Stop writing to the stream."""
 
 
 class StreamAlreadyClosed(StateRefusal):
-    """The stream is closed already. Nothing needs to be done."""
+    """The stream is already closed. No action is needed."""
 
 
 class StaleOwnerCannotAppend(StateRefusal):
-    """The writer no longer owns the attempt. Stop: another worker continues."""
+    """This worker no longer owns the attempt. Stop writing to the attempt's stream."""
 
 
 class ExecutionNotTerminal(StateRefusal):
@@ -551,7 +551,7 @@ class MaxReplaysExhausted(StateRefusal):
 
 
 class ReplayNotAllowed(StateRefusal):
-    """The execution may not be replayed. Submit the work as a new execution."""
+    """Replaying this execution is not allowed. Submit the work as a new execution."""
 
 
 class FlowAlreadyTerminal(StateRefusal):
@@ -559,15 +559,15 @@ class FlowAlreadyTerminal(StateRefusal):
 
 
 class LaneClosed(StateRefusal):
-    """The lane accepts no new work. Submit to another lane, or reactivate this lane."""
+    """The lane is not accepting new work. Submit to another lane, or reactivate this lane."""
 
 
 class FlowSealed(StateRefusal):
-    """The flow's graph is sealed. Create a new flow for more members or edges."""
+    """The flow's graph is sealed, so no members or edges can be added. Create a new flow instead."""
 
 
 class ExecutionNotInFlow(StateRefusal):
-    """The execution is not in this flow. Check the flow."""
+    """The execution is not in this flow. Check the flow id."""
 
 
 class DepsNotSatisfied(StateRefusal):
@@ -575,11 +575,11 @@ class DepsNotSatisfied(StateRefusal):
 
 
 class NotBlockedByDeps(StateRefusal):
-    """The execution is not blocked by dependencies. Nothing needs to be done."""
+    """The execution is not blocked by dependencies. No action is needed."""
 
 
 class NotRunnable(StateRefusal):
-    """The execution is not runnable. Read its state."""
+    """The execution is not runnable. Check its state to find out why."""
 
 
 class Terminal(StateRefusal):
@@ -587,38 +587,38 @@ class Terminal(StateRefusal):
 
 
 class HmacSecretNotInitialized(StateRefusal):
-    """No signing key is installed. Seed the waitpoint secret first."""
+    """No signing key is installed. Install the first key with seed_waitpoint_hmac_secret."""
 
 
 class InvalidSecret(StateRefusal):
-    """The stored signing secret is unusable. Rotate to a new key id."""
+    """The stored signing secret is unusable. Rotate the signing key, using a new key id."""
 
 
 # Contention: the same request may succeed later
 
 
 class ExecutionNotLeaseable(Contention):
-    """The execution cannot be leased now. Look for other work."""
+    """The execution cannot be leased at the moment. Claim another execution instead."""
 
 
 class LeaseConflict(Contention):
-    """Another worker holds the lease. Look for other work."""
+    """Another worker holds the execution's lease. Claim another execution instead."""
 
 
 class InvalidClaimGrant(Contention):
-    """This worker has no grant for the execution. Request a grant first."""
+    """This worker has no claim grant for the execution. Request a grant first."""
 
 
 class ClaimGrantExpired(Contention):
-    """The grant expired before it was used. Ask for a new one."""
+    """The claim grant expired before it was used. Request a new grant."""
 
 
 class UseClaimResumedExecution(Contention):
-    """The attempt was interrupted. Claim it with claim_resumed_execution."""
+    """The execution has an interrupted attempt to resume. Claim it with claim_resumed_execution."""
 
 
 class NotAResumedExecution(Contention, code="not_a_resumed_execution"):
-    """The attempt was not interrupted. Claim it with claim_execution."""
+    """The execution has no interrupted attempt to resume. Claim it with claim_execution."""
 
 
 class NoEligibleExecution(Contention):
@@ -634,14 +634,14 @@ class TransactionOutdated(Contention):
 
 
 class StaleGraphRevision(Contention):
-    """The flow's graph changed. Read its revision and try again."""
+    """The flow's graph has changed. Read its current revision and try again."""
 
 
 # Limits
 
 
 class FlowTooLarge(LimitExceeded):
-    """The limit on members per flow or edges per execution is reached. Use several flows."""
+    """The limit on members per flow or edges per execution was reached. Use several smaller flows."""
 
 
 class SignalLimitExceeded(LimitExceeded):
@@ -649,11 +649,11 @@ class SignalLimitExceeded(LimitExceeded):
 
 
 class RateLimitExceeded(LimitExceeded, retryable=True):
-    """The rate limit is reached. Try again when the rate window has capacity."""
+    """The rate limit has been reached. Try again when the limit allows more requests."""
 
 
 class ConcurrencyLimitExceeded(LimitExceeded, retryable=True):
-    """The concurrency limit is reached. Try again when a running execution has ended."""
+    """The concurrency limit has been reached. Try again when a running execution has ended."""
 
 
 class ResourceExhausted(LimitExceeded, retryable=True):
@@ -661,32 +661,32 @@ class ResourceExhausted(LimitExceeded, retryable=True):
 
 
 class BudgetExceeded(LimitExceeded):
-    """The budget is spent. Increase its limit or wait for its reset."""
+    """The budget is exhausted. Increase its limit or wait until the budget is reset."""
 
 
 class RetryExhausted(LimitExceeded):
-    """The operation repeatedly conflicted with concurrent writes. Slow down and try again."""
+    """The operation repeatedly conflicted with concurrent writes. Reduce the request rate and try again."""
 
 
 # Error codes that are part of the public API but are rarely or never raised. Their classes are generated.
 _RARE: tuple[tuple[type[FlowFabricError], str, str], ...] = (
-    (InvalidInput, "invalid_args", "The arguments are inconsistent. Correct them."),
-    (InvalidInput, "invalid_budget_scope", "The budget scope is not valid. Correct it."),
-    (InvalidInput, "budget_override_not_allowed", "The budget may not be overridden. Raise it."),
-    (InvalidInput, "invalid_keys_missing_hmac", "The request names no key ring. Name one."),
-    (InvalidInput, "invalid_stream_cursor", "The cursor is malformed. Use one that was returned."),
-    (InvalidInput, "invariant_violation", "The request breaks an invariant. Report it."),
-    (NotFound, "attempt_not_started", "The attempt has not started. Wait for a claim."),
-    (Conflict, "budget_attach_conflict", "The budget is attached already. Detach it first."),
-    (Conflict, "quota_attach_conflict", "The quota policy is attached already. Detach it first."),
-    (StateRefusal, "already_satisfied", "This has been done already. Nothing needs to be done."),
-    (StateRefusal, "attempt_already_terminal", "The attempt has ended. Nothing needs to be done."),
-    (StateRefusal, "attempt_not_in_created_state", "The attempt was started before. Stop."),
-    (StateRefusal, "budget_soft_exceeded", "The budget's soft limit is exceeded. Spend less."),
-    (StateRefusal, "duplicate_signal", "The signal was received before. Nothing needs to be done."),
-    (StateRefusal, "execution_not_eligible_for_attempt", "No attempt may start now. Wait."),
-    (StateRefusal, "ok_already_applied", "This was applied before. Nothing needs to be done."),
-    (StateRefusal, "resume_condition_not_met", "The condition is not met yet. Wait for signals."),
+    (InvalidInput, "invalid_args", "The arguments are inconsistent. Correct them and try again."),
+    (InvalidInput, "invalid_budget_scope", "The budget scope is not valid. Correct it and try again."),
+    (InvalidInput, "budget_override_not_allowed", "The budget cannot be overridden. Increase its limit."),
+    (InvalidInput, "invalid_keys_missing_hmac", "The request has no key ring. Specify a key ring."),
+    (InvalidInput, "invalid_stream_cursor", "The cursor is malformed. Use a cursor from an earlier read."),
+    (InvalidInput, "invariant_violation", "The request violates an invariant. Report this as a bug."),
+    (NotFound, "attempt_not_started", "The attempt has not started. Wait until a worker claims it."),
+    (Conflict, "budget_attach_conflict", "The budget is already attached. Detach it first."),
+    (Conflict, "quota_attach_conflict", "The quota policy is already attached. Detach it first."),
+    (StateRefusal, "already_satisfied", "The request has already been fulfilled. No action is needed."),
+    (StateRefusal, "attempt_already_terminal", "The attempt has already ended. No action is needed."),
+    (StateRefusal, "attempt_not_in_created_state", "The attempt has already started. Do not start it again."),
+    (StateRefusal, "budget_soft_exceeded", "The budget's soft limit is exceeded. Reduce your spending."),
+    (StateRefusal, "duplicate_signal", "The signal was already received. No action is needed."),
+    (StateRefusal, "execution_not_eligible_for_attempt", "An attempt cannot start yet. Try again later."),
+    (StateRefusal, "ok_already_applied", "The request was already applied. No action is needed."),
+    (StateRefusal, "resume_condition_not_met", "The resume condition is not met yet. Wait for more signals."),
 )
 
 

@@ -22,9 +22,9 @@ class BackendCapabilities(Value):
     """The deployment's store type, durability level and supported operations."""
 
     backend_label: str
-    """The kind of store: ``memory``, ``sqlite`` or another."""
+    """The kind of store, such as ``memory`` or ``sqlite``."""
     durability_level: str
-    """The failure that an acknowledged commit survives.
+    """The most severe kind of failure that an acknowledged commit survives.
 
     ``D0``: none (memory only). ``D1``: a killed process. ``D2``: power loss. ``D3``: loss of the host.
     """

@@ -55,7 +55,7 @@ class RouteBlockRejected(Outcome, tag="LuaRejected"):
     """The execution could not be blocked. The worker should look for other work."""
 
     message: str
-    """The error code of the rejection."""
+    """The error code that explains why the execution could not be blocked."""
 
 
 BlockRouteOutcome: TypeAlias = RouteBlocked | RouteBlockRejected
@@ -68,16 +68,17 @@ class BlockRouteArgs(Command[BlockRouteOutcome]):
     lane_id: LaneId
     partition: Partition
     reason_code: OptionalName
-    """A free-form code for why the execution is blocked.
+    """A free-form code that indicates why the execution is blocked.
 
-    A code that ``block_execution`` accepts as a blocking reason has the same effect as in that command.
+    If the code is one of the blocking reasons that ``block_execution`` accepts, it has the same effect as it
+    does in that command.
     """
     reason_detail: Text
     now: TimestampMs | None = None
 
 
 class ExecutionPaused(Outcome, tag="Paused"):
-    """The execution cannot be claimed until it is unpaused. A handler that is running continues."""
+    """The execution cannot be claimed until it is unpaused. A running handler is not interrupted."""
 
     execution_id: ExecutionId
     public_state: PublicState

@@ -50,19 +50,20 @@ class BranchWait(Value):
     The engine sets that signal aside, and the wait continues until another signal arrives.
     """
     groups: Annotated[tuple[Name, ...], Meta(max_length=BRANCH_WAITS_MAX)] = ()
-    """The groups of concurrent branches, such as races, that contain this wait.
+    """The groups of concurrent branches, such as races, that this wait belongs to.
 
     When any of these groups ends, the waitpoints that this wait created are closed.
     """
     reopens: bool = False
-    """Whether to reopen a closed waitpoint that the handler created before the wait.
+    """Whether to reopen the waitpoint if the handler created it in advance and it has since been closed.
 
-    The worker sets this if an earlier wait on the waitpoint ended, but the handler did not use that outcome.
+    The worker sets this flag if an earlier wait on the same waitpoint ended but the handler did not use that
+    wait's outcome.
     """
 
 
 class QueuedWait(Value):
-    """A signal wait that is not opened yet, because the handler has the maximum number of open waits.
+    """A signal wait that has not been opened yet, because the handler has too many open waits.
 
     A signal for a queued wait still wakes the handler.
     """
@@ -73,13 +74,13 @@ class QueuedWait(Value):
 
 
 class HeadroomWait(Value):
-    """A wait until a budget has enough headroom for a reservation that the budget rejected earlier."""
+    """A wait that ends when a budget has enough headroom for a reservation that it rejected earlier."""
 
     budget_id: BudgetId
     dimension: Name
     amount: Amount
     until_open: bool = False
-    """Whether to wait until the budget allows claims again, instead of until ``amount`` fits.
+    """Whether to wait until the budget's executions can be claimed again, rather than until ``amount`` fits.
 
     If true, ``dimension`` and ``amount`` are ignored.
     """
@@ -93,7 +94,7 @@ class BranchesAnswered(Outcome, tag="Answered"):
 
     entries: tuple[JournalEntry, ...] = ()
     child_groups: tuple[Ordinal, ...] = ()
-    """The awaited child groups whose outcome is decided."""
+    """The awaited child groups whose outcome is now known."""
     headroom: tuple[HeadroomWait, ...] = ()
     """The awaited reservations that now fit within their budgets."""
     due: tuple[WaitpointId, ...] = ()
@@ -102,7 +103,7 @@ class BranchesAnswered(Outcome, tag="Answered"):
     Each of these waits finishes as soon as the worker opens it.
     """
     executions: tuple[ExecutionId, ...] = ()
-    """The awaited executions that have ended, or that do not exist in the waiter's namespace."""
+    """The awaited executions that have ended, or that do not exist in the waiting execution's namespace."""
 
 
 class BranchesSuspended(Outcome, tag="Suspended"):
@@ -127,11 +128,11 @@ class SuspendBranchesArgs(Command[SuspendBranchesResult]):
     executions: Annotated[tuple[ExecutionId, ...], Meta(max_length=AWAITED_EXECUTIONS_MAX)] = ()
     """The ids of other executions to wait for.
 
-    Retention does not delete the awaited executions until the waiting execution ends, or is suspended by
-    another ``SuspendBranchesArgs``.
+    The awaited executions are protected from deletion until the waiting execution either ends or is suspended
+    again with this command.
     """
     wake_at: TimestampMs | None = None
-    """The latest time to resume the handler, even if no wait has finished."""
+    """The time at which to resume the handler if none of the waits has finished by then."""
     reason_code: SuspensionReasonCode = SuspensionReasonCode.WAITING_FOR_SIGNAL
     given_up: Annotated[tuple[WaitpointId, ...], Meta(max_length=BRANCH_WAITS_MAX)] = ()
     """The waitpoints to close because the handler has cancelled their waits."""
@@ -143,7 +144,7 @@ class SuspendBranchesArgs(Command[SuspendBranchesResult]):
 
     @property
     def is_single_wait(self) -> bool:
-        """Whether the command releases the lease for exactly one signal wait and nothing else."""
+        """Whether the command releases the lease and its only wait is a single signal wait."""
         others = self.queued or self.child_groups or self.headroom or self.executions
         return len(self.waits) == 1 and not (others or self.keep_lease) and self.wake_at is None
 

@@ -48,7 +48,8 @@ class EnforcementMode(Word):
 class OnHardLimit(Word):
     """The action applied to a budget's executions when a usage report exceeds a hard limit.
 
-    With every action, the budget's executions are not claimed while a hard limit is reached.
+    Whichever action is chosen, workers do not claim the budget's executions while its usage is at a hard
+    limit.
     """
 
     DENY = "deny"
@@ -56,13 +57,19 @@ class OnHardLimit(Word):
     FAIL = "fail"
     """A synonym of ``deny``, for clients that fail the execution when a report is rejected."""
     PAUSE = "pause"
-    """Pause the reporting execution, and claim none of the budget's executions, until there is headroom."""
+    """Pause the execution that reported the usage.
+
+    Workers claim none of the budget's executions until the budget has headroom again.
+    """
     CANCEL = "cancel"
     """Cancel all executions that the budget is attached to."""
 
 
 class OnSoftLimit(Word):
-    """The action taken when usage exceeds a soft limit. The reporter is always informed of the breach."""
+    """The action taken when usage exceeds a soft limit.
+
+    Whichever action is chosen, the result of the usage report indicates the breach.
+    """
 
     WARN = "warn"
     """Publish an event each time a dimension's usage rises above its soft limit."""
@@ -138,7 +145,7 @@ class DeclareBudgetArgs(Command[Declared]):
 
 
 class BudgetLimitsChanged(Outcome, tag="Changed"):
-    """The budget's limits after the change."""
+    """The budget's limits were changed. The fields give the new limits."""
 
     hard_limits: dict[str, Amount]
     soft_limits: dict[str, Amount]
@@ -165,7 +172,7 @@ class RemoveBudgetOverridesArgs(Command[OverridesRemoved]):
 
     budget_id: BudgetId
     settings: SettingNames = ()
-    """The overrides to remove, such as ``hard.tokens`` or ``soft.tokens``. Empty removes all."""
+    """The overrides to remove, such as ``hard.tokens`` or ``soft.tokens``. If empty, all are removed."""
     reason: Text = ""
 
 
@@ -206,7 +213,7 @@ class BudgetStatus(Value):
     on_hard_limit: str = ""
     on_soft_limit: str = ""
     closed_at: TimestampMs | None = None
-    """When the budget was closed because a hard limit was reached, or None if the budget is open.
+    """The time at which the budget was closed because it reached a hard limit, or None if it is open.
 
     Workers do not claim the executions of a closed budget.
     """
@@ -281,8 +288,8 @@ class ReportUsageArgs(Command[ReportUsageResult]):
     already_spent: bool = False
     """Whether the amounts have already been spent, and must be counted even if they exceed a hard limit.
 
-    The result still reports the breach. So does the result of a repeated report, for as long as the limit is
-    exceeded.
+    The result still indicates the breach. If the same report is sent again, its result also indicates the
+    breach, provided that the limit is still exceeded.
     """
     known_dimensions_only: bool = False
     """If true, ignore dimensions that the budget does not define."""
@@ -307,7 +314,7 @@ class ReportUsageAdminArgs(Command[ReportUsageResult]):
 
 
 class RecordSpendArgs(Command[ReportUsageResult]):
-    """Record an execution's spending against a budget, from a caller that holds no lease."""
+    """Record an execution's spending against a budget. The caller does not need to hold a lease."""
 
     budget_id: BudgetId
     execution_id: ExecutionId
@@ -323,7 +330,7 @@ class SpendReleased(Outcome, tag="Released"):
 
 
 class NothingToRelease(Outcome, tag="Noop"):
-    """The execution has spent nothing in this period."""
+    """There was nothing to refund, because the execution has spent nothing in the current budget period."""
 
 
 ReleaseBudgetResult: TypeAlias = SpendReleased | NothingToRelease
@@ -337,16 +344,20 @@ class ReleaseBudgetArgs(Command[ReleaseBudgetResult]):
 
 
 class BudgetReconciled(Outcome, tag="Reconciled"):
-    """The result of reconciling a budget: ``action`` is ``consistent``, ``corrected`` or ``busy``."""
+    """The result of checking a budget's usage counters against its recorded spending.
+
+    ``action`` is ``consistent`` if the counters were right, ``corrected`` if they were wrong, or ``busy`` if
+    the usage changed during the check.
+    """
 
     action: str
     usage: dict[str, Amount]
 
 
 class ReconcileBudgetCountersArgs(Command[BudgetReconciled]):
-    """Recompute a budget's usage for the current period, and correct its usage counters if they differ.
+    """Recompute a budget's usage for the current period, and correct its usage counters if they are wrong.
 
-    The usage is summed from the budget's ledgers, which record the amounts of each spender.
+    The usage is summed from the budget's ledgers, which record how much each spender has spent.
     """
 
     budget_id: BudgetId

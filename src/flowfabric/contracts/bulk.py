@@ -61,25 +61,28 @@ class BulkView(Value):
     children_left_out: Amount = 0
     """The number of matching child executions that a bulk replay skipped.
 
-    An attached (not detached) child is not replayed directly, because replaying its parent replays it.
+    Unless a child is detached, it is replayed as part of its parent's replay rather than directly.
     """
 
 
 class BulkPreview(Value):
-    """A count and examples of the executions that a bulk action would affect. The count may be partial."""
+    """The number of executions that a bulk action would affect, with examples. The count may be partial."""
 
     count: Amount
     exact: bool
     examples: tuple[ExecutionSummary, ...]
     """Up to three matching executions."""
     oldest_at: TimestampMs | None = None
-    """The earliest end time among the matches, using the submission time for unfinished executions."""
+    """The earliest end time of the matching executions.
+
+    For an unfinished one, its submission time is used.
+    """
     next_cursor: str | None = None
     """The cursor for continuing the count, if the count is not exact."""
     children_left_out: Amount = 0
     """The number of matching child executions that a bulk replay would skip. ``count`` excludes them.
 
-    An attached (not detached) child is not replayed directly, because replaying its parent replays it.
+    Unless a child is detached, it is replayed as part of its parent's replay rather than directly.
     """
 
 
@@ -128,7 +131,7 @@ class AdvanceBulkArgs(Command[BulkView | None]):
 
 
 class StopBulkArgs(Command[BulkView | None]):
-    """Stop a bulk action after its current batch; ``None`` if it does not exist."""
+    """Stop a bulk action after its current batch. The result is ``None`` if the action does not exist."""
 
     bulk_id: BulkId
     reason: Text = ""

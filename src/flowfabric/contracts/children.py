@@ -52,7 +52,7 @@ class ChildrenSubmitted(Outcome, tag="Submitted"):
 
     entry: ChildGroupEntry
     submit_from: Ordinal | None = None
-    """The position in the group of the next child to submit, or None if no more are needed."""
+    """The index, within the group, of the next child to submit, or None if no more children are needed."""
 
 
 SubmitChildrenResult: TypeAlias = ChildrenSubmitted
@@ -61,7 +61,7 @@ SubmitChildrenResult: TypeAlias = ChildrenSubmitted
 class SubmitChildrenArgs(Command[SubmitChildrenResult]):
     """Submit a batch of child executions that belong to one group. Requires the parent's lease.
 
-    ``name`` and ``ordinal`` are the key under which the group is recorded in the parent's journal.
+    The group is recorded in the parent's journal under a key made of the fields ``name`` and ``ordinal``.
     """
 
     execution_id: ExecutionId
@@ -74,7 +74,7 @@ class SubmitChildrenArgs(Command[SubmitChildrenResult]):
     children: Annotated[tuple[CreateExecutionArgs, ...], Meta(min_length=1, max_length=CHILDREN_PER_COMMIT)]
     """The children to submit. The engine replaces their execution ids."""
     offset: Ordinal = 0
-    """The position in the group of the first child in this batch."""
+    """The index, within the whole group, of this batch's first child."""
     concurrency: ChildCount | None = None
     waits_for_all: bool = False
     """Whether the group waits for all of its children even after a child has failed.
@@ -93,7 +93,7 @@ class SubmitChildrenArgs(Command[SubmitChildrenResult]):
     It is used only for a group with exactly one child.
     """
     lineage: Annotated[tuple[Text, ...], Meta(max_length=CHILD_DEPTH_MAX)] = ()
-    """The labels of the parent handler's branches that enclose the call that submits the children.
+    """The labels of the parent handler's concurrent branches inside which the children are submitted.
 
     Cancelling any of these branches also cancels the children.
     """
@@ -101,7 +101,7 @@ class SubmitChildrenArgs(Command[SubmitChildrenResult]):
     """A digest of the children's inputs, stored in the group's journal entry."""
 
     def validate(self) -> None:
-        """Validate each child, the total input size, and that the batch fits within the group."""
+        """Validate each child and the total input size, and check that the batch fits within the group."""
         if self.offset + len(self.children) > self.size:
             raise InvalidInput(field="offset", value=self.offset, rule=f"within a group of {self.size}")
         if (total := sum(len(child.input_payload) for child in self.children)) > SUBMIT_BYTES_MAX:
@@ -137,7 +137,7 @@ class ChildGroupView(Value):
     """The status of a child group."""
 
     submit_from: Ordinal | None = None
-    """The position in the group of the next child that the parent must submit, or None if there is none.
+    """The index, within the group, of the next child that the parent must submit, or None if there is none.
 
     A child must be submitted if it has not been created yet, or if the group has to run again.
     """
@@ -164,7 +164,7 @@ class ReadChildGroupArgs(Command[ChildGroupView]):
     resumes: bool = False
     """Whether the parent intends to restart children that it cancelled in its current attempt.
 
-    If true, the result's ``submit_from`` asks for these children to be submitted again.
+    If true, the result's ``submit_from`` indicates that these children must be submitted again.
     """
 
 

@@ -81,7 +81,7 @@ ResumeCondition: TypeAlias = Union[Single, OperatorOnly, TimeoutOnly, Composite]
 
 
 class CompositeValidationError(InvalidInput):
-    """The composite condition can never be met, or is nested too deeply. Correct it."""
+    """The composite condition can never be met or is nested too deeply. Correct the condition."""
 
     @property
     def detail(self) -> str:

@@ -23,14 +23,18 @@ class ExecutionCount(Value):
 
 
 class CountExecutionsArgs(Command[ExecutionCount]):
-    """Count the executions that match a filter. Sum the results until no cursor is returned."""
+    """Count the executions that match a filter.
+
+    If the result has a cursor, the count is partial. Repeat the command with each returned cursor, and add up
+    the counts.
+    """
 
     filter: ExecutionFilter = msgspec.field(default_factory=ExecutionFilter)
     cursor: OptionalName | None = None
 
 
 class CappedCount(Value):
-    """A count that is only a lower bound if ``exact`` is false."""
+    """A count that may have been cut short. If ``exact`` is false, the true number may be higher."""
 
     count: Amount
     exact: bool = True
@@ -43,9 +47,9 @@ class LaneCounts(Value):
     lane_id: LaneId
     states: dict[str, CappedCount]
     oldest_waiting_since: TimestampMs | None = None
-    """When the longest-waiting execution in the lane began to wait for a worker, or None if none waits.
+    """The time since which the lane's longest-waiting execution has been waiting for a worker.
 
-    Only the first execution in each of the lane's queues is considered.
+    None if no execution is waiting. Only the first execution in each of the lane's queues is considered.
     """
 
 
@@ -81,7 +85,7 @@ class VersionCount(Value):
 class VersionCounts(Value):
     """Counts of started, unfinished executions by kind and handler version.
 
-    If ``exact`` is false, there are more executions, possibly of other versions.
+    If ``exact`` is false, some executions were not counted, and these may have other versions.
     """
 
     versions: tuple[VersionCount, ...]

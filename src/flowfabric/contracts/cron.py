@@ -1,4 +1,4 @@
-"""Cron expression helpers: expand syntax that cronsim lacks, and warn about misleading step values."""
+"""Helpers for cron expressions, which expand syntax that cronsim lacks and warn about misleading steps."""
 
 from __future__ import annotations
 
@@ -34,12 +34,15 @@ def cron_fields(expression: str) -> list[str]:
 
 
 def cron_warning(expression: str) -> str:
-    """Return a warning if a step exceeds its field's range, such as ``*/90`` minutes, or else ``""``."""
+    """Return a warning if a step exceeds its field's range, as in ``*/90`` for minutes.
+
+    Return an empty string if there is no such step.
+    """
     for (name, size), field in zip(_FIELD_SIZES.items(), cron_fields(expression), strict=False):
         if any(int(step) > size for step in _STEP.findall(field)):
             return (
                 f"In {expression!r} the step of {field!r} is larger than the {size} values of the {name} "
-                "field, so only the first value matches. For a fixed period use Every or --every."
+                "field, so only the first value matches. To run at a fixed interval, use Every or --every."
             )
     return ""
 

@@ -55,7 +55,7 @@ class StreamCursor(msgspec.Struct, frozen=True):
     def is_concrete(self) -> bool:
         """Whether the cursor is an entry id rather than ``start`` or ``end``.
 
-        Tailing requires an entry id.
+        A stream can only be tailed from an entry id.
         """
         return self.value not in ("start", "end")
 
@@ -63,14 +63,14 @@ class StreamCursor(msgspec.Struct, frozen=True):
     def position(self) -> tuple[int, int]:
         """The entry id as ``(milliseconds, sequence)``. A missing sequence is 0."""
         entry = _ENTRY.fullmatch(self.value)
-        assert entry is not None, "only a concrete cursor has a position"
+        assert entry is not None, "expected the cursor to be an entry id, but it is 'start' or 'end'"
         return int(entry[1]), int(entry[2] or 0)
 
 
 START = StreamCursor("start")
 END = StreamCursor("end")
 BEGINNING = StreamCursor("0-0")
-"""The cursor from which tailing a stream returns every entry."""
+"""The cursor to pass in order to tail a stream from its first entry."""
 
 
 def _violated_rule(text: str) -> str:

@@ -31,7 +31,7 @@ class HandlerDeclaration(Value):
     """The first paragraph of the handler's docstring."""
     input_schema: JsonText = ""
     input_is_optional: bool = False
-    """Whether ``null`` is a valid input in addition to values that match the schema."""
+    """Whether the input may be ``null`` even if the input schema does not allow it."""
     result_schema: JsonText = ""
     lane_id: LaneId = "default"
     priority: Priority = 0
@@ -84,8 +84,8 @@ class DeclarationsDeleted(Value):
 class DeleteDeclarationsArgs(Command[DeclarationsDeleted]):
     """Delete all handler declarations of a kind.
 
-    Afterwards, executions that are submitted by this kind's name are not validated and get no declared
-    defaults.
+    Afterwards, when a client submits an execution of this kind by name, the input is not validated and no
+    declared defaults are applied.
     """
 
     namespace: Namespace
@@ -105,7 +105,7 @@ class DeclarationInfo(Value):
     A worker that was killed is still counted as serving it, until another worker detects that it is dead.
     """
     is_current: bool
-    """Whether submissions by name take their lane, priority and policy from this declaration."""
+    """Whether this declaration supplies the lane, priority and policy of executions submitted by name."""
 
 
 class DeclarationsPage(Value):

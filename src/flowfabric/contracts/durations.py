@@ -20,5 +20,5 @@ def parse_duration_ms(text: str) -> int:
     """
     parts = _PART.findall(text)
     if not parts or "".join(number + unit for number, unit in parts) != text:
-        raise ValueError(f"{text!r} is not a duration; write 500ms, 30s, 5m, 2h, 1d or 1h30m")
+        raise ValueError(f"{text!r} is not a duration; use a value such as 500ms, 30s, 5m, 2h, 1d or 1h30m")
     return round(sum(float(number) * UNITS_MS[unit] for number, unit in parts))

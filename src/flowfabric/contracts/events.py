@@ -105,7 +105,7 @@ class FeedEvent(Value):
 class CompletionEvent(FeedEvent, tag="Completion"):
     """An event that reports the end of an execution.
 
-    A replayed execution emits another when it ends again.
+    If the execution is replayed, a second completion event is emitted when it ends again.
     """
 
     outcome: TerminalOutcome
@@ -195,9 +195,9 @@ class TailEventsArgs(Command[EventsPage]):
     after: EventCursor = FROM_NOW
     execution_id: ExecutionId | None = None
     flow_id: FlowId | None = None
-    """A filter: return only the events of the flow with this id and of its member executions."""
+    """If set, return only the events of this flow and of its member executions."""
     tag: Tag | None = None
-    """Return only events of executions that had this tag at the time of the event."""
+    """If set, return only the events of executions that had this tag at the time of the event."""
     limit: EventsLimit = _PAGE
     block_ms: Annotated[int, Meta(ge=0, le=TAIL_BLOCK_MS_MAX)] = 0
 
@@ -213,7 +213,7 @@ class EventHistory(Outcome, tag="History"):
 
 
 class ListEventsArgs(Command[EventHistory]):
-    """Read the history of one execution, the oldest events first."""
+    """Read the events of one execution, oldest first."""
 
     execution_id: ExecutionId
     families: Annotated[frozenset[Family], Meta(min_length=1)] = frozenset(Family)

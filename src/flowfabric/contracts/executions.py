@@ -68,7 +68,7 @@ CreateExecutionResult: TypeAlias = ExecutionCreated | ExecutionDuplicate
 
 
 class DeclaredPart(Word):
-    """A part of a submission that the handler declaration for its kind supplies or validates."""
+    """A part of a submission that is supplied or validated by the handler's published declaration."""
 
     INPUT = "input"
     """The input is checked against the declared schema."""
@@ -99,7 +99,10 @@ class CreateExecutionArgs(Command[CreateExecutionResult]):
     partition_id: PartitionIndex | None = None
     now: TimestampMs | None = None
     quota_key: OptionalName | None = None
-    """A key, such as a tenant id, to which the execution's quota policy applies its limits separately."""
+    """A key, such as a tenant id.
+
+    The execution's quota policy enforces its limits separately for each key.
+    """
     declared_parts: Annotated[tuple[DeclaredPart, ...], Meta(max_length=len(DeclaredPart))] = (
         DeclaredPart.INPUT,
         DeclaredPart.POLICY,
@@ -156,7 +159,7 @@ FailExecutionResult: TypeAlias = RetryScheduled | TerminalFailed
 
 
 class FailExecutionArgs(Command[FailExecutionResult]):
-    """End the attempt with a failure; the stored policy decides about a retry."""
+    """End the current attempt with a failure. The execution's policy determines whether it is retried."""
 
     execution_id: ExecutionId
     fence: LeaseFence | None = None
@@ -236,7 +239,10 @@ class DelayExecutionArgs(Command[DelayExecutionResult]):
 
 
 class ExecutionHeldBack(Outcome, tag="HeldBack"):
-    """The execution waits for a worker with different code, and is retried by ``retry_at`` at the latest."""
+    """The execution is waiting for a worker that runs a different release of the code.
+
+    It is tried again at ``retry_at`` even if no such worker has registered by then.
+    """
 
     execution_id: ExecutionId
     public_state: PublicState
@@ -249,8 +255,8 @@ HoldBackExecutionResult: TypeAlias = ExecutionHeldBack
 class HoldBackExecutionArgs(Command[HoldBackExecutionResult]):
     """Release the lease of an execution that this worker's version of the handler cannot continue.
 
-    This is not a failure and uses no retry: the next claim continues the same attempt. The delay before that
-    claim grows each time the execution is held back.
+    This does not count as a failure or use up a retry: the next claim continues the same attempt. The delay
+    before that claim grows each time this command is used on the execution.
     """
 
     execution_id: ExecutionId
@@ -271,7 +277,7 @@ class HoldBackExecutionArgs(Command[HoldBackExecutionResult]):
 
 
 class MovedToWaitingChildren(Outcome, tag="Moved"):
-    """The execution waits for its dependencies and its lease is released."""
+    """The execution is now waiting for its dependencies, and its lease has been released."""
 
     execution_id: ExecutionId
     public_state: PublicState
@@ -312,7 +318,7 @@ class ChangePriorityArgs(Command[ChangePriorityResult]):
 
 
 class ProgressUpdated(Outcome, tag="Updated"):
-    """The progress is stored; the lease is not extended."""
+    """The progress was stored. Reporting progress does not extend the lease."""
 
 
 UpdateProgressResult: TypeAlias = ProgressUpdated
@@ -344,7 +350,7 @@ class ExecutionExpired(Outcome, tag="Expired"):
 
 
 class ExecutionAlreadyTerminal(Outcome, tag="AlreadyTerminal"):
-    """Nothing expired: the execution has ended, does not exist, or has not reached its deadline."""
+    """Nothing was changed, because the execution has ended, does not exist or is not past its deadline."""
 
 
 ExpireExecutionResult: TypeAlias = ExecutionExpired | ExecutionAlreadyTerminal
@@ -384,13 +390,13 @@ class ReplayExecutionArgs(Command[ReplayExecutionResult]):
 
 
 class DelayedPromoted(Outcome, tag="Promoted"):
-    """The delay is over and the execution waits for a worker."""
+    """The delay has passed, and the execution is now waiting for a worker."""
 
     execution_id: ExecutionId
 
 
 class DelayedNotPromoted(Outcome, tag="AlreadySatisfied"):
-    """The execution was not due for promotion. ``reason`` explains why."""
+    """The execution was not made claimable. ``reason`` explains why."""
 
     reason: str
 

@@ -16,7 +16,11 @@ from flowfabric.contracts.states import PublicState
 from flowfabric.errors import InvalidInput
 
 Since: TypeAlias = TimestampMs | Name
-"""A time: milliseconds since 1970, ISO 8601 with a zone, or a duration before now, such as ``6h``."""
+"""A point in time.
+
+It is given as milliseconds since 1970, as an ISO 8601 string with a time zone, or as a duration such as
+``6h``, which means that long ago.
+"""
 
 
 class ExecutionFilter(Value, forbid_unknown_fields=True, omit_defaults=True, repr_omit_defaults=True):
@@ -34,13 +38,16 @@ class ExecutionFilter(Value, forbid_unknown_fields=True, omit_defaults=True, rep
     """The id of a failure group, as returned by ``list_failure_reasons``."""
     tags: Tags = msgspec.field(default_factory=dict)
     since: Since | None = None
-    """A time. Match only executions that ended at or after it, or are unfinished and were submitted since."""
+    """If set, match only executions that ended at or after this time.
+
+    For an unfinished execution, the submission time is compared instead.
+    """
     changed_after: Since | None = None
-    """Match executions whose state last changed after this time."""
+    """If set, match only executions whose state last changed after this time."""
     open: bool = False
-    """Match only unfinished executions."""
+    """If true, match only unfinished executions."""
     retrying: bool = False
-    """Match only executions that are waiting for a retry or running one."""
+    """If true, match only executions that are waiting to be retried or are being retried."""
     flow_id: FlowId | None = None
     parent_id: ExecutionId | None = None
     schedule: Name | None = None

@@ -66,7 +66,7 @@ QuorumSize: TypeAlias = Annotated[int, Meta(ge=1, le=U32_MAX)]
 
 
 class OnSatisfied(Word):
-    """The action on unfinished upstream executions once a join no longer needs them: cancel or leave them."""
+    """Whether unfinished upstream executions are cancelled once their downstream no longer needs them."""
 
     CANCEL_REMAINING = "cancel_remaining"
     LET_RUN = "let_run"
@@ -213,7 +213,10 @@ CancelFlowResult: TypeAlias = FlowCancelled | CancellationScheduled | PartiallyC
 
 
 class CancelFlowArgs(Command[CancelFlowResult]):
-    """Cancel a flow and the members that the policy selects. Set ``wait`` to await the members' outcome."""
+    """Cancel a flow and the members that the cancellation policy selects.
+
+    If ``wait`` is true, the command cancels those members before it returns, and reports any failures.
+    """
 
     flow_id: FlowId
     reason: Text
@@ -243,7 +246,7 @@ CancelFlowHeader: TypeAlias = FlowCancelStarted | FlowAlreadyEnded
 
 
 class CancelFlowHeaderArgs(Command[CancelFlowHeader]):
-    """Mark a flow as cancelled without waiting. A background duty then cancels its members."""
+    """Mark a flow as cancelled and return immediately. Its members are then cancelled in the background."""
 
     flow_id: FlowId
     reason: Text
@@ -252,7 +255,7 @@ class CancelFlowHeaderArgs(Command[CancelFlowHeader]):
 
 
 class CancelMemberAcknowledged(Outcome, tag="Acknowledged"):
-    """The member is not, or is no longer, on the flow's list of pending cancellations."""
+    """The member was removed from the flow's list of pending cancellations, or was not on that list."""
 
 
 class AckCancelMemberArgs(Command[CancelMemberAcknowledged]):
@@ -476,7 +479,7 @@ PromoteBlockedToEligibleResult: TypeAlias = BlockedPromoted
 
 
 class PromoteBlockedToEligibleArgs(Command[PromoteBlockedToEligibleResult]):
-    """Ensure that an execution whose join is satisfied is no longer blocked by dependencies."""
+    """Ensure that an execution whose dependencies are satisfied is no longer blocked by them."""
 
     execution_id: ExecutionId
     now: TimestampMs | None = None
@@ -614,7 +617,7 @@ class ListFlowMembersPage(Value):
 
 
 class ListFlowMembersArgs(Command[ListFlowMembersPage | None]):
-    """List a flow's members, starting after the position ``cursor``; ``None`` if the flow does not exist."""
+    """List a flow's members, starting after ``cursor``. The result is ``None`` if the flow does not exist."""
 
     flow_id: FlowId
     cursor: Amount | None = None
@@ -647,7 +650,7 @@ class FlowSummary(Value):
 
 
 class ListFlowsPage(Value):
-    """A page of flows in the order of their ids."""
+    """A page of flows, sorted by id."""
 
     flows: tuple[FlowSummary, ...]
     next_cursor: FlowId | None = None
@@ -691,7 +694,7 @@ class GraphEdge(Value):
 
 
 class FlowGraph(Value):
-    """All members of a flow in the order in which they were added, and all edges."""
+    """A flow's edges and members. The members are in the order in which they were added."""
 
     members: tuple[FlowMemberInfo, ...]
     edges: tuple[GraphEdge, ...]
@@ -792,7 +795,7 @@ class ParentResult(Value):
 
 
 class ParentResults(Value):
-    """The results of an execution's upstreams, in edge order."""
+    """The results of an execution's upstream executions, in the order of their dependency edges."""
 
     results: tuple[ParentResult, ...]
 

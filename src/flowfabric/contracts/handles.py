@@ -1,4 +1,4 @@
-"""Lease handles: a worker's opaque proof of its lease, and their binary encoding.
+"""Lease handles and their binary encoding. A handle is a worker's opaque proof that it holds a lease.
 
 Handles are written in version 2 of the format, little-endian. Version 1, which lacks the version marker and
 the store tag, is read but never written. A handle is neither signed nor encrypted.
@@ -63,7 +63,7 @@ class HandleKind(Word):
 
 
 class Handle(Value):
-    """A lease token for workers. Pass it back unchanged."""
+    """An opaque token that proves a worker's lease. The worker must send it back unchanged."""
 
     backend: BackendTag
     kind: HandleKind

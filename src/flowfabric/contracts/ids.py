@@ -142,7 +142,10 @@ def parse_execution_id(text: str) -> ExecutionId:
 
 
 def short_execution_id(execution_id: ExecutionId) -> str:
-    """Return the id without braces, such as ``86:0f2b…``, which needs no escaping in URLs or shells."""
+    """Return the short form of an execution id, such as ``86:0f2b…``.
+
+    The short form has no braces, so it needs no escaping in URLs or shells.
+    """
     return execution_id.removeprefix("{fp:").replace("}", "", 1)
 
 

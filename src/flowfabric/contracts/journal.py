@@ -1,4 +1,7 @@
-"""The journal, which records a handler's completed calls by name and ordinal so that re-runs skip them."""
+"""The journal, which records a handler's completed calls so that re-runs can skip them.
+
+An entry's key is the name of the call and an ordinal, which numbers the calls that share that name.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +45,7 @@ class JournalKind(Word):
 
 
 class CompensationState(Word):
-    """Whether a journal entry registers a compensation or records that it has run."""
+    """Whether a journal entry registers a compensation or records that the compensation has run."""
 
     REGISTERED = "registered"
     DONE = "done"
@@ -91,7 +94,7 @@ class JournalEntry(Value):
     is_checked: bool = False
     """Whether the wait's signals were validated against its payload schema when they were accepted."""
     started_at: TimestampMs | None = None
-    """When the step started. For a retried step, when this try started."""
+    """The time at which the step started or, if the step was retried, at which this try started."""
     failed_try: FailedTry | None = None
     compensation: CompensationState | None = None
     process: ProcessUsage | None = None
@@ -147,7 +150,7 @@ class RecordStepArgs(Command[RecordStepResult]):
     fingerprint: Amount = 0
     """A digest of the step's name and its plain-data arguments."""
     withdrawn_question: WaitpointId | None = None
-    """The waitpoint of a question that the handler has withdrawn in order to ask a changed question.
+    """The waitpoint id of a question that the handler has withdrawn in order to ask a revised version.
 
     The waitpoint is closed, and an answer to the withdrawn question is not delivered to any other wait.
     """
@@ -189,7 +192,7 @@ class StepInfo(Value):
 
 
 class StepsPage(Value):
-    """A page of journal entries without values, sorted by the millisecond in which they were recorded."""
+    """A page of journal entries without their values, sorted by recording time (to the millisecond)."""
 
     steps: tuple[StepInfo, ...]
     next_cursor: str | None = None

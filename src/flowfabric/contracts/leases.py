@@ -1,4 +1,4 @@
-"""Leases: grants, claims, renewal, expiry, revocation and reclaim."""
+"""Commands that grant, claim, renew, expire, revoke and reclaim leases on executions."""
 
 from __future__ import annotations
 
@@ -114,7 +114,7 @@ class EligibleExecutions(Value):
 
 
 class ScanEligibleArgs(Command[EligibleExecutions]):
-    """List the executions of a lane that wait for a worker; nothing is reserved."""
+    """List the executions in a lane that are waiting for a worker, without reserving any of them."""
 
     lane_id: LaneId
     partition: Partition | None = None
@@ -220,7 +220,7 @@ class ClaimResumedExecutionArgs(Command[ClaimResumedExecutionResult]):
 
 
 class GrantedAndClaimed(Outcome, tag="Claimed"):
-    """The worker owns the execution, whether its attempt is new or was interrupted."""
+    """The worker has claimed the execution, and either starts a new attempt or resumes an interrupted one."""
 
     execution_id: ExecutionId
     lease_id: LeaseId
@@ -273,7 +273,7 @@ class ClaimedWork(Value):
     generation: Amount = 0
     """The number of the execution's current journal.
 
-    A replay that does not keep the journal starts a new one.
+    A replay starts a new journal unless it was asked to keep the existing entries.
     """
     notes: bytes | None = None
     """The notes written by earlier runs of the handler, as JSON."""
@@ -289,7 +289,8 @@ class ClaimedWork(Value):
     lost_leases: Amount = 0
     """The number of times in a row that a worker died or lost its lease while running this execution.
 
-    After two losses, the worker should run the execution alone in its process, in case it causes the crashes.
+    Once this has happened twice, the worker should run no other executions alongside this one, because it may
+    be causing the crashes.
     """
     version: Amount = 1
     """The handler version with which the execution first ran."""
@@ -304,9 +305,9 @@ class ClaimedWork(Value):
     reserved.
     """
     approval_groups: tuple[str, ...] = ()
-    """The labels of the steps and branch groups that contain an open approval.
+    """The labels of the steps and groups of concurrent branches that are waiting for an approval.
 
-    Filled in only if ``closed_budget_ids`` is not empty.
+    This field is filled in only if ``closed_budget_ids`` is not empty.
     """
 
     @property
@@ -385,11 +386,14 @@ class RenewLeaseArgs(Command[RenewLeaseResult]):
     lease_ttl_ms: LeaseTtlMs
     lease_history_grace_ms: DurationMs = LEASE_HISTORY_GRACE_MS
     alone: bool = False
-    """Whether the worker process runs only this execution, so that a crash can be attributed to it."""
+    """Whether this is the only execution in the worker's process, and so would be to blame for a crash."""
 
 
 class StopReported(Outcome, tag="Reported"):
-    """The stop report was recorded, or no quota slot was being held for this lease."""
+    """The report that the handler has stopped (or is still running) was processed.
+
+    The report has no effect if no quota slot was being held for the lease.
+    """
 
 
 ReportStopResult: TypeAlias = StopReported
@@ -398,8 +402,8 @@ ReportStopResult: TypeAlias = StopReported
 class ReportStopArgs(Command[ReportStopResult]):
     """Report whether a handler has stopped running after its lease was taken away.
 
-    The execution's quota slot is freed when the handler has stopped, or when no report has arrived for one
-    lease duration.
+    The execution's quota slot is freed once the handler has stopped, or once a full lease duration has passed
+    without a report.
     """
 
     execution_id: ExecutionId
@@ -510,7 +514,7 @@ class ExecutionReclaimed(Outcome, tag="Reclaimed"):
 
 
 class ReclaimGrantNotFound(Outcome, tag="GrantNotFound"):
-    """There is no grant for this worker, or it was used or has expired."""
+    """This worker has no reclaim grant: none was issued, or the grant has been used or has expired."""
 
     execution_id: ExecutionId
 
@@ -538,4 +542,4 @@ class ReclaimExecutionArgs(Command[ReclaimExecutionOutcome]):
     """The maximum number of reclaims, 1,000 by default. A limit in the execution's policy overrides it."""
     old_worker_instance_id: WorkerInstanceId | None = None
     current_attempt_index: AttemptIndex | None = None
-    """The index of the interrupted attempt. Only a hint: the engine uses the stored index."""
+    """The index of the interrupted attempt. This is only a hint; the engine uses the index that it stored."""

@@ -82,14 +82,14 @@ BRANCH_WAITS_MAX = 128
 Additional waits are queued, and are opened as earlier waits finish.
 """
 AWAITED_EXECUTIONS_MAX = 1_000
-"""The maximum number of executions, other than its children, that a handler can await at once."""
+"""The maximum number of executions that a handler can await at the same time, not counting its children."""
 MAX_COMPOSITE_DEPTH: Final = 4
 
 RETRIES_DEFAULT = 3
 REPLAY_COUNT_MAX = 10
 RECLAIM_COUNT_MAX = 100
 GRANTED_RECLAIM_COUNT_MAX = 1_000
-"""The default maximum number of times that an execution can be reclaimed by means of a reclaim grant."""
+"""The default limit on how many times an execution can be reclaimed with a reclaim grant."""
 STREAM_RETENTION_MAXLEN = 10_000
 STREAM_READ_HARD_CAP: Final = 10_000
 EARLIER_REQUESTS_MAX = 8

@@ -53,7 +53,7 @@ class Declarer(Value):
 
 
 class Declared(Outcome, tag="Declared"):
-    """The outcome of declaring a budget or a quota policy."""
+    """The result of a command that declares the settings of a budget or a quota policy."""
 
     changed: bool
     """Whether the declared values differ from the previous declaration."""

@@ -57,7 +57,7 @@ class Partition(Value):
 
 
 class PartitionCounts(Value):
-    """How many partitions each family has in a deployment."""
+    """The number of flow, budget and quota partitions in a deployment."""
 
     flow: Annotated[int, Meta(ge=1, le=U16_MAX)] = FLOW_PARTITIONS
     budget: Annotated[int, Meta(ge=1, le=U16_MAX)] = BUDGET_PARTITIONS

@@ -72,13 +72,13 @@ class DurabilityMode(Word):
 
 
 class FixedBackoff(Value, tag_field="type", tag="fixed"):
-    """Wait the same time before every retry."""
+    """A backoff strategy that waits for the same length of time before every retry."""
 
     delay_ms: DurationMs = 1_000
 
 
 class ExponentialBackoff(Value, tag_field="type", tag="exponential"):
-    """Wait longer before each retry, up to a maximum."""
+    """A backoff strategy that waits longer before each retry, up to a maximum delay."""
 
     initial_delay_ms: DurationMs = 1_000
     max_delay_ms: DurationMs = 60_000
@@ -90,7 +90,10 @@ Backoff: TypeAlias = FixedBackoff | ExponentialBackoff
 
 
 class RetryPolicy(Value):
-    """How failed attempts are retried. An empty ``retryable_categories`` allows every category."""
+    """The settings that control how failed attempts are retried.
+
+    If ``retryable_categories`` is empty, failures of every category are retried.
+    """
 
     max_retries: Tally = RETRIES_DEFAULT
     backoff: Backoff = ExponentialBackoff()
@@ -98,7 +101,7 @@ class RetryPolicy(Value):
 
 
 class TimeoutPolicy(Value):
-    """How long an attempt and the whole execution may take."""
+    """The time limits for a single attempt and for the whole execution."""
 
     attempt_timeout_ms: PositiveMs | None = None
     execution_deadline_ms: PositiveMs | None = None
@@ -146,13 +149,16 @@ class ExecutionPolicy(Value, gc=True, weakref=True):
     stream_policy: StreamPolicy | None = None
     max_signals_per_execution: Amount = SIGNALS_PER_EXECUTION_MAX
     signal_schemas: Annotated[dict[Name, JsonText], Meta(max_length=DECLARED_SIGNALS_MAX)] | None = None
-    """Signals that may be sent before the handler waits for them, each with an optional JSON Schema."""
+    """The signals that may be sent before the handler waits for them.
+
+    Each signal name maps to an optional JSON Schema for the signal's payload.
+    """
     budget_ids: Annotated[tuple[Name, ...], Meta(max_length=BUDGETS_PER_EXECUTION_MAX)] | None = None
-    """Ids or names of the budgets that must have headroom before the execution is claimed."""
+    """The ids or names of the budgets that must have headroom before the execution can be claimed."""
     quota_policy_id: Name | None = None
-    """Id or name of the quota policy that must admit each claim of the execution."""
+    """The id or name of the quota policy that must admit each claim of the execution."""
     limits: AmountByDimension | None = None
-    """How much the execution and all its descendants may spend together."""
+    """The maximum amounts that the execution and all its descendants may spend in total, by dimension."""
 
     @property
     def reclaim_cap(self) -> int:

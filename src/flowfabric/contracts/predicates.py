@@ -80,8 +80,8 @@ def _compile(struct: type[msgspec.Struct]) -> Callable[[Any], bool]:
 def _term(hint: Any, first: str, var: str, names: dict[str, Any]) -> str:
     """Return the source code of an expression that validates one value against a type hint.
 
-    The expression first refers to the value as ``first``, which may be an assignment to ``var``. Later
-    references use the variable ``var``.
+    ``first`` is the source text for the expression's first reference to the value, and may assign the value
+    to the variable named by ``var``. All later references use that variable.
     """
     base_type, rules, _ = unwrap(hint)
     origin = get_origin(base_type) or base_type

@@ -1,4 +1,4 @@
-"""Questions that handlers ask people: the inbox, and approvals that need several answers."""
+"""Commands for the questions that handlers ask people, including approvals that need several answers."""
 
 from __future__ import annotations
 
@@ -30,10 +30,13 @@ People: TypeAlias = Annotated[tuple[Name, ...], Meta(max_length=APPROVERS_MAX)]
 
 
 class ApprovalTerms(Value):
-    """An approval's approvers, quorum and time limits, which start when the approval is requested."""
+    """The approvers, quorum and time limits of an approval.
+
+    The time limits are measured from the moment when the approval is requested.
+    """
 
     of: People = ()
-    """The names of the approvers. If empty, any person may answer by giving a name."""
+    """The names of the approvers. If empty, anyone may answer, but must give their name."""
     quorum: Annotated[int, Meta(ge=1, le=APPROVERS_MAX)] = 1
     timeout_ms: DurationMs | None = None
     escalate_after_ms: DurationMs | None = None
@@ -49,9 +52,9 @@ class ApprovalRequested(Outcome, tag="Requested"):
     asked_at: TimestampMs
     now_ms: TimestampMs
     missing: tuple[str, ...]
-    """The approvers who may answer now and have not done so.
+    """The approvers who are currently allowed to answer but have not answered yet.
 
-    Empty once the approval is decided or overdue.
+    The list is empty once the approval is decided or overdue.
     """
     waitpoint_token: WaitpointToken
 
@@ -82,7 +85,7 @@ class RequestApprovalArgs(Command[ApprovalRequested]):
     """Answers that the handler could not decode. They are set aside and the approval reopens."""
 
     def validate(self) -> None:
-        """Check that there are enough approvers for the quorum, and that an escalation is complete.
+        """Check that there are enough approvers for the quorum, and that any escalation is fully specified.
 
         An escalation needs both ``escalate_after_ms`` and ``escalate_to``.
         """
@@ -109,13 +112,13 @@ class AnswerQuestionArgs(Command[DeliverSignalResult]):
 
 
 class AnswerRevoked(Outcome, tag="Revoked"):
-    """The person was removed from the approval and can no longer answer it."""
+    """The person is no longer an approver and cannot answer the approval request."""
 
 
 class RevokeAnswerArgs(Command[AnswerRevoked]):
-    """Remove a person from an open approval.
+    """Remove a person from the approvers of an open approval.
 
-    Any answer that the person gave is revoked, and their link for answering stops working.
+    Any answer that the person gave is revoked, and their answer link stops working.
     """
 
     execution_id: ExecutionId
@@ -161,7 +164,7 @@ class QuestionInfo(Value):
 
 
 class QuestionsPage(Value):
-    """A page of open questions, earliest deadline first, then those without a deadline, oldest first."""
+    """A page of open questions, earliest deadline first. Those without a deadline come last, oldest first."""
 
     questions: tuple[QuestionInfo, ...]
     next_cursor: str | None = None
@@ -171,7 +174,7 @@ class ListQuestionsArgs(Command[QuestionsPage]):
     """List open questions."""
 
     of: Name | None = None
-    """A person's name. Return only the questions that this person may answer and has not yet answered."""
+    """A person's name. If set, only the questions that still await this person's answer are returned."""
     execution_id: ExecutionId | None = None
     waitpoint_id: WaitpointId | None = None
     approvals_only: bool = False

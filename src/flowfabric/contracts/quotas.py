@@ -84,7 +84,7 @@ class DeclareQuotaPolicyArgs(Command[Declared]):
 
 
 class QuotaLimitsChanged(Outcome, tag="Changed"):
-    """The quota policy's limits after the change."""
+    """The quota policy's limits were changed. The fields give the new limits."""
 
     window_seconds: Amount
     max_requests_per_window: Amount
@@ -106,7 +106,10 @@ class RemoveQuotaOverridesArgs(Command[OverridesRemoved]):
 
     quota_policy_id: QuotaPolicyId
     settings: SettingNames = ()
-    """The overrides to remove: ``window_seconds``, ``max_requests``, ``max_concurrent``, or all if empty."""
+    """The overrides to remove. If empty, all overrides are removed.
+
+    The possible values are ``window_seconds``, ``max_requests`` and ``max_concurrent``.
+    """
     reason: Text = ""
 
 
@@ -122,7 +125,7 @@ class QuotaPolicyLimits(Value):
     name: str = ""
     created_at: TimestampMs | None = None
     window_full_until: TimestampMs | None = None
-    """When the rate window will have capacity again, or None if it has capacity now."""
+    """The time at which the rate limit will allow another claim, or None if it allows one now."""
     namespace: str = ""
     overrides: tuple[Override, ...] = ()
 
@@ -146,7 +149,7 @@ class QuotaPoliciesPage(Value):
 
 
 class ListQuotaPoliciesArgs(Command[QuotaPoliciesPage]):
-    """List the quota policies of one namespace, or of all that the caller may see."""
+    """List the quota policies of one namespace, or of all namespaces that the caller can access."""
 
     namespace: Namespace | None = None
     cursor: Text | None = None
@@ -161,14 +164,14 @@ class QuotaKeyUsage(Value):
     waiting: Amount
     """The number of executions waiting for admission under this key, capped at 10,000."""
     begun: Amount
-    """The number of executions that the quota policy has admitted under this key since it came into use."""
+    """The number of executions admitted under this key since the key came into use."""
 
 
 class QuotaKeys(Value):
     """The quota keys that are in use, busiest first.
 
-    Keys are sorted by their number of waiting executions, then of running executions, then of started
-    executions.
+    Keys are sorted by the number of waiting executions. Ties are broken by the number of running executions,
+    and then by the number of started executions.
     """
 
     keys: tuple[QuotaKeyUsage, ...]
@@ -190,14 +193,14 @@ class AlreadyAdmitted(Outcome, tag="AlreadyAdmitted"):
 
 
 class AdmissionRateExceeded(Outcome, tag="RateExceeded"):
-    """Admission was denied because the quota's rate limit is reached."""
+    """Admission was denied because the quota's rate limit has been reached."""
 
     retry_after_ms: DurationMs
-    """The time from now until the rate window has capacity again."""
+    """The number of milliseconds until the rate limit allows another claim."""
 
 
 class AdmissionConcurrencyExceeded(Outcome, tag="ConcurrencyExceeded"):
-    """Admission was denied because the quota's concurrency limit is reached."""
+    """Admission was denied because the quota's concurrency limit has been reached."""
 
 
 CheckAdmissionResult: TypeAlias = (
@@ -239,7 +242,11 @@ class ReleaseAdmissionArgs(Command[ReleaseAdmissionResult]):
 
 
 class QuotaReconciled(Outcome, tag="Reconciled"):
-    """The result of reconciling a quota: ``action`` is ``consistent``, ``corrected`` or ``busy``."""
+    """The result of checking a quota policy's slot counter against the slots that are actually held.
+
+    ``action`` is ``consistent`` if the counter was right, ``corrected`` if it was wrong, or ``busy`` if the
+    usage changed during the check.
+    """
 
     action: str
     active: Amount

@@ -118,14 +118,14 @@ class ReadExecutionStateArgs(Command[PublicState | None]):
 
 
 class StateSummary(Value):
-    """An execution's state after a change."""
+    """An execution's state vector and the index of its current attempt."""
 
     state_vector: StateVector
     current_attempt_index: AttemptIndex
 
 
 class ReadStateVectorArgs(Command[StateSummary | None]):
-    """Read the seven dimensions of an execution's state; ``None`` if it does not exist."""
+    """Read all components of an execution's state; ``None`` if the execution does not exist."""
 
     execution_id: ExecutionId
 
@@ -225,14 +225,14 @@ class ExecutionSummary(Value):
     blocking_detail: str = ""
     """A description of why the execution cannot run. Empty if it is not blocked."""
     changed_at: TimestampMs | None = None
-    """When the execution's state last changed."""
+    """The time at which the execution's state last changed."""
     started_at: TimestampMs | None = None
-    """When the execution was first claimed or, if it was replayed, first claimed after the latest replay."""
+    """The time at which the execution was first claimed. After a replay, only claims since then count."""
     ended_at: TimestampMs | None = None
     attempts: Amount = 0
     retrying: bool = False
     reason: str = ""
-    """Why the execution failed, was cancelled or is being retried."""
+    """The reason why the execution failed, was cancelled or is being retried."""
     reason_id: str = ""
     failure_reason: str = ""
     failure_step: str = ""
@@ -248,15 +248,16 @@ class ListExecutionsResult(Value):
     total_returned: Amount
     next_cursor: str | None = None
     looked_back_to: TimestampMs | None = None
-    """The time back to which executions were scanned, if the scan stopped before the page was full."""
+    """The earliest time that the search reached, if it stopped before it had filled the page."""
 
 
 class ListExecutionSummariesArgs(Command[ListExecutionsResult]):
     """List summaries of the executions that match a filter.
 
     Without a state filter, the newest executions come first. With a state filter, unfinished executions are
-    in processing order, and finished executions are sorted by end time, latest first. One call scans at most
-    about 5,000 executions, so a page for a rarely used lane may be short or empty and still have a cursor.
+    listed in queue order (the order in which they will be processed), and finished executions by end time,
+    latest first. One call scans at most about 5,000 executions, so a page for a rarely used lane may be short
+    or empty and still have a cursor.
     """
 
     lane_id: LaneId | None = None
@@ -265,10 +266,10 @@ class ListExecutionSummariesArgs(Command[ListExecutionsResult]):
     limit: PageLimit = _PAGE
     filter: ExecutionFilter = msgspec.field(default_factory=ExecutionFilter)
     newest_first: bool = False
-    """Whether to list the newest executions first, even for states that are normally in processing order.
+    """Whether to list the newest executions first, even in states that are normally listed in queue order.
 
-    If more than ten pages of executions match, they are listed in reverse processing order instead of being
-    sorted by submission time.
+    If more than ten pages of executions match, they are listed in reverse queue order instead of being sorted
+    by submission time.
     """
     with_input: bool = False
 

@@ -19,11 +19,11 @@ class RetentionTrimmed(Outcome, tag="Trimmed"):
     flows: Amount
     events: Amount
     more: bool
-    """Whether more may remain to be deleted, because this retention run stopped at its ``limit``."""
+    """Whether the cleanup stopped at its ``limit``, so that there may be more records to delete."""
 
 
 class TrimRetentionArgs(Command[RetentionTrimmed]):
-    """Delete finished executions and flows past their retention period, oldest first, and old events.
+    """Delete old events, and the finished executions and flows whose retention has expired, oldest first.
 
     The command affects all namespaces, so it is rejected for a caller that is bound to one namespace.
     """

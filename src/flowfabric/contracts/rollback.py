@@ -35,7 +35,7 @@ class RollbackBegun(Outcome, tag="Begun"):
 
 
 class RollbackNotPending(Outcome, tag="NotPending"):
-    """The execution has no rollback that is waiting for this lease to be released. Nothing was changed."""
+    """Nothing was changed, because no rollback is waiting for the execution's handler to stop."""
 
 
 BeginRollbackResult: TypeAlias = RollbackBegun | RollbackNotPending
@@ -55,8 +55,8 @@ class CompensationClaimed(Outcome, tag="Claimed"):
 class CompensationLeft(Outcome, tag="Left"):
     """The caller must skip the compensation.
 
-    A fork or the original execution still depends on the step's effect or has already undone it, or the
-    execution is not rolling back.
+    This happens if another execution that shares the step (a fork or the original) still depends on the
+    step's effect or has already undone it. It also happens if the caller's execution is not rolling back.
     """
 
 
@@ -74,4 +74,4 @@ class ClaimCompensationArgs(Command[ClaimCompensationResult]):
     attempt_index: AttemptIndex
     name: Name
     ordinal: Ordinal
-    """Together with ``name``, the key of the journal entry that registered the compensation."""
+    """The number that, together with ``name``, identifies the journal entry of the compensation."""

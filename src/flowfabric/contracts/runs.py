@@ -1,4 +1,4 @@
-"""Commands for clients that await an execution: find it, and read its status and outcome."""
+"""Commands with which a client finds an execution and reads its status and outcome."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class ReadRunArgs(Command[RunView]):
 
 
 class FindRunArgs(Command[str]):
-    """Find the id of the execution that an idempotency key is bound to."""
+    """Find the id of the execution that was submitted with a given idempotency key."""
 
     namespace: Namespace
     idempotency_key: Name

@@ -47,7 +47,7 @@ class Overlap(Word):
 
 
 class CatchUp(Word):
-    """Which missed scheduled times are run late: the latest, none or all."""
+    """The policy for making up missed runs of a schedule: run only the latest, none or all of them."""
 
     LATEST = "latest"
     NONE = "none"
@@ -130,7 +130,10 @@ class ScheduledRun(Value):
 
 
 class ScheduleOmission(Value):
-    """Consecutive scheduled times that did not run, and why. ``what`` is ``missed`` or ``skipped``."""
+    """A series of consecutive scheduled runs that did not take place, and the reason.
+
+    The field ``what`` is either ``missed`` or ``skipped``.
+    """
 
     what: str
     count: Amount
@@ -157,7 +160,7 @@ class ScheduleInfo(Value):
     missed: Amount
     skipped: Amount
     queued: Amount
-    """The number of scheduled times, including backfilled times, that wait for an earlier run to end."""
+    """The number of scheduled runs, including backfilled runs, that are waiting for an earlier run to end."""
     runs: tuple[ScheduledRun, ...]
     omissions: tuple[ScheduleOmission, ...]
     overrides: tuple[Override, ...] = ()
@@ -166,7 +169,7 @@ class ScheduleInfo(Value):
 
 
 class ScheduleUpdated(Outcome, tag="Updated", omit_defaults=True):
-    """The schedule is in the requested state. ``changed`` is false if it already was."""
+    """The schedule is in the requested state. ``changed`` is false if it was already in that state."""
 
     changed: bool
     is_accepted: bool = True
@@ -256,14 +259,17 @@ class RemoveScheduleOverridesArgs(Command[OverridesRemoved]):
     namespace: Namespace
     name: Name
     settings: SettingNames = ()
-    """The overrides to remove: ``when``, ``overlap``, ``catch_up``, ``jitter_ms``, or all if empty."""
+    """The overrides to remove. If empty, all overrides are removed.
+
+    The possible values are ``when``, ``overlap``, ``catch_up`` and ``jitter_ms``.
+    """
     reason: Text = ""
 
 
 class PauseScheduleArgs(Command[ScheduleUpdated]):
-    """Pause a schedule so that it submits nothing.
+    """Pause a schedule so that it stops submitting executions.
 
-    Runs that were queued behind an earlier run are skipped.
+    Any runs that were waiting for an earlier run to end are skipped.
     """
 
     namespace: Namespace
@@ -272,7 +278,7 @@ class PauseScheduleArgs(Command[ScheduleUpdated]):
 
 
 class ResumeScheduleArgs(Command[ScheduleUpdated]):
-    """Resume a paused schedule at its next scheduled time. Times missed during the pause do not run."""
+    """Resume a paused schedule from its next scheduled time. Runs missed during the pause are not made up."""
 
     namespace: Namespace
     name: Name
@@ -296,13 +302,13 @@ class TriggerScheduleArgs(Command[ScheduledRun]):
 
 
 class BackfillQueued(Outcome, tag="Queued"):
-    """The backfill was queued: ``count`` scheduled times will run, one after another."""
+    """The backfill was queued. Its ``count`` runs will take place one after another."""
 
     count: Amount
 
 
 class BackfillScheduleArgs(Command[BackfillQueued]):
-    """Run a schedule's past times that never ran, from ``start`` (inclusive) to ``end`` (exclusive)."""
+    """Make up the runs that a schedule omitted between ``start`` (inclusive) and ``end`` (exclusive)."""
 
     namespace: Namespace
     name: Name
@@ -331,7 +337,7 @@ class SchedulesPage(Value):
 
 
 class ListSchedulesArgs(Command[SchedulesPage]):
-    """List the schedules of one namespace, or of all that the caller may see."""
+    """List the schedules of one namespace, or of all namespaces that the caller can access."""
 
     namespace: Namespace | None = None
     cursor: Text | None = None

@@ -29,7 +29,7 @@ SignalPayload: TypeAlias = Annotated[bytes, Meta(max_length=SIGNAL_BYTES_MAX)]
 
 
 LINK_SOURCE: Final = "link"
-"""The signal source type for an answer that a person submitted on the web page of an answer link."""
+"""The source type of a signal that a person sent by filling in the web form behind an answer link."""
 
 
 class SignalEffect(Word):
@@ -52,7 +52,7 @@ class SignalAccepted(Outcome, tag="Accepted"):
 
 
 class SignalBuffered(Outcome, tag="Buffered"):
-    """The signal is kept until a suspension activates the waitpoint."""
+    """The signal was buffered, and will be delivered when the execution suspends on the waitpoint."""
 
     signal_id: SignalId
 
@@ -155,7 +155,7 @@ class DeliverApprovalSignalArgs(Command[DeliverSignalResult]):
 
 
 class ResumeSignal(Value):
-    """A signal that helped to resume the execution."""
+    """One of the signals that satisfied the execution's resume condition."""
 
     signal_id: SignalId
     signal_name: str

@@ -41,7 +41,7 @@ class OverLimit(Outcome, tag="OverLimit"):
     current_usage: Amount
     hard_limit: Amount
     on_hard_limit: OnHardLimit = OnHardLimit.DENY
-    """The action for this breach. ``pause`` means that the caller should wait for headroom."""
+    """The action taken for this breach. ``pause`` means that the caller should wait for headroom."""
 
 
 ReserveUsageResult: TypeAlias = UsageCounted | OverLimit
@@ -66,10 +66,10 @@ class ReserveUsageArgs(Command[ReserveUsageResult]):
     is_forced: bool = False
     """If true, reserve the amounts even if they exceed a hard limit."""
     own_amounts: AmountByDimension = msgspec.field(default_factory=dict)
-    """The amounts that the caller itself holds in enclosing reservations.
+    """The amounts that the caller has already reserved in the reservation blocks that enclose this one.
 
-    They cannot be released while the caller waits, so they count as spent when the engine decides whether
-    waiting for headroom could help.
+    These amounts cannot be released while the caller waits, so they count as spent when the engine decides
+    whether waiting for headroom could help.
     """
 
 
@@ -96,7 +96,7 @@ RecordCostResult: TypeAlias = UsageCounted | OverLimit
 
 
 class RecordCostArgs(Command[RecordCostResult]):
-    """Add unreserved spending to an execution's costs, even if this exceeds a limit."""
+    """Add spending that was not reserved in advance to an execution's costs, even if this exceeds a limit."""
 
     execution_id: ExecutionId
     fence: LeaseFence
@@ -150,7 +150,7 @@ class BudgetsPage(Value):
 
 
 class ListBudgetsArgs(Command[BudgetsPage]):
-    """List the budgets of a namespace, or of all that the caller may see."""
+    """List the budgets of one namespace, or of all namespaces that the caller can access."""
 
     namespace: Namespace | None = None
     after: BudgetId | None = None

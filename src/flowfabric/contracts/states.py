@@ -107,7 +107,7 @@ class AttemptType(Word):
 
 
 class PublicState(Word):
-    """The execution state shown to users, derived from the other six state dimensions."""
+    """The execution state shown to users, which is derived from the other fields of ``StateVector``."""
 
     WAITING = "waiting"
     DELAYED = "delayed"
@@ -141,7 +141,7 @@ class WaitpointState(Word):
 
 
 class StateVector(Value):
-    """The seven dimensions of an execution's state at one moment."""
+    """The complete state of an execution at one moment, as seven separate components."""
 
     lifecycle_phase: LifecyclePhase
     ownership_state: OwnershipState

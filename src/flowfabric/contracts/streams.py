@@ -66,7 +66,7 @@ StreamMode: TypeAlias = DurableMode | SummaryMode | BestEffortMode
 
 
 class StreamVisibility(Word):
-    """Which frames a read returns."""
+    """A filter that selects which of a stream's frames a read returns."""
 
     ALL = "all"
     EXCLUDE_BEST_EFFORT = "exclude_best_effort"
@@ -107,10 +107,10 @@ class AppendFrameArgs(Command[AppendFrameResult]):
 
 
 class StreamFrame(Value):
-    """One frame: its id, its text fields by name, and its payload.
+    """A frame of a stream, consisting of an id, named text fields and a payload.
 
-    On the wire the payload is one of the fields: ``payload`` when it is UTF-8, else
-    ``payload_base64``.
+    On the wire, the payload is sent among the text fields. Its name is ``payload`` if it is valid UTF-8, and
+    ``payload_base64`` otherwise.
     """
 
     id: str
@@ -119,7 +119,7 @@ class StreamFrame(Value):
 
 
 class StreamFrames(Value):
-    """A page of frames and, if the stream is closed, when and why it was closed.
+    """A page of frames. If the stream is closed, the page also gives the time and reason of the closure.
 
     If older frames were removed, a ``frames_removed`` frame precedes the oldest retained frame. It does not
     count towards the requested number of frames.
@@ -139,7 +139,7 @@ ReadFramesResult: TypeAlias = StreamFrames
 
 
 class ReadFramesArgs(Command[ReadFramesResult]):
-    """Read the frames between two positions, both included."""
+    """Read the frames between two stream positions, inclusive."""
 
     execution_id: ExecutionId
     attempt_index: AttemptIndex
@@ -154,7 +154,7 @@ class ReadFramesArgs(Command[ReadFramesResult]):
 
 
 class TailFramesArgs(Command[ReadFramesResult]):
-    """Read the frames after a position; wait up to ``block_ms`` when there are none."""
+    """Read the frames after a stream position, waiting up to ``block_ms`` if there are none yet."""
 
     execution_id: ExecutionId
     attempt_index: AttemptIndex
@@ -171,7 +171,7 @@ class TailFramesArgs(Command[ReadFramesResult]):
 
 
 class SummaryDocument(Value):
-    """The summary of a stream: a JSON document and how often it was patched."""
+    """The summary of a stream: a JSON document and the number of patches that have been applied to it."""
 
     document: bytes
     version: Amount

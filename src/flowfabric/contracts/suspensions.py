@@ -54,7 +54,7 @@ from flowfabric.errors import InvalidInput
 
 
 class SuspensionReasonCode(Word):
-    """The well-known reasons for a suspension. ``SuspendExecutionArgs`` takes any other code as well."""
+    """The predefined reasons for a suspension. ``SuspendExecutionArgs`` also accepts custom codes."""
 
     WAITING_FOR_SIGNAL = "waiting_for_signal"
     WAITING_FOR_APPROVAL = "waiting_for_approval"
@@ -68,7 +68,7 @@ class SuspensionReasonCode(Word):
 
 
 class SuspensionRequester(Word):
-    """The well-known requesters of a suspension."""
+    """The predefined values that identify the party that requested a suspension."""
 
     WORKER = "worker"
     OPERATOR = "operator"
@@ -93,7 +93,7 @@ class ResumePolicy(Value):
 
 
 PayloadSchema: TypeAlias = Annotated[str, Meta(max_length=PAYLOAD_SCHEMA_CHARS_MAX)]
-"""A JSON Schema as text; empty for payloads of any type."""
+"""A JSON Schema as text. The empty string allows payloads of any type."""
 
 
 class Choice(Value):
@@ -141,7 +141,7 @@ class UnreadableSignal(Value):
 
 
 class AdditionalWaitpointBinding(Value):
-    """A suspension's waitpoint other than the primary waitpoint, with its token."""
+    """One of a suspension's additional waitpoints (any but the first), together with its token."""
 
     waitpoint_id: WaitpointId
     waitpoint_key: str
@@ -149,7 +149,7 @@ class AdditionalWaitpointBinding(Value):
 
 
 class SuspendOutcomeDetails(Value):
-    """The waitpoints of a suspension, with the tokens to signal them."""
+    """The waitpoints of a suspension, and the tokens that are needed to send signals to them."""
 
     suspension_id: SuspensionId
     waitpoint_id: WaitpointId
@@ -288,7 +288,7 @@ def _invalid_input(field: str, rule: str) -> InvalidInput:
 
 
 class ResumeTrigger(Word):
-    """The cause of a resumption."""
+    """The cause of a suspended execution being resumed."""
 
     SIGNAL = "signal"
     OPERATOR = "operator"
@@ -403,7 +403,7 @@ class KeptSignal(Value):
 
 
 class ListPendingWaitpointsResult(Value):
-    """A page of open waitpoints in the order of their ids."""
+    """A page of open waitpoints, sorted by id."""
 
     entries: tuple[PendingWaitpointInfo, ...]
     next_cursor: WaitpointId | None = None

@@ -109,7 +109,7 @@ def from_json(data: bytes | str, kind: Any) -> Any:
     """Decode a command, result or read model of type ``kind`` from JSON.
 
     Raises:
-        InvalidInput: the text is not JSON, or not of this type; the field is named.
+        InvalidInput: the text is not JSON or does not match the type. The error names the invalid field.
     """
     try:
         return from_wire(msgspec.json.decode(data), kind)
@@ -126,7 +126,7 @@ def from_wire(raw: Any, kind: Any) -> Any:
     """Convert decoded JSON to a value of type ``kind``.
 
     Raises:
-        InvalidInput: the value is not of this type; the field is named.
+        InvalidInput: the value does not match the type. The error names the invalid field.
     """
     try:
         return msgspec.convert(_reader(kind)(raw), kind)

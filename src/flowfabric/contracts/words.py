@@ -40,7 +40,7 @@ class OpenWord:
 
 
 def promote_to_word(struct: Struct, field: str, known: type[Word]) -> None:
-    """Replace the string in a newly constructed struct's field with the matching member of ``known``.
+    """Convert a string field of a newly constructed struct to the matching member of the enum ``known``.
 
     Callers can then compare the field with ``is``. A string that matches no member is left unchanged.
     """

@@ -52,7 +52,7 @@ class WorkerRegistered(Outcome, tag="Registered"):
 
 
 class WorkerRefreshed(Outcome, tag="Refreshed"):
-    """The registration was refreshed, and expires at ``next_expiry_ms`` without another heartbeat."""
+    """The registration was refreshed. It expires at ``next_expiry_ms`` unless another heartbeat arrives."""
 
     next_expiry_ms: TimestampMs
 
@@ -99,7 +99,7 @@ class RegisterWorkerArgs(Command[RegisterWorkerResult]):
     When the worker registers, executions that were held back by workers of other releases are retried.
     """
     ttl_ms: WorkerTtlMs = WORKER_TTL_MS
-    """How long after its last heartbeat the worker counts as alive."""
+    """The length of time for which the worker is considered alive after its last heartbeat."""
     concurrency: Annotated[int, Meta(ge=1, le=U32_MAX)] | None = None
     """The maximum number of handlers that the worker runs concurrently."""
     host: Name | None = None
@@ -187,7 +187,7 @@ class ListWorkersArgs(Command[ListWorkersPage]):
     Defaults to the caller's namespace, or to all namespaces if the caller is not bound to a namespace.
     """
     lane_id: LaneId | None = None
-    """Return only workers that claim from this lane. Draining workers are excluded."""
+    """If set, return only the workers that claim from this lane, excluding workers that are draining."""
     cursor: _Cursor | None = None
     limit: Annotated[int, Meta(ge=1, le=PAGE_ROWS_MAX)] = _PAGE
     count_leases: bool = False
