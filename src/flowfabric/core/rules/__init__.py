@@ -1,4 +1,4 @@
-"""The rules, with one module or package per subject. Importing this package registers all of them.
+"""The rules that execute commands, grouped by subject. Importing this package registers all of them.
 
 A rule raises ``NotFound`` if its target does not exist in the caller's namespace, unless its result type can
 express that. It raises ``InvalidInput`` if the command specifies a different namespace.

@@ -65,17 +65,17 @@ if TYPE_CHECKING:
     from flowfabric.core.work import Work
 
 RECLAIM_LATER_MS: Final = 15_000
-"""The delay before retrying a reclaim that was refused for lack of budget or quota headroom."""
+"""The delay before a worker may try again to reclaim an execution whose budget or quota was exhausted."""
 
 RECHECK_MS: Final = 5_000
-"""The delay before checking a quota's waiters again after some were unblocked.
+"""The delay before the executions waiting for a quota are checked again, after some were unblocked.
 
 An unblocked execution that is cancelled before its claim leaves its slot unused, and no other event would
 wake the remaining waiters.
 """
 
 WINDOW_STEP_MS: Final = 20
-"""The minimum interval between checks of a rate-limited quota's waiters.
+"""The minimum interval between checks of the executions that are waiting for a rate-limited quota.
 
 A rate-limit window can free capacity continuously, which would otherwise cause constant checks.
 """
@@ -86,11 +86,13 @@ BUDGET_BREACHED: Final = "budget_exceeded"
 def require_budgets_and_quota(
     work: Work, policy: ExecutionPolicy | None, namespace: str, *, may_share: bool = False
 ) -> tuple[str, ...]:
-    """Raise if a policy refers to a budget or quota missing from the namespace, to catch typos early.
+    """Raise if a policy refers to a budget or quota that the namespace lacks, to catch typos early.
 
-    The commit does not check the versions of these records: any claim may change them, and they are never
-    deleted. With ``may_share``, shareable budgets from another namespace are accepted too, and the ids of
-    those budgets are returned.
+    If ``may_share`` is set, shareable budgets from other namespaces are accepted too, and their ids are
+    returned.
+
+    The commit does not check the versions of the budget and quota records, because any claim may change them
+    and they are never deleted.
     """
     if policy is None:
         return ()
@@ -268,7 +270,7 @@ def _refusal_of(work: Work, execution: Execution) -> errors.FlowFabricError | No
 
 
 def _blocker_detail(refusal: errors.FlowFabricError, label: str, subject_id: str) -> str:
-    """Format a blocker's detail for operators: the budget or quota policy, and the limit it has reached."""
+    """Describe, for operators, which budget or quota blocks an execution and which limit was reached."""
     named = f"{label} {refusal.details.get('name') or subject_id}"
     if key := refusal.details.get("quota_key"):
         named += f", key {key!r}"
@@ -326,7 +328,7 @@ def _must_cancel_waiter(work: Work, execution: Execution, budget_id: str) -> boo
 
 @rule(CancelForBudgetArgs)
 def cancel_for_budget(work: Work, args: CancelForBudgetArgs) -> Settled:
-    """Cancel an execution because one of its budgets was breached."""
+    """Cancel an execution because one of its budgets has reached a hard limit."""
     execution = find_execution(work, args)
     if execution is None or is_terminal(execution) or execution.is_undoing:
         return Settled(action="gone")
@@ -343,7 +345,7 @@ def cancel_for_budget(work: Work, args: CancelForBudgetArgs) -> Settled:
 def settle_budget_headroom(work: Work, args: SettleBudgetHeadroomArgs) -> Settled:
     """Record that a background duty has finished waking or cancelling a budget's executions.
 
-    Do nothing if the budget has requested another such pass since this pass began.
+    Do nothing if more executions have become due to be woken or cancelled since the duty began its pass.
     """
     budget = work.read(Budget, args.budget_identity)
     if budget is None or budget.turn != args.turn:
@@ -411,7 +413,10 @@ def settle_quota_headroom(work: Work, args: SettleQuotaHeadroomArgs) -> Settled:
 
 
 def _next_check_at(work: Work, quota: QuotaPolicy, unblocked: int) -> int | None:
-    """Return when to check a quota's waiters next, or None if only a released admission can free a slot."""
+    """Return the time at which to check the executions that are waiting for a quota again.
+
+    Return None if the quota is at its concurrency limit, because time alone will not free a slot.
+    """
     if not has_concurrency_room(quota):
         return None
     ahead = min(unblocked, max(quota.requests_max - 1, 0))

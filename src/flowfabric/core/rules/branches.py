@@ -125,7 +125,8 @@ class NotFlagged(Exception):
 def _branch_keys(args: SuspendBranchesArgs) -> tuple[Key, ...]:
     """Return the record keys to prefetch for ``suspend_branches``.
 
-    The journal keys are for the first journal generation, which most executions never leave.
+    The keys of journal entries assume that the execution is still in its first journal generation, as most
+    executions are.
     """
     execution_id, is_single = args.execution_id, args.is_single_wait
     return (
@@ -149,9 +150,9 @@ def _branch_keys(args: SuspendBranchesArgs) -> tuple[Key, ...]:
 
 
 def _new_keys(args: SuspendBranchesArgs) -> tuple[Key, ...]:
-    """Return the keys of the records that the command probably creates, if it contains a single wait.
+    """Return the keys of the records that the command will probably create, if it has a single wait.
 
-    The records exist only if an earlier run of the handler has reached the same wait.
+    These records already exist only if an earlier run of the handler reached the same wait.
     """
     if not args.is_single_wait or not isinstance(args.waits[0].waitpoints[0], FreshWaitpoint):
         return ()
@@ -217,7 +218,8 @@ def suspend_branches(work: Work, args: SuspendBranchesArgs) -> SuspendBranchesRe
         yield_lease(work, execution, WAITING_CHILDREN, _blocker(work, args))
     execution.awaited_groups, execution.awaited_headroom = args.child_groups, args.headroom
     execution.awaited_executions = execution.retained_executions = args.executions
-    # A concurrent commit that frees headroom or ends an execution cannot see this wait, so queue a recheck.
+    # A concurrent commit that frees headroom or ends an awaited execution cannot see this wait yet, so queue
+    # a message that checks the condition again.
     for about, wanted in ((HEADROOM, args.headroom), (EXECUTIONS, args.executions)):
         if wanted:
             cause = f"{about}/{execution.lease_epoch}"
@@ -396,7 +398,7 @@ def _put_unreadable_aside(
     binding: WaitpointBinding,
     draft: Suspension,
 ) -> None:
-    """Set aside a signal that the handler could not decode, so that the handler can wait for another."""
+    """Set aside a signal that the handler could not decode, so that it can wait for another signal."""
     signal = unreadable_signal(work, execution, unreadable, draft)
     waitpoint = find_waitpoint(work, execution.execution_id, binding.waitpoint_id)
     if signal is None or (waitpoint is not None and waitpoint.state != WaitpointState.CLOSED):
@@ -409,7 +411,7 @@ def _put_unreadable_aside(
 def _open_waitpoint(
     work: Work, execution: Execution, binding: WaitpointBinding, draft: Suspension, *, reopens: bool
 ) -> Waitpoint:
-    """Return an editable copy of a wait's waitpoint, creating it unless an earlier run already has."""
+    """Return an editable copy of a wait's waitpoint, creating the waitpoint if it does not exist yet."""
     existing = find_waitpoint(work, execution.execution_id, binding.waitpoint_id)
     is_published = isinstance(binding, UsePendingWaitpoint)
     if existing is not None and existing.state == WaitpointState.CLOSED and (reopens or not is_published):

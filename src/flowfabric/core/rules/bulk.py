@@ -89,7 +89,7 @@ def save_bulk(work: Work, args: SaveBulkArgs) -> bool:
 
 @rule(StopBulkArgs, subject=no_subject, reads=_reads)
 def stop_bulk(work: Work, args: StopBulkArgs) -> BulkView | None:
-    """Stop a running bulk action before its next round. Do nothing if it has already ended."""
+    """Stop a running bulk action before its next batch. Do nothing if it has already ended."""
     bulk = _find(work, args.bulk_id)
     if bulk is not None and bulk.state is BulkState.RUNNING:
         bulk = work.edit(bulk)

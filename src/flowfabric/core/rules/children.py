@@ -80,7 +80,7 @@ if TYPE_CHECKING:
     from flowfabric.core.work import Work
 
 PARENT_CASCADE: Final = "parent_cascade"
-"""The cancellation source for a child that its parent no longer needs."""
+"""The source that is recorded when a child is cancelled because its parent no longer needs it."""
 
 QUEUE_SPACING_MS: Final = 100
 """The offset between the queue positions of consecutive children in a group.
@@ -292,7 +292,7 @@ def _depth(execution: Execution) -> int:
 
 
 def follow_child(work: Work, child: Execution) -> None:
-    """Record in a child's group that the child has ended or was replayed.
+    """Update a child's group after the child has ended or has been replayed.
 
     If this determines the outcome of the group, wake the parent.
     """
@@ -361,7 +361,10 @@ def _view_for_parent(work: Work, child: Execution) -> RunView:
 
 
 def _count(work: Work, group: ChildGroup, child: Execution) -> None:
-    """Record a child's current outcome in its group, which must be an editable copy. This is idempotent."""
+    """Record a child's current outcome in its group. Repeating the call changes nothing.
+
+    ``group`` must be an editable copy.
+    """
     link = child.parent
     assert link is not None
     group.mark(link.position, has_ended=_has_ended(child))
@@ -430,7 +433,8 @@ def read_child_group(work: Work, args: ReadChildGroupArgs) -> ChildGroupView:
     ]
     if len(children) < len(ids):
         raise errors.InvalidInput(field="group", value=args.group, rule="one whose children are still kept")
-    # If a child has not ended, it has just been replayed, so the outcomes are not available yet.
+    # If a child is unfinished at this point, it has just been replayed, so the group's outcomes are not
+    # available yet.
     if not (args.with_open or all(map(_has_ended, children))):
         return ChildGroupView(submit_from=submit_from)
     work.read_all(ExecutionResult, [f"{child.execution_id}/{child.replay_count}" for child in children])
@@ -463,7 +467,7 @@ def cancel_child_group(work: Work, args: CancelChildrenArgs) -> CancelChildrenRe
 
 
 def cancel_child_batch(work: Work, message: Message) -> int | None:
-    """Cancel the next batch of the children that an outbox message asks to cancel.
+    """Cancel the next batch of children for an outbox message that requests their cancellation.
 
     Return the number of the child at which the next batch starts, or None if no children are left.
     """

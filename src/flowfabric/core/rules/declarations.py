@@ -48,7 +48,7 @@ if TYPE_CHECKING:
     from flowfabric.core.work import Work
 
 UNSERVED_MAX: Final = 8
-"""The maximum number of declarations per kind that are kept although no worker serves them.
+"""The maximum number of a kind's declarations that are kept after their workers have stopped.
 
 The newest declarations are kept.
 """
@@ -63,7 +63,7 @@ Once the list is full, another worker can be added only after a listed worker ha
 
 
 def declarations_key(namespace: str, kind: str) -> Key:
-    """Return the key of a kind's declarations record, which a submission by name reads."""
+    """Return the key of the record that holds the handler declarations of a kind."""
     return key_for(KindDeclarations, kind_identity(namespace, kind))
 
 
@@ -74,7 +74,9 @@ def declarations_in_force(work: Work, namespace: str, kind: str) -> Sequence[Han
 
 
 def with_declaration(work: Work, args: CreateExecutionArgs) -> CreateExecutionArgs:
-    """Fill in a submission's lane, priority and policy from the newest declaration, and check its input.
+    """Fill in a submission's lane, priority and policy from the newest handler declaration.
+
+    The submission's input is validated too.
 
     Raises:
         InvalidInput: no current declaration accepts the input.
@@ -107,8 +109,8 @@ def as_scheduled(args: CreateExecutionArgs) -> CreateExecutionArgs:
     """Return a scheduled run's submission, adjusted to use the declared policy and skip input validation.
 
     A schedule's template stores no signal schemas, so each run takes them from the policy in the handler
-    declaration. The input is not validated, so that no run is lost when a deployment makes the input invalid.
-    The worker holds such a run back instead.
+    declaration. The input is not validated, so that no run is lost if a deployment makes the input invalid.
+    Instead, a run with invalid input waits until a worker whose code accepts the input is available.
     """
     inherited = (part for part in args.declared_parts if part in (DeclaredPart.LANE, DeclaredPart.PRIORITY))
     return replace(args, declared_parts=(DeclaredPart.POLICY, *inherited))
@@ -146,7 +148,10 @@ def _keys(namespace: str, kind: str) -> tuple[Key, Key]:
     reads=lambda args: _keys(args.namespace, args.declaration.kind),
 )
 def publish_declaration(work: Work, args: PublishDeclarationArgs) -> DeclarationPublished:
-    """Store a declaration if it is new, list the worker as serving it, and unlist dead workers."""
+    """Store a handler declaration if it is new, and list the worker as serving it.
+
+    Dead workers are removed from the list.
+    """
     namespace, kind = args.namespace, args.declaration.kind
     entries, workers = _read(work, namespace, kind)
     own = next((entry for entry in entries if entry.declaration == args.declaration), None)
@@ -179,7 +184,7 @@ def withdraw_declaration(work: Work, args: WithdrawDeclarationArgs) -> Declarati
 
 @rule(DeleteDeclarationsArgs, subject=no_subject, reads=lambda args: _keys(args.namespace, args.kind))
 def delete_declarations(work: Work, args: DeleteDeclarationsArgs) -> DeclarationsDeleted:
-    """Delete a kind's declarations. A worker that still has the handler will publish it again."""
+    """Delete a kind's declarations. Workers that still have the handler will publish theirs again."""
     work.require_namespace(args.namespace)
     records = [record for record in map(work.peek, _keys(args.namespace, args.kind)) if record is not None]
     for record in records:
@@ -207,7 +212,8 @@ def _alive(work: Work, namespace: str, workers: list[ServingWorker], caller: str
         if worker.since + WORKER_TTL_MS <= work.now and worker.worker_instance_id != caller
     ]
     identities = [worker_identity(namespace, worker.worker_instance_id) for worker in doubtful]
-    # Read the registrations without a version check. Otherwise every heartbeat would cause a conflict.
+    # Do not make the commit depend on the versions of the worker registrations, or every heartbeat would
+    # cause a conflict.
     registrations = work.read_all(WorkerRegistration, identities, unchecked=True)
     dead = {
         worker

@@ -1,4 +1,4 @@
-"""Creating a fork and copying its journal. The fork stays blocked until the last batch has been copied."""
+"""Creating a fork and copying the original's journal into it. The fork is blocked until that is done."""
 
 from __future__ import annotations
 
@@ -84,21 +84,21 @@ def copy_journal(work: Work, args: CopyJournalArgs) -> bool:
 
 
 def refuse_undone(original: Execution, entries: Iterable[JournalRecord], step: str) -> None:
-    """Reject a fork that would continue from steps whose effects a rollback undoes.
+    """Reject a fork that would rely on steps that a rollback has undone or will undo.
 
     Raises:
         ReplayNotAllowed: one of the entries has a compensation that has run or will run.
     """
     if _is_undone(original, entries):
         raise errors.ReplayNotAllowed(
-            f"A rollback undoes the steps before {step!r}. "
+            f"The steps before {step!r} have been, or will be, undone by a rollback. "
             "Fork from an earlier step, or replay the execution.",
             execution_id=original.execution_id,
         )
 
 
 def _is_undone(original: Execution, entries: Iterable[JournalRecord]) -> bool:
-    """Return whether a rollback undoes any of the entries.
+    """Return whether a rollback has undone, or will undo, any of the journalled steps in ``entries``.
 
     Entries from an earlier generation count as undone, because the original may have been rolled back and
     then replayed.
@@ -136,8 +136,8 @@ def _create_fork(work: Work, original: Execution, args: CopyJournalArgs) -> Exec
     )
     create_execution(work, creation)
     fork = work.edit(work.execution(args.fork_id))
-    # An operator may have set the priority to 0, which ``create_execution`` replaces with the policy's
-    # priority.
+    # Copy the priority again. An operator may have set it to 0, and ``create_execution`` replaces 0 with the
+    # policy's priority.
     fork.priority = original.priority
     fork.deadline_at = renewed_deadline(original, work.now)
     if original.submitted_deadline_at is not None:

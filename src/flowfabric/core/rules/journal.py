@@ -1,4 +1,4 @@
-"""The journal: stored results of steps, sleeps and waits, which a re-run handler reads instead of repeating.
+"""The journal: the stored results of steps, sleeps and waits, which a handler reuses when it re-runs.
 
 An entry's key is (name, ordinal of that name) within the execution's journal generation. An entry is written
 once: recording it again returns the first entry. Recording an ordinary step checks the execution's version
@@ -65,13 +65,16 @@ def _reads(args: RecordStepArgs | RecordSleepArgs) -> tuple[Key, ...]:
 
 
 def _new_keys(args: RecordStepArgs | RecordSleepArgs) -> tuple[Key, ...]:
-    """Return the key of the journal entry, which exists only if an earlier run of the handler recorded it."""
+    """Return the key of the journal entry that the command will probably create.
+
+    The entry already exists only if an earlier run of the handler recorded it.
+    """
     return _reads(args)[1:]
 
 
 @rule(RecordStepArgs, subject=no_subject, reads=_reads, creates=_new_keys)
 def record_step(work: Work, args: RecordStepArgs) -> RecordStepResult:
-    """Journal a step's result. A step that is already recorded keeps its first value.
+    """Record a step's result in the journal. If the step is already recorded, keep the first result.
 
     Raises:
         ExecutionNotFound: the execution does not exist.
@@ -83,7 +86,7 @@ def record_step(work: Work, args: RecordStepArgs) -> RecordStepResult:
 
 @rule(RecordSleepArgs, subject=no_subject, reads=_reads, creates=_new_keys)
 def record_sleep(work: Work, args: RecordSleepArgs) -> RecordStepResult:
-    """Journal a sleep's wake-up time. A sleep that is already recorded keeps its first wake-up time.
+    """Record a sleep's wake-up time in the journal. If the sleep is already recorded, keep the first time.
 
     Raises:
         ExecutionNotFound: the execution does not exist.
@@ -186,7 +189,8 @@ def _entry_at(work: Work, execution: Execution, name: str, ordinal: int) -> Jour
 def journal_resumption(work: Work, execution: Execution) -> None:
     """Journal the outcome of the wait that suspended the current attempt, if it is not journalled yet.
 
-    This is needed only if the wait was ended by an earlier release, which left the journalling to the claim.
+    This is needed only if an earlier FlowFabric release ended the wait. Those releases journalled the outcome
+    when the execution was next claimed.
     """
     if execution.resumption_journalled:
         return

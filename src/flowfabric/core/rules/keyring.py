@@ -40,11 +40,11 @@ if TYPE_CHECKING:
     from flowfabric.core.work import Work
 
 RETIRED_MAX: Final = 1_000
-"""The number of most recently removed key ids that the key ring keeps."""
+"""The maximum number of removed key ids that the key ring remembers. The oldest are dropped first."""
 
 
 def keyring_subject(args: object) -> Key:
-    """Return the key ring's record key, the subject of the commands in this module."""
+    """Return the key of the key ring's record, which all commands in this module target."""
     return key_for(Keyring, KEYRING_ID)
 
 

@@ -114,7 +114,7 @@ def refuse_submission_in_lane(lane: Lane | None) -> None:
 
 
 def with_lane_blocker(work: Work, execution: Execution) -> Execution:
-    """Return the execution for display, with a lane blocker if its lane is paused or disabled.
+    """Return the execution as it should be displayed: blocked, if its lane is paused or disabled.
 
     Only runnable executions are affected, so the lane is not read for other phases.
     """
@@ -136,7 +136,10 @@ def with_lane_blockers(work: Work, executions: Iterable[Execution | None]) -> li
 
 
 def under_lane(execution: Execution, lane: Lane | None) -> Execution:
-    """Return a display-only copy of a runnable execution with its lane's blocker, if the lane blocks it."""
+    """Return the execution, or a copy with a lane blocker if it is runnable and its lane forbids claims.
+
+    The copy is meant only for display.
+    """
     if lane is None or lane.state not in GIVES_NO_WORK or execution.phase is not LifecyclePhase.RUNNABLE:
         return execution
     shown = copy.copy(execution)

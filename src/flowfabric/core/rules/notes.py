@@ -1,4 +1,7 @@
-"""An execution's notes, which last as long as its journal. An execution without notes needs no extra read."""
+"""An execution's notes: a JSON document that is kept as long as the execution's journal.
+
+An execution without notes needs no extra read from the store.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,9 @@ def _notes_key(args: WriteNotesArgs | ReadNotesArgs) -> tuple[Key, ...]:
 
 @rule(WriteNotesArgs, reads=_notes_key, idempotent=False)
 def write_notes(work: Work, args: WriteNotesArgs) -> NotesWritten:
-    """Merge a patch into the notes, and journal it in the same commit if the command has a journal key.
+    """Merge a patch into an execution's notes.
+
+    If the command has a journal key, the same commit also writes a journal entry.
 
     Raises:
         ExecutionNotActive, LeaseRevoked, StaleLease: see ``fenced``.
@@ -40,7 +45,7 @@ def write_notes(work: Work, args: WriteNotesArgs) -> NotesWritten:
         raise errors.InvalidInput(
             field="notes", value=f"{len(document)} bytes", rule=f"at most {NOTES_BYTES_MAX} bytes in all"
         )
-    # Notes from before a replay may exist, and a record must be read before it is replaced.
+    # Notes from before a replay may still be stored, and a rule must read a record before replacing it.
     work.read(Notes, args.execution_id)
     work.add(Notes(execution_id=args.execution_id, document=document))
     execution = work.edit(execution)

@@ -88,7 +88,8 @@ def _propagate_to_flow(work: Work, message: Message, member: Execution) -> None:
     try:
         progress = get_record(work, FlowProgress, identity)
     except Missing:
-        # It is not known yet whether the graph is inline, so load the records for both cases together.
+        # It is not known yet whether the graph is stored inside the flow record, so load the records for both
+        # cases together.
         work.load(key_for(Flow, identity), *counting_keys(member))
         raise
     if progress.is_inline:
@@ -113,7 +114,10 @@ def _propagate_to_flow(work: Work, message: Message, member: Execution) -> None:
 
 
 def _succeed_inline(work: Work, flow: Flow, progress: FlowProgress, position: int) -> None:
-    """Count a member's success in an inline graph, and decrement each successor's dependency count."""
+    """Count a flow member's success, and decrement the dependency count of each downstream member.
+
+    This handles flows whose graph is stored inside the flow record.
+    """
     assert flow.graph is not None
     if position in progress.succeeded:
         return

@@ -78,7 +78,7 @@ def replay_execution(work: Work, args: ReplayExecutionArgs) -> ReplayExecutionRe
 
 
 def _keep_success_for_parent(child: Execution) -> None:
-    """Store a child's first success before its replay. ``child`` must be an editable copy.
+    """Store a child's first successful result before it is replayed. ``child`` must be an editable copy.
 
     The parent may already have acted on the first result, so it must never read a different result.
     """

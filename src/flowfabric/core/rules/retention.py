@@ -49,12 +49,12 @@ FRAMES_PER_STEP: Final = 1_000
 POSTPONED_FROM_MS: Final = 300_000
 """The threshold for rescheduling an execution's retention check.
 
-The check is rescheduled only if the execution must be kept for more than this much longer.
+The check is rescheduled only if the execution's deletion is further away than this.
 """
 
 GONE, KEPT, REMOVING, REMOVED = "gone", "kept", "removing", "removed"
 MAY_BE_NEEDED: Final = "may_be_needed"
-"""The result for an execution that is past its retention, but that other executions may still need.
+"""The result for an execution whose retention period has passed, but that others may still need.
 
 The caller must search the indexes for such executions before the deletion can begin.
 """
@@ -88,7 +88,11 @@ def remove_execution(work: Work, args: RemoveExecutionArgs) -> RetentionSettled:
 
 
 def _is_deletable(work: Work, execution: Execution, args: RemoveExecutionArgs) -> bool:
-    """Return whether the execution has ended, is not in a retained flow, and is past its retention."""
+    """Return whether an execution may be deleted now.
+
+    It must have ended. A flow member may be deleted once its flow is being deleted, and any other execution
+    once its retention period has passed.
+    """
     if not is_terminal(execution):
         return False
     flow = None if execution.flow_id is None else work.read(Flow, flow_identity(execution.flow_id))
@@ -165,7 +169,7 @@ def _kept_ms(args: RemoveExecutionArgs | RemoveFlowArgs, *, has_failed: bool) ->
 
 
 def _remove_records(work: Work, identity: str, keys: tuple[Key, ...]) -> bool:
-    """Delete records, and up to ``FRAMES_PER_STEP`` stream frames. Return whether all were deleted.
+    """Delete the given records and up to ``FRAMES_PER_STEP`` stream frames. Return whether none remain.
 
     Raises:
         InvalidInput: one of the keys does not belong to ``identity``.
@@ -229,12 +233,15 @@ def remove_flow(work: Work, args: RemoveFlowArgs) -> RetentionSettled:
 
 
 def _is_flow_deletable(work: Work, flow: Flow, progress: FlowProgress, args: RemoveFlowArgs) -> bool:
-    """Return whether the flow has ended and is past its retention. If not, reschedule its check."""
+    """Return whether the flow has ended and its retention period has passed.
+
+    If not, reschedule the flow's retention check.
+    """
     own_due_at = flow_due_at(flow, progress, args)
     due_at = None if own_due_at is None else max(own_due_at, args.members_kept_until)
     if due_at is not None and due_at <= work.now:
-        # Delete the flow only if its members were checked for this due time. Otherwise the next retention
-        # sweep checks them first.
+        # Delete the flow only if its deletion time has not changed since its members were checked. Otherwise
+        # leave it to the next retention sweep, which checks the members again.
         return own_due_at == args.members_checked_for
     again_at = work.now if due_at is None else max(work.now, due_at - args.retention_ms)
     if progress.retention_from is not None and again_at > progress.retention_from:

@@ -41,13 +41,12 @@ if TYPE_CHECKING:
 PATCH_KIND: Final = "json-merge-patch"
 SUMMARY_WINDOW: Final = 64
 LIVE_HORIZON: Final = 2
-"""The factor by which a live frame's TTL is multiplied to get the time for which the frame is kept."""
+"""How long a live frame is kept, as a multiple of its TTL."""
 SLACK_DIVISOR: Final = 100
-"""The divisor that determines how far a stream may grow past its limit before it is trimmed.
+"""The divisor that determines how far a stream may grow past its size limit before it is trimmed.
 
-A window whose size the caller did not set explicitly may hold ``size // SLACK_DIVISOR`` extra frames.
-
-This way, a large window is trimmed occasionally instead of on every append.
+Unless the caller set the limit explicitly, the stream may hold ``size // SLACK_DIVISOR`` extra frames. A
+large stream is therefore trimmed occasionally instead of on every append.
 """
 
 ENCODING: Final = "utf8"
@@ -55,7 +54,10 @@ SOURCE: Final = "worker"
 
 
 class Window(NamedTuple):
-    """The number of frames kept in one part of a stream. A ``size`` of None keeps all frames."""
+    """A limit on the number of durable or live frames that a stream keeps.
+
+    A ``size`` of None means no limit.
+    """
 
     size: int | None
     slack: int = 0
@@ -193,7 +195,7 @@ def _live_window(work: Work, stream: StreamMeta, mode: BestEffortMode) -> Window
         sample = 1_000 / max(work.now - stream.live_last_at, 1)
         stream.live_rate_hz = mode.ema_alpha * sample + (1 - mode.ema_alpha) * stream.live_rate_hz
     stream.live_last_at = work.now
-    # A frame with a short TTL must not expire earlier frames that have a longer TTL.
+    # Appending a frame with a short TTL must not make earlier frames with a longer TTL expire early.
     stream.live_expires_at = max(stream.live_expires_at or 0, work.now + horizon_ms)
     wanted = stream.live_rate_hz * horizon_ms / 1_000
     size = math.ceil(min(max(wanted, mode.maxlen_floor), mode.maxlen_ceiling))
@@ -222,7 +224,7 @@ def _patch_summary(work: Work, stream: StreamMeta, args: AppendFrameArgs, mode: 
 
 
 def _retain(work: Work, stream: StreamMeta, part: str, window: Window) -> None:
-    """Count a frame appended to one part of the stream, and trim the part to its window."""
+    """Count a newly appended durable or live frame, and trim the frames of that type to ``window``."""
     retained = getattr(stream, f"{part}_retained") + 1
     if window.size is not None and retained > window.size + window.slack:
         stream.removed += retained - window.size if window.reports_removals else 0

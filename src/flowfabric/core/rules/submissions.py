@@ -92,7 +92,7 @@ def create_execution(work: Work, args: CreateExecutionArgs) -> CreateExecutionRe
         work.load(declarations_key(args.namespace, args.execution_kind), lane_subject(args))
         names_budgets = args.policy is not None and args.policy.budget_ids is not None
         args = with_declaration(work, args)
-        if not names_budgets:  # a worker's declaration may not attach a budget from another namespace
+        if not names_budgets:  # A handler declaration may not attach a budget from another namespace.
             require_budgets_and_quota(work, args.policy, args.namespace)
     lane = find_lane(work, args.namespace, args.lane_id)
     refuse_submission_in_lane(lane)
@@ -185,9 +185,9 @@ def _deadline(now: int, args: CreateExecutionArgs) -> int | None:
 
 
 def _keyed_until(now: int, args: CreateExecutionArgs) -> int | None:
-    """Return when the submission's idempotency key provisionally expires, or None if there is no key.
+    """Return a provisional expiry time for the submission's idempotency key, or None if it has no key.
 
-    The time is provisional because the key's window restarts when the execution ends.
+    The time is provisional because the key's lifetime restarts when the execution ends.
     """
     if not args.idempotency_key:
         return None
@@ -195,7 +195,7 @@ def _keyed_until(now: int, args: CreateExecutionArgs) -> int | None:
 
 
 def request_digest(args: CreateExecutionArgs) -> bytes:
-    """Return a digest of a submission, ignoring the fields that a retry generates again.
+    """Return a digest of a submission, ignoring the fields that differ when the request is retried.
 
     The start time is excluded, because a time computed from a relative delay differs on every retry.
     """
@@ -218,7 +218,7 @@ _AlwaysDigested: Final = msgspec.defstruct("_AlwaysDigested", (
     "max_replay_count", "routing_requirements", "dedup_window_ms", "stream_policy",
     "max_signals_per_execution", "budget_ids", "quota_policy_id",
 ))  # fmt: skip
-"""The policy fields in every stored digest, in this order. Other fields are included only when set."""
+"""The policy fields that every digest includes, in this order. Other fields are included only if set."""
 
 
 def _digested_policy(policy: ExecutionPolicy | None) -> tuple[object, ...]:
@@ -289,7 +289,7 @@ def reserve_idempotency_key(work: Work, args: ReserveIdempotencyKeyArgs) -> KeyR
             digest=args.digest,
             declared_digest=b"" if declared_digest == args.digest else declared_digest,
             created_at=work.now,
-            # However short its window, a key stays bound while its execution is being created.
+            # A key stays bound while its execution is being created, even if its lifetime is very short.
             expires_at=min(work.now + max(args.window_ms, RESERVATION_GRACE_MS), SAFE_INTEGER_MAX),
         )
     )
@@ -319,7 +319,7 @@ def find_run(work: Work, args: FindRunArgs) -> str:
 
 
 def _bound_until(work: Work, bound: Reservation) -> int:
-    """Return when an idempotency key expires. Its window starts only once its execution has ended."""
+    """Return when an idempotency key expires. Its lifetime is counted from the end of its execution."""
     execution = work.read(Execution, bound.execution_id)
     if execution is None or execution.namespace != bound.namespace or execution.removing_since is not None:
         return 0 if bound.outlived else bound.expires_at
@@ -334,7 +334,10 @@ def _bound_until(work: Work, bound: Reservation) -> int:
     reads=lambda args: (key_for(Reservation, args.reservation_id),),
 )
 def settle_reservation(work: Work, args: SettleReservationArgs) -> Settled:
-    """Confirm an idempotency key's reservation, or free it if unused or expired. Called by a duty."""
+    """Confirm an idempotency key's reservation, or free the key if it is unused or has expired.
+
+    A background duty sends this command.
+    """
     reservation = work.read(Reservation, args.reservation_id)
     if reservation is None:
         return Settled(action="gone")

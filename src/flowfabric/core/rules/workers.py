@@ -198,7 +198,7 @@ def revoke_dead_workers_lease(work: Work, args: RevokeDeadWorkersLeaseArgs) -> S
 
 
 def _outlives(lease: Lease, args: RevokeDeadWorkersLeaseArgs) -> bool:
-    """Return whether a lease must be kept although its worker was recorded as dead.
+    """Return whether a lease must be kept even though its worker was recorded as dead.
 
     This is the case if the lease was granted after the death, or if the worker renewed the lease while its
     heartbeats were failing.

@@ -109,10 +109,9 @@ def add_cost(costs: list[ExecutionCost], deltas: Deltas, step: str) -> None:
 
 
 def exceeded_limit(spender: Execution, costs: list[ExecutionCost], more: Deltas) -> OverLimit | None:
-    """Return the first cost limit that adding ``more`` would exceed, or None.
+    """Return the first cost limit that would be exceeded by adding the amounts in ``more``, or None.
 
-    The spender's own limits are checked first, then the limits of its ancestors, nearest first.
-
+    The limits of the spending execution are checked first, then those of its ancestors, nearest first.
     Compensations are exempt from the limits of the execution being rolled back and of its ancestors.
     """
     if spends_for_rollback(spender):

@@ -37,12 +37,12 @@ class BudgetCommand(Protocol):
 
 
 def budget_subject(args: BudgetCommand) -> Key:
-    """Return the key of the budget record, which commands about a budget's settings target."""
+    """Return the key of the budget record, which is the target of commands that change its settings."""
     return key_for(Budget, budget_identity(args.budget_id))
 
 
 def usage_subject(args: BudgetCommand) -> Key:
-    """Return the key of the budget's usage record, which commands about spending target."""
+    """Return the key of the budget's usage record, which is the target of commands that report spending."""
     return key_for(BudgetUsage, budget_identity(args.budget_id))
 
 
@@ -94,7 +94,10 @@ def get_usage(work: Work, budget: Budget) -> BudgetUsage:
 
 
 def require_dimensions(amounts: dict[str, int]) -> None:
-    """Raise if there are too many dimensions. Every usage report reads and writes all of them."""
+    """Raise ``InvalidInput`` if a budget would have too many dimensions.
+
+    The number is limited because every usage report reads and writes all the dimensions.
+    """
     if len(amounts) > DIMENSIONS_MAX:
         rule_text = f"at most {DIMENSIONS_MAX} in one budget"
         raise errors.InvalidInput(field="dimensions", value=next(reversed(amounts)), rule=rule_text)
@@ -191,7 +194,10 @@ def _begin_period(work: Work, budget: Budget) -> None:
 
 
 def next_reset_at(budget: Budget, now: int) -> int | None:
-    """Return the next reset time, or None. Resets are counted from the creation time, so they never drift."""
+    """Return the time of the budget's next reset, or None if it is never reset.
+
+    Reset times are computed from the budget's creation time, so they never drift.
+    """
     interval_ms = budget.reset_interval_ms
     if not interval_ms:
         return None

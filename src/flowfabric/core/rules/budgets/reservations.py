@@ -78,7 +78,7 @@ UNSETTLED_KEPT: Final = 32
 They are kept so that a slow worker can still settle them after losing its lease.
 """
 RECHECK_MS_MIN: Final = 60_000
-"""The minimum interval between checks of the open reservations of an execution that is waiting.
+"""The minimum interval between checks of a waiting execution's open reservations.
 
 The longer the execution has been waiting, the longer the interval becomes.
 """
@@ -150,7 +150,7 @@ def reserve_usage(work: Work, args: ReserveUsageArgs) -> ReserveUsageResult:
 
 @rule(SettleUsageArgs, subject=no_subject, reads=_account_keys)
 def settle_usage(work: Work, args: SettleUsageArgs) -> SettleUsageResult:
-    """Replace a reservation with the amounts actually spent. Do nothing if it is no longer stored.
+    """Replace a reservation with the amounts actually spent. Do nothing if the reservation is gone.
 
     Raises:
         BudgetNotFound: the budget does not exist.

@@ -43,12 +43,12 @@ if TYPE_CHECKING:
 
 HARD: Final = "hard."
 SOFT: Final = "soft."
-"""Setting name prefixes: each dimension has the settings ``hard.<dimension>`` and ``soft.<dimension>``."""
+"""The prefix of the setting ``soft.<dimension>``, which holds a dimension's soft limit."""
 
 
 @rule(CreateBudgetArgs, subject=budget_subject, reads=usage_keys)
 def create_budget(work: Work, args: CreateBudgetArgs) -> CreateBudgetResult:
-    """Create a budget. An existing budget with the same declared values is kept, with its overrides.
+    """Create a budget. If it already exists with the same declared values, leave it unchanged.
 
     Raises:
         InvalidInput: the namespace is not the caller's, or the id is not derived from the name.
@@ -218,10 +218,11 @@ def _values(
 
 
 def _settings_of(budget: Budget) -> Settings:
-    """Return the budget's settings. For store formats 1 and 2, derive them from the budget's fields.
+    """Return the budget's settings, deriving them from its fields if an earlier release stored it.
 
-    Those formats do not show reliably whether an operator has changed a limit, because a reset also sets
-    ``last_updated_at``. Any updated budget is therefore marked with ``may_hide_overrides``.
+    Store formats 1 and 2 do not show reliably whether an operator has changed a limit, because a reset also
+    sets ``last_updated_at``. Any budget that was updated in those formats is therefore marked with
+    ``may_hide_overrides``.
     """
     return budget.settings or Settings(
         declared=_values(budget, budget.hard_limits, budget.soft_limits),
@@ -231,7 +232,10 @@ def _settings_of(budget: Budget) -> Settings:
 
 
 def _apply(work: Work, budget: Budget, settings: Settings) -> None:
-    """Store the settings on an editable budget, and open or close it if its effective values changed."""
+    """Store a budget's settings, and open or close the budget if its effective values have changed.
+
+    ``budget`` must be an editable copy.
+    """
     has_changed = settings.in_force != _settings_of(budget).in_force
     _store(work, budget, settings)
     if has_changed:

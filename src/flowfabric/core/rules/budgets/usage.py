@@ -219,7 +219,7 @@ def ledger_of(work: Work, budget: Budget, spender: str) -> BudgetLedger:
 
 
 def known_amounts(budget: Budget, amounts: Deltas) -> Deltas:
-    """Filter amounts to the dimensions that the budget defines."""
+    """Return only the amounts whose dimensions the budget defines."""
     return {name: amount for name, amount in amounts.items() if name in budget.hard_limits}
 
 
@@ -314,7 +314,7 @@ def record_breaches(
 def _publish_breaches(
     work: Work, report: Report, name: str, limits: Deltas, *, before: Deltas, after: Deltas
 ) -> None:
-    """Publish an event for each limit that this report is the first to exceed."""
+    """Publish an event for each limit that this usage report has exceeded for the first time."""
     for dimension in report.deltas:
         limit = limits.get(dimension, 0)
         if limit and before.get(dimension, 0) <= limit < after[dimension]:

@@ -1,4 +1,4 @@
-"""Compatibility rules: operations that the contracts define but that apps, workers and duties never send.
+"""Compatibility rules, for commands in ``flowfabric.contracts`` that FlowFabric itself never sends.
 
 Each rule validates its arguments, calls the same helpers as the main rules, and returns its own result type.
 No other module depends on this package, so it can be skipped when studying the engine.

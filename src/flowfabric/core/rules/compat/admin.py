@@ -1,4 +1,4 @@
-"""Compatibility variants of reporting usage, reading a budget and rotating the signing key."""
+"""Compatibility rules that report usage, read a budget and rotate the signing key."""
 
 from __future__ import annotations
 

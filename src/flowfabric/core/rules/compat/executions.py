@@ -116,7 +116,7 @@ def mark_lease_expired(work: Work, args: MarkLeaseExpiredArgs) -> MarkLeaseExpir
 
 @rule(BlockRouteArgs)
 def block_route(work: Work, args: BlockRouteArgs) -> BlockRouteOutcome:
-    """Block an execution that no worker can run. A refusal is returned as a result, not raised."""
+    """Block an execution that no worker can run. If that is refused, return the reason instead of raising."""
     reason, code = args.reason_code, ""
     if reason not in KIND_OF_REASON:
         reason, code = BlockingReason.WAITING_FOR_CAPABLE_WORKER, reason
@@ -129,7 +129,9 @@ def block_route(work: Work, args: BlockRouteArgs) -> BlockRouteOutcome:
 
 @rule(MoveToWaitingChildrenArgs)
 def move_to_waiting_children(work: Work, args: MoveToWaitingChildrenArgs) -> MoveToWaitingChildrenResult:
-    """Release the lease to wait for dependencies. If none are unresolved, the execution is claimable.
+    """Release the lease so that the execution can wait for its dependencies.
+
+    If it has no unresolved dependencies, the execution can be claimed again immediately.
 
     Raises:
         ExecutionNotFound, FenceRequired, ExecutionNotActive, LeaseRevoked, StaleLease: checked in this order.

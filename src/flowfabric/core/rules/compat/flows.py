@@ -1,4 +1,4 @@
-"""Compatibility rules for single flow tags, and for manually resolving the edges of finished members."""
+"""Compatibility rules that get or set one flow tag, or manually resolve a finished member's edges."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Compatibility claims of a specific execution, usually with a grant.
+"""Compatibility rules that claim a specific execution, usually one that a claim grant has reserved.
 
 Workers use ``leases.claim`` instead.
 """
@@ -106,7 +106,7 @@ def claim_resumed_execution(work: Work, args: ClaimResumedExecutionArgs) -> Clai
 
 @rule(IssueGrantAndClaimArgs)
 def issue_grant_and_claim(work: Work, args: IssueGrantAndClaimArgs) -> IssueGrantAndClaimResult:
-    """Claim a specific execution without a separate grant, for operators. Capabilities are not checked.
+    """Claim a specific execution for an operator, without a prior grant and without checking capabilities.
 
     A delayed or blocked execution is refused; the caller must remove the blocker first.
 

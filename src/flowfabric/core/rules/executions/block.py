@@ -125,7 +125,9 @@ def _kind_of(reason: str) -> BlockerKind:
 
 @rule(UnblockExecutionArgs, idempotent=False)
 def unblock_execution(work: Work, args: UnblockExecutionArgs) -> UnblockExecutionResult:
-    """Remove one blocker. If a budget or quota still lacks headroom, the next claim blocks it again.
+    """Remove one blocker from an execution.
+
+    If the execution's budget or quota is still exhausted, the next attempt to claim it blocks it again.
 
     Raises:
         ExecutionNotFound: the execution does not exist.
@@ -165,7 +167,8 @@ def unblock_execution(work: Work, args: UnblockExecutionArgs) -> UnblockExecutio
 def unblock_route(work: Work, args: UnblockRouteArgs) -> Settled:
     """Unblock an execution that is waiting for a capable worker, if such a worker is registered.
 
-    Otherwise record that the scheduled check of the worker registry has been done.
+    If there is no such worker, record that the worker registry has been checked, so that the check is not
+    repeated.
     """
     execution = find_execution(work, args)
     blocker = None if execution is None else route_blocker(execution)
@@ -182,9 +185,10 @@ def unblock_route(work: Work, args: UnblockRouteArgs) -> Settled:
 
 
 def route_blocker(execution: Execution) -> Blocker | None:
-    """Return the execution's blocker that waits for a capable worker, or None.
+    """Return the blocker that makes the execution wait for a capable worker, or None.
 
-    The route blocker of a held-back execution is excluded, because it expires at a set time instead.
+    Return None for a held-back execution too, because its blocker is removed at a set time, not when a worker
+    registers.
     """
     blockers = (
         blocker

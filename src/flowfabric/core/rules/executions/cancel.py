@@ -1,4 +1,4 @@
-"""Ending an execution from outside its handler: cancellation, deadlines, attempt timeouts."""
+"""Ending an execution from outside its handler, by cancellation, a deadline or an attempt timeout."""
 
 from __future__ import annotations
 
@@ -92,7 +92,8 @@ def cancel(work: Work, execution: Execution, reason: str, source: str, *, rollba
     if rollback and roll_back_first(work, execution, TerminalOutcome.CANCELLED):
         return
     if is_stopping(execution):
-        # The rollback has not undone any step yet. Clear it, so that a replay may keep the journal.
+        # The rollback has not undone any step yet. Discard the rollback, so that a replay may keep the
+        # journal.
         execution.rollback = None
     end_attempt(
         work,

@@ -44,9 +44,9 @@ if TYPE_CHECKING:
     from flowfabric.core.work import Work
 
 COMPLETED: Final = "completed"
-"""The lease release reason for an execution that completed."""
+"""The reason that is recorded when a lease is released because the execution has completed."""
 RETRIED: Final = "failed_retry_scheduled"
-"""The lease release reason for a failed attempt that will be retried."""
+"""The reason that is recorded when a lease is released because the attempt failed and will be retried."""
 
 
 @rule(CompleteExecutionArgs)

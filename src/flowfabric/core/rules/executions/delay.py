@@ -45,13 +45,18 @@ WAITING_CHILDREN = "waiting_children"
 HELD_BACK = "held_back"
 
 HOLD_BACK_MS: Final = 1_000
-"""The delay after an execution is held back for the first time. It doubles on each repetition."""
+"""The delay before a held-back execution is first tried again.
+
+The delay doubles each time the execution is held back.
+"""
 HOLD_BACK_MS_MAX: Final = 3_600_000
 
 
 @rule(DelayExecutionArgs)
 def delay_execution(work: Work, args: DelayExecutionArgs) -> DelayExecutionResult:
-    """Release the lease and delay the execution. If ``delay_until`` has passed, it is claimable at once.
+    """Release the lease, and delay the execution until ``delay_until``.
+
+    If that time has already passed, the execution can be claimed again immediately.
 
     Raises:
         ExecutionNotFound, FenceRequired, ExecutionNotActive, LeaseRevoked, StaleLease: checked in this order.
@@ -71,7 +76,9 @@ def delay_execution(work: Work, args: DelayExecutionArgs) -> DelayExecutionResul
 
 @rule(HoldBackExecutionArgs)
 def hold_back_execution(work: Work, args: HoldBackExecutionArgs) -> HoldBackExecutionResult:
-    """Release the lease of an execution that this worker's code cannot run, and retry it with backoff.
+    """Release the lease of an execution that this worker's code cannot run.
+
+    The execution is offered to workers again after a delay that grows each time.
 
     Raises:
         ExecutionNotFound, ExecutionNotActive, LeaseRevoked, StaleLease: checked in this order.

@@ -29,7 +29,7 @@ def list_attempts(work: Work, args: ListAttemptsArgs) -> ListAttemptsPage:
         return ListAttemptsPage(attempts=())
     first = 0 if args.cursor is None else args.cursor + 1
     end = min(execution.attempt_count, first + args.limit)
-    latest = execution.attempt.attempt_index  # the latest attempt is stored in the execution record
+    latest = execution.attempt.attempt_index  # The latest attempt is stored in the execution record.
     earlier = [f"{args.execution_id}/{index}" for index in range(first, min(end, latest))]
     attempts = [past.attempt for past in work.read_all(PastAttempt, earlier) if past is not None]
     if first <= latest < end:

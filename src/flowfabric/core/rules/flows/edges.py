@@ -117,7 +117,8 @@ def stage_dependency_edge(work: Work, args: StageDependencyEdgeArgs) -> StageDep
     _hold_back(work, flow, edge.downstream_execution_id)
     upstream = work.read(Execution, edge.upstream_execution_id)
     if upstream is not None and is_terminal(upstream):
-        # The upstream member now has an outgoing edge, so update how the flow counts its outcome.
+        # The upstream member now has an outgoing edge, so its failure no longer fails the flow directly.
+        # Count its outcome again.
         count_member(work, upstream)
         resolve_later(work, upstream)
     return EdgeStaged(edge_id=args.edge_id, new_graph_revision=flow.graph_revision)
@@ -197,7 +198,7 @@ def _group(work: Work, flow: Flow, execution_id: str) -> EdgeGroup:
 
 
 def _hold_back(work: Work, flow: Flow, execution_id: str) -> None:
-    """Add a new incoming edge to the total of the member's join, and make the member wait if necessary.
+    """Count a new incoming edge in a member's join, and make the member wait for it if necessary.
 
     An all-of join that was already satisfied becomes pending again.
     """
@@ -278,7 +279,8 @@ def add_edges(work: Work, args: AddEdgesArgs) -> AddEdgesResult:
     refuse_cycles(work, flow, added, FLOW_NODES_MAX)
     for edge in added:
         _hold_back(work, flow, edge.downstream_execution_id)
-        # A finished upstream member now has an outgoing edge, so update how the flow counts its outcome.
+        # A finished upstream member now has an outgoing edge, so its failure no longer fails the flow
+        # directly. Count its outcome again.
         if edge.upstream_execution_id in ended:
             count_member(work, ended[edge.upstream_execution_id])
     for edge in edges.values():

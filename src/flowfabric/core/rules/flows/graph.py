@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from flowfabric.core.work import Work
 
 DROPPED: Final = "dropped"
-"""The outcome under which a flow counts a member that was cancelled because no join needed it any more."""
+"""The outcome that a flow records for a member that was cancelled because no join needed it any more."""
 
 OPEN: Final = "open"
 RUNNING: Final = "running"
@@ -43,7 +43,7 @@ SUCCESSFUL_OUTCOMES: Final = frozenset({TerminalOutcome.SUCCESS, DROPPED})
 
 
 STEPS_LOADED_ALONE: Final = 16
-"""The number of levels that a graph traversal loads one at a time, before it loads all nodes together."""
+"""The number of levels that a graph traversal loads one by one before it loads all nodes together."""
 
 
 def flow_subject(command: Any) -> Key:
@@ -127,7 +127,7 @@ def require_open(work: Work, flow: Flow) -> None:
 
 
 def restart_retention(work: Work, flow: Flow) -> None:
-    """Move a flow's retention check forward to now, because the flow was sealed or cancelled.
+    """Bring a flow's next retention check forward, because the flow has been sealed or cancelled.
 
     The longer retention period for idle flows that can be reopened no longer applies.
     """
@@ -258,7 +258,7 @@ def _reachable(work: Work, flow: Flow, starts: set[str], nodes_max: int) -> dict
 
 
 def refuse_cancelled_flow(work: Work, execution: Execution) -> None:
-    """Reject the claim of a member that is about to be cancelled with its flow.
+    """Reject an attempt to claim a flow member that is about to be cancelled along with its flow.
 
     Raises:
         ExecutionNotEligible: the flow was cancelled, and its cancellation policy covers this member.

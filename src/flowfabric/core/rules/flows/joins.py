@@ -77,10 +77,13 @@ SATISFIED: Final = "satisfied"
 IMPOSSIBLE: Final = "impossible"
 
 STAGED_GRACE_MS: Final = 15_000
-"""How long a staged edge may stay unapplied before it is resolved anyway, if its upstream has ended."""
+"""How long a staged edge waits to be applied.
+
+After this time, an edge whose upstream member has ended is resolved even though it was never applied.
+"""
 
 JOIN_DECIDED: Final = "join_decided"
-"""The cancellation source for an upstream member that no join needs any more."""
+"""The source that is recorded when an upstream member is cancelled because no join needs it any more."""
 
 DEPENDENCY_IMPOSSIBLE: Final = "dependency_impossible"
 
@@ -307,7 +310,10 @@ def counted_as(member: Execution) -> str:
 
 
 def is_lost_sink(member: Execution, node: FlowNode | None) -> bool:
-    """Return whether a member ended unsuccessfully and has no outgoing edges, which fails its flow."""
+    """Return whether a flow member has ended unsuccessfully and has no outgoing edges.
+
+    Such a member makes its flow fail.
+    """
     outcome = counted_as(member)
     return bool(outcome) and outcome not in SUCCESSFUL_OUTCOMES and (node is None or not node.outgoing)
 

@@ -177,9 +177,10 @@ def add_member(work: Work, flow: Flow, execution: Execution, name: str = "") -> 
 
 @rule(CancelFlowHeaderArgs, subject=flow_subject)
 def cancel_flow_header(work: Work, args: CancelFlowHeaderArgs) -> CancelFlowHeader:
-    """Mark the flow as cancelled, and queue the message that cancels the members its policy covers.
+    """Mark a flow as cancelled, and queue an outbox message to cancel its members.
 
-    From this commit onwards those members cannot be claimed. They are then cancelled one by one.
+    The flow's cancellation policy determines which members are cancelled. From this commit onwards they
+    cannot be claimed, and they are then cancelled one by one.
 
     Raises:
         FlowNotFound: the flow does not exist.
@@ -262,7 +263,10 @@ def set_flow_tags(work: Work, args: SetFlowTagsArgs) -> SetFlowTagsResult:
 
 @rule(DescribeFlowArgs, subject=flow_subject, query=True)
 def describe_flow(work: Work, args: DescribeFlowArgs) -> FlowSnapshot | None:
-    """Return a snapshot of a flow with the joins of its first ``MEMBERS_SHOWN_MAX`` members, or None."""
+    """Return a snapshot of a flow, or None if the flow does not exist.
+
+    The snapshot includes the joins of the first ``MEMBERS_SHOWN_MAX`` members.
+    """
     flow = find_flow(work, args.flow_id)
     if flow is None:
         return None

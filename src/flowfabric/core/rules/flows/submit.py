@@ -52,7 +52,10 @@ if TYPE_CHECKING:
 
 
 INLINE_SIZE_MAX: Final = 128
-"""The maximum number of members plus edges in an inline graph. Every member's claim reads the whole graph."""
+"""The maximum number of members plus edges in a graph that is stored inside its flow record.
+
+The size is limited because the whole graph is read whenever a member is claimed.
+"""
 
 
 def _read_keys(args: SubmitFlowArgs) -> tuple[Key, ...]:
@@ -111,8 +114,9 @@ def submit_flow(work: Work, args: SubmitFlowArgs) -> SubmitFlowResult:
         digests = [hashlib.sha256(submission.input_payload).digest() for submission in args.executions]
         if flow.submission_sha256 not in (
             submission_digest(args, digests, "digests"),
-            # Also accept the digests of earlier releases. Their payloads had no class tags or other codec
-            # marks, and the first release hashed the inputs themselves instead of their digests.
+            # Also accept the digests that earlier releases stored. Those releases encoded payloads without
+            # type information such as class tags, and the first release hashed the inputs themselves instead
+            # of their digests.
             submission_digest(args, [hashlib.sha256(data).digest() for data in inputs], "digests"),
             submission_digest(args, inputs),
         ):
@@ -174,7 +178,7 @@ def _inline_graph(args: SubmitFlowArgs, ids: tuple[str, ...], names: tuple[str, 
 
 
 def submission_digest(args: SubmitFlowArgs, inputs: list[bytes], *form: str) -> bytes:
-    """Return a digest of a flow submission, ignoring edge ids, which a retry generates again.
+    """Return a digest of a flow submission, ignoring edge ids, which differ when the request is retried.
 
     ``inputs`` replaces the members' input payloads. ``form`` labels their representation, so that digests of
     different representations cannot collide.

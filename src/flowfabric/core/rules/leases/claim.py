@@ -1,8 +1,8 @@
-"""Claiming an execution for a worker, which starts, resumes or reclaims an attempt.
+"""Claiming an execution for a worker. A claim starts an attempt, resumes one or takes one over.
 
-The execution record determines which: a runnable execution follows its ``continuation``, and an active
-execution with an expired or revoked lease is reclaimed. Every new lease increments the epoch, but only a new
-attempt gets a new index and id.
+The execution record determines which of these happens. For a runnable execution, the ``continuation`` field
+decides. An active execution whose lease has expired or was revoked is taken over (reclaimed). Every new lease
+increments the lease epoch, but only a new attempt gets a new attempt index and id.
 """
 
 from __future__ import annotations
@@ -82,7 +82,7 @@ class Claimant(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def _compact_claim(outcome: ClaimCandidateResult) -> ClaimCandidateResult:
-    """Reduce a claim's result to the part that must be stored for a repeated request.
+    """Reduce a claim's result to the part that must be stored in case the request is retried.
 
     The rest is rebuilt from the execution. This is safe because any command that changes the lease replaces
     the stored result.
@@ -93,7 +93,7 @@ def _compact_claim(outcome: ClaimCandidateResult) -> ClaimCandidateResult:
 def _expand_claim(
     work: Work, args: ClaimCandidateArgs, outcome: ClaimCandidateResult
 ) -> ClaimCandidateResult:
-    """Rebuild the full result of a repeated claim from its stored, compact form.
+    """Rebuild a claim's full result from its stored, compact form, to answer a retried request.
 
     Raises:
         ExecutionNotEligible: the lease has since been released, for example because the flow was cancelled.
@@ -129,8 +129,8 @@ def claim_candidate(work: Work, args: ClaimCandidateArgs) -> ClaimCandidateResul
         raise errors.ExecutionNotEligible(execution_id=args.execution_id, lane_id=execution.lane_id)
     version, offered = execution.version, args.versions.get(execution.execution_kind, 1)
     if args.kinds and (execution.execution_kind not in args.kinds or version > offered):
-        # Setting the version also adds the kind to the execution's requirements. Earlier releases did not
-        # store that requirement.
+        # ``set_version`` also records that the execution needs a worker with a handler for its kind. Earlier
+        # releases did not store that requirement.
         execution.set_version(version)
         return CandidateLeft()
     if execution.rollback is not None and block_for_child_rollbacks(work, execution):
@@ -365,7 +365,7 @@ def _grant_lease(work: Work, execution: Execution, claimant: Claimant) -> Lease:
 
 
 def claimed_work(work: Work, execution: Execution, payload: Payload, *, resumed: bool) -> ClaimedWork:
-    """Build the claim result, which has all the data that the worker needs to run the handler."""
+    """Build the result of a claim, with all the data that the worker needs to run the handler."""
     lease, attempt = execution.lease, execution.attempt
     assert lease is not None
     assert attempt is not None

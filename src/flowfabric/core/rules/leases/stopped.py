@@ -46,11 +46,12 @@ def report_stop(work: Work, args: ReportStopArgs) -> ReportStopResult:
         return StopReported()
     lease = execution.lease
     if not args.has_stopped:
-        # To limit writes, postpone the release of the slot only as often as a lease would be renewed.
+        # To limit the number of writes, postpone the slot's release no more often than a lease is renewed.
         if 3 * (release.due_at - work.now) <= 2 * held_for.ttl_ms:
             work.edit(release).due_at = work.now + held_for.ttl_ms
     elif lease is not None and lease.lease_id == held_for.lease_id:
-        # The lease was revoked and not yet reclaimed, so the next worker inherits the slot, as after a crash.
+        # The lease was revoked, and the execution has not been reclaimed yet. The next worker therefore
+        # inherits the quota slot, as it would after a crash.
         work.remove(release)
         execution = work.edit(execution)
         execution.admitted_round, execution.stopping_round = release.round, None

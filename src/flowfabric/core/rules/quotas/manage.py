@@ -63,7 +63,7 @@ INSTANTS_PER_PIECE: Final = 128
 """The number of ring buffer entries stored in one ``QuotaWindow`` record."""
 
 ADMISSION_GRACE_MS: Final = 30_000
-"""How long an admission stays reserved for its claim before it is released as unused."""
+"""How long a quota slot stays reserved for an execution that was admitted but has not been claimed."""
 
 KEY_KEPT_MS: Final = 60_000
 """How long an idle quota key's record is kept after its rate-limit window has passed.
@@ -143,11 +143,9 @@ def has_concurrency_room(quota: QuotaPolicy) -> bool:
 
 
 def window_frees_at(work: Work, quota: QuotaPolicy, ahead: int = 0) -> int:
-    """Return the earliest time at which the rate limit allows another admission.
+    """Return the earliest time at which the rate limit allows another admission, or 0 for immediately.
 
     ``ahead`` is the number of other admissions that are assumed to happen first.
-
-    0 means immediately.
 
     Raises:
         StoreCorrupt: a record of the ring buffer is missing. This must not be treated as an empty window.
@@ -161,8 +159,8 @@ def window_frees_at(work: Work, quota: QuotaPolicy, ahead: int = 0) -> int:
     if window is None or offset >= len(window.instants):
         raise errors.StoreCorrupt(record=key_for(QuotaWindow, identity))
     admitted_at = window.instants[offset]
-    # An entry in the future was written before the clock was set far back. Trust the current clock, and
-    # assume that nothing was admitted in the current window.
+    # If the entry's time is in the future, the clock has been set far back since it was written. Trust the
+    # current clock, and assume that nothing was admitted in the current window.
     return 0 if admitted_at > work.now else admitted_at + quota.window_ms
 
 
@@ -228,7 +226,9 @@ def _windows(work: Work, quota: QuotaPolicy) -> list[QuotaWindow]:
     reads=_admission_keys,
 )
 def check_admission(work: Work, args: CheckAdmissionArgs) -> CheckAdmissionResult:
-    """Admit an execution's next claim under a quota. Repeating the request for that claim counts once.
+    """Admit an execution under a quota, so that it can be claimed.
+
+    Repeating the request before that claim does not take a second slot.
 
     The commit checks the execution's version. Otherwise a late request, made after another worker has claimed
     the execution, would occupy an unused slot until the admission is settled.
@@ -348,7 +348,7 @@ def execution_under(
 
 
 def _mark_waiting(work: Work, quota: QuotaPolicy, frees_at: int | None) -> None:
-    """Mark the policy as having waiters, and schedule their wake-up for ``frees_at`` at the latest."""
+    """Mark a quota as having waiting executions, and schedule their wake-up no later than ``frees_at``."""
     sooner = frees_at is not None and (quota.waking_at is None or frees_at < quota.waking_at)
     if quota.waiting and not sooner:
         return
@@ -418,7 +418,7 @@ def apply_pending_release(work: Work, args: ApplyPendingReleaseArgs) -> Settled:
     reads=lambda args: (key_for(PendingRelease, args.release_id),),
 )
 def forget_pending_release(work: Work, args: ForgetPendingReleaseArgs) -> Settled:
-    """Delete a pending release after it has been applied to the quota policy."""
+    """Delete the record of a pending quota slot release, once the slot has been freed."""
     pending_release = work.read(PendingRelease, args.release_id)
     if pending_release is None:
         return Settled(action="gone")

@@ -226,7 +226,11 @@ def _values(window_seconds: int, requests: int, concurrent: int) -> dict[str, Se
 
 
 def _settings_of(quota: QuotaPolicy) -> Settings:
-    """Return the policy's settings. Store formats 1 and 2 had no overrides, so use the effective limits."""
+    """Return the policy's settings.
+
+    Store formats 1 and 2 had no overrides, so a policy stored in them is treated as declaring its current
+    limits.
+    """
     return quota.settings or Settings(
         declared=_values(quota.window_ms // 1_000, quota.requests_max, quota.concurrent_max)
     )
@@ -245,7 +249,10 @@ def _apply(work: Work, quota: QuotaPolicy, settings: Settings) -> None:
 
 
 def _set_limits(work: Work, quota: QuotaPolicy, window_ms: int, requests: int, concurrent: int) -> None:
-    """Set the limits on an editable policy or quota key record, and schedule a wake-up of its waiters."""
+    """Set the limits of a quota policy or quota key, and schedule a wake-up of its waiting executions.
+
+    ``quota`` must be an editable copy.
+    """
     if requests != quota.requests_max:
         resize_window(work, quota, requests)
     quota.window_ms, quota.concurrent_max = window_ms, concurrent

@@ -49,7 +49,7 @@ if TYPE_CHECKING:
     from flowfabric.core.work import Work
 
 FAILED: Final = "failed_terminal"
-"""The lease release reason for a failed execution that will not be retried."""
+"""The reason that is recorded when a lease is released because the execution has failed permanently."""
 ROLLBACK: Final = "rollback"
 """The reason stored when a rollback releases a lease, closes a waitpoint or interrupts an attempt."""
 ROLLBACK_FAILED: Final = "rollback_failed"
@@ -162,7 +162,10 @@ def block_for_child_rollbacks(work: Work, execution: Execution) -> bool:
 
 
 def continue_after_children(work: Work, parent: Execution) -> None:
-    """Unblock a rollback that waited for descendants, or finish it if the parent has no compensations."""
+    """Unblock an execution's rollback once its descendants have rolled back.
+
+    If the execution has no compensations of its own, finish the rollback instead.
+    """
     if CHILDREN_FIRST not in parent.blockers:
         return
     parent = work.edit(parent)
@@ -171,7 +174,7 @@ def continue_after_children(work: Work, parent: Execution) -> None:
         mark_transition(work, parent)
     else:
         finish_rollback(work, parent)
-        # None of the parent's own steps were undone. Clear the rollback, so that a replay may keep the
+        # None of the parent's own steps were undone. Discard the rollback, so that a replay may keep the
         # journal.
         parent.rollback = None
 
@@ -195,7 +198,8 @@ def fail_without_retry(
 ) -> None:
     """Fail an execution without a retry, rolling it back first unless the rollback itself has failed."""
     rollback = execution.rollback
-    # A rollback that is still unclaimed at this point was requested before the worker died. Let it run.
+    # If a rollback is pending but has not been claimed, it was requested before the worker died. Let the
+    # rollback run.
     if is_stopping(execution):
         _make_claimable(work, execution, is_lost=True)
         return

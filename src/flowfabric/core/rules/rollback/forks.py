@@ -1,4 +1,6 @@
-"""Compensations shared by a fork and its original. Both rely on the same effect, which is undone only once.
+"""Compensations that a fork shares with its original, for steps that ran before the fork was made.
+
+Both executions rely on the effect of such a step, and the effect must be undone only once.
 
 Invariants:
 
@@ -60,7 +62,9 @@ def share_compensations(
 
 @rule(ClaimCompensationArgs, subject=no_subject, reads=lambda args: (execution_subject(args),))
 def claim_compensation(work: Work, args: ClaimCompensationArgs) -> ClaimCompensationResult:
-    """Decide whether this rollback runs a compensation or leaves it to another sharer. Idempotent.
+    """Decide whether this rollback runs a shared compensation, or leaves it to another execution.
+
+    Repeating the command gives the same answer.
 
     Raises:
         ExecutionNotFound, ExecutionNotActive, LeaseRevoked, StaleLease: the caller does not hold the lease.

@@ -81,7 +81,7 @@ def pause_schedule(work: Work, args: PauseScheduleArgs) -> ScheduleUpdated:
 
 @rule(ResumeScheduleArgs, subject=schedule_subject, idempotent=False)
 def resume_schedule(work: Work, args: ResumeScheduleArgs) -> ScheduleUpdated:
-    """Resume a paused schedule from its next scheduled time."""
+    """Resume a paused schedule, starting with its next scheduled time."""
     schedule = get_schedule(work, args)
     if schedule.pause_reason is None:
         return UNCHANGED
@@ -118,11 +118,13 @@ def trigger_schedule(work: Work, args: TriggerScheduleArgs) -> ScheduledRun:
 
 @rule(BackfillScheduleArgs, subject=schedule_subject, idempotent=False)
 def backfill_schedule(work: Work, args: BackfillScheduleArgs) -> BackfillQueued:
-    """Queue past scheduled times that have not run, in a separate queue that never delays regular runs.
+    """Queue runs for the past scheduled times that have not had a run.
+
+    Backfill runs have their own queue, so they never delay regular runs.
 
     Raises:
         ScheduleNotFound: the schedule does not exist.
-        InvalidInput: the backfill queue would exceed ``QUEUE_MAX`` times.
+        InvalidInput: the backfill queue would hold more than ``QUEUE_MAX`` runs.
     """
     schedule = get_schedule(work, args)
     end = min(args.end, work.now + 1, schedule.next_at or args.end)
@@ -172,7 +174,7 @@ def describe_schedule(work: Work, args: DescribeScheduleArgs) -> ScheduleInfo:
 
 
 def schedule_info(schedule: Schedule) -> ScheduleInfo:
-    """Build the public view of a schedule, including its upcoming times."""
+    """Build the public view of a schedule, including the times of its upcoming runs."""
     upcoming = () if schedule.next_at is None else times_after(schedule.timing, schedule.next_at - 1)
     return project(
         ScheduleInfo,

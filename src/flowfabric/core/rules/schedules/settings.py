@@ -54,7 +54,7 @@ OVERRULED: Final = ScheduleUpdated(changed=False, is_accepted=False)
 
 @rule(CreateScheduleArgs, subject=schedule_subject, idempotent=False)
 def create_schedule(work: Work, args: CreateScheduleArgs) -> ScheduleUpdated:
-    """Create a schedule that starts at its next time. Do nothing if an identical schedule exists.
+    """Create a schedule, starting with its next scheduled time. Do nothing if an identical one exists.
 
     Raises:
         ScheduleConflict: the schedule exists with a different definition.
@@ -125,8 +125,8 @@ def declare_schedule(work: Work, args: DeclareScheduleArgs) -> ScheduleUpdated:
         if not args.by_handler:
             # The input is not validated, because the workers that accept it may not be deployed yet.
             require_budgets_and_quota(work, template.submission.policy, args.namespace)
-        # If a running worker's renewal restores an ended schedule, that worker has declared the schedule all
-        # along. The scheduled times since the schedule ended are therefore due.
+        # Workers renew their declarations periodically. If such a renewal restores an ended schedule, the
+        # worker has been declaring it all along, so the runs scheduled since it ended are due.
         is_return = args.declarer.is_renewal and args.by_handler
         _apply(work, schedule, after, template, since=schedule.ended_at if is_return else None)
         log_schedule_action(
@@ -144,7 +144,7 @@ def declare_schedule(work: Work, args: DeclareScheduleArgs) -> ScheduleUpdated:
 def _result_if_ignored(
     work: Work, args: DeclareScheduleArgs, existing: Schedule | None
 ) -> ScheduleUpdated | None:
-    """Return the result for a declaration that must not change the schedule, or None if it may apply."""
+    """Return the result to report if the declaration must be ignored, or None if it may be applied."""
     if args.existing_only:
         if existing is None or existing.ended or args.timing is None or args.submission is None:
             raise creation_denied("schedule", args.name)
@@ -152,8 +152,9 @@ def _result_if_ignored(
         is_same = _is_declared_as(work, existing, _values(args.timing), template)
         return ScheduleUpdated(changed=False, is_accepted=is_same, overrides=existing.overrides)
     if existing is None:
-        # Write nothing for a renewal, or for the common case of a version 1 handler without a schedule, which
-        # has no earlier version whose schedule must be ended.
+        # Store nothing if the worker is only renewing its declaration. Also store nothing for a version 1
+        # handler without a schedule, which is the common case: there is no earlier version whose schedule
+        # would have to be ended.
         is_needless = args.declarer.is_renewal or (args.timing is None and args.version == 1)
         return UNCHANGED if is_needless else None
     if not args.by_handler:
@@ -224,9 +225,9 @@ def _apply(
 
 
 def _settings_of(schedule: Schedule) -> Settings:
-    """Return the schedule's settings, deriving them from its effective timing for store format 2.
+    """Return the schedule's settings, deriving them from its timing if it was stored in format 2.
 
-    In that format, operators could not change the timing of a schedule declared by a handler.
+    In that store format, operators could not change the timing of a schedule declared by a handler.
     """
     if schedule.settings is not None:
         return schedule.settings
@@ -280,8 +281,8 @@ def _template(args: ScheduleCommand, submission: CreateExecutionArgs, delay_ms: 
 def _is_declared_as(
     work: Work, schedule: Schedule, values: dict[str, SettingValue], template: ScheduleTemplate
 ) -> bool:
-    # Also match a template stored by an earlier release. Its input has no class tags or other codec marks,
-    # and its ``declared_parts`` differ.
+    # Also accept a template that an earlier release stored. Its input was encoded without type information
+    # such as class tags, and its ``declared_parts`` differ.
     submission = replace(
         template.submission, declared_parts=template_of(work, schedule).submission.declared_parts
     )

@@ -1,7 +1,8 @@
-"""Schedule ticks: queueing or omitting the times that are due, and submitting the queued runs.
+"""Schedule ticks. A tick queues or omits the runs that are due, and submits the queued runs.
 
 A schedule and its executions share a partition. A single commit submits a run and advances the schedule past
-its time, so each time gets one execution, even if several processes tick concurrently or crash.
+the run's time, so each scheduled time gets one execution, even if several processes tick concurrently or
+crash.
 """
 
 from __future__ import annotations
@@ -44,16 +45,18 @@ if TYPE_CHECKING:
 LATE_MS: Final = 60_000
 """How overdue a scheduled time must be to count as missed."""
 CAUGHT_UP: Final = {CatchUp.NONE: 0, CatchUp.LATEST: 1, CatchUp.ALL: 1_000}
-"""How many of the most recent missed times are run under each catch-up policy."""
+"""The maximum number of missed runs that each catch-up policy makes up for. The most recent are chosen."""
 QUEUE_MAX: Final = 10_000
 TIMES_PER_TICK: Final = 5_000
-"""The maximum number of scheduled times computed per tick. If more are due, another tick follows at once."""
+"""The maximum number of scheduled times that one tick handles.
+
+If more are due, another tick follows immediately.
+"""
 PAGES_PER_CHANGE: Final = 100
-"""The maximum number of batches of overdue times that are processed when a schedule is changed or paused.
+"""The maximum number of batches of overdue runs that are processed when a schedule is changed or paused.
 
-Each batch has ``TIMES_PER_TICK`` scheduled times.
-
-This covers about a year without ticks for a schedule that runs every minute.
+Each batch covers ``TIMES_PER_TICK`` scheduled times. For a schedule that runs every minute, the limit amounts
+to a backlog of about a year.
 """
 RUNS_PER_TICK: Final = 100
 HISTORY: Final = 10
@@ -70,7 +73,7 @@ NO_WORKER: Final = "no worker took the run before"
     reads=lambda args: tuple(key_for(kind, args.schedule_identity) for kind in (Schedule, ScheduleTemplate)),
 )
 def tick_schedule(work: Work, args: TickScheduleArgs) -> ScheduleUpdated:
-    """Tick a schedule if it is still due; another process may have ticked it first."""
+    """Process a schedule's due runs, unless another process has already done so."""
     schedule = work.read(Schedule, args.schedule_identity)
     if schedule is None or schedule.due_at is None or schedule.due_at > work.now:
         return ScheduleUpdated(changed=False)
@@ -93,7 +96,7 @@ def tick(work: Work, schedule: Schedule) -> None:
 
 
 def queue_due_times(work: Work, schedule: Schedule, *, ignore_jitter: bool = False) -> None:
-    """Advance the schedule past its due times, and queue them as ``catch_up`` and ``overlap`` allow."""
+    """Queue the runs that are due, as ``catch_up`` and ``overlap`` allow, and advance the schedule."""
     timing = schedule.timing
     if schedule.next_at is None or schedule.next_at > work.now:
         return
@@ -102,8 +105,8 @@ def queue_due_times(work: Work, schedule: Schedule, *, ignore_jitter: bool = Fal
     due = len(times) if ignore_jitter else _count_due(schedule, times, work.now)
     lost = max(0, late - CAUGHT_UP[timing.catch_up])
     omit(work, schedule, MISSED, times[:lost], NO_PROCESS_RUNNING)
-    # The batch is full, so later times may be due too. Only the latest missed times are caught up, so leave
-    # the rest of the batch to the next tick.
+    # The batch is full, so later runs may be due too. Only the most recent missed runs are made up for, so
+    # leave the rest of the batch to the next tick.
     if lost and len(times) == TIMES_PER_TICK:
         due = lost
     schedule.next_at = time_after(timing, times[due - 1] if due else schedule.next_at - 1)
@@ -138,7 +141,7 @@ def queue_due_times(work: Work, schedule: Schedule, *, ignore_jitter: bool = Fal
 
 
 def queue_all_due_times(work: Work, schedule: Schedule) -> None:
-    """Queue or omit every time that is already due, before the schedule's timing changes."""
+    """Queue or omit every run that is already due. Call this before changing the schedule's timing."""
     for _ in range(PAGES_PER_CHANGE):
         if schedule.next_at is None or schedule.next_at > work.now:
             return
@@ -146,7 +149,7 @@ def queue_all_due_times(work: Work, schedule: Schedule) -> None:
 
 
 def stop(work: Work, schedule: Schedule, reason: str) -> None:
-    """Stop the schedule, and record its queued and due times as omitted. A later backfill can run them."""
+    """Stop the schedule, and record its queued and due runs as omitted. They can be backfilled later."""
     omit(work, schedule, SKIPPED, sorted(schedule.queue.times + schedule.backfill.times), reason)
     if schedule.next_at is not None:
         due = times_between(schedule.timing, schedule.next_at, work.now, PAGES_PER_CHANGE * TIMES_PER_TICK)
@@ -169,7 +172,10 @@ def _waits_for_worker(execution: Execution) -> bool:
 def _submit_queued(
     work: Work, schedule: Schedule, queue: RunQueue, *, overlaps: bool
 ) -> tuple[RunQueue, int]:
-    """Submit the queued runs that may start. Return the remaining queue and how many more are ready."""
+    """Submit the queued runs that are allowed to start.
+
+    Return the remaining queue, and the number of runs that are ready but have not been submitted yet.
+    """
     if not queue.times:
         return queue, 0
     times, running = queue.times, still_running(work, queue)
@@ -197,7 +203,10 @@ def _submit_queued(
 
 
 def triggered_id(work: Work, schedule: Schedule) -> str:
-    """Return the execution id of a triggered run. It omits the time, so a retry gets the same id."""
+    """Return the execution id for a manually triggered run.
+
+    The id does not depend on the time, so a retried request gets the same id.
+    """
     return _execution_id(schedule, 0, work.envelope.request_id)
 
 

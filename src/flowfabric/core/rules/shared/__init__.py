@@ -1,1 +1,1 @@
-"""Helpers that the rules of every subject use: transitions, fencing, idempotency and the operator log."""
+"""Helpers that all rules share: state transitions, fencing, idempotency and the operator log."""

@@ -55,7 +55,7 @@ def fence_from_parts(
 
 
 def not_active(execution: Execution) -> errors.ExecutionNotActive:
-    """Build an ``ExecutionNotActive`` error with the state that the caller needs in order to reconcile."""
+    """Build an ``ExecutionNotActive`` error whose details describe the execution's current state."""
     return errors.ExecutionNotActive(
         terminal_outcome=execution.outcome,
         lease_epoch=execution.lease_epoch,

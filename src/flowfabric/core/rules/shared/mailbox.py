@@ -111,7 +111,7 @@ def move_to_mailbox(
 
 
 def pin_answer(work: Work, execution: Execution, waitpoint: Waitpoint, *, was_open: bool) -> None:
-    """Reserve an answer in the mailbox for the withdrawn question that it was meant for.
+    """Reserve an answer in the mailbox for the question it was sent to, after that question was withdrawn.
 
     Otherwise the answer could be delivered to the next question with the same name.
     """
@@ -169,7 +169,8 @@ def waitpoint_for(
 def _accepts(
     waitpoint: Waitpoint, signal: BufferedSignal, condition: ResumeCondition, satisfiers: Satisfiers
 ) -> bool:
-    if is_approval(waitpoint):  # a signal sent before an approval was requested cannot answer it
+    # A signal that was sent before the approval was requested does not count as an answer.
+    if is_approval(waitpoint):
         return False
     if signal.only_for not in ("", waitpoint.waitpoint_id):
         return False
@@ -192,7 +193,7 @@ def buffered_signal(signal: Signal) -> BufferedSignal:
 
 
 def arrival_of(signal: BufferedSignal, waitpoint: Waitpoint) -> Arrival:
-    """Return the fields of a signal and its waitpoint that resume conditions are evaluated against."""
+    """Return the fields of a signal and its waitpoint that are needed to evaluate a resume condition."""
     return Arrival(
         signal_id=signal.signal_id,
         signal_name=signal.signal_name,

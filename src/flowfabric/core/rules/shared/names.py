@@ -19,7 +19,7 @@ _VERSION_DIGIT: Final = 14
 
 
 def owner_of(work: Work, namespace: str | None) -> str:
-    """Return the namespace for a new record: the given one, else the caller's, else the default.
+    """Return the namespace for a new record. It defaults to the caller's, then to the default namespace.
 
     Raises:
         InvalidInput: the caller is restricted to a different namespace.

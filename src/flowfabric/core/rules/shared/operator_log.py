@@ -38,7 +38,7 @@ def log_action(
     """
     subject = execution if execution is not None else flow
     event_namespace = namespace if subject is None else subject.namespace
-    assert event_namespace is not None, "an act has a subject or a namespace"
+    assert event_namespace is not None, "expected an execution, a flow or a namespace for the log entry"
     # str() converts enum members to plain strings, because stores cannot encode enums.
     fields = {
         key: str(value) if isinstance(value, str) else value
@@ -77,8 +77,8 @@ def format_amounts(values: dict[str, int]) -> str:
 
 
 def creation_denied(resource: str, name: str) -> errors.Unauthorized:
-    """Build the error for a caller whose role may declare an existing resource but not create it."""
+    """Build the error for a caller who declares a missing resource, but is not allowed to create it."""
     return errors.Unauthorized(
-        f"There is no {resource} {name!r} yet, and the role submit cannot create one. "
-        "Start a worker that declares it first, or use a token with the role operator."
+        f"There is no {resource} {name!r} yet, and a token with the submit role cannot create one. "
+        "First start a worker that declares it, or use a token with the operator role."
     )

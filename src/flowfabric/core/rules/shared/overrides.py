@@ -82,8 +82,8 @@ def declare(
     is_newer = (is_unseen and not declarer.is_renewal) or (
         _rank(settings, digest) > _rank(settings, settings.digest)
     )
-    # If the current declaration lists no workers, it came from a process that started after the renewing
-    # worker. It therefore takes priority over the renewal.
+    # If no worker is listed for the current declaration, a process that started later than this worker must
+    # have sent it. The current declaration then takes priority over this worker's renewal of its own.
     is_from_later_start = declarer.is_renewal and not settings.workers
     if not is_newer and (is_from_later_start or _living_workers(work, settings, namespace)):
         return None

@@ -57,7 +57,7 @@ MEMBER_ENDED: Final = "ended"
 """The ``cause`` of the outbox message that reports that a flow member has ended."""
 
 DEPENDENCIES_UNRESOLVED: Final = " dependencies unresolved"
-"""The suffix of a dependency blocker's detail, which follows the number of unresolved dependencies."""
+"""The text that follows the number of unresolved dependencies in a dependency blocker's description."""
 
 
 SUSPECT_LOSSES: Final = 2
@@ -136,7 +136,7 @@ def queue_status_message(work: Work, execution: Execution, cause: str) -> None:
 
 
 def _wake_schedule(work: Work, execution: Execution) -> None:
-    """Make the execution's schedule due if a queued run is waiting for this execution to end."""
+    """Make the execution's schedule tick now if a queued run is waiting for this execution to end."""
     name = execution.schedule
     schedule = None if name is None else work.read(Schedule, schedule_identity(execution.namespace, name))
     if schedule is not None and any(
@@ -172,10 +172,10 @@ def cancel_children(
 
 
 def keep_shared_effects(work: Work, completed: Execution) -> None:
-    """Record that an execution with shared compensations has completed, so that they never run.
+    """Record that an execution with shared compensations has completed, so that they are never run.
 
-    The completion is recorded on the first original, from which all the forks descend. There it survives a
-    replay or deletion of ``completed``.
+    The completion is recorded on the execution from which all the forks descend, so that it survives a replay
+    or deletion of ``completed``.
     """
     root = work.read(Execution, completed.first_original_id or completed.execution_id)
     if root is not None and completed.journal_id not in root.completed_journals:
@@ -353,7 +353,10 @@ def release_lease(work: Work, execution: Execution, reason: str) -> None:
 
 
 def release_quota_slot(work: Work, execution: Execution) -> None:
-    """Free the lease's quota slot, with a delay if the handler may still run; see ``leases.stopped``."""
+    """Free the lease's quota slot.
+
+    If the handler may still be running, the slot is freed after a delay; see ``leases.stopped``.
+    """
     lease, quota_id = execution.lease, execution.quota_id
     if lease is None or quota_id is None or execution.admitted_round is None:
         return

@@ -55,7 +55,7 @@ def _request_keys(args: RequestApprovalArgs) -> tuple[Key, ...]:
 
 @rule(RequestApprovalArgs, reads=_request_keys)
 def request_approval(work: Work, args: RequestApprovalArgs) -> ApprovalRequested:
-    """Open an approval unless it is already open or finished, and return the people yet to answer.
+    """Open an approval unless it is already open or finished, and return the people who have not answered.
 
     Raises:
         ExecutionNotActive, LeaseRevoked, StaleLease: see ``fenced``.
@@ -131,7 +131,7 @@ def _reopen(work: Work, execution: Execution, waitpoint: Waitpoint, args: Reques
 
 
 def require_valid_answer(work: Work, waitpoint: Waitpoint, person: str, name: str) -> None:
-    """Raise if an answer is past the deadline, is from an ineligible person, or has the wrong name."""
+    """Raise if an answer is too late, comes from a person who may not answer, or has the wrong name."""
     question = waitpoint.question
     assert question is not None
     if is_overdue(question, work.now):

@@ -113,7 +113,7 @@ class Incoming(msgspec.Struct, frozen=True, kw_only=True):
     target_scope: str = "waitpoint"
     created_at: int | None = None
     dedup_ttl_ms: int | None = None
-    """How long the idempotency key is kept. None keeps it as long as the execution."""
+    """How long the idempotency key is kept. If None, the key is kept as long as the execution."""
     resume_delay_ms: int | None = None
     max_signals_per_execution: int | None = None
     signal_maxlen: int | None = None
@@ -125,7 +125,7 @@ def _incoming(args: DeliverSignalArgs | BufferSignalArgs | SendSignalArgs) -> In
 
 
 def _signal_keys(args: DeliverSignalArgs | BufferSignalArgs) -> tuple[Key, ...]:
-    """Return the keys that a signal delivery reads besides the execution, to load them together."""
+    """Return the keys of the records to prefetch for a signal delivery, apart from the execution."""
     identity = f"{args.execution_id}/{args.waitpoint_id}"
     dedup_keys = (args.idempotency_key,) if args.idempotency_key else ()
     return (
@@ -136,7 +136,7 @@ def _signal_keys(args: DeliverSignalArgs | BufferSignalArgs) -> tuple[Key, ...]:
 
 
 def _signal_id_key(args: DeliverSignalArgs | BufferSignalArgs | SendSignalArgs) -> tuple[Key, ...]:
-    """Return the key of the deduplication record for the signal's id, which is almost always new."""
+    """Return the key of the deduplication record for the signal's id. That record rarely exists yet."""
     return (key_for(Dedup, f"{_id_scope(args.execution_id)}/{args.signal_id}"),)
 
 
@@ -201,7 +201,8 @@ def send_signal(work: Work, args: SendSignalArgs) -> DeliverSignalResult:
         SignalLimitExceeded: the execution has reached its signal limit, or its mailbox is full.
     """
     execution = work.execution(args.execution_id)
-    # If the execution is not suspended, this may be a cached copy from before the wait began. Force a reload.
+    # If the execution does not appear to be suspended, its record may be a cached copy from before the wait
+    # began, so force a reload.
     if execution.suspension_id is None:
         work.read_unchecked(Execution, args.execution_id)
     work.load(*wait_keys(execution))
@@ -215,7 +216,8 @@ def send_signal(work: Work, args: SendSignalArgs) -> DeliverSignalResult:
     name, schemas = args.signal_name, _declared_signals(work, execution, args)
     if args.declared_only and name not in (schemas or ()):
         raise errors.Unauthorized(
-            f"Only an operator may send {name!r} by name. Declare it with @ff.handler(signals=...)."
+            f"Only an operator may send {name!r} by name, because the handler does not declare it. "
+            "To let others send it, declare it with @ff.handler(signals=...)."
         )
     opened = open_waitpoints(work, args.execution_id, execution.open_waitpoint_ids)
     if any(is_approval(candidate) and candidate.waitpoint_key == name for candidate in opened):
@@ -242,8 +244,8 @@ def _declared_signals(work: Work, execution: Execution, args: SendSignalArgs) ->
             policy = declarations[0].policy
         elif args.declared_only:
             raise errors.Contention(
-                f"No worker has published the signals of {execution.execution_kind!r} yet. "
-                "Send the signal again once a worker with its handler has started.",
+                f"No worker has published the signals that {execution.execution_kind!r} accepts yet. "
+                "Send the signal again once a worker with that handler has started.",
                 execution_id=execution.execution_id,
             )
     return None if policy is None else policy.signal_schemas
@@ -449,7 +451,7 @@ def _id_scope(execution_id: str) -> str:
 
 
 def _content_digest(incoming: Incoming) -> bytes:
-    """Return a digest of the signal's content, ignoring the fields that a retry generates again."""
+    """Return a digest of the signal's content, ignoring the fields that differ when a request is retried."""
     content = (
         incoming.signal_name,
         incoming.signal_category,

@@ -51,7 +51,8 @@ def answer_question(work: Work, args: AnswerQuestionArgs) -> DeliverSignalResult
         payload=args.payload,
         payload_encoding="json",
     )
-    # Deduplicate before the lookup: when a request is retried, a later question may have the same name.
+    # Check for a duplicate before looking up the question. By the time a request is retried, a later question
+    # with the same name may be open.
     if (earlier := received_before(work, args.execution_id, "", incoming)) is not None:
         return SignalDuplicate(existing_signal_id=earlier)
     waitpoint, question = _require_question(work, execution, args.name, by)
@@ -110,8 +111,8 @@ def _require_question(work: Work, execution: Execution, name: str, person: str) 
     waitpoint = find_question(work, execution, name, person)
     if waitpoint is None or waitpoint.question is None:
         raise errors.WaitpointNotFound(
-            f"No question {name!r} is open: it is already decided or has not been asked yet. "
-            "`flowfabric approvals` lists the open ones.",
+            f"There is no open question named {name!r}. It is already decided or has not been asked yet. "
+            "Run `flowfabric approvals` to list the open questions.",
             execution_id=execution.execution_id,
         )
     return waitpoint, waitpoint.question

@@ -66,7 +66,7 @@ def _apply_behavior(
     else:
         abandon_suspension(work, execution, f"timed_out_{behavior}")
         outcome, reason = OUTCOME_OF[behavior], f"suspension_timeout:{behavior}"
-        # During a rollback, the wait that timed out was inside a compensation, so the rollback fails.
+        # A wait that times out during a rollback belongs to a compensation, so the rollback fails.
         if execution.rollback is not None:
             fail_without_retry(work, execution, reason, "timeout", by_holder=False)
         elif not roll_back_first(work, execution, outcome, reason, "timeout"):

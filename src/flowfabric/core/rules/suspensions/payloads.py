@@ -79,5 +79,5 @@ def put_aside(work: Work, execution: Execution, signal: Signal, reason: str) -> 
 
 
 def sender_key_scope(holder: str) -> str:
-    """Return the deduplication scope for senders' idempotency keys at a waitpoint or a mailbox."""
+    """Return the scope in which the idempotency keys of signals sent to a waitpoint or mailbox are unique."""
     return f"{holder}/signal_key"

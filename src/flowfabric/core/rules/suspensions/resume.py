@@ -43,13 +43,13 @@ if TYPE_CHECKING:
     from flowfabric.core.work import Work
 
 RESUMED: Final = "resumed"
-"""The close reason of a suspension that signals or an operator resumed."""
+"""The close reason of a suspension that was ended by a signal or by an operator."""
 
 TIMED_OUT: Final = "timed_out_auto_resume"
 """The close reason of a suspension that timed out and resumed its attempt without a signal."""
 
 OUTCOMES: Final = (RESUMED, TIMED_OUT)
-"""The close reasons that mean that a wait has an outcome, so its waitpoint cannot be reused."""
+"""The close reasons of waits that ended with an outcome. Their waitpoints cannot be reused."""
 
 
 # Evaluating signals
@@ -191,7 +191,7 @@ def end_suspension(
 
 
 def active_waitpoints(work: Work, suspension: Suspension) -> list[Waitpoint]:
-    """Return the suspension's active waitpoints, in binding order."""
+    """Return the suspension's active waitpoints, in the order in which the suspend command listed them."""
     identities = [f"{suspension.execution_id}/{waitpoint_id}" for waitpoint_id in suspension.waitpoint_ids]
     return [
         waitpoint
@@ -220,7 +220,10 @@ def _return_to_pending(waitpoint: Waitpoint, suspension: Suspension, policy: Res
 
 
 def abandon_suspension(work: Work, execution: Execution, reason: str) -> None:
-    """Close the suspension of an ending execution, and move its signals to the mailbox for a replay."""
+    """Close the suspension of an execution that is ending.
+
+    Its signals are moved to the mailbox, so that a replay can still receive them.
+    """
     suspension = current_suspension(work, execution)
     if suspension is None:
         return

@@ -101,7 +101,7 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 def _suspension_keys(args: SuspendExecutionArgs) -> tuple[Key, ...]:
-    """Return the keys that ``suspend_execution`` reads besides the execution, to load them together."""
+    """Return the keys of the records to prefetch for ``suspend_execution``, apart from the execution."""
     execution_id = args.execution_id
     dedup_keys = (args.idempotency_key,) if args.idempotency_key else ()
     return (
@@ -218,7 +218,7 @@ def _dedup_scope(args: SuspendExecutionArgs) -> str:
 
 
 def _request_digest(args: SuspendExecutionArgs) -> bytes:
-    """Return a digest of the request, ignoring the ids and timestamps that a retry generates again."""
+    """Return a digest of the request, ignoring the ids and timestamps that differ when it is retried."""
     normalised = replace(
         args,
         now=None,
@@ -277,7 +277,7 @@ def _new_suspension(work: Work, execution: Execution, args: SuspendExecutionArgs
 def suspension_deadline(
     work: Work, execution: Execution, timeout_at: int | None, behavior: TimeoutBehavior
 ) -> tuple[int | None, TimeoutBehavior]:
-    """Return the suspension's deadline and timeout behaviour, with the execution's policy as fallback."""
+    """Return the suspension's deadline and timeout behaviour, which default to the execution's policy."""
     policy = None if execution.policy is None else execution.policy.suspension_policy
     if timeout_at is not None or policy is None or policy.default_timeout_ms is None:
         return timeout_at, behavior
@@ -293,7 +293,7 @@ Bound = tuple[Waitpoint, WaitpointToken]
 def _bind_waitpoints(
     work: Work, execution: Execution, args: SuspendExecutionArgs, suspension: Suspension
 ) -> list[Bound]:
-    """Open the new waitpoints and activate the pending waitpoints, in binding order."""
+    """Open the new waitpoints and activate the pending ones, in the order in which the command lists them."""
     bound: list[Bound] = []
     for binding in args.waitpoints:
         if isinstance(binding, UsePendingWaitpoint):
@@ -394,9 +394,10 @@ def require_matching_keys(condition: ResumeCondition, waitpoints: list[Waitpoint
 def _suspend_unless_satisfied(
     work: Work, execution: Execution, suspension: Suspension, bound: list[Bound], handle: Handle
 ) -> SuspendExecutionResult:
-    """Evaluate the buffered signals, then suspend the execution unless they meet the condition.
+    """Evaluate the buffered signals, then suspend the execution unless they meet the resume condition.
 
-    If the resume policy has a delay, the lease is released even then, because the caller asked to wait.
+    If the resume policy has a delay, the lease is released even if the condition is met, because the caller
+    asked to wait.
     """
     details = _details(suspension, bound)
     delay_ms = resume_policy(suspension).resume_delay_ms or 0

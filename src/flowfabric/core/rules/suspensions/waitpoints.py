@@ -107,7 +107,7 @@ def open_waitpoint(work: Work, execution: Execution, waitpoint: Waitpoint) -> Wa
 
 
 def valid_token(work: Work, execution: Execution, waitpoint: Waitpoint) -> WaitpointToken:
-    """Return the waitpoint's token, signing a new token if the original signing key has expired."""
+    """Return the waitpoint's token, or a newly signed token if the original signing key has expired."""
     ring = keyring(work)
     key = find_key(ring, waitpoint.token_kid)
     if key is None or not verifies(key, work.now):
@@ -265,8 +265,8 @@ def expire_waitpoint(work: Work, args: ExpireWaitpointArgs) -> Settled:
         return Settled(action="gone")
     if not is_expired(waitpoint, work.now):
         if waitpoint.buffered and waitpoint.expires_at is not None:
-            # Earlier releases left the expiry set after a signal arrived. Clear it, so that the duty does not
-            # return to this waitpoint.
+            # Earlier releases did not clear a waitpoint's expiry time when a signal arrived. Clear it now, so
+            # that the background duty does not keep checking this waitpoint.
             work.edit(waitpoint).expires_at = None
         return Settled(action="kept")
     close_waitpoints(work, work.edit(execution), (waitpoint.waitpoint_id,), NEVER_COMMITTED)
