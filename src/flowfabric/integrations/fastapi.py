@@ -1,4 +1,4 @@
-"""FastAPI and Starlette: a lifespan, a dependency, an event stream and error responses.
+"""FastAPI and Starlette integration: a lifespan, a dependency, an event stream and error responses.
 
 FastAPI itself is not imported, so this module also works in plain Starlette apps.
 """
@@ -34,7 +34,7 @@ def lifespan(
         worker_options: options for the worker; see ``WorkerOptions``.
     """
     if worker_options and not worker:
-        raise TypeError(f"{', '.join(worker_options)} would configure a worker; add worker=True")
+        raise TypeError(f"Worker options ({', '.join(worker_options)}) can be used only with worker=True.")
 
     @asynccontextmanager
     async def running(_app: object) -> AsyncIterator[None]:
@@ -45,9 +45,10 @@ def lifespan(
 
 
 def find_run(ff: FlowFabric) -> Callable[[str], Awaitable[Run[Any]]]:
-    """Return a dependency that looks up the run named by the ``execution_id`` parameter, or responds 404.
+    """Return a dependency that looks up the run identified by the ``execution_id`` parameter.
 
-    The dependency finds any run in the namespace. The route must check that the user may see the run.
+    The dependency responds with 404 if there is no such run. It finds any run in the namespace, so the route
+    must check that the user is allowed to see the run.
     """
 
     async def dependency(execution_id: str) -> Run[Any]:
@@ -77,7 +78,7 @@ def event_stream(request: Request, run: Run[Any]) -> Response:
 
 
 async def error_response(request: Request, error: Exception) -> Response:
-    """Handle a ``FlowFabricError`` with the status code and JSON body that the FlowFabric server uses.
+    """Turn a ``FlowFabricError`` into the same status code and JSON body as the FlowFabric server would.
 
     The details of a store failure are logged, not sent to the client.
     """

@@ -1,4 +1,4 @@
-"""SQLAlchemy: submit and signal in the transaction of a session."""
+"""SQLAlchemy integration: submitting executions and sending signals in a session's transaction."""
 
 from __future__ import annotations
 

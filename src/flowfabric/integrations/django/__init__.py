@@ -1,4 +1,4 @@
-"""Django: a backend for its Tasks framework, and the management command ``flowfabric_worker``."""
+"""Django integration: a backend for the Tasks framework, and the ``flowfabric_worker`` command."""
 
 from flowfabric.integrations.django.backend import FlowFabricBackend
 

@@ -44,7 +44,7 @@ else:
 
 
 class Options(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """``OPTIONS`` of the backend in ``settings.TASKS``."""
+    """The backend's ``OPTIONS`` in ``settings.TASKS``."""
 
     url: str | None = None
     app: str | None = None
@@ -53,7 +53,7 @@ class Options(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class TaskArguments(TypedDict):
-    """The input of a task's execution."""
+    """The arguments of a Django task, which are stored as the input of its execution."""
 
     args: list[Any]
     kwargs: dict[str, Any]
@@ -68,8 +68,8 @@ _lock: Final = threading.RLock()
 _unjournalled: Final = engine_code()
 """A decorator that turns off journalling for the calls that a function makes.
 
-Django tasks have no steps. A retry must therefore repeat all of a task's calls, and a wait must not cause a
-re-run, which would repeat them too.
+Django tasks have no steps, so a retry must repeat all of a task's calls. A wait inside a task must not cause
+a re-run, because that would repeat the calls too.
 """
 
 
@@ -91,14 +91,15 @@ class FlowFabricBackend(BaseTaskBackend):
         app = import_string(options.app) if options.app else FlowFabric(options.url)
         if not isinstance(app, FlowFabric) or (options.app and options.url):
             raise ImproperlyConfigured(
-                f"TASKS[{alias!r}]['OPTIONS']: give either a url or the path of a flowfabric.sync.FlowFabric"
+                f"TASKS[{alias!r}]['OPTIONS'] must set either 'url' or 'app', not both, "
+                "and 'app' must be the import path of a flowfabric.sync.FlowFabric instance."
             )
         self.ff = _apps.setdefault((alias, options), app)
 
     def started(self) -> FlowFabric:
         """Return the FlowFabric app, opening its store on first use.
 
-        Opening it late ensures that a web server has already forked its processes.
+        The store is not opened earlier, because a web server may not have forked its processes yet.
         """
         with _lock:
             if self.ff not in _started:
@@ -107,7 +108,7 @@ class FlowFabricBackend(BaseTaskBackend):
         return self.ff
 
     def stop(self) -> None:
-        """Close the store. This is optional in web processes, whose enqueued tasks are already committed."""
+        """Close the store. Web processes need not call this, because enqueued tasks are already committed."""
         with _lock:
             if self.ff in _started:
                 _started.remove(self.ff)
@@ -203,7 +204,7 @@ class FlowFabricBackend(BaseTaskBackend):
 
     @_unjournalled
     def _run(self, task: SyncTask, call: TaskArguments) -> Any:
-        """Run a Django task. Old database connections are closed before and after, as for a request."""
+        """Run a Django task, closing stale database connections before and after, as in a web request."""
         result = self.get_result(task.execution_id)
         context = [base.TaskContext(task_result=result)] if result.task.takes_context else []
 
@@ -228,7 +229,7 @@ class FlowFabricBackend(BaseTaskBackend):
 
 
 def _require_submittable(namespace: str, kind: str, call: TaskArguments, options: SubmitOptions) -> None:
-    """Validate a submission while its transaction can still roll back."""
+    """Validate a submission early, while the surrounding transaction can still be rolled back."""
     require_options(options)
     payload, encoding = encode_value(call, TaskArguments)
     check(

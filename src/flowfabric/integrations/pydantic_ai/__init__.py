@@ -1,4 +1,7 @@
-"""Pydantic AI: model requests and tool calls as steps; approvals, delays and external events as waits."""
+"""Pydantic AI integration, which runs agents durably inside handlers.
+
+Model requests and tool calls become steps. Approvals, delays and external events become durable waits.
+"""
 
 from flowfabric.integrations.pydantic_ai.durability import FlowFabricDurability, run_agent
 from flowfabric.integrations.pydantic_ai.external_events import fail_external_event, resolve_external_event

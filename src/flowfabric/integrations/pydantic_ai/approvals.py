@@ -15,7 +15,7 @@ from flowfabric.integrations.pydantic_ai.context import current_context
 from flowfabric.integrations.pydantic_ai.streaming import emit_text
 
 ITEM_CHARS: Final = 8
-"""The number of string characters that one collection item is worth when tool arguments are shortened.
+"""The ratio between the length limits for strings and for collections in shortened tool arguments.
 
 If strings are cut to ``n`` characters, lists and dicts are cut to ``n // ITEM_CHARS`` items.
 """
@@ -24,7 +24,7 @@ _ARGUMENTS: Final = uuid.UUID("5d0f6c1b-8f0b-4a55-9a7e-3c1f0e6b2d94")
 
 
 async def wait_for_approvals(requests: DeferredToolRequests) -> DeferredToolResults:
-    """Request approval for all tool calls of a response at once, and wait for every decision."""
+    """Request approval for all the tool calls of a model response together, and wait for every decision."""
     context, calls = current_context(), requests.approvals
 
     async def decide(call: ToolCallPart) -> bool | ToolDenied:
@@ -45,10 +45,10 @@ async def wait_for_approvals(requests: DeferredToolRequests) -> DeferredToolResu
 
 
 async def _question(tool: str, arguments: dict[str, Any]) -> str:
-    """Return the approval question for a tool call.
+    """Return the text of the approval request for a tool call.
 
-    If the arguments are too long for the question, they are shortened there and emitted in full as stream
-    frames.
+    If the arguments are too long, the text shows a shortened version, and the full arguments are emitted as
+    stream frames.
     """
     whole = _json(arguments)
     if len(question := f"Call {tool} with {whole}?") <= TEXT_CHARS_MAX:

@@ -77,7 +77,8 @@ def using(context: AgentContext) -> Iterator[None]:
     try:
         yield
     finally:
-        with suppress(ValueError):  # the garbage collector may close a coroutine in another context
+        # The garbage collector may close a coroutine in a different context, where the reset would fail.
+        with suppress(ValueError):
             _context.reset(token)
 
 
@@ -92,10 +93,10 @@ def agent_branch(label: str = "") -> AbstractContextManager[None]:
 
 @contextmanager
 def tool_call_branch(ctx: RunContext[Any] | None) -> Iterator[bool]:
-    """Enter the branch of the tool call that ``ctx`` describes, and yield whether a new branch was entered.
+    """Enter the journal branch of the tool call that ``ctx`` describes. Yield whether the branch is new.
 
-    The branch is named by the call's position in the recorded response. The order in which concurrent calls
-    start would not be stable, because threads, such as those of sync hooks, can change it.
+    The branch is named after the call's position in the recorded response. The order in which concurrent
+    calls start cannot be used instead, because threads, such as those that run sync hooks, can change it.
     """
     context = current_context()
     position = None if ctx is None or context.has_old_names else _position_of_call(ctx)

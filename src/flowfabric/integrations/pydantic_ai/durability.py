@@ -79,7 +79,7 @@ async def run_agent(
         TypeError: the agent lacks the capability, or an async handler runs it in another event loop.
     """
     if FlowFabricDurability.from_agent(agent) is None:
-        raise TypeError("this agent would not be durable; give it capabilities=[FlowFabricDurability()]")
+        raise TypeError("The agent cannot run durably. Create it with capabilities=[FlowFabricDurability()].")
     is_in_workers_loop = asyncio.get_running_loop() is task._run.loop
     if isinstance(task, SyncTask):
         running = run_agent(
@@ -87,7 +87,7 @@ async def run_agent(
         )
         return await running if is_in_workers_loop else task._wait(running)
     if not is_in_workers_loop:
-        raise TypeError("this agent would not be durable; await run_agent in the handler's own event loop")
+        raise TypeError("The agent cannot run durably here. Await run_agent in the handler's own event loop.")
     context = AgentContext(
         task=task,
         reserve_tokens=reserve_tokens,
@@ -190,7 +190,7 @@ class FlowFabricDurability(BaseDurabilityCapability[Any]):
         """Wait between two model requests, such as polls of a batch job, without holding a worker."""
         context = current_context()
         if context.has_old_names:
-            # Journals of store formats 1 and 2 have no entries for these sleeps, so do not record one.
+            # Journals in store formats 1 and 2 have no entries for these sleeps, so do not record the sleep.
             await asyncio.sleep(seconds)
         else:
             await context.task.sleep(max(seconds, 0), f"{self.name}__sleep")
@@ -201,9 +201,10 @@ class FlowFabricDurability(BaseDurabilityCapability[Any]):
 
 
 class _Connections(WrapperToolset[Any]):
-    """A wrapper that runs a toolset's connection tasks, such as an MCP client's, as engine code.
+    """A toolset wrapper that keeps connection tasks, such as an MCP client's, separate from the handler.
 
-    These tasks are always busy. As handler code, they would keep a waiting handler on its worker.
+    These asyncio tasks never become idle. If they counted as part of the handler, a waiting handler could
+    never be suspended and would keep occupying its worker.
     """
 
     async def __aenter__(self) -> Self:

@@ -51,7 +51,7 @@ class SignalWaiter(ExternalEventWaiter):
     async def wait(
         self, name: str, *, ask: Callable[[str], Awaitable[JsonValue]], timeout: timedelta | None
     ) -> JsonValue:
-        """See ``ExternalEventWaiter.wait``."""
+        """Wait for an external event and return its payload; see ``ExternalEventWaiter.wait``."""
         task = current_context().task
         waitpoint = await task.create_waitpoint(name, expires_in=FOR_EVER)
         token = _Token(task.execution_id, waitpoint.waitpoint_id, waitpoint.token, name)

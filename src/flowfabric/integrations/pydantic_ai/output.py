@@ -57,8 +57,8 @@ async def process_in_step(
         if _survives(name, processed, returns):
             return processed
         log.warning(
-            "%s is a %s, which cannot be recorded, so its functions run again with the handler. "
-            "Annotate the output function's result, with a type that has a JSON form",
+            "%s is a %s, which cannot be recorded, so it is computed again whenever the handler re-runs. "
+            "Annotate the output function with a return type that can be represented as JSON.",
             name,
             type(processed[0]).__name__,
         )
@@ -71,7 +71,10 @@ async def process_in_step(
 
 
 def _recorded_type(ctx: RunContext[Any], output: OutputContext) -> Any:
-    """Return the step's result type: a list of the output type, or ``list[Any]`` if that has no JSON form."""
+    """Return the step's result type, which is a list of the output type.
+
+    If the output type cannot be represented as JSON, return ``list[Any]``.
+    """
     kind: Any = output.output_type
     if output.has_function or kind is None:
         declared = list(_choices([current_context().output_type, getattr(ctx.agent, "output_type", None)]))

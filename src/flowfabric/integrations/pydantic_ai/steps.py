@@ -39,7 +39,7 @@ W = TypeVar("W")
 R = TypeVar("R")
 
 REJECTED: Final = frozenset(range(400, 500)) - {408, 409, 425, 429}
-"""The HTTP status codes that indicate a permanent error, so that a retry would get the same status."""
+"""The HTTP status codes of permanent errors, for which a retry would get the same response."""
 
 _REFUSALS: Final = (
     ModelHTTPError,

@@ -44,6 +44,6 @@ async def emit_tokens(context: RunContext[Any], events: AsyncIterable[AgentStrea
 
 
 async def emit_text(task: Task, frame_type: str, text: str, correlation_id: str | None) -> None:
-    """Emit a text, split into as many frames as necessary."""
+    """Emit text, split into as many frames as necessary."""
     for start in range(0, len(text), FRAME_CHARS_MAX):
         await task.emit(frame_type, text[start : start + FRAME_CHARS_MAX], correlation_id=correlation_id)

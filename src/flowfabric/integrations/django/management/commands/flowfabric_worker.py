@@ -20,7 +20,7 @@ else:
 class Command(BaseCommand):
     """A management command that runs a worker inside the Django project."""
 
-    help = "Run the tasks of all installed apps until SIGTERM or SIGINT, then drain."
+    help = "Run a worker for the tasks of all installed apps. SIGTERM or SIGINT stops it gracefully."
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         """Add the command-line options."""
@@ -30,7 +30,10 @@ class Command(BaseCommand):
             "--concurrency", type=int, default=16, help="maximum number of tasks to run at once (default: 16)"
         )
         for flag, meaning in (
-            ("--lease-ttl", "how long an unresponsive worker keeps its tasks"),
+            (
+                "--lease-ttl",
+                "how long to wait before another worker takes over an unresponsive worker's tasks",
+            ),
             ("--drain-timeout", "how long running tasks may take to finish at shutdown"),
         ):
             parser.add_argument(flag, type=parse_duration_ms, default="30s", help=f"{meaning} (default: 30s)")
@@ -40,11 +43,13 @@ class Command(BaseCommand):
         alias = options["backend"]
         backend = task_backends[alias] if alias in task_backends.settings else None
         if not isinstance(backend, FlowFabricBackend):
-            raise CommandError(f"TASKS[{alias!r}] is not a FlowFabricBackend; select one with --backend.")
+            raise CommandError(
+                f"TASKS[{alias!r}] is not a FlowFabricBackend. Use --backend to choose another backend."
+            )
         autodiscover_modules("tasks")
         handlers = backend.ff.handlers
         if not handlers:
-            raise CommandError("There are no tasks. Declare them in tasks.py of an installed app.")
+            raise CommandError("There are no tasks. Declare them in the tasks.py module of an installed app.")
         every_lane = backend.queues | {handler.lane for handler in handlers.values()}
         lanes = options["queues"].split(",") if options["queues"] else sorted(every_lane)
         self.stdout.write(f"Queues: {', '.join(lanes)}. Tasks: {', '.join(sorted(handlers))}.")
