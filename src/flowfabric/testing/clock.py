@@ -41,7 +41,7 @@ class ManualClock:
 
     def advance(self, milliseconds: int) -> int:
         """Move the clock forward and return the new time."""
-        assert milliseconds >= 0, "a store's clock does not go back"
+        assert milliseconds >= 0, "the clock cannot be advanced by a negative amount"
         self.now_ms += milliseconds
         return self.now_ms
 

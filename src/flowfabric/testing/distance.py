@@ -1,4 +1,4 @@
-"""A wrapper that imitates a remote store: during a command, time passes and other processes commit."""
+"""A store wrapper that imitates a remote store, with latency and commits from other processes."""
 
 from __future__ import annotations
 

@@ -40,7 +40,7 @@ async def dump(store: Store) -> Dump:
 
 
 def differences(left: Dump, right: Dump) -> list[str]:
-    """Return the differences between two dumps, one line each and at most 40.
+    """Return the differences between two dumps as lines of text, up to a maximum of 40.
 
     >>> differences({"records": {"a": 1}}, {"records": {"a": 2}})
     ['records a: 1 != 2']
@@ -57,10 +57,10 @@ def differences(left: Dump, right: Dump) -> list[str]:
                 if ours.get(key) != theirs.get(key)
             ]
         elif isinstance(ours, list) and isinstance(theirs, list):
-            lines += [f"{part}: only left {item!r}" for item in ours if item not in theirs]
-            lines += [f"{part}: only right {item!r}" for item in theirs if item not in ours]
+            lines += [f"{part}: only in the left dump: {item!r}" for item in ours if item not in theirs]
+            lines += [f"{part}: only in the right dump: {item!r}" for item in theirs if item not in ours]
             lines += (
-                [f"{part}: another order"] if sorted(map(repr, ours)) == sorted(map(repr, theirs)) else []
+                [f"{part}: the order differs"] if sorted(map(repr, ours)) == sorted(map(repr, theirs)) else []
             )
     return lines[:40]
 
@@ -74,7 +74,7 @@ async def all_records(store: Store) -> AsyncIterator[tuple[Key, Record]]:
 
 
 def _to_builtins(value: Any) -> Any:
-    # Dump an execution under its full field names, not under the names used in its encoding.
+    # Use the execution's full field names instead of the names in its stored encoding.
     if isinstance(value, Execution):
         value = msgspec.structs.asdict(value)
     return msgspec.to_builtins(value, builtin_types=(bytes,))

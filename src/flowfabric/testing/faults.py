@@ -38,7 +38,7 @@ R = TypeVar("R")
 BEFORE: Final = "before"
 AFTER: Final = "after"
 TRIES_MAX: Final = 4
-"""The maximum number of tries per command. A single fault needs fewer, so this leaves a margin."""
+"""The maximum number of tries per command. Recovering from a single fault takes fewer tries than this."""
 
 CHANGING: Final = ("commit", "trim_events")
 """The store methods that count as writes when faults are planned. All other methods count as reads."""
@@ -50,9 +50,9 @@ class Fault(msgspec.Struct, frozen=True, kw_only=True):
 
     call: str
     number: int
-    """The number of the failing call among the calls to the store method ``call``, counting from 1."""
+    """The position of the failing call: 1 for the first call to the method ``call``, and so on."""
     way: str
-    """When the call fails: ``before`` it reaches the store, or ``after`` it has taken effect."""
+    """The timing of the failure: ``before`` the call reaches the store, or ``after`` it takes effect."""
 
     def __str__(self) -> str:
         return f"{self.way} {self.call} {self.number}"
@@ -75,13 +75,12 @@ class BreakingStore(StoreAround):
 
     @property
     def has_met_its_fault(self) -> bool:
-        """Whether the run went as planned.
+        """Whether the planned fault was injected, or never had a chance to occur.
 
-        It is False only if the call chosen to fail was made and succeeded.
+        This is False only if the call that was chosen to fail was made and succeeded.
 
-        The chosen call may never be made. The number of calls varies between runs, because the grouping of
-        commands into commits depends on when their reads complete. Such a run has no fault, and still counts
-        as planned.
+        A run may end before it reaches the chosen call. The number of calls varies between runs, because the
+        grouping of commands into commits depends on when their reads complete.
         """
         fault = self._fault
         return self.failed or fault is None or self.calls[fault.call] < fault.number
@@ -90,8 +89,8 @@ class BreakingStore(StoreAround):
     def batches_at_once(self) -> int:
         """The number of command batches that the engine may have in flight on this store, which is always 1.
 
-        With more batches, commands would race to share commits, and the store calls would differ between
-        runs.
+        With concurrent batches, the grouping of commands into commits would depend on timing, and the store
+        calls would differ between runs.
         """
         return 1
 
@@ -165,7 +164,8 @@ class Caller:
     async def ask_at_once(self, commands: Sequence[Command[R]]) -> list[R]:
         """Execute commands together, so that they share a commit, and return their results.
 
-        If a fault leaves work for the background duties, they run before this method returns.
+        If the fault occurs during these commands, the background duties are run before this method returns,
+        so that they finish any interrupted work.
         """
         undisturbed = not self._store.failed
         first = self._number
@@ -200,7 +200,7 @@ Scenario: TypeAlias = "Callable[[Caller], Awaitable[None]]"
 
 
 class Disturbance(msgspec.Struct, frozen=True, kw_only=True):
-    """One injected fault, and how the store's final contents differ from those of a fault-free run."""
+    """An injected fault, with the differences that it caused in the store's final contents."""
 
     fault: Fault
     differences: tuple[str, ...]
@@ -242,9 +242,13 @@ async def disturbed(
         try:
             _, actual = await run_scenario(store, scenario)
         except Exception as error:
-            error.add_note(f"The fault struck {fault}.")
+            error.add_note(f"The injected fault was: {fault}.")
             raise
-        lines = differences(actual, expected) if store.has_met_its_fault else ["the fault did not strike"]
+        lines = (
+            differences(actual, expected)
+            if store.has_met_its_fault
+            else ["the planned fault was not injected"]
+        )
         yield Disturbance(fault=fault, differences=tuple(lines))
 
 
@@ -263,7 +267,7 @@ async def run_scenario(
 ) -> tuple[dict[str, int], Dump]:
     """Run a scenario, and return its number of calls to each store method and a final dump of the store."""
     async with EngineHarness(store) as bed:
-        bed.store = store.inner  # the harness's own reads never fail and are not counted
+        bed.store = store.inner  # The harness's own reads neither fail nor count as calls.
         caller = Caller(bed, store)
         await scenario(caller)
         calls = dict(store.calls)

@@ -30,7 +30,7 @@ def ff_store_url() -> str:
 
 @pytest.fixture
 def ff_app() -> FlowFabric:
-    """Return the app under test, by default one without handlers. Override this fixture to return yours."""
+    """Return the app under test, which by default has no handlers. Override this fixture to use your app."""
     from flowfabric.app import FlowFabric
 
     return FlowFabric("memory://")

@@ -25,7 +25,10 @@ async def scratch_url(url: str) -> AsyncIterator[str]:
         StoreUnusable: a temporary store cannot be created at the URL.
     """
     if is_server(url):
-        raise StoreUnusable(f"The clock of the server {address_of(url)} cannot be set. Give a store's URL.")
+        raise StoreUnusable(
+            f"{address_of(url)} is a server, and a test cannot control a server's clock. "
+            "Use the URL of a store instead."
+        )
     store: Any = store_for(url)
     address, _, query = url.partition("?")
     scheme = address.partition("://")[0]
@@ -71,7 +74,7 @@ async def _delete_keys(settings: Any) -> None:
                 scan = ("SCAN", cursor or b"0", "MATCH", f"{{{settings.prefix}:*", "COUNT", 10_000)
                 [page] = await server.send([scan])
                 if isinstance(page, Exception):
-                    raise StoreUnusable(f"The keys of {settings.label} cannot be removed: {page}")
+                    raise StoreUnusable(f"Cannot delete the temporary keys of {settings.label}: {page}")
                 cursor, keys = page
                 if keys:
                     await server.send([("DEL", key) for key in keys])

@@ -1,4 +1,4 @@
-"""Store wrappers for tests: one records calls, and one injects faults."""
+"""Store wrappers for tests, which record calls or inject faults."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 class StoreAround:
-    """A wrapper that delegates every call to another store. Subclasses override single methods."""
+    """A wrapper that delegates every call to another store. Subclasses override individual methods."""
 
     def __init__(self, inner: ClockedStore) -> None:
         self.inner = inner

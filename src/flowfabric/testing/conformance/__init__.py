@@ -83,4 +83,4 @@ class StoreConformance(
     DeclarationConformance,
     ModelConformance,
 ):
-    """All conformance tests. Subclass this and implement ``make_store`` to test a store."""
+    """The complete conformance suite. To test a store, subclass this class and implement ``make_store``."""

@@ -29,7 +29,7 @@ class StoreSuite(ABC):
     def make_bed(self, store: ClockedStore, **options: Any) -> Bed:
         """Return a test harness for the store.
 
-        Override this to reach the store another way, such as over HTTP.
+        Override this method to access the store in a different way, such as over HTTP.
         """
         return Bed(store, **options)
 

@@ -55,7 +55,7 @@ PAUSE, CANCEL = OnHardLimit.PAUSE, OnHardLimit.CANCEL
 
 
 def budget_creation(*, hard: int = 0, soft: int = 0, name: str = NAME, **fields: Any) -> CreateBudgetArgs:
-    """Build the command that creates a budget with a ``tokens`` dimension. ``fields`` override defaults."""
+    """Build a command to create a budget with a ``tokens`` dimension. ``fields`` override the defaults."""
     defaults: dict[str, Any] = {
         "budget_id": budget_id_of(NAMESPACE, name),
         "name": name,
@@ -80,7 +80,7 @@ async def new_budget(bed: Bed, **fields: Any) -> BudgetId:
 
 
 async def spend(bed: Bed, budget_id: BudgetId, tokens: int, key: str | None = None) -> Any:
-    """Report token usage that belongs to no execution."""
+    """Report token usage that is not attributed to any execution."""
     return await bed.execute(
         ReportUsageAdminArgs(budget_id=budget_id, dimensions=("tokens",), deltas=(tokens,), dedup_key=key)
     )
@@ -109,7 +109,7 @@ async def tokens_used(bed: Bed, budget_id: BudgetId) -> int:
 
 
 async def attached(bed: Bed, *budget_ids: BudgetId, **fields: Any) -> ExecutionId:
-    """Create an execution to which these budgets are attached."""
+    """Create an execution with the given budgets attached, and return its id."""
     return await bed.create(policy=ExecutionPolicy(budget_ids=budget_ids), **fields)
 
 
@@ -313,9 +313,9 @@ class BudgetConformance(StoreSuite):
     async def test_a_repeated_report_of_what_was_spent_is_told_the_breach_until_there_is_headroom(
         self, bed: Bed
     ) -> None:
-        """A repeated usage report returns the budget breach again, until the budget is reset.
+        """Repeating an over-limit usage report returns the breach again, until the budget is reset.
 
-        Otherwise a worker that crashed before it learnt of the breach would continue spending.
+        Otherwise, a worker that crashed before it received the first response would continue spending.
         """
         budget_id = await new_budget(bed, hard=100)
         claim = await bed.start()
@@ -418,7 +418,10 @@ class BudgetConformance(StoreSuite):
         assert await tokens_used(bed, budget_id) == (1 if kind == "release" else 111)
 
     async def test_a_budget_has_a_bounded_number_of_dimensions(self, bed: Bed) -> None:
-        """Without a bound, a new dimension name in every report would slow down all later reports."""
+        """The number of dimensions in a budget is limited.
+
+        Otherwise, reports that each name a new dimension would slow down all later reports.
+        """
         budget_id = await new_budget(bed)
 
         def dimensions_from(first: int) -> dict[str, Any]:

@@ -1,6 +1,6 @@
-"""Builders for every command that acts on one execution, as each kind of caller would send the command.
+"""Builders for the commands that act on a single execution, in the form that each kind of caller sends.
 
-Arguments are filled in by field name, so a new command is covered automatically unless it has a new field.
+Arguments are filled in by field name, so a new command needs no change here unless it adds a new field name.
 """
 
 from __future__ import annotations
@@ -84,7 +84,7 @@ NOT_ABOUT_ONE: Final = frozenset({"reserve_idempotency_key", "tail_events"})
 
 
 def callers_of(command_type: CommandType, target: Target) -> Iterator[str]:
-    """Yield the kinds of caller that can send this type of command to the execution under test."""
+    """Yield the name of each kind of caller that can send this command type to the execution under test."""
     fields = {field.name: field for field in _fields_of(command_type)}
     if "fence" in fields or "lease_epoch" in fields:
         if target.claim is not None:
@@ -159,7 +159,7 @@ _FILLED_OPTIONAL_FIELDS: Final = frozenset(
 
 
 def branch_wait(bed: Bed, name: str) -> BranchWait:
-    """Build a branch that waits for any signal on a waitpoint with the given name."""
+    """Build a ``BranchWait`` that is satisfied by any signal to the waitpoint with the given name."""
     waitpoint = FreshWaitpoint(waitpoint_id=bed.new_id(), waitpoint_key=name)
     return BranchWait(
         name=name, ordinal=0, waitpoints=(waitpoint,), resume_condition=Single(waitpoint_key=name)
@@ -251,8 +251,8 @@ def _values(bed: Bed, target: Target, record: Execution, caller: str) -> dict[st
 def _fence_values(bed: Bed, command_type: CommandType, target: Target, caller: str) -> dict[str, Any]:
     """Return the command fields with which a caller identifies its lease.
 
-    A worker that is claiming sends new lease and attempt ids. Any other caller sends the fence of the lease
-    that it assumes it holds, if there is such a lease.
+    A worker that is claiming the execution sends new lease and attempt ids. Any other caller sends the fence
+    of its own lease, if it has had one, even if that lease is no longer valid.
     """
     names = command_type.__struct_fields__
     minted = LeaseFence(

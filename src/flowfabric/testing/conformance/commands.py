@@ -35,7 +35,7 @@ _reference: dict[str, tuple[Table, Dump]] = {}
 
 
 async def reference(situation: str) -> tuple[Table, Dump]:
-    """Return the memory store's results and stored data for a situation. They are cached."""
+    """Return the memory store's command results and final contents for a situation, computing them once."""
     if situation not in _reference:
         _reference[situation] = await answers_of(MemoryStore(), situation)
     return _reference[situation]
@@ -46,7 +46,7 @@ class CommandConformance(StoreSuite):
 
     @pytest.mark.parametrize("situation", SITUATION_STEPS)
     async def test_every_command_answers_as_the_table_says(self, tmp_path: Path, situation: str) -> None:
-        """Every command returns the result in the expectations table, and stores the same data as in memory.
+        """Every command returns the expected result, and leaves the same data as it does in the memory store.
 
         The test also checks that refused commands, reads and repeated requests commit nothing.
         """
@@ -67,7 +67,10 @@ async def check_table_is_current() -> None:
     for situation in SITUATION_STEPS:
         cells, _ = await reference(situation)
         table |= cells
-    assert render(table) == table_text(), "regenerate the table and review the diff"
+    assert render(table) == table_text(), (
+        "expectations.toml is out of date: regenerate it with `python -m flowfabric.testing.conformance` "
+        "and review the diff"
+    )
 
 
 def check_table_is_complete() -> None:

@@ -1,4 +1,4 @@
-"""Tests for handler declarations: which version a submission by name gets, and which inputs it accepts."""
+"""Tests for handler declarations: the version chosen when submitting by name, and input validation."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def by_name(bed: Bed, payload: bytes, **fields: Any) -> CreateExecutionArgs:
 
 
 async def lane_for(bed: Bed, payload: bytes) -> str:
-    """Submit by name, and return the lane that the execution was put in."""
+    """Submit an execution by its kind's name, and return the lane that it was assigned to."""
     return (await bed.execution((await bed.execute(by_name(bed, payload))).execution_id)).lane_id
 
 

@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 COMPLETIONS = frozenset({Family.COMPLETION})
 MEDIA, NEWS = {"team.name": "media"}, {"team.name": "news"}
 TIMEOUT_S = 10
-"""The timeout, in seconds, for a subscriber that should have been woken."""
+"""The maximum time, in seconds, that a test waits for a subscriber to receive its events."""
 
 
 async def next_events(feed: AsyncIterator[Any], count: int) -> list[Any]:
@@ -115,7 +115,7 @@ class FeedConformance(StoreSuite):
                 [event] = await next_events(feed, 1)
                 assert (event.execution_id, event.outcome) == (first, TerminalOutcome.SUCCESS)
         second = await ended(bed)
-        # Reading the last event waits until the store has relayed all pending events to its log.
+        # `last_event` blocks until the store has moved all pending events to its log.
         await bed.store.last_event()
         assert asyncio.all_tasks() <= tasks
         async with bed.engine.subscribe_completion(after=first_feed.cursor) as again:
@@ -257,7 +257,10 @@ class FeedConformance(StoreSuite):
         assert await ids_of(oldest, 1) == [second]
 
     async def test_a_quiet_feed_does_not_fall_behind(self, bed: Bed) -> None:
-        """An idle feed's cursor advances with the log, so trimming unrelated events cannot invalidate it."""
+        """The cursor of an idle feed keeps up with the event log.
+
+        Trimming unrelated events from the log therefore cannot invalidate the cursor.
+        """
         page = await bed.execute(tail())
         await bed.create()
         moved = await bed.execute(tail(page.next_cursor))

@@ -51,7 +51,10 @@ _DETAILS: Final = (
     "resumed",
     "status",
 )
-"""The outcome fields that can supply the detail in parentheses. The first field present is used."""
+"""The outcome fields whose value the table may show in parentheses, as in ``Name(detail)``.
+
+If an outcome has several of these fields, the first in this list is used.
+"""
 
 
 @cache
@@ -112,7 +115,7 @@ def _line(situation: str, words: dict[str, str], callers: list[str]) -> str:
 async def answers_of(
     store: ClockedStore, situation: str, make_bed: Callable[[ClockedStore], Bed] = Bed
 ) -> tuple[Table, Dump]:
-    """Send every command as every caller, each time to a new execution in the given situation.
+    """Send every command from every kind of caller, each time to a new execution in the given situation.
 
     Return the results and a dump of the store. Also assert that refused commands and reads commit nothing,
     and that a repeated request returns the same outcome without a commit.
@@ -146,9 +149,11 @@ async def _answer(bed: Bed, store: RecordingStore, cell: Cell, target: Target) -
     try:
         answer = await bed.execute(command, request_id=request_id)
     except errors.FlowFabricError as refusal:
-        assert len(store.commits) == commits, f"{cell} was refused and committed"
+        assert len(store.commits) == commits, f"{cell}: the command was refused, but it committed a change"
         return refusal.code
-    assert not name.startswith(READS) or len(store.commits) == commits, f"{cell} reads and commits"
+    assert not name.startswith(READS) or len(store.commits) == commits, (
+        f"{cell}: a read-only command committed a change"
+    )
     await _repeat(bed, store, command, request_id, answer)
     return word_of(answer)
 
@@ -158,8 +163,8 @@ async def _repeat(
 ) -> None:
     commits = len(store.commits)
     again = await bed.execute(command, request_id=request_id)
-    assert again == answer, f"{request_id} was answered {answer}, then {again}"
-    assert len(store.commits) == commits, f"{request_id} was repeated and committed again"
+    assert again == answer, f"request {request_id} returned {answer}, but repeating it returned {again}"
+    assert len(store.commits) == commits, f"repeating request {request_id} committed another change"
 
 
 def word_of(answer: Any) -> str:

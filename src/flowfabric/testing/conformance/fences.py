@@ -1,4 +1,4 @@
-"""Fencing tests: every fenced command rejects a fence with any wrong part, and changes nothing."""
+"""Tests that a command is refused, and changes nothing, if any part of its lease fence is wrong."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ WRONG_PARTS: Final = ("older_epoch", "newer_epoch", "other_lease", "other_attemp
 
 
 def with_wrong_part(bed: Bed, command: Command[Any], part: str) -> Command[Any]:
-    """Return the lease holder's command with one part of its fence made wrong."""
+    """Build the command that the lease holder would send, but with a wrong value in one part of the fence."""
     source: Any = getattr(command, "fence", None) or command
     values: dict[str, dict[str, Any]] = {
         "older_epoch": {"lease_epoch": source.lease_epoch - 1},
@@ -62,7 +62,8 @@ class FenceConformance(StoreSuite):
                 if field.name in FENCE_PARTS and not field.required:
                     with pytest.raises(errors.PartialFenceTriple):
                         await bed.execute(msgspec.structs.replace(command, **{field.name: None}))
-        assert await bed.execute(command) is not None  # the unmodified fence is accepted
+        # The same command succeeds with the correct fence.
+        assert await bed.execute(command) is not None
 
     @pytest.mark.parametrize("name", FENCED)
     async def test_a_lease_that_has_run_out_counts_until_somebody_else_has_one(

@@ -80,7 +80,7 @@ COMPLETED, SKIPPED = PublicState.COMPLETED, PublicState.SKIPPED
 WAITING, WAITING_CHILDREN = PublicState.WAITING, PublicState.WAITING_CHILDREN
 LET_RUN = OnSatisfied.LET_RUN
 PENDING_CANCEL_INDEXES = {"due_message", "due_member_cancel"}
-"""The indexes that hold a flow's undelivered member cancellations."""
+"""The indexes of the member cancellations that a cancelled flow has not delivered yet."""
 
 
 class Graph:
@@ -144,7 +144,10 @@ class Graph:
         seal: bool = True,
         passing: bool = False,
     ) -> AddEdgesArgs:
-        """Build the command that adds several edges at once, written as in ``ab bc``."""
+        """Build the command that adds several edges together.
+
+        ``ab bc`` denotes the edges from member a to member b and from member b to member c.
+        """
         return AddEdgesArgs(
             flow_id=self.flow_id,
             edges=tuple(
@@ -164,7 +167,7 @@ class Graph:
         )
 
     def submission(self, pairs: str, **fields: Any) -> SubmitFlowArgs:
-        """Build the command that submits a whole flow, with these edges and the members they name."""
+        """Build the command that submits a whole flow, made up of the given edges and their members."""
         self.ids = {name: self.bed.new_execution_id() for name in sorted(set(pairs.replace(" ", "")))}
         return SubmitFlowArgs(
             flow_id=self.flow_id,
@@ -589,7 +592,7 @@ class SubmitScenarios(StoreSuite):
 
 
 class JoinScenarios(StoreSuite):
-    """Tests for how the end of a member affects its downstream members."""
+    """Tests for how the outcome of a flow member affects its downstream members."""
 
     @pytest.mark.scenario("FLOW-001")
     async def test_a_chain_runs_in_order(self, bed: Bed) -> None:
@@ -794,7 +797,8 @@ class JoinScenarios(StoreSuite):
         flow = await graph(bed, "ab")
         await flow.connect("ab")
         claim = await bed.claim(flow.ids["a"])
-        # Clear the cache. With the edges cached, the completion could reach member b without the outbox.
+        # Clear the cache. If the edges were cached, the completion could bypass the outbox on its way to
+        # member b.
         bed.forget()
         with bed.nothing_delivered():
             await bed.complete(claim)
@@ -981,7 +985,7 @@ class FlowCancelScenarios(StoreSuite):
 
 
 def join_of(needed: int, of: int) -> EdgeDependencyPolicy:
-    """Return the join policy that requires ``needed`` successes out of ``of`` upstreams."""
+    """Return the join policy that requires ``needed`` of the ``of`` upstream members to succeed."""
     if needed == of:
         return AllOfEdges()
     if needed == 1:
@@ -992,7 +996,7 @@ def join_of(needed: int, of: int) -> EdgeDependencyPolicy:
 def ends_by_joins(
     upstreams: dict[str, list[str]], needed: dict[str, int], failing: set[str]
 ) -> dict[str, PublicState]:
-    """Compute each member's expected final state from the definition of joins, without the engine."""
+    """Compute each member's expected final state from the join policies, without using the engine."""
     ends: dict[str, PublicState] = {}
     for name, parents in upstreams.items():
         if sum(ends[parent] is COMPLETED for parent in parents) < needed.get(name, 0):
@@ -1003,7 +1007,7 @@ def ends_by_joins(
 
 
 class GraphScenarios(StoreSuite):
-    """Tests that the members of random graphs end in the states that their joins imply."""
+    """Tests that each member of a random flow graph ends in the state that the join policies predict."""
 
     NAMES = "abcdefghijkl"
 

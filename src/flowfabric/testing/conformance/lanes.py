@@ -46,7 +46,10 @@ def set_state(state: LaneState, lane_id: str = LANE, namespace: str = NAMESPACE)
 
 
 class OpenStore(StoreAround):
-    """A wrapper for sharing a store with a second engine. The first engine opens, watches and closes it."""
+    """A wrapper that lets a second engine share a store that is already open.
+
+    It leaves opening, closing and watching the store for changes to the first engine.
+    """
 
     async def open(self) -> Durability:
         return Durability(level="D0", store="memory", settings={})
@@ -208,7 +211,7 @@ class LaneStates(StoreSuite):
 
 
 class LaneShares(StoreSuite):
-    """Tests for which executions a worker gets, and in which order."""
+    """Tests for which executions a worker claims, and in which order."""
 
     async def test_a_long_queue_does_not_keep_another_lane_waiting(self, bed: Bed) -> None:
         for _ in range(20):
@@ -300,12 +303,14 @@ class LaneShares(StoreSuite):
             assert await claim_some(bed, 3, kinds=frozenset({"their-07", "their-08"})) == [
                 theirs[number] for number in (7, 8, 57)
             ]
-            assert await claim_some(bed, 2) == theirs[:2], "a worker without kinds gets all kinds, in order"
+            assert await claim_some(bed, 2) == theirs[:2], (
+                "a worker that lists no kinds should claim executions of any kind, in order"
+            )
 
     async def test_work_that_names_its_kind_nowhere_is_looked_at_once(self, tmp_path: Path) -> None:
-        """A worker examines an execution of another kind only once, even if it was stored in the old form.
+        """A worker examines an old-format execution of a kind that it does not handle only once.
 
-        Older releases create executions whose required capabilities do not include their kind.
+        In the old format, which earlier releases write, an execution's required capabilities omit its kind.
         """
         async with Bed(RecordingStore(self.make_store(tmp_path))) as bed:
             assert isinstance(bed.store, RecordingStore)

@@ -18,12 +18,12 @@ STEPS: Final = 250
 STEPS_MAX: Final = 1_500
 """The maximum number of random steps in one test.
 
-A test continues beyond ``STEPS`` while any of its command types has not yet been executed successfully.
+A test runs for more than ``STEPS`` steps if one of the command types assigned to it has not succeeded yet.
 """
 
 
 class ModelConformance(StoreSuite):
-    """Model-based tests of about two thousand random steps, split into pieces that can run in parallel."""
+    """Model-based tests that take about 2,000 random steps in total, and can run in parallel."""
 
     @pytest.mark.slow
     @pytest.mark.parametrize("piece", range(PIECES))

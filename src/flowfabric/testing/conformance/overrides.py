@@ -96,7 +96,7 @@ class OverrideConformance(StoreSuite):
     @pytest.mark.parametrize("key", [None, "acme"])
     async def test_a_changed_rate_counts_the_admissions_before_it(self, bed: Bed, key: str | None) -> None:
         await bed.execute(DeclareQuotaPolicyArgs(quota=quota_creation(rate=2)))
-        # Make three admissions, so that the rate limit's ring buffer of two entries wraps around.
+        # Admit three executions, so that the rate limit's two-entry ring buffer wraps around.
         for pause_ms in (WINDOW_MS, 1_000, 1_000):
             assert await admit(bed, key) == AdmissionGranted()
             bed.clock.advance(pause_ms)

@@ -73,7 +73,7 @@ async def write(
     remove: Iterable[str] = (),
     **parts: list[Any],
 ) -> None:
-    """Commit records, expecting their current versions unless ``versions`` is given."""
+    """Commit records, using their current versions as the expected versions unless ``versions`` is given."""
     changes = [
         Change(key, await version_of(store, key) if versions is None else versions[key], record)
         for key, record in [*((record.key, record) for record in records), *((key, None) for key in remove)]
@@ -103,7 +103,7 @@ def _by_shard(store: ClockedStore, changes: list[Change]) -> list[list[Change]]:
 
 
 def rows_of(*pairs: tuple[int, str], scope: str = "scope", index: str = INDEX) -> list[IndexRow]:
-    """Build the rows of one index scope from pairs of a sort value and the indexed string."""
+    """Build index rows in a single scope from ``(sort value, indexed string)`` pairs."""
     return [(index, scope, sort, member) for sort, member in pairs]
 
 
@@ -628,7 +628,7 @@ class ClockPromises(StoreSuite):
         assert await store.now() == before + 1
 
     async def test_a_large_step_back_is_believed(self, store: ClockedStore, clock: ManualClock) -> None:
-        """The store's time follows the host's clock when that clock is set back a long way.
+        """The store's time follows the host's clock when that clock is set back by a large amount.
 
         Otherwise, after one erroneous jump forward, time would stand still and nothing would expire.
         """

@@ -83,7 +83,7 @@ async def new_quota(bed: Bed, **fields: Any) -> QuotaPolicyId:
 
 
 async def limited(bed: Bed, **fields: Any) -> ExecutionId:
-    """Create an execution under the quota policy."""
+    """Create an execution that is subject to the test quota policy."""
     return await bed.create(policy=ExecutionPolicy(quota_policy_id=POLICY_NAME), **fields)
 
 
@@ -223,7 +223,7 @@ class AdmissionConformance(StoreSuite):
         assert await ask(bed, quota_policy_id, execution_id) == AlreadyAdmitted()
 
     async def test_whoever_asks_too_late_takes_no_place(self, bed: Bed) -> None:
-        """Two workers find the same execution, and the slower worker requests admission too late."""
+        """A worker that requests admission after another worker has claimed the execution takes no slot."""
         quota_policy_id = await new_quota(bed, cap=1)
         execution_id = await limited(bed)
         command = CheckAdmissionArgs(quota_policy_id=quota_policy_id, execution_id=execution_id)
@@ -256,7 +256,7 @@ class AdmissionConformance(StoreSuite):
     async def test_an_admission_of_another_policy_is_taken_back(self, bed: Bed) -> None:
         """A slot granted by a quota policy other than the execution's own is freed after a grace period.
 
-        The end of a lease cannot free such a slot, because it is reported only to the execution's own policy.
+        Ending the lease does not free such a slot, because only the execution's own policy is notified.
         """
         await new_quota(bed)
         other = await bed.execute(quota_creation(quota_policy_id=bed.new_id(), name="", cap=1))

@@ -69,7 +69,7 @@ async def retire(bed: Bed, milliseconds: int = DAY_MS) -> None:
 
 
 class StoppingStore(StoreAround):
-    """A store wrapper that raises ``StoreUnreachable`` once ``commits_left`` commits have been made."""
+    """A store wrapper that allows ``commits_left`` commits, then fails the rest with ``StoreUnreachable``."""
 
     def __init__(self, inner: ClockedStore) -> None:
         super().__init__(inner)
@@ -295,7 +295,9 @@ class RetentionConformance(StoreSuite):
             assert not await bed.store.list_owned(execution_id)
             assert max(len(commit.changes) for commit in store.commits) <= SMALL_STEP + 1
             kept = [trim.keep for commit in store.commits for trim in commit.trims]
-            assert kept == [1, 0, 2, 0, 3, 0], "three streams of four frames, three frames in each commit"
+            assert kept == [1, 0, 2, 0, 3, 0], (
+                "expected three streams of four frames to be trimmed by three frames per commit"
+            )
 
     async def test_from_its_first_step_on_it_is_gone_for_everyone(self, bed: Bed) -> None:
         execution_id = await ended(bed)
@@ -357,7 +359,7 @@ async def trimmed(bed: Bed, **fields: Any) -> Any:
 
 
 async def large_execution(bed: Bed) -> str:
-    """Create a finished execution that is too large to delete in one small step."""
+    """Create a finished execution that is too large to delete in one commit of ``SMALL_STEP`` records."""
     claim = await bed.start()
     for _ in range(ATTEMPTS):
         for _ in range(SMALL_STEP + 1):

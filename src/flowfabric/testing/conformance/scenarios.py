@@ -81,9 +81,9 @@ if TYPE_CHECKING:
 FOREVER = 9_999_999_999_999
 
 _DETAILS = ("message", "reason", "action", "status")
-"""The outcome fields that can report that a command found nothing to act on."""
+"""The outcome fields whose value can indicate that the command had no effect."""
 _DONE_ALREADY = ("ExecutionAlreadyTerminal", "CancelMemberAcknowledged", "NothingToRelease", "UsageSettled")
-"""The outcome types that by themselves mean that a command had nothing to do."""
+"""The outcome types that always indicate that the command had no effect."""
 
 
 def batch(**fields: Any) -> ClaimBatchArgs:
@@ -112,7 +112,7 @@ def frame(claim: ClaimedWork, payload: bytes = b"frame") -> AppendFrameArgs:
 
 
 async def frames_after(bed: Bed, claim: ClaimedWork, after: str) -> StreamFrames:
-    """Return the first attempt's frames after a cursor."""
+    """Return the stream frames of an execution's first attempt that come after a cursor."""
     return await bed.execute(
         TailFramesArgs(execution_id=claim.execution_id, attempt_index=0, after=StreamCursor(after))
     )
@@ -700,7 +700,7 @@ class IsolationScenarios(StoreSuite):
     """Tests for the isolation of namespaces."""
 
     async def test_to_another_namespace_nothing_exists(self, tmp_path: Path, clock: ManualClock) -> None:
-        """Every command on another namespace's execution gives the same result as on a nonexistent id."""
+        """A command on an execution in another namespace behaves as if the execution did not exist."""
         store = RecordingStore(self.make_store(tmp_path))
         async with self.make_bed(store, clock=clock) as bed:
             await seed_key(bed)

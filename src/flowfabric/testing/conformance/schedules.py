@@ -1,4 +1,4 @@
-"""Tests for schedules: each scheduled time submits one execution, however many engines tick."""
+"""Tests for schedules: one execution is submitted per scheduled time, however many engines are running."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Setup steps that bring an execution into each internal state (``Situation``) by sending commands.
 
 Some situations have variants that matter to particular commands. For example, an execution may be due but not
-yet processed, be granted to a worker, or be waiting to resume its attempt rather than to start a new attempt.
+yet processed, may have a claim grant, or may be waiting to resume an attempt rather than to start a new one.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ class Target(msgspec.Struct):
     claim: ClaimedWork | None = None
     """The latest claim."""
     earlier: ClaimedWork | None = None
-    """The previous claim, whose holder still assumes that it is valid."""
+    """The previous claim. The tests use it to imitate a worker that is unaware that it has lost its lease."""
     waitpoint_id: WaitpointId | None = None
     token: WaitpointToken | None = None
 
@@ -313,7 +313,7 @@ async def _depend(bed: Bed, targets: list[Target]) -> None:
 
 
 _twice_claimed: Final = (_created(), _claimed, _after(TTL_MS), _expire_lease, _claimed)
-"""The steps for an execution that was reclaimed after its first lease expired, leaving a stale holder."""
+"""The setup steps for an execution that a second worker reclaimed after the first lease expired."""
 
 SITUATION_STEPS: Final[dict[str, tuple[Step, ...]]] = {
     "eligible": (_created(),),
@@ -362,6 +362,6 @@ SITUATION_STEPS: Final[dict[str, tuple[Step, ...]]] = {
 
 
 def situation_named(name: str) -> Situation:
-    """Return the situation that a name in ``SITUATION_STEPS`` denotes or is a variant of."""
+    """Return the ``Situation`` for a key of ``SITUATION_STEPS``, ignoring any variant suffix."""
     matching = [situation for situation in Situation if name == situation or name.startswith(f"{situation}_")]
     return max(matching, key=len)

@@ -220,7 +220,7 @@ class DeathConformance(StoreSuite):
         assert await registered_ids(bed) == [INSTANCE]
 
     async def test_silence_takes_no_lease_that_was_renewed_in_the_meantime(self, bed: Bed) -> None:
-        """A worker that renews its leases is alive even if its heartbeats fail, and keeps those leases."""
+        """A worker that misses its heartbeats keeps any lease that it has renewed in the meantime."""
         await bed.execute(registering(ttl_ms=1_000))
         claim = await bed.start()
         await bed.advance(600)

@@ -1,8 +1,8 @@
 """Model-based testing: random command sequences, run in lockstep on the memory store and another store.
 
-These tests reach cases that example-based tests of stores and rules miss: any command can follow any other,
-including rejected commands, with clock advances and restarts in between. To cover a new command, add a
-function to ``generators``. ``kinds_without_generator`` lists the commands that have no generator yet.
+These tests cover cases that hand-written tests miss, because any command can follow any other, including a
+rejected one, with clock advances and restarts in between. To cover a new command, add a function to
+``generators``. ``kinds_without_generator`` lists the commands that have no generator yet.
 """
 
 from flowfabric.testing.model.coverage import Coverage, codes_to_see, kinds_without_generator

@@ -26,11 +26,11 @@ if TYPE_CHECKING:
 NEVER_HERE: Final = {
     "active_attempt_exists": "only a corrupt record has a running attempt without a lease",
     "corruption": "a handle's bytes are decoded before a command is built from it",
-    "flow_too_large": "needs more members or edges than a case has",
+    "flow_too_large": "a test case never has enough members or edges to reach the limit",
     "handle_from_other_backend": "a handle is decoded before a command is built from it",
     "invalid_secret": "only a corrupt keyring has a key without a secret",
     "lease_expired": "an expired lease stays valid until another worker acquires a newer lease",
-    "limit_exceeded": "needs more open waitpoints than a case has",
+    "limit_exceeded": "a test case never has enough open waitpoints to reach the limit",
     "transaction_outdated": "raised by the application's own transaction, not by a command",
     "unavailable": "raised only by a stopped engine",
     "waitpoint_not_token_bound": "only a waitpoint created by another program has no token",
@@ -77,10 +77,7 @@ def _raising_modules() -> Iterable[Path]:
 
 
 def _raised_in(module: ast.Module) -> Iterator[str]:
-    """Yield every name that a module calls or raises.
-
-    The error classes that it uses are among these names.
-    """
+    """Yield every name that a module calls or raises, which includes the error classes that it uses."""
     for node in ast.walk(module):
         if isinstance(node, ast.Call | ast.Raise):
             target = node.func if isinstance(node, ast.Call) else node.exc
@@ -116,7 +113,7 @@ class Coverage:
         return {kind for kind in command_kinds() if not self.accepted[kind]}
 
     def missing_codes(self) -> frozenset[str]:
-        """Return the expected error codes that no command was rejected with."""
+        """Return the expected error codes that have not occurred in the run."""
         return codes_to_see() - self.codes.keys()
 
     def missing_transitions(self) -> set[tuple[Situation, Situation]]:

@@ -79,7 +79,10 @@ LAPSED: Final = (Situation.LEASE_EXPIRED, Situation.LEASE_REVOKED)
 
 
 class MissingPrecondition(Exception):
-    """The state that a generator needs does not exist. Any of the steps in ``remedies`` can create it."""
+    """Raised when the state that a generator needs does not exist yet.
+
+    Any one of the steps in ``remedies`` can create that state.
+    """
 
     def __init__(self, *remedies: type[Command[Any]] | Pass) -> None:
         super().__init__(*remedies)
@@ -135,7 +138,7 @@ class Draw:
         self.random = random
         self.world = world
         self.now = 0
-        """The stores' current time, set before each step."""
+        """The current time of both stores, which is updated before each step."""
         self._ids = itertools.count(1)
 
     # Random values
@@ -181,7 +184,7 @@ class Draw:
         ]
 
     def one_of(self, candidates: Sequence[T], *remedies: type[Command[Any]] | Pass) -> T:
-        """Return a random candidate, or raise ``MissingPrecondition`` with the remedies if there is none."""
+        """Return a random candidate. If there are none, raise ``MissingPrecondition`` with ``remedies``."""
         if not candidates:
             raise MissingPrecondition(*remedies)
         return self.pick(candidates)
@@ -191,7 +194,7 @@ class Draw:
         return self.one_of(self.executions(), CreateExecutionArgs)
 
     def eligible(self) -> Execution:
-        """Pick an eligible execution that has no claim grant."""
+        """Pick an execution that is ready to be claimed and has no claim grant."""
         free = [execution for execution in self.executions(Situation.ELIGIBLE) if execution.grant is None]
         return self.one_of(free, CreateExecutionArgs)
 
@@ -267,7 +270,7 @@ class Draw:
         return self.random.randbytes(self.pick((0, 1, 7, 40)))
 
     def later(self) -> int:
-        """Return a time between now and two lease TTLs from now."""
+        """Return a random time that is at most twice the lease duration from now."""
         return self.now + self.pick((0, 1, 1_000, TTL_MS // 2, 2 * TTL_MS))
 
     # Waitpoints
@@ -307,7 +310,7 @@ class Draw:
         return self.one_of(candidates, CreateFlowArgs, *(() if open_only else (SubmitFlowArgs,)))
 
     def members(self, flow: Flow, count: int) -> list[Execution]:
-        """Pick ``count`` member executions of a flow, in membership order."""
+        """Pick ``count`` members of a flow, and return them in the order in which they were added."""
         executions = [
             self.world.find(Execution, member.execution_id) for member in self._member_records(flow)
         ]

@@ -1,4 +1,4 @@
-"""Two engines in lockstep: the model on the memory store, and the subject on the store under test.
+"""Lockstep comparison of two engines: one on the memory store (the model), one on the store under test.
 
 Both engines take every step. Their results or errors must be equal, and so must all records, index rows,
 events and frames that the step changed. Invariants are audited periodically, and at the end the full contents
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from flowfabric.testing.dump import Dump
 
 OpenStore: TypeAlias = "Callable[[], ClockedStore]"
-"""A function that creates an unopened store over the same data on every call."""
+"""A function that returns a new, unopened store object for the same underlying data on every call."""
 
 PAGE: Final = 500
 AUDIT_EVERY_STEPS: Final = 10
@@ -139,7 +139,8 @@ class Lockstep:
     """A pair of engines that take the same steps and are compared. Use it as an async context manager.
 
     Args:
-        open_store: creates the store under test, unopened, over the same data on every call.
+        open_store: a function that returns a new, unopened object for the store under test. Every such object
+            must give access to the same data.
     """
 
     def __init__(self, open_store: OpenStore) -> None:
@@ -197,7 +198,7 @@ class Lockstep:
     def _group_by_shard(self, sends: Sequence[Send]) -> list[list[int]]:
         """Group the indexes of the commands by shard. A store preserves their order only within a shard."""
         if len(sends) == 1:
-            # A single command may be a multi-step operation, which has no entry in RULES.
+            # A command that is sent alone may be a multi-step operation, which has no entry in `RULES`.
             return [[0]]
         parts: dict[int, list[int]] = {}
         for number, send in enumerate(sends):
@@ -233,13 +234,15 @@ class Lockstep:
         try:
             await self.model.bed.check()
         except AssertionError as broken:
-            raise Divergence(f"an invariant is broken:\n{broken}") from broken
+            raise Divergence(f"an invariant was violated:\n{broken}") from broken
 
 
 def _require_same(step: Step, expected: list[Any], actual: list[Any]) -> None:
     for send, model_result, store_result in zip(sends_of(step), expected, actual, strict=True):
         if isinstance(model_result, Exception) and not isinstance(model_result, errors.FlowFabricError):
-            raise Divergence(f"{send.command} broke the engine") from model_result
+            raise Divergence(
+                f"{send.command} broke the engine: it raised an unexpected exception"
+            ) from model_result
         if _comparable(model_result) != _comparable(store_result):
             raise Divergence(
                 f"{send.command}\nreturned {store_result!r}\nbut the model returned {model_result!r}"
@@ -263,7 +266,7 @@ def _require_no_commit_on_error(step: Step, results: list[Any], commits: list[Co
     if not isinstance(step, Send) or not isinstance(results[0], Exception) or not commits:
         return
     if operation_for(step.command) is None:
-        raise Divergence(f"{step.command}\nwas refused and changed {[c.key for c in commits[0].changes]}")
+        raise Divergence(f"{step.command}\nwas refused, but changed {[c.key for c in commits[0].changes]}")
 
 
 @contextmanager

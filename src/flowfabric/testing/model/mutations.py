@@ -1,4 +1,4 @@
-"""Mutations that replace one field of a valid command with another record's id, or a stale or bad value."""
+"""Mutations that corrupt one field of a valid command, using a wrong id or a stale or invalid value."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def _id_of_another(record_type: type[Record], field: str) -> Callable[[Draw, Any
 
 
 def _wrong_fence(draw: Draw, command: Any) -> Any:
-    """Return an earlier fence of the execution, the current fence with one part changed, or None."""
+    """Return a wrong fence: an earlier one, the current one with one part changed, or None."""
     earlier = draw.world.fences.get(command.execution_id, [])[:-1]
     if earlier and draw.chance(0.5):
         return draw.pick(earlier)

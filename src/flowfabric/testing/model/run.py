@@ -1,4 +1,4 @@
-"""Running the model: random test cases, with a failing case shrunk to a short program.
+"""The runner for model-based tests, which generates random cases and shrinks those that fail.
 
 Each case is short, starts with an empty store, and is determined by the run's seed and the case's number.
 The least covered commands and error codes are generated most often.
@@ -80,9 +80,9 @@ class Case:
         return step
 
     def _towards_goal(self) -> Step:
-        """Return the next step towards running the command generator that was chosen as the goal.
+        """Return the next step towards the current goal, which is to run a chosen command generator.
 
-        The step sends that generator's command, or establishes a missing precondition for it.
+        The step either sends that generator's command or establishes one of its missing preconditions.
         """
         goal, self._goal = self._goal or self._choose(), None
         result = self._make(goal, REMEDIES_MAX)
@@ -153,10 +153,11 @@ class Case:
         return NAMESPACE if owner is None else owner.namespace
 
     def _with_others(self, send: Send) -> Together:
-        """Batch a command with repeats of earlier commands.
+        """Return a batch of the given command and repeats of some earlier commands.
 
-        Commands whose relative order would be nondeterministic are never batched: operations with several
-        commits, writes mixed with reads, and commands of different partitions that read the same record.
+        Commands are not batched if their order would be nondeterministic. This rules out operations with
+        several commits, mixtures of writes and reads, and commands in different partitions that read the same
+        record.
         """
         kind = _batched_as(send.command)
         if send.namespace is None or kind is None:
@@ -183,7 +184,10 @@ def _batched_as(command: Command[Any]) -> str | None:
 
 
 def _order_is_deterministic(command_a: Command[Any], command_b: Command[Any]) -> bool:
-    """Return whether two batched commands run in order on every store, or their order does not matter."""
+    """Return whether batching two commands gives the same results on every store.
+
+    It does if every store runs them in order, or if their order does not matter.
+    """
     try:
         check(command_a)
         check(command_b)
@@ -211,7 +215,7 @@ async def run_case(
     """Run one case and return its steps.
 
     Raises:
-        Failed: the two stores diverged. It holds the steps up to and including the failing step.
+        Failed: the two stores diverged. The exception holds the steps up to and including the failing one.
     """
     program: list[Step] = []
     try:
@@ -297,7 +301,10 @@ async def replay(make_store: MakeStore, folder: Path, program: Sequence[Step]) -
 
 
 async def shortest(make_store: MakeStore, folder: Path, failed: Failed) -> Failed:
-    """Shrink a failing program by removing ever smaller groups of consecutive steps while it still fails."""
+    """Shrink a failing program by removing the steps that are not needed to make it fail.
+
+    Large groups of consecutive steps are tried first, then smaller and smaller groups.
+    """
     runs = 0
     size = len(failed.program) // 2
     while size:

@@ -33,7 +33,7 @@ class Together(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Pass(msgspec.Struct, frozen=True, kw_only=True):
-    """A step that advances the clock. With ``duties``, background duties run as they become due."""
+    """A step that advances the clock. If ``duties`` is true, background duties run as they become due."""
 
     milliseconds: int
     duties: bool = False

@@ -21,13 +21,13 @@ class World:
     def __init__(self) -> None:
         self.records: dict[Key, Record] = {}
         self._derived: dict[str, dict[Key, Record]] = {}
-        """The member, edge and other records derived from each inline flow graph, by flow identity."""
+        """The derived member and edge records of small flows that do not store them, by flow identity."""
         self.fences: dict[str, list[LeaseFence]] = defaultdict(list)
         """Every fence that each execution has had, oldest first."""
         self.events_trimmed = 0
-        """The sequence number up to which the event log was trimmed."""
+        """The sequence number up to which the event log has been trimmed."""
         self.transitions: Counter[tuple[Situation | None, Situation | None]] = Counter()
-        """The number of times that an execution moved between two situations, by ``(before, after)``.
+        """The number of state transitions of executions, keyed by the ``(before, after)`` pair of situations.
 
         ``before`` is None for a newly created execution.
         """

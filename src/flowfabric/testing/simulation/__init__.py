@@ -1,1 +1,1 @@
-"""The simulation: handlers run on a manual clock, with crashes at chosen points."""
+"""The simulation, which runs handlers in virtual time and can crash their worker at chosen points."""

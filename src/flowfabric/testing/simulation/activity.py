@@ -36,7 +36,7 @@ class Call:
 
 @dataclass(eq=False)
 class Waiter:
-    """A wait by the test for a notification about an execution or a flow."""
+    """A record of the test waiting for a notification about an execution or a flow."""
 
     topic: str
     subscription: Subscription
@@ -72,7 +72,7 @@ class Activity:
         self.on_worker_command: Callable[[Command[Any], bool], None] = lambda _command, _is_done: None
         self._waiters: list[Waiter] = []
         self._awake: dict[Subscription, SimulatedWorker] = {}
-        """The worker that owns each subscription, for subscriptions that no task is waiting on now."""
+        """The workers' subscriptions that no task is currently waiting on, each mapped to its worker."""
 
     @property
     def waiters(self) -> list[Waiter]:
@@ -116,7 +116,7 @@ class Activity:
             self.calls.discard(call)
 
     def watch(self, notifier: Notifier) -> None:
-        """Intercept every wait on this notifier, so that waiting code needs no simulation support."""
+        """Intercept every wait on the notifier, so that the simulation can track waits in unmodified code."""
         subscribe, unsubscribe, loop = notifier.subscribe, notifier.unsubscribe, asyncio.get_running_loop()
 
         def subscribe_watched(*topics: str, **options: Any) -> Subscription:
@@ -160,7 +160,8 @@ class Activity:
         if waiter.error is not None:
             if call is None:
                 raise waiter.error
-            # Raise the error only after the call returns. The engine's layers would treat it as a fault.
+            # Defer the error until the call returns. If it were raised here, the engine's middleware would
+            # treat it as an engine failure.
             call.error = waiter.error
         return notified and not waiter.is_timed_out
 

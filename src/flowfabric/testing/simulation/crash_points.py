@@ -109,7 +109,7 @@ def crash_at_each_step(
             except (errors.RunFailed, errors.RunCancelled, errors.RunExpired) as error:
                 result = error
             except Stuck as stuck:
-                raise Stuck(f"{stuck} Crash: {target}.") from None
+                raise Stuck(f"{stuck} Crash point: {target}.") from None
             await sim.settle()
         label = target if target in (UNDISTURBED, *points) else f"not reached: {target}"
         return Crash(label, result), points

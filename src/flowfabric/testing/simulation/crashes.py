@@ -30,7 +30,7 @@ The value is None in the test's own code, and inside the engine, which survives 
 """
 
 UNWINDING_S: Final = 0.5
-"""The time, in real seconds, that the simulation waits for a handler's thread after the handler has exited.
+"""The maximum real time, in seconds, to wait for an exited handler's thread to finish.
 
 After this time, the thread is considered blocked and the simulated clock may move again.
 """
@@ -91,13 +91,14 @@ async def freeze_if_dead() -> None:
     worker = current_worker.get()
     if worker is not None and worker.is_dead:
         await asyncio.sleep(0)
-        # A freezable task never gets past the sleep. Cancel a task that was created in another way.
+        # A task created by the task factory freezes during the sleep above. Any other task cannot be frozen,
+        # so cancel it instead.
         raise asyncio.CancelledError
 
 
 @contextmanager
 def freezable_tasks() -> Iterator[None]:
-    """Install a task factory on the running loop that makes the tasks of simulated workers freezable."""
+    """Install a task factory on the running loop, so that a crash can freeze a simulated worker's tasks."""
     loop = asyncio.get_running_loop()
     previous: Any = loop.get_task_factory()
 

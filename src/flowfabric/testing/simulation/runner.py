@@ -48,12 +48,12 @@ if TYPE_CHECKING:
 
 RECURRING_MS_MAX: Final = 400 * DAY_MS
 RECURRING_JUMPS_MAX: Final = 1_000
-"""The number of clock jumps after which a test's wait raises ``Stuck`` if only recurring timers remain.
+"""The number of clock jumps after which waiting for a run raises ``Stuck``, if only recurring timers remain.
 
-``RECURRING_MS_MAX`` limits the simulated time of such a wait in the same way.
+In the same case, ``RECURRING_MS_MAX`` limits the simulated time that the wait may take.
 """
 JUMPS_MAX: Final = 20_000
-"""The number of clock jumps after which a test's wait raises ``Stuck``, whichever timers remain.
+"""The number of clock jumps after which waiting for a run raises ``Stuck``, even if one-off timers remain.
 
 The limit is needed because a handler may sleep in an endless loop.
 """
@@ -64,7 +64,7 @@ By then, every task that was woken has had time to make its next engine call.
 """
 BUSY_TURNS: Final = 100
 POLL_S: Final = 0.001
-"""The polling interval for a wait that has outlasted ``BUSY_TURNS`` loop iterations."""
+"""The interval, in seconds, at which a condition is polled after ``BUSY_TURNS`` event loop iterations."""
 CHORES_S: Final = 0.05
 """The interval, in real seconds, at which leases are renewed and due work is run in the background.
 
@@ -104,7 +104,8 @@ def simulate(
         ff: your app. Use ``with`` for a ``flowfabric.sync`` app. The app's own store is not touched.
         now: the clock's start time, with a time zone. Defaults to the current time.
         concurrency: the maximum number of handlers that run at the same time.
-        url: where to create the store. It gets its own file, schema or prefix, which is removed afterwards.
+        url: where to create the store. The simulation uses a new file, schema or key prefix there, and
+            removes it afterwards.
         options: other ``WorkerOptions``. Lanes and capabilities default to those that the handlers declare.
 
     Raises:
@@ -164,7 +165,9 @@ class Simulation:
 
     async def __aenter__(self) -> Self:
         if self._apps:
-            raise RuntimeError("A simulation is used once. Call simulate() again.")
+            raise RuntimeError(
+                "A simulation can be used only once. Call simulate() again to create a new one."
+            )
         app, self._context = self._app, copy_context()
         async with self._exits as exits:
             self.url = await exits.enter_async_context(scratch_url(self.url))
@@ -211,13 +214,13 @@ class Simulation:
         return _EPOCH + timedelta(milliseconds=self._clock.now_ms)
 
     async def settle(self) -> None:
-        """Run everything that can run now, without advancing the clock."""
+        """Run all work that is ready now, without advancing the clock."""
         await self.advance(0)
 
     async def advance(self, span: timedelta | float) -> None:
-        """Advance the clock by seconds or a timedelta.
+        """Advance the clock by a number of seconds or a timedelta.
 
-        Work that falls due on the way runs at its due time.
+        Work that becomes due during that interval runs at its due time.
         """
         target = self._clock.now_ms + (milliseconds(span, "span") or 0)
         with self._manual_time():
@@ -229,7 +232,7 @@ class Simulation:
     async def waits(self, run: Run[Any]) -> list[str]:
         """Return the names of the signals and approvals that a run is waiting for.
 
-        Everything that can run now is run first, as in ``settle``.
+        All work that is ready is run first, as in ``settle``.
         """
         await self.settle()
         return sorted({name for name, _ in await open_waits(self.engine, await run._id())})
@@ -245,9 +248,9 @@ class Simulation:
         await asyncio.shield(takeover)
 
     async def outage(self, span: timedelta | float) -> None:
-        """Kill the worker and advance the clock by ``span`` while no worker is running.
+        """Simulate an outage: kill the worker, advance the clock by ``span``, and start a new worker.
 
-        Then start a new worker, and run everything that can run.
+        Any work that is then ready is run before this method returns.
         """
         span_ms = milliseconds(span, "span") or 0
         with self._manual_time():
@@ -259,7 +262,7 @@ class Simulation:
     async def deploy(self, app: FlowFabric) -> None:
         """Replace the worker with one that runs the given app's handlers.
 
-        Everything that can run now is run first, as in ``settle``. The given app then uses the simulation's
+        All work that is ready is run first, as in ``settle``. The given app then uses the simulation's
         store for the rest of the simulation, and its ``on_start`` functions run.
 
         Raises:
@@ -284,16 +287,16 @@ class Simulation:
         return cast("ClockedStore", store_for(self.url))
 
     async def _connect(self) -> tuple[AnyEngine, AnyEngine]:
-        """Return the engine for apps and the engine for workers.
+        """Return the engine that apps should use and the engine that workers should use.
 
-        A subclass may override this to connect them through a server.
+        A subclass may override this method to connect apps and workers through a server.
         """
         return self.engine, self.engine
 
     async def _adopt(self, app: FlowFabric) -> None:
         if app not in self._apps:
             if app._engines.simulated is not None:
-                raise RuntimeError("This app is in another simulation. Leave that one first.")
+                raise RuntimeError("This app is already in another simulation. End that simulation first.")
             app._engines.simulated = self._app_engine
             self._apps.append(app)
         await app._run_on_start()
@@ -380,7 +383,8 @@ class Simulation:
             moves = self._activity.moves
             if await self._do_chores():
                 continue
-            # Wake the worker once. This replaces its slow polling for changes that send no notification.
+            # Wake the worker once, so that it notices changes that send no notification. A real worker would
+            # find them by polling, which is too slow here.
             if not has_polled:
                 has_polled, lanes = True, self._worker.worker.options.lanes
                 self.engine.notifier.publish(claimable_topic(self._app.namespace, lane) for lane in lanes)
@@ -436,7 +440,8 @@ class Simulation:
             await asyncio.sleep(CHORES_S)
             state = (self._activity.moves, set(self.answers))
             if state != done_at and (moves == state[0] or self._worker.worker.is_busy):
-                # An error can be ignored here. It occurs again, and is raised, when the test next waits.
+                # It is safe to ignore an error here, because it recurs and is raised the next time the test
+                # waits.
                 with suppress(Exception):
                     done_at = None if await self._do_chores() else state
 
@@ -444,10 +449,11 @@ class Simulation:
 
     @contextmanager
     def _manual_time(self) -> Iterator[None]:
-        """Turn off automatic clock jumps during the block, in which the test moves the clock itself."""
+        """Disable automatic clock jumps during the block, so that the test can move the clock itself."""
         if current_worker.get() is not None:
             raise RuntimeError(
-                "This call waits for all handlers, so a handler cannot make it. Call it from the test."
+                "This method waits for all handlers to become idle, so a handler cannot call it. "
+                "Call it from the test instead."
             )
         if self._app._engines.simulated is None:
             raise RuntimeError("The simulation is not running. Use it inside `async with simulate(ff)`.")
@@ -490,9 +496,9 @@ class Simulation:
                     waiter.time_out(error)
 
     async def _jump_for_waiters(self) -> None:
-        """Move the clock to the next due time, on behalf of the test's pending waits for runs.
+        """Move the clock to the next due time, because the test is waiting for a run or a flow.
 
-        If moving the clock cannot end those waits, make them raise ``Stuck``.
+        If moving the clock can never end the test's waits, make them raise ``Stuck`` instead.
         """
         waiters, upcoming = (
             self._activity.waiters,
@@ -512,8 +518,8 @@ class Simulation:
         is_long = least.jumps >= RECURRING_JUMPS_MAX or least.ms + span_ms > RECURRING_MS_MAX
         if not upcoming or least.jumps >= JUMPS_MAX or (is_long and not await self._timers.has_one_off()):
             recurring = (
-                f" After {least.jumps} jumps of the clock over {least.ms // DAY_MS} days, all that is still "
-                f"to come is: {', '.join(sorted(upcoming))}."
+                f" The clock has jumped {least.jumps} times over {least.ms // DAY_MS} days, and the only "
+                f"timers left are: {', '.join(sorted(upcoming))}."
             )
             reasons = {topic: await self._why_stuck(topic) for topic in waited}
             for waiter in waiters:
@@ -538,7 +544,7 @@ class Simulation:
             reason = f"waits for signal {', '.join(names)}."
         else:
             explanation = await self.engine.execute(ExplainExecutionArgs(execution_id=identity))
-            reason = "it is gone." if explanation is None else explanation.sentence
+            reason = "the execution no longer exists." if explanation is None else explanation.sentence
         return f"{view.execution_kind} {identity} never ends: {reason}"
 
 

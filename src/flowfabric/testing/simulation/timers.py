@@ -55,12 +55,14 @@ class Timers:
             upto = now_ms - duty.grace_ms
             first = await read(duty.index, duty.scope, limit=1)
             if first and first[0][0] <= upto:
-                # A duty can make progress even if its index entry stays in place.
+                # Compare the event log as well as the index, because a duty can make progress without
+                # changing its index entry.
                 before = await self._progress(duty, upto)
                 await sweep(self._engine, duty, upto=upto)
                 has_changed |= before != await self._progress(duty, upto)
                 first = await read(duty.index, duty.scope, after=(upto, _LAST_MEMBER), limit=1)
-            # Read further ahead, because the first entries may be expiries of leases that will be renewed.
+            # Read more entries, because the first ones may be the expiry times of leases that will be
+            # renewed.
             if first and duty.timers and running:
                 first = await read(duty.index, duty.scope, limit=len(running) + 1)
             for at, name, member in await entries_of(self._engine.store, duty, first):
@@ -81,7 +83,7 @@ class Timers:
 
     @property
     def can_move_work(self) -> bool:
-        """Whether any timer is pending, apart from those that only delete finished or expired data."""
+        """Whether any timer is pending, other than the timers that only delete finished or expired data."""
         return bool(self.upcoming.keys() - {duty.name for duty in self._duties if duty.index in _REMOVALS})
 
     async def has_one_off(self) -> bool:

@@ -1,4 +1,4 @@
-"""The generators, a module per subject. Importing this package registers all of them."""
+"""The command generators, in one module per topic. Importing this package registers all of them."""
 
 from flowfabric.util.discovery import import_submodules
 

@@ -143,7 +143,7 @@ def create_conflicting_budget(draw: Draw) -> CreateBudgetArgs:
 
 @generator(ChangeBudgetLimitsArgs)
 def change_budget_limits(draw: Draw) -> ChangeBudgetLimitsArgs:
-    """Raise, lower or remove a budget's limits."""
+    """Increase, decrease or remove a budget's limits."""
     return ChangeBudgetLimitsArgs(
         budget_id=budget_of(draw).budget_id,
         dimensions=("tokens",),
@@ -159,7 +159,7 @@ def reset_budget(draw: Draw) -> ResetBudgetArgs:
 
 @generator(RollBudgetArgs)
 def roll_budget(draw: Draw) -> RollBudgetArgs:
-    """Roll a budget over to its next period, whether or not that is due."""
+    """Start a budget's next period, whether or not the current period has ended."""
     return RollBudgetArgs(budget_identity=budget_of(draw).identity)
 
 
@@ -236,7 +236,10 @@ def reconcile_budget_counters(draw: Draw) -> ReconcileBudgetCountersArgs:
 
 @generator(CorrectBudgetUsageArgs)
 def correct_budget_usage(draw: Draw) -> CorrectBudgetUsageArgs:
-    """Send a usage correction that is a no-op, because its values are current or its revision is stale."""
+    """Send a usage correction that has no effect.
+
+    The correction repeats the budget's current usage, and sometimes also has a stale revision.
+    """
     budget = budget_of(draw)
     usage = draw.world.find(BudgetUsage, budget.identity)
     assert usage is not None
@@ -256,7 +259,7 @@ def prune_ledgers(draw: Draw) -> PruneLedgersArgs:
 
 @generator(ForgetLedgersArgs)
 def forget_ledgers(draw: Draw) -> ForgetLedgersArgs:
-    """Delete a batch of a budget's ledgers for its oldest period, without marking the batch as the last."""
+    """Delete one batch of ledgers from a budget's oldest period, without marking it as the final batch."""
     budget = budget_of(draw)
     ledgers = [
         ledger.identity for ledger in draw.world.all(BudgetLedger) if ledger.budget_id == budget.budget_id
@@ -326,7 +329,7 @@ def list_quota_keys(draw: Draw) -> ListQuotaKeysArgs:
 def forget_quota_key(draw: Draw) -> ForgetQuotaKeyArgs:
     """Try to delete the records of a quota key.
 
-    The target may also be a policy, which must not be deleted.
+    The command sometimes names a quota policy instead of a key, and must then delete nothing.
     """
     return ForgetQuotaKeyArgs(quota_identity=quota_of(draw).identity)
 
@@ -367,7 +370,7 @@ def release_admission(draw: Draw) -> ReleaseAdmissionArgs:
 
 @generator(SettleAdmissionArgs)
 def settle_admission(draw: Draw) -> SettleAdmissionArgs:
-    """Ask to release a quota admission that no claim has used, whether or not the release is due."""
+    """Request the release of a quota admission that no claim has used, even if it is not due yet."""
     return SettleAdmissionArgs(
         admission_id=draw.one_of(draw.world.all(Admission), CheckAdmissionArgs).identity
     )
@@ -387,7 +390,7 @@ def apply_pending_release(draw: Draw) -> ApplyPendingReleaseArgs:
 
 @generator(ForgetPendingReleaseArgs)
 def forget_pending_release(draw: Draw) -> ForgetPendingReleaseArgs:
-    """Delete the record of a quota slot's release, using an id for which no release is pending.
+    """Delete the record of a quota slot's release, choosing an id that has no pending release.
 
     Deleting a release that is still pending would leave its slot occupied.
     """
@@ -398,7 +401,7 @@ def forget_pending_release(draw: Draw) -> ForgetPendingReleaseArgs:
 def cancel_admitted_execution(draw: Draw) -> CancelExecutionArgs:
     """Cancel an execution that holds a quota slot.
 
-    If its worker reports when handlers stop, the slot stays occupied after the cancellation.
+    If the worker is one that reports when its handlers stop, the slot stays occupied after the cancellation.
     """
     admitted = [execution for execution in draw.executions() if execution.admitted_round is not None]
     return CancelExecutionArgs(
@@ -408,9 +411,9 @@ def cancel_admitted_execution(draw: Draw) -> CancelExecutionArgs:
 
 @generator(ReportStopArgs)
 def report_stop(draw: Draw) -> ReportStopArgs:
-    """Report whether a handler has stopped, for a lost lease that still occupies a quota slot.
+    """Report whether a handler that lost its lease, but still occupies a quota slot, has stopped.
 
-    If there is no such lease, send the report for a running execution.
+    If there is no such handler, send the report for a running execution.
     """
     kept = [
         (release.execution_id, release.held_for)
@@ -433,7 +436,10 @@ def reconcile_quota_counters(draw: Draw) -> ReconcileQuotaCountersArgs:
 
 @generator(CorrectQuotaCounterArgs)
 def correct_quota_counter(draw: Draw) -> CorrectQuotaCounterArgs:
-    """Send a counter correction that is a no-op, because its value is current or its revision is stale."""
+    """Send a quota counter correction that has no effect.
+
+    The correction repeats the counter's current value, and sometimes also has a stale revision.
+    """
     quota = quota_of(draw)
     return CorrectQuotaCounterArgs(
         quota_policy_id=quota.quota_policy_id,
@@ -477,7 +483,7 @@ def _claim_matching(draw: Draw, predicate: Callable[[Execution], bool]) -> Claim
 
 @generator(ClaimCandidateArgs, provokes=errors.BudgetExceeded)
 def claim_without_headroom(draw: Draw) -> ClaimCandidateArgs:
-    """Claim an execution whose budget is exhausted and therefore closed to claims."""
+    """Claim an execution whose budget is exhausted and is blocking further claims."""
 
     def is_spent(execution: Execution) -> bool:
         ids = () if execution.policy is None else execution.policy.budget_ids or ()
@@ -496,7 +502,10 @@ def _quota_for(draw: Draw, execution: Execution) -> QuotaPolicy | None:
 
 @generator(ClaimCandidateArgs, provokes=errors.AdmissionMissing)
 def claim_without_admission(draw: Draw) -> ClaimCandidateArgs:
-    """Claim an execution that its quota policy has not admitted, while no executions wait for that quota."""
+    """Claim an execution that has not been admitted by its quota policy.
+
+    The chosen quota has no waiting executions.
+    """
 
     def has_no_waiters(execution: Execution) -> bool:
         quota = _quota_for(draw, execution)
@@ -507,7 +516,7 @@ def claim_without_admission(draw: Draw) -> ClaimCandidateArgs:
 
 @generator(ClaimCandidateArgs, provokes=errors.ConcurrencyLimitExceeded)
 def claim_over_concurrency_limit(draw: Draw) -> ClaimCandidateArgs:
-    """Claim an execution whose quota has no free slot, while executions are waiting for that quota."""
+    """Claim an execution whose quota has no free slot and already has waiting executions."""
 
     def is_full(execution: Execution) -> bool:
         quota = _quota_for(draw, execution)
@@ -518,7 +527,7 @@ def claim_over_concurrency_limit(draw: Draw) -> ClaimCandidateArgs:
 
 @generator(ClaimCandidateArgs, provokes=errors.RateLimitExceeded)
 def claim_over_rate_limit(draw: Draw) -> ClaimCandidateArgs:
-    """Claim an execution whose quota has a free slot, while executions wait for its rate limit."""
+    """Claim an execution whose quota has a free slot, but has executions waiting for its rate limit."""
 
     def is_full(execution: Execution) -> bool:
         quota = _quota_for(draw, execution)
@@ -547,7 +556,7 @@ def block_for_headroom(draw: Draw) -> BlockForHeadroomArgs:
 
 @generator(UnblockWaiterArgs)
 def unblock_waiter(draw: Draw) -> UnblockWaiterArgs:
-    """Unblock an execution that waits for a budget or quota, or any execution if none waits."""
+    """Unblock an execution that is waiting for a budget or quota. If there is none, pick any execution."""
     waiting = [
         (execution.execution_id, blocker.waits_for)
         for execution in draw.executions(Situation.BLOCKED)
@@ -560,7 +569,7 @@ def unblock_waiter(draw: Draw) -> UnblockWaiterArgs:
 
 @generator(CancelForBudgetArgs)
 def cancel_for_budget(draw: Draw) -> CancelForBudgetArgs:
-    """Cancel an execution in any state on behalf of a budget."""
+    """Cancel an execution, in any state, as if it had exceeded a budget."""
     return CancelForBudgetArgs(
         execution_id=draw.execution().execution_id, budget_id=budget_of(draw).budget_id
     )
@@ -580,9 +589,10 @@ def read_room(draw: Draw) -> ReadRoomArgs:
 
 @generator(SettleBudgetHeadroomArgs)
 def settle_budget_headroom(draw: Draw) -> SettleBudgetHeadroomArgs:
-    """Record that a budget's waiting executions were processed, with an outdated ``turn`` counter.
+    """Mark a budget's waiting executions as processed, but with an outdated value of ``turn``.
 
-    With the current counter, executions that are still waiting would be forgotten.
+    ``turn`` counts how often these executions have needed processing. Sending its current value would make
+    the engine lose track of executions that are still waiting.
     """
     budget = budget_of(draw)
     return SettleBudgetHeadroomArgs(
@@ -592,7 +602,10 @@ def settle_budget_headroom(draw: Draw) -> SettleBudgetHeadroomArgs:
 
 @generator(SettleQuotaHeadroomArgs)
 def settle_quota_headroom(draw: Draw) -> SettleQuotaHeadroomArgs:
-    """Record that a quota still has waiting executions, with a current or an outdated ``turn`` counter."""
+    """Record that a quota still has waiting executions.
+
+    The command's ``turn``, which counts how often they have needed processing, is sometimes outdated.
+    """
     quota = quota_of(draw)
     return SettleQuotaHeadroomArgs(
         quota_identity=quota.identity, turn=quota.turn - draw.pick((0, 1)), unblocked=0, more=True
@@ -632,7 +645,10 @@ def block_route(draw: Draw) -> BlockRouteArgs:
 
 @generator(UnblockRouteArgs)
 def unblock_route(draw: Draw) -> UnblockRouteArgs:
-    """Unblock an execution that waits for a capable worker, with or without searching the registry."""
+    """Unblock an execution that is waiting for a capable worker.
+
+    At random, the command either states that such a worker exists or leaves the engine to look for one.
+    """
     blocked = [execution for execution in draw.executions(Situation.BLOCKED) if route_blocker(execution)]
     execution = draw.one_of(blocked, BlockRouteArgs)
     return UnblockRouteArgs(execution_id=execution.execution_id, has_worker=draw.chance(0.5))

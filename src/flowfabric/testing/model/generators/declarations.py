@@ -1,4 +1,4 @@
-"""Generators for handler declarations. They use a kind that no other generator submits."""
+"""Generators for handler declarations. They use an execution kind that no other generator submits."""
 
 from __future__ import annotations
 
@@ -35,13 +35,13 @@ def publish_declaration(draw: Draw) -> PublishDeclarationArgs:
 
 @generator(WithdrawDeclarationArgs)
 def withdraw_declaration(draw: Draw) -> WithdrawDeclarationArgs:
-    """Withdraw a handler declaration for a worker that may not have published it."""
+    """Withdraw a handler declaration on behalf of a worker, whether or not that worker published it."""
     return WithdrawDeclarationArgs(namespace=NAMESPACE, worker_instance_id=draw.pick(WORKERS)[1], kind=KIND)
 
 
 @generator(DeleteDeclarationsArgs)
 def delete_declarations(draw: Draw) -> DeleteDeclarationsArgs:
-    """Delete the declarations of the declared kind, or of a kind that has none."""
+    """Delete the handler declarations of ``KIND``, or of a kind that was never published."""
     return DeleteDeclarationsArgs(namespace=NAMESPACE, kind=draw.pick((KIND, "never published")))
 
 
@@ -53,7 +53,7 @@ def list_declarations(draw: Draw) -> ListDeclarationsArgs:
 
 @generator(CreateExecutionArgs)
 def create_execution_by_name(draw: Draw) -> CreateExecutionArgs:
-    """Submit the declared kind by name, with an input that may not match its schema."""
+    """Submit an execution of ``KIND`` by name, whether or not its input matches the published schema."""
     return draw.creation(
         execution_kind=KIND, input_payload=draw.pick((b"1", b'"a"')), declared_parts=tuple(DeclaredPart)
     )

@@ -23,7 +23,7 @@ def list_events(draw: Draw) -> ListEventsArgs:
 
 @generator(TailEventsArgs)
 def tail_events(draw: Draw) -> TailEventsArgs:
-    """Tail the event log without blocking, since nothing writes concurrently."""
+    """Tail the event log. The read does not block, because no event could arrive while it waited."""
     families = draw.pick(
         (ALL_FAMILIES, frozenset({Family.COMPLETION}), frozenset({Family.LEASE, Family.TAG}))
     )
@@ -41,7 +41,7 @@ def tail_events_with_invalid_cursor(draw: Draw) -> TailEventsArgs:
 
 @generator(TailEventsArgs, provokes=errors.EventsTrimmed)
 def tail_events_that_were_trimmed(draw: Draw) -> TailEventsArgs:
-    """Tail the event log from a cursor in its trimmed part."""
+    """Tail the event log from a cursor that points to events that have been trimmed."""
     if not draw.world.events_trimmed:
         raise MissingPrecondition(TrimRetentionArgs)
     return TailEventsArgs(families=ALL_FAMILIES, after=format_event_cursor(BackendTag.MEMORY, 0))

@@ -126,7 +126,10 @@ def reserve_idempotency_key(draw: Draw) -> ReserveIdempotencyKeyArgs:
 
 @generator(SettleReservationArgs)
 def settle_reservation(draw: Draw) -> SettleReservationArgs:
-    """Ask the engine to confirm or free an idempotency key's reservation, which may also stay pending."""
+    """Ask the engine to confirm or release the reservation of an idempotency key.
+
+    The engine may also leave the reservation pending.
+    """
     reservation = draw.one_of(draw.world.all(Reservation), ReserveIdempotencyKeyArgs)
     return SettleReservationArgs(reservation_id=reservation.identity)
 
@@ -354,5 +357,5 @@ def set_execution_tag(draw: Draw) -> SetExecutionTagArgs:
 
 @generator(GetExecutionTagArgs)
 def get_execution_tag(draw: Draw) -> GetExecutionTagArgs:
-    """Read an execution tag that may not be set."""
+    """Read an execution tag, whether or not it is set."""
     return GetExecutionTagArgs(execution_id=draw.execution().execution_id, key=draw.pick(TAG_KEYS))

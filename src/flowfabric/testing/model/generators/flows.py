@@ -206,7 +206,7 @@ def set_flow_tag(draw: Draw) -> SetFlowTagArgs:
 
 @generator(GetFlowTagArgs)
 def get_flow_tag(draw: Draw) -> GetFlowTagArgs:
-    """Read a flow tag that may not be set."""
+    """Read a flow tag, whether or not it is set."""
     return GetFlowTagArgs(flow_id=draw.flow(open_only=False).flow_id, key="owner.name")
 
 
@@ -288,7 +288,7 @@ def stage_conflicting_edge(draw: Draw) -> StageDependencyEdgeArgs:
 
 @generator(ApplyDependencyToChildArgs)
 def apply_dependency_to_child(draw: Draw) -> ApplyDependencyToChildArgs:
-    """Apply a staged edge, which may have been applied already."""
+    """Apply a staged edge, whether or not it has been applied before."""
     staged = [edge for edge in draw.world.all(Edge) if edge.applied_at is None]
     edge = draw.one_of(staged or draw.world.all(Edge), StageDependencyEdgeArgs)
     return ApplyDependencyToChildArgs(
@@ -315,7 +315,7 @@ def apply_reversed_edge(draw: Draw) -> ApplyDependencyToChildArgs:
 
 @generator(AddEdgesArgs)
 def add_edges(draw: Draw) -> AddEdgesArgs:
-    """Add edges into one member, with a join policy, and sometimes seal the flow."""
+    """Add incoming edges and a join policy to one flow member, and sometimes seal the flow."""
     flow = draw.flow()
     members = draw.members(flow, min(max(flow.node_count, 2), MEMBERS))
     ids = [member.execution_id for member in members]
@@ -329,7 +329,7 @@ def add_edges(draw: Draw) -> AddEdgesArgs:
 
 @generator(SetEdgeGroupPolicyArgs)
 def set_edge_group_policy(draw: Draw) -> SetEdgeGroupPolicyArgs:
-    """Set a member's join policy, which may already be set."""
+    """Set a flow member's join policy, whether or not it already has one."""
     flow = draw.flow()
     [member] = draw.members(flow, 1)
     return SetEdgeGroupPolicyArgs(
@@ -389,7 +389,7 @@ def deliver_message(draw: Draw) -> DeliverMessageArgs:
 
 @generator(PromoteBlockedToEligibleArgs)
 def promote_blocked_to_eligible(draw: Draw) -> PromoteBlockedToEligibleArgs:
-    """Promote a flow member whose join is satisfied."""
+    """Make a blocked flow member eligible to run, choosing a member whose join is satisfied."""
     free = [
         execution
         for execution in draw.executions(Situation.ELIGIBLE, Situation.DELAYED)
@@ -402,14 +402,14 @@ def promote_blocked_to_eligible(draw: Draw) -> PromoteBlockedToEligibleArgs:
 
 @generator(PromoteBlockedToEligibleArgs, provokes=errors.NotBlockedByDeps)
 def promote_execution_without_join(draw: Draw) -> PromoteBlockedToEligibleArgs:
-    """Promote an execution that is not in a flow."""
+    """Try to make an execution eligible to run as a flow member, although it is not in a flow."""
     alone = [execution for execution in draw.executions(Situation.ELIGIBLE) if execution.flow_id is None]
     return PromoteBlockedToEligibleArgs(execution_id=draw.one_of(alone, CreateExecutionArgs).execution_id)
 
 
 @generator(PromoteBlockedToEligibleArgs, provokes=errors.DepsNotSatisfied)
 def promote_waiting_execution(draw: Draw) -> PromoteBlockedToEligibleArgs:
-    """Promote a flow member that has unresolved dependencies."""
+    """Try to make a flow member eligible to run, although it has unresolved dependencies."""
     held = [
         execution for execution in draw.executions(Situation.BLOCKED) if execution.unresolved_dependencies
     ]
@@ -429,7 +429,7 @@ def promote_finished_execution(draw: Draw) -> PromoteBlockedToEligibleArgs:
 
 @generator(EvaluateFlowEligibilityArgs)
 def evaluate_flow_eligibility(draw: Draw) -> EvaluateFlowEligibilityArgs:
-    """Evaluate the flow eligibility of an execution in any state."""
+    """Check whether the dependencies of an execution, in any state, allow it to run."""
     return EvaluateFlowEligibilityArgs(execution_id=draw.execution().execution_id)
 
 
@@ -456,7 +456,7 @@ def cancel_flow(draw: Draw) -> CancelFlowArgs:
 
 @generator(CancelFlowHeaderArgs)
 def cancel_flow_header(draw: Draw) -> CancelFlowHeaderArgs:
-    """Send only the first step of a flow's cancellation."""
+    """Mark a flow as cancelled, without the later steps that cancel its members."""
     return CancelFlowHeaderArgs(
         flow_id=draw.flow(open_only=False).flow_id,
         reason="unwanted",
@@ -479,7 +479,7 @@ def cancel_flow_member(draw: Draw) -> CancelFlowMemberArgs:
 
 @generator(AckCancelMemberArgs)
 def ack_cancel_member(draw: Draw) -> AckCancelMemberArgs:
-    """Acknowledge the cancellation of a cancelled flow's member, whether or not it is pending."""
+    """Acknowledge that a member of a cancelled flow was cancelled, even if no cancellation is pending."""
     flow = _cancelled_flow(draw)
     [member] = draw.members(flow, 1)
     return AckCancelMemberArgs(flow_id=flow.flow_id, execution_id=member.execution_id)

@@ -14,7 +14,10 @@ from flowfabric.testing.harness import NAMESPACE
 from flowfabric.testing.model.draw import Draw, generator
 
 SPARE_LANE: Final = "aside"
-"""The lane whose state these generators change. The other generators' lane always stays open."""
+"""The lane whose state these generators change.
+
+It is separate from the lane that the other generators use, which must stay open.
+"""
 
 
 @generator(SetLaneStateArgs)
@@ -25,7 +28,7 @@ def set_lane_state(draw: Draw) -> SetLaneStateArgs:
 
 @generator(DescribeLaneArgs)
 def describe_lane(draw: Draw) -> DescribeLaneArgs:
-    """Describe a lane whose state may have been set, or an unknown lane."""
+    """Describe either ``SPARE_LANE`` or a lane that does not exist."""
     return DescribeLaneArgs(namespace=NAMESPACE, lane_id=draw.pick((SPARE_LANE, "never set")))
 
 

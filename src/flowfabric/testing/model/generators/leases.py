@@ -157,7 +157,7 @@ def claim_delayed_execution(draw: Draw) -> ClaimExecutionArgs:
 
 @generator(ClaimExecutionArgs, provokes=errors.UseClaimResumedExecution)
 def claim_execution_that_was_interrupted(draw: Draw) -> ClaimExecutionArgs:
-    """Claim a new attempt of an execution whose current attempt must be resumed."""
+    """Try to start a new attempt of an execution that has to resume its current attempt instead."""
     execution = _granted_after_a_pause(draw)
     return ClaimExecutionArgs(**_claim_of(draw, execution), **_grantee(execution))
 
@@ -186,7 +186,7 @@ def claim_resumed_execution(draw: Draw) -> ClaimResumedExecutionArgs:
 
 @generator(ClaimResumedExecutionArgs, provokes=errors.NotAResumedExecution)
 def claim_resumed_execution_that_never_ran(draw: Draw) -> ClaimResumedExecutionArgs:
-    """Send a resume claim for an execution that needs a new attempt."""
+    """Try to resume an execution that has to start a new attempt instead."""
     return _resumed_claim(draw, _granted(draw, GrantKind.CLAIM, *_NEW_ATTEMPT))
 
 
@@ -289,7 +289,7 @@ def claim_for_worker(draw: Draw) -> ClaimForWorkerArgs:
 
 @generator(RenewLeaseArgs)
 def renew_lease(draw: Draw) -> RenewLeaseArgs:
-    """Renew a lease. A TTL shorter than the remaining time changes nothing."""
+    """Renew a lease. The renewal has no effect if its TTL is shorter than the lease's remaining time."""
     return RenewLeaseArgs(**draw.fenced(draw.running()), lease_ttl_ms=draw.pick((1, TTL_MS, 2 * TTL_MS)))
 
 

@@ -21,9 +21,9 @@ from flowfabric.testing.model.generators.budgets import budget_of, create_budget
 
 
 def declarer(draw: Draw) -> Declarer:
-    """Return a random sender of a declaration.
+    """Pick at random the kind of process that declares values for a budget or quota policy.
 
-    The sender is a process that is not a worker, a starting worker, or a running worker that repeats its
+    It is a non-worker process, a worker that is starting, or a running worker that is repeating its
     declaration.
     """
     workers = [worker.worker_instance_id for worker in draw.world.all(WorkerRegistration)]
@@ -60,7 +60,7 @@ def declare_quota_policy(draw: Draw) -> DeclareQuotaPolicyArgs:
 
 @generator(ChangeQuotaLimitsArgs)
 def change_quota_limits(draw: Draw) -> ChangeQuotaLimitsArgs:
-    """Raise, lower, remove or keep each limit of a quota policy."""
+    """Increase, decrease, remove or keep each limit of a quota policy."""
     return ChangeQuotaLimitsArgs(
         quota_policy_id=_policy_id(draw),
         window_seconds=draw.pick((None, 1, 60)),
@@ -83,22 +83,22 @@ def list_quota_policies(draw: Draw) -> ListQuotaPoliciesArgs:
 
 @generator(UpdateQuotaKeysArgs)
 def update_quota_keys(draw: Draw) -> UpdateQuotaKeysArgs:
-    """Propagate a quota policy's limits to its keys, whether or not that is due."""
+    """Copy a quota policy's limits to its quota keys, whether or not they need updating."""
     return UpdateQuotaKeysArgs(quota_identity=quota_of(draw).identity)
 
 
 @generator(UpdateQuotaKeyArgs)
 def update_quota_key(draw: Draw) -> UpdateQuotaKeyArgs:
-    """Update the limits of one quota key, or of a policy if no key is in use."""
+    """Update the limits of one quota key. If no key is in use, send the command for a policy instead."""
     copies = [quota for quota in draw.world.all(QuotaPolicy) if quota.copy_of]
     return UpdateQuotaKeyArgs(quota_identity=(draw.pick(copies) if copies else quota_of(draw)).identity)
 
 
 @generator(SettleQuotaKeysArgs)
 def settle_quota_keys(draw: Draw) -> SettleQuotaKeysArgs:
-    """Record that a quota policy's keys have received its limits, naming an outdated revision of the limits.
+    """Mark a quota policy's keys as updated, but for an outdated revision of the policy's limits.
 
-    With the current revision, the keys that still have old limits would never be updated.
+    Sending the current revision would stop the keys that still have old limits from ever being updated.
     """
     return SettleQuotaKeysArgs(quota_identity=quota_of(draw).identity, limits_revision=0, due_at=0)
 

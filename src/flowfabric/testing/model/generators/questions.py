@@ -70,7 +70,7 @@ def wait_for_an_approval(draw: Draw) -> SuspendBranchesArgs:
 
 @generator(AnswerQuestionArgs)
 def answer_question(draw: Draw) -> AnswerQuestionArgs:
-    """Answer an open question, usually with an approval."""
+    """Answer an open question, usually by approving."""
     question = draw.one_of(_open_questions(draw), RequestApprovalArgs)
     return AnswerQuestionArgs(
         execution_id=question.execution_id,
@@ -82,7 +82,7 @@ def answer_question(draw: Draw) -> AnswerQuestionArgs:
 
 @generator(RevokeAnswerArgs)
 def revoke_answer(draw: Draw) -> RevokeAnswerArgs:
-    """Revoke a random person's answer, which may not exist."""
+    """Revoke a random person's answer, whether or not that person has answered."""
     question = draw.one_of(_open_questions(draw), RequestApprovalArgs)
     return RevokeAnswerArgs(
         execution_id=question.execution_id, name=question.waitpoint_id, person=draw.pick(PEOPLE)

@@ -63,7 +63,7 @@ def read_state_vector(draw: Draw) -> ReadStateVectorArgs:
 
 @generator(GetExecutionResultArgs)
 def get_execution_result(draw: Draw) -> GetExecutionResultArgs:
-    """Read the result of an execution that may not have finished."""
+    """Read an execution's result, whether or not the execution has finished."""
     return GetExecutionResultArgs(execution_id=draw.execution().execution_id)
 
 
@@ -104,7 +104,7 @@ def get_execution_namespace(draw: Draw) -> GetExecutionNamespaceArgs:
 
 @generator(ResolveExecutionFlowIdArgs)
 def resolve_execution_flow_id(draw: Draw) -> ResolveExecutionFlowIdArgs:
-    """Look up the flow of an execution that may not belong to any flow."""
+    """Look up an execution's flow, whether or not the execution belongs to one."""
     return ResolveExecutionFlowIdArgs(execution_id=draw.execution().execution_id)
 
 

@@ -1,4 +1,4 @@
-"""Generators for reservations and costs."""
+"""Generators for budget reservations and costs."""
 
 from __future__ import annotations
 

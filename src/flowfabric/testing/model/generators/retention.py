@@ -1,4 +1,4 @@
-"""Generators for retention, with a period that either keeps finished work or deletes it immediately."""
+"""Generators for retention. They use a period of either zero or longer than any test case lasts."""
 
 from __future__ import annotations
 
@@ -40,13 +40,13 @@ def trim_retention_of_one_namespace(draw: Draw) -> TrimRetentionArgs:
 
 @generator(LogActArgs, unbounded=True)
 def log_act(draw: Draw) -> LogActArgs:
-    """Write the operator log entry for a requested retention pass."""
+    """Record in the operator log that a retention pass was requested."""
     return LogActArgs(act="retention_trimmed", namespace="", told={"retention_ms": _retention_ms(draw)})
 
 
 @generator(TrimExecutionArgs)
 def trim_execution(draw: Draw) -> TrimExecutionArgs:
-    """Trim an execution that may be unfinished or still within its retention period."""
+    """Apply retention to an execution, even if it is unfinished or still within its retention period."""
     return TrimExecutionArgs(execution_id=_execution(draw).execution_id, retention_ms=_retention_ms(draw))
 
 
@@ -73,7 +73,7 @@ def create_execution_during_removal(draw: Draw) -> CreateExecutionArgs:
 
 @generator(TrimFlowArgs)
 def trim_flow(draw: Draw) -> TrimFlowArgs:
-    """Trim a flow that may be unfinished or still within its retention period."""
+    """Apply retention to a flow, even if it is unfinished or still within its retention period."""
     return TrimFlowArgs(flow_identity=_flow(draw), retention_ms=_retention_ms(draw))
 
 

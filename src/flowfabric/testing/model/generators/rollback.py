@@ -25,7 +25,10 @@ from flowfabric.testing.model.draw import Draw, generator
 
 @generator(RecordStepArgs)
 def record_compensation(draw: Draw) -> RecordStepArgs:
-    """Record a compensation in the journal: as done if the execution is rolling back, else as registered."""
+    """Record a compensation in the journal.
+
+    It is recorded as completed if the execution is rolling back, and as registered otherwise.
+    """
     execution = draw.running()
     is_forward = execution.rollback is None or is_stopping(execution)
     state = CompensationState.REGISTERED if is_forward else CompensationState.DONE
@@ -55,7 +58,10 @@ def cancel_execution_with_compensations(draw: Draw) -> CancelExecutionArgs:
 
 @generator(ClaimCompensationArgs)
 def claim_compensation(draw: Draw) -> Any:
-    """Claim a compensation during a rollback, or return the next command that leads to a rollback."""
+    """Claim a compensation of an execution that is rolling back.
+
+    If no execution is rolling back, return the next command that leads to a rollback.
+    """
     for execution in draw.executions(Situation.RUNNING):
         if execution.rollback is not None and not is_stopping(execution):
             return ClaimCompensationArgs(
@@ -68,7 +74,7 @@ def claim_compensation(draw: Draw) -> Any:
 def fork_after_a_compensation(draw: Draw) -> Any:
     """Fork an execution that has a compensation, so that the fork shares the compensation.
 
-    Sometimes record the step at which the fork starts instead, since that step has to exist first.
+    A fork starts at a recorded step, so this generator sometimes records that step instead of forking.
     """
     original = draw.one_of(
         [execution for execution in draw.executions() if execution.compensations], RecordStepArgs

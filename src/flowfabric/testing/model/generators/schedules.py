@@ -51,7 +51,7 @@ def create_schedule_again(draw: Draw) -> CreateScheduleArgs:
 
 @generator(DeclareScheduleArgs)
 def declare_schedule(draw: Draw) -> DeclareScheduleArgs:
-    """Declare that a handler has a schedule or has no schedule, for version 1 or 2 of the handler."""
+    """Declare a handler's schedule, or that it has none, as version 1 or 2 of the handler."""
     timing, submission = (_timing(draw), draw.creation()) if draw.chance(0.7) else (None, None)
     return DeclareScheduleArgs(
         namespace=NAMESPACE,
@@ -78,13 +78,13 @@ def remove_schedule_overrides(draw: Draw) -> RemoveScheduleOverridesArgs:
 
 @generator(PauseScheduleArgs)
 def pause_schedule(draw: Draw) -> PauseScheduleArgs:
-    """Pause a schedule that may already be paused."""
+    """Pause a schedule, whether or not it is already paused."""
     return PauseScheduleArgs(namespace=NAMESPACE, name=_schedule(draw).name)
 
 
 @generator(ResumeScheduleArgs)
 def resume_schedule(draw: Draw) -> ResumeScheduleArgs:
-    """Resume a schedule that may not be paused."""
+    """Resume a schedule, whether or not it is paused."""
     return ResumeScheduleArgs(namespace=NAMESPACE, name=_schedule(draw).name)
 
 
@@ -124,7 +124,7 @@ def list_schedules(draw: Draw) -> ListSchedulesArgs:
 
 @generator(TickScheduleArgs, unbounded=True)
 def tick_schedule(draw: Draw) -> TickScheduleArgs:
-    """Tick a schedule, whether or not it is due."""
+    """Ask a schedule to submit any runs that are due, even if there are none."""
     return TickScheduleArgs(schedule_identity=_schedule(draw).identity)
 
 

@@ -53,7 +53,7 @@ def count_versions(draw: Draw) -> CountVersionsArgs:
 
 @generator(ListFailureReasonsArgs)
 def list_failure_reasons(draw: Draw) -> ListFailureReasonsArgs:
-    """List the failure reasons of the last minute or of all time."""
+    """List the reasons for failures, either in the last minute or without a time limit."""
     return ListFailureReasonsArgs(since=draw.pick((None, "1m")))
 
 
@@ -71,7 +71,7 @@ def preview_bulk(draw: Draw) -> PreviewBulkArgs:
 def start_bulk(draw: Draw) -> StartBulkArgs:
     """Start a throttled bulk replay of failed executions, or another bulk action on delayed executions.
 
-    The filters are narrow, so that executions remain for the other generators to use.
+    The filters match few executions, so that the rest stay available to the other generators.
     """
     act = draw.pick(tuple(BulkAct))
     state, at_once = (PublicState.FAILED, 1) if act is BulkAct.REPLAY else (PublicState.DELAYED, None)
@@ -86,7 +86,7 @@ def start_bulk(draw: Draw) -> StartBulkArgs:
 
 @generator(AdvanceBulkArgs)
 def advance_bulk(draw: Draw) -> AdvanceBulkArgs:
-    """Advance a bulk action that may have finished."""
+    """Advance a bulk action, whether or not it has finished."""
     return AdvanceBulkArgs(bulk_id=_bulk(draw).request.bulk_id)
 
 
@@ -102,7 +102,7 @@ def save_bulk(draw: Draw) -> SaveBulkArgs:
 
 @generator(StopBulkArgs)
 def stop_bulk(draw: Draw) -> StopBulkArgs:
-    """Stop a bulk action that may have finished."""
+    """Stop a bulk action, whether or not it has finished."""
     return StopBulkArgs(bulk_id=_bulk(draw).request.bulk_id)
 
 
@@ -118,7 +118,10 @@ def list_bulks(draw: Draw) -> ListBulksArgs:
 
 @generator(SaveTallyArgs)
 def save_tally(draw: Draw) -> SaveTallyArgs:
-    """Save the completion and failure counts of one of two processes. The counts may be out of date."""
+    """Save one process's counts of completed and failed executions.
+
+    The process is one of two, and its counts may be older than those already stored.
+    """
     rows = (TallyRow(0, LANE, draw.chance(0.5), draw.pick((1, 2, 3))),)
     return SaveTallyArgs(tally_id=draw.pick("ab"), namespace=NAMESPACE, hour_at=draw.later(), rows=rows)
 
@@ -159,7 +162,7 @@ def fork_execution(draw: Draw) -> ForkExecutionArgs:
 def copy_journal(draw: Draw) -> CopyJournalArgs:
     """Copy one page of journal entries to a fork.
 
-    The page is sometimes not marked as the last, which leaves the fork incomplete, as a crash would.
+    Sometimes the page is not marked as the final one. This leaves the fork incomplete, as a crash would.
     """
     entry = draw.one_of(draw.world.all(JournalRecord), RecordStepArgs)
     return CopyJournalArgs(

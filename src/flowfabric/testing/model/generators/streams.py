@@ -51,7 +51,7 @@ def append_summary_patch(draw: Draw) -> AppendFrameArgs:
 
 @generator(AppendFrameArgs, provokes=errors.StreamClosed)
 def append_frame_after_the_end(draw: Draw) -> AppendFrameArgs:
-    """Append a frame with the last lease of a finished execution."""
+    """Append a frame to a finished execution's stream, using the execution's last lease."""
     ended = [
         execution
         for execution in draw.executions()
@@ -87,7 +87,7 @@ def read_frames(draw: Draw) -> ReadFramesArgs:
 
 @generator(TailFramesArgs)
 def tail_frames(draw: Draw) -> TailFramesArgs:
-    """Tail a stream without blocking, since nothing writes concurrently."""
+    """Tail a stream. The read does not block, because no frame could arrive while it waited."""
     stream = draw.one_of(draw.world.all(StreamMeta), AppendFrameArgs)
     return TailFramesArgs(
         execution_id=stream.execution_id,
@@ -104,7 +104,7 @@ def tail_frames_from_the_end(draw: Draw) -> TailFramesArgs:
 
 @generator(ReadSummaryArgs)
 def read_summary(draw: Draw) -> ReadSummaryArgs:
-    """Read the summary of a stream that may not have a summary."""
+    """Read a stream's summary, whether or not it has one."""
     stream = draw.one_of(draw.world.all(StreamMeta), AppendFrameArgs)
     return ReadSummaryArgs(execution_id=stream.execution_id, attempt_index=stream.attempt_index)
 

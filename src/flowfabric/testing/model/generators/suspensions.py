@@ -78,7 +78,7 @@ def rotate_waitpoint_hmac_secret(draw: Draw) -> RotateWaitpointHmacSecretArgs:
 
 @generator(RotateWaitpointHmacSecretArgs, provokes=errors.RotationConflict)
 def rotate_to_another_secret_of_a_key(draw: Draw) -> RotateWaitpointHmacSecretArgs:
-    """Rotate to the current key id with a different secret."""
+    """Try to rotate the signing key to a different secret under the current key id."""
     return RotateWaitpointHmacSecretArgs(
         new_kid=draw.keyring().current_kid, new_secret_hex=SHORT_HEX, grace_ms=0
     )
@@ -236,7 +236,10 @@ def _condition(draw: Draw, keys: list[str]) -> Any:
 
 @generator(SuspendBranchesArgs)
 def suspend_branches(draw: Draw) -> SuspendBranchesArgs:
-    """Suspend an execution on up to three new or existing waits, or poll the waits and keep the lease."""
+    """Suspend an execution with up to three waiting branches, each on a new or existing waitpoint.
+
+    Sometimes the execution keeps its lease instead, and only checks whether any wait has ended.
+    """
     draw.keyring()
     return SuspendBranchesArgs(
         **draw.fenced(draw.running()),
@@ -279,7 +282,7 @@ def suspend_execution_on_a_pending_waitpoint(draw: Draw) -> SuspendExecutionArgs
 
 @generator(SuspendExecutionArgs)
 def suspend_execution_for_an_operator(draw: Draw) -> SuspendExecutionArgs:
-    """Suspend with a condition that no signal satisfies: operator only or timeout only."""
+    """Suspend an execution so that only an operator or only a timeout can resume it, and no signal can."""
     draw.keyring()
     return SuspendExecutionArgs(
         **_suspension_of(draw, draw.running()) | {"timeout_at": draw.now + TTL_MS},
@@ -440,7 +443,7 @@ def deliver_signal_after_the_end(draw: Draw) -> DeliverSignalArgs:
         if waitpoint.execution_id in ended and waitpoint.token_kid in kids
     ]
     if not candidates:
-        # The remedy below cancels an execution, so first require that some execution has a waitpoint.
+        # Cancelling an execution produces a candidate only if it has a waitpoint, so require one first.
         draw.waitpoint("active", "pending")
     return _delivery(draw, draw.one_of(candidates, CancelExecutionArgs))
 
@@ -484,7 +487,10 @@ def deliver_one_signal_too_many(draw: Draw) -> DeliverSignalArgs:
 
 @generator(SendSignalArgs)
 def send_signal(draw: Draw) -> SendSignalArgs:
-    """Send a signal by name, whether or not it is awaited, often repeating an idempotency key."""
+    """Send a signal by name, whether or not the execution is waiting for it.
+
+    The signal often reuses the idempotency key of an earlier signal.
+    """
     return SendSignalArgs(
         execution_id=draw.execution().execution_id,
         signal_id=draw.new_id(),

@@ -26,13 +26,13 @@ def wait_for_executions(draw: Draw) -> SuspendBranchesArgs:
 
 @generator(FlagAwaitedArgs)
 def flag_awaited(draw: Draw) -> FlagAwaitedArgs:
-    """Flag an execution as awaited, as if the waiter's process then crashed before suspending."""
+    """Flag an execution as awaited without suspending a waiter, as if the waiter's process had crashed."""
     return FlagAwaitedArgs(execution_id=draw.execution().execution_id)
 
 
 @generator(WakeWaitersArgs, unbounded=True)
 def wake_waiters(draw: Draw) -> WakeWaitersArgs:
-    """Wake the waiters of a finished execution. Usually they have been woken already."""
+    """Wake the executions that wait for a finished execution. Usually they have been woken already."""
     return WakeWaitersArgs(ended_id=draw.terminal().execution_id, first_page_only=draw.chance(0.5))
 
 
@@ -48,5 +48,8 @@ def wake_waiter(draw: Draw) -> WakeWaiterArgs:
 
 @generator(SettleWaitersArgs)
 def settle_waiters(draw: Draw) -> SettleWaitersArgs:
-    """Record that all waiters of a finished execution were woken. The replay count sent may be wrong."""
+    """Record that all executions waiting for a finished execution have been woken.
+
+    The command includes the finished execution's replay count, which is sometimes wrong.
+    """
     return SettleWaitersArgs(execution_id=draw.terminal().execution_id, generation=draw.pick((0, 1)))

@@ -38,7 +38,7 @@ def _registration(draw: Draw, **fields: Any) -> RegisterWorkerArgs:
 
 
 def _worker_fields(draw: Draw) -> dict[str, Any]:
-    """Return the fields that identify a worker, which may not be registered."""
+    """Return the command fields that identify a random worker, whether or not it is registered."""
     known = draw.world.all(WorkerRegistration)
     if known and draw.chance(0.8):
         worker = draw.pick(known)
