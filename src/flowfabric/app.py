@@ -133,10 +133,10 @@ class FlowFabric(HandlerRegistry):
 
     @property
     def engine(self) -> AnyEngine:
-        """The engine, which executes any command in ``flowfabric.contracts``.
+        """The engine, which can execute any command in ``flowfabric.contracts``.
 
-        If the app was started in the running event loop, this is that loop's engine. Otherwise it is the
-        engine of another loop, which executes the commands in its own loop.
+        If the app was started in the current event loop, this is that loop's engine. Otherwise it is the
+        engine of another event loop, and the commands are executed in that other loop.
 
         Raises:
             RuntimeError: the app is not started; use ``async with``.
@@ -151,21 +151,21 @@ class FlowFabric(HandlerRegistry):
     async def start(self, *, scanners: bool = True) -> None:
         """Open the store and start the background duties. Starting twice is harmless.
 
-        If the store has no key for signing waitpoint tokens, a key is created from the 64 hexadecimal digits
-        in ``FF_WAITPOINT_HMAC_SECRET``, or at random.
+        If the store has no key for signing waitpoint tokens, one is created. The key is taken from
+        ``FF_WAITPOINT_HMAC_SECRET`` (64 hexadecimal digits) if that is set, and is random otherwise.
 
         Args:
             scanners: whether this process runs the background duties, such as expiring leases and ending
                 delays.
 
         Raises:
-            InvalidInput: the URL names no store, or the secret is malformed.
+            InvalidInput: the URL is not a store URL, or ``FF_WAITPOINT_HMAC_SECRET`` is malformed.
             StoreError: the store is unusable.
         """
         await self._engines.start(scanners=scanners)
 
     def on_start(self, function: Callable[[], R]) -> Callable[[], R]:
-        """Register a function that runs whenever the app opens its store, to declare budgets and quotas.
+        """Register a function to run whenever the app opens its store. Use it to declare budgets and quotas.
 
         Inside such a function, ``create_budget``, ``create_quota`` and ``create_schedule`` apply changed
         values instead of raising a conflict, and keep operators' overrides in force.
@@ -179,7 +179,7 @@ class FlowFabric(HandlerRegistry):
         try:
             inspect.signature(function).bind()
         except TypeError as error:
-            raise TypeError(f"on_start takes a function without arguments: {error}") from None
+            raise TypeError(f"an on_start function must be callable without arguments: {error}") from None
         self._on_start.append(function)
         return function
 
@@ -212,7 +212,7 @@ class FlowFabric(HandlerRegistry):
 
         if self._has_retention and self._store is None and is_server(self.url):
             log.warning(
-                "retention is ignored when the URL points to a server: set FF_RETENTION there instead"
+                "retention is ignored when the URL points to a server: set FF_RETENTION on the server instead"
             )
         return await open_engine(
             self.url,
@@ -231,7 +231,8 @@ class FlowFabric(HandlerRegistry):
     async def stop(self) -> None:
         """Finish the commands in flight and close the store.
 
-        If ``start`` was called several times, only the last matching call of ``stop`` has this effect.
+        Calls nest: if ``start`` was called several times, the store stays open until ``stop`` has been called
+        as many times.
         """
         await self._engines.stop()
 
@@ -302,7 +303,7 @@ class FlowFabric(HandlerRegistry):
         Raises:
             FlowFabricError: the first error. Its ``runs`` attribute lists the runs that were stored, and
                 ``unconfirmed`` lists the indexes of the other inputs.
-            TypeError: ``execution_id`` was given, which can only name a single execution.
+            TypeError: ``execution_id`` was given. Several executions cannot share one id.
         """
         require_options_for_many(options)
         _, engine = self.engine, self._engine_of_runs
@@ -352,7 +353,7 @@ class FlowFabric(HandlerRegistry):
     def within(self, connection: PlainConnection) -> SyncTransaction: ...
 
     def within(self, connection: AsyncConnection | PlainConnection) -> Transaction | SyncTransaction:
-        """Submit and signal inside your own transaction on the store's database.
+        """Submit executions and send signals inside your own transaction on the store's database.
 
         If the transaction commits, the execution exists and workers are notified. If it rolls back, nothing
         has happened. FlowFabric neither commits nor closes the connection. The app need not be started.
@@ -380,7 +381,7 @@ class FlowFabric(HandlerRegistry):
     def run(
         self, execution_id: str | None = None, *, idempotency_key: str | None = None, result_type: Any = Any
     ) -> Run[Any]:
-        """Return a handle to an execution that any process has submitted, by id or idempotency key.
+        """Return a handle to the execution with the given id or idempotency key, submitted by any process.
 
         A key is looked up when the handle is first used. Until an execution has been submitted with that key,
         the handle's methods raise ``ExecutionNotFound``.
@@ -439,15 +440,15 @@ class FlowFabric(HandlerRegistry):
         version: int | None = None,
         lane: str | None = None,
     ) -> Runs:
-        """Select the runs that match all conditions, for ``async for``, counting, replaying or cancelling.
+        """Select the runs that match all the given filters, to iterate over, count, replay or cancel them.
 
         Args:
             kind: the execution kind, which is the handler's name.
             state: a public state such as ``failed``, or ``open`` for all unfinished runs, or ``retrying``.
             reason: a case-insensitive substring of the reason for the run's failure, retry or cancellation.
             tags: tags that the run must have, with these values.
-            since: the earliest time at which the run ended or, if it is unfinished, was submitted. Either a
-                datetime, or an age in seconds or as a timedelta.
+            since: the earliest time at which the run ended or, if it is unfinished, was submitted. Pass a
+                datetime, or a time span before now in seconds or as a timedelta.
             schedule: the name of the schedule that submitted the run.
             version: the handler version with which the run started.
             lane: the lane that the run was submitted to.
@@ -485,8 +486,8 @@ class FlowFabric(HandlerRegistry):
             hard: the limits, by dimension, that usage reports may not exceed.
             soft: the limits, by dimension, above which usage is still accepted but flagged as a breach.
             on_hard_limit: the response to a report that would exceed a hard limit. ``deny`` rejects the
-                report; ``pause`` also holds back the budget's executions until there is headroom; ``cancel``
-                cancels them.
+                report; ``pause`` also blocks the budget's executions until the budget has room again;
+                ``cancel`` cancels those executions.
             reset_every: the interval at which usage is reset to zero, in seconds or as a timedelta.
             options: ``enforcement_mode`` (``strict`` or ``advisory``), ``on_soft_limit`` (``warn`` or
                 ``ignore``) and ``scope`` (an informational pair of a type and an id).
@@ -555,7 +556,7 @@ class FlowFabric(HandlerRegistry):
         input: Any = None,  # noqa: A002 - the natural name for users
         **options: Unpack[SubmitOptions],
     ) -> Schedule:
-        """Create a schedule that submits an execution at recurring times, unless it already exists.
+        """Create a schedule that submits executions at recurring times, unless the schedule already exists.
 
         Args:
             name: the schedule's name, which is unique in the namespace.
@@ -586,25 +587,25 @@ class FlowFabric(HandlerRegistry):
         return Schedules(self._engine_of_runs, self._submissions)
 
     async def pause_lane(self, lane: str, *, reason: str = "") -> None:
-        """Stop workers from claiming from a lane.
+        """Stop workers from claiming executions from a lane.
 
         Running executions continue, and submissions are accepted.
         """
         await self._set_lane_state(lane, LaneState.PAUSED, reason)
 
     async def drain_lane(self, lane: str, *, reason: str = "") -> None:
-        """Reject new submissions to a lane with ``LaneClosed``, while workers finish its executions."""
+        """Reject new submissions to a lane with ``LaneClosed``, but let workers finish its executions."""
         await self._set_lane_state(lane, LaneState.DRAINING, reason)
 
     async def disable_lane(self, lane: str, *, reason: str = "") -> None:
-        """Reject new submissions to a lane, and stop workers from claiming from it.
+        """Reject new submissions to a lane, and stop workers from claiming executions from it.
 
         Running executions continue.
         """
         await self._set_lane_state(lane, LaneState.DISABLED, reason)
 
     async def resume_lane(self, lane: str, *, reason: str = "") -> None:
-        """Let a lane accept submissions and claims again."""
+        """Reopen a lane, so that it accepts submissions and workers claim executions from it again."""
         await self._set_lane_state(lane, LaneState.ACTIVE, reason)
 
     async def _set_lane_state(self, lane: str, state: LaneState, reason: str) -> None:
@@ -663,7 +664,7 @@ class FlowFabric(HandlerRegistry):
 
 
 def retention_ms_of(retention: timedelta | float | None) -> int | None:
-    """Return the retention of finished executions in milliseconds, or None to keep them for ever.
+    """Return how long finished executions are kept, in milliseconds, or None if they are kept for ever.
 
     Args:
         retention: the configured retention. Defaults to ``FF_RETENTION``, or else to one day.
@@ -682,13 +683,14 @@ def retention_ms_of(retention: timedelta | float | None) -> int | None:
 def failed_retention_ms_of(
     failed_retention: timedelta | float | None = None, retention: timedelta | float | None = None
 ) -> int:
-    """Return the retention of failed and expired executions in milliseconds.
+    """Return how long failed and expired executions are kept, in milliseconds.
 
     By default they are kept longer than other executions, so that they can be investigated.
 
     Args:
         failed_retention: the configured retention of failures. Defaults to ``FF_FAILED_RETENTION``.
-        retention: the general retention. If it or ``FF_RETENTION`` is set, it is the fallback for failures.
+        retention: the general retention, which defaults to ``FF_RETENTION``. If it is set, it also applies
+            to failures that have no retention of their own.
 
     Raises:
         ValueError: an environment variable is neither a duration nor ``off``.

@@ -1,4 +1,4 @@
-"""The synchronous API, for code that does not use ``asyncio``: the same names, with blocking calls.
+"""The synchronous API, for code that does not use ``asyncio``. It mirrors the async API with blocking calls.
 
 ```python
 from flowfabric.sync import FlowFabric
@@ -69,8 +69,8 @@ class FlowFabric(HandlerRegistry):
         self.tracing = self._app.tracing
 
     submit_flow = blocking_twin(FlowRun, AsyncFlowFabric.submit_flow, is_journalled=True)
-    # The type error is ignored: mypy complains that a key in ``create_budget``'s ``**options`` could be named
-    # ``self``.
+    # The `type: ignore` is needed because mypy complains that the `**options` of `create_budget` could
+    # contain a key named `self`.
     create_budget = blocking_twin(Budget, AsyncFlowFabric.create_budget)  # type: ignore[arg-type]
     create_quota = blocking_twin(Quota, AsyncFlowFabric.create_quota)
     create_schedule = blocking_twin(Schedule, AsyncFlowFabric.create_schedule)
@@ -94,7 +94,7 @@ class FlowFabric(HandlerRegistry):
         """Open the store and start the background duties. Starting twice is harmless.
 
         Raises:
-            InvalidInput: the URL names no store, or ``FF_WAITPOINT_HMAC_SECRET`` is malformed.
+            InvalidInput: the URL is not a store URL, or ``FF_WAITPOINT_HMAC_SECRET`` is malformed.
             StoreError: the store is unusable.
         """
         self._portal.open()
@@ -111,7 +111,8 @@ class FlowFabric(HandlerRegistry):
     def stop(self) -> None:
         """Finish the commands in flight and close the store.
 
-        If ``start`` was called several times, only the last matching call of ``stop`` has this effect.
+        Calls nest: if ``start`` was called several times, the store stays open until ``stop`` has been called
+        as many times.
         """
         self._portal.require_outside()
         try:
@@ -169,7 +170,8 @@ class FlowFabric(HandlerRegistry):
     def subscribe(self, *families: Family | str, **options: Unpack[FeedOptions]) -> Feed[AnyEvent]:
         """Follow this namespace's events as they happen: ``for event in ff.subscribe("completion")``."""
 
-        # This is a coroutine so that it runs in the portal's event loop, and uses that loop's engine.
+        # This helper is a coroutine so that it runs in the app's background event loop and uses that loop's
+        # engine.
         async def create_feed() -> AsyncFeed[AnyEvent]:
             return self._app.subscribe(*families, **options)
 
@@ -180,7 +182,7 @@ class FlowFabric(HandlerRegistry):
         return FlowRun(self._portal, self._app.flow_run(flow_id))
 
     def within(self, connection: PlainConnection) -> SyncTransaction:
-        """Submit and signal inside your own transaction on the store's database.
+        """Submit executions and send signals inside your own transaction on the store's database.
 
         The transaction returns async runs. Use ``ff.run(run.execution_id)`` to get a synchronous ``Run``.
 
@@ -195,7 +197,7 @@ class FlowFabric(HandlerRegistry):
     def run(
         self, execution_id: str | None = None, *, idempotency_key: str | None = None, result_type: Any = Any
     ) -> Run[Any]:
-        """Return a handle to an execution that any process has submitted, by id or idempotency key."""
+        """Return a handle to the execution with the given id or idempotency key, submitted by any process."""
         return Run(
             self._portal,
             self._app.run(execution_id, idempotency_key=idempotency_key, result_type=result_type),
@@ -225,7 +227,7 @@ class FlowFabric(HandlerRegistry):
         version: int | None = None,
         lane: str | None = None,
     ) -> Runs:
-        """Select the runs that match all conditions; see ``flowfabric.FlowFabric.runs``."""
+        """Select the runs that match all the given filters; see ``flowfabric.FlowFabric.runs``."""
         selection = self._app.runs(
             kind=kind,
             state=state,
