@@ -114,7 +114,9 @@ async def audit(
     """
     store: Store | None = getattr(engine, "store", None)
     if store is None:
-        raise errors.Unavailable("An audit reads the store itself. Name the store, not a server.")
+        raise errors.Unavailable(
+            "An audit needs direct access to the store. Use the store's URL instead of a server's."
+        )
     auditor = _Auditor(scan.scan_view(store), namespace)
     async for _ in auditor.pages():
         if progress is not None:
@@ -158,7 +160,7 @@ class _Auditor:
             if self.full:
                 return
 
-    # These methods check a whole page of items. An item is read again individually only if it fails.
+    # These methods check a whole page of items at once. Only an item that fails the check is read again.
 
     async def _audit_records(self, keys: list[Key]) -> None:
         records = await self._load(keys)
@@ -226,12 +228,12 @@ class _Auditor:
 
     async def _audit_record(self, key: Key) -> list[Violation]:
         seen = None
-        # If the record changes between all of the checks, no violation is reported for it.
+        # A record that keeps changing between checks is not reported as a violation.
         for _ in range(LOOKS_MAX):
             try:
                 [(_, version, record)] = (await self.store.load([key])).rows
             except errors.StoreCorrupt as error:
-                detail = f"cannot be read: {type(error).__name__}"
+                detail = f"the record cannot be read: {type(error).__name__}"
                 version, violations = -1, [Violation(invariant="readable", subject=key, detail=detail)]
             else:
                 if record is None or not self._is_in_scope(record, owner := await self._owner(record)):
@@ -248,7 +250,7 @@ class _Auditor:
     async def _check_record(self, record: Record, owner: Execution | None) -> list[Violation]:
         findings: list[Finding] = []
         if owner is None and checks.owner_id(record) is not None and not await self._is_being_removed(record):
-            findings.append(("no_orphans", "its execution is gone"))
+            findings.append(("no_orphans", "its execution is missing"))
         # Executions and flows that are being deleted are skipped, since most of their data is already gone.
         match record:
             case Execution(removing_since=None):
@@ -343,7 +345,7 @@ class _Auditor:
         )
 
     async def _log_reaches_back_to(self, at_ms: int) -> bool:
-        """Return whether it is certain that no event since this instant has been trimmed."""
+        """Return whether the event log is known to be complete from this time onwards."""
         trimmed = await self.store.trimmed_events()
         oldest = await self.store.read_events(trimmed, limit=1) if trimmed else []
         return not trimmed or any(stored.event.at_ms < at_ms for stored in oldest)
@@ -390,7 +392,13 @@ class _Auditor:
             if not await self._has_row(row):
                 return []
         self.checked["row"] += 1
-        return [Violation(invariant="no_orphans", subject=repr(row), detail=f"no record has this row: {key}")]
+        return [
+            Violation(
+                invariant="no_orphans",
+                subject=repr(row),
+                detail=f"this index row does not match any record (expected record: {key})",
+            )
+        ]
 
 
 async def _pages(items: AsyncIterator[T], size: int) -> AsyncIterator[list[T]]:

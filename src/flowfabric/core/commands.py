@@ -57,7 +57,7 @@ class ReserveIdempotencyKeyArgs(Command[KeyReserved]):
     digest: bytes
     window_ms: int
     by_name: CreateExecutionArgs | None = None
-    """The full submission, if it names its handler and so depends on a published handler declaration.
+    """The full submission, if it was made by handler name and so depends on a published handler declaration.
 
     If the declaration rejects the submission's input, the idempotency key is not reserved.
     """
@@ -73,7 +73,7 @@ class SettleReservationArgs(Command[Settled]):
 
 
 class CandidateEnded(Outcome, tag="Ended"):
-    """The result of a claim whose candidate execution exceeded its reclaim limit and failed permanently."""
+    """The result of a claim that failed the execution permanently, because it exceeded its reclaim limit."""
 
     execution_id: ExecutionId
     reclaim_count: int
@@ -129,7 +129,7 @@ class ClaimCandidateArgs(Command[ClaimCandidateResult]):
 
 
 class TickScheduleArgs(Command[ScheduleUpdated]):
-    """Submit a schedule's due executions and advance it to its next time, in a single commit."""
+    """Submit a schedule's due executions and advance the schedule to its next run time, in one commit."""
 
     schedule_identity: str
 
@@ -217,7 +217,7 @@ class DeliverMessageArgs(Command[Settled]):
 
 
 class FlagAwaitedArgs(Command[Settled]):
-    """Flag an execution as awaited, before another execution starts waiting for it to end."""
+    """Mark an execution as awaited, before another execution starts waiting for it to end."""
 
     execution_id: ExecutionId
 
@@ -237,20 +237,23 @@ class WakeWaiterArgs(Command[Settled]):
 
 
 class SettleWaitersArgs(Command[Settled]):
-    """Record that all waiters of an execution were woken."""
+    """Record that all executions that were waiting for a finished execution have been woken."""
 
     execution_id: ExecutionId
     generation: int
-    """The finished execution's replay count, as read before the executions that await it were listed."""
+    """The finished execution's replay count, read before the executions waiting for it were listed."""
 
 
 class RetentionSettled(Outcome, tag="Settled"):
-    """The result of a retention command: ``removed``, ``removing``, ``kept`` or already ``gone``."""
+    """The result of a retention command.
+
+    ``action`` is ``removed``, ``removing``, ``kept``, or ``gone`` if the record had already been deleted.
+    """
 
     action: str
     executions: int = 0
     flows: int = 0
-    """The number of flows that were completely deleted. ``executions`` counts executions likewise."""
+    """The number of flows that were completely deleted."""
 
 
 class TrimExecutionArgs(Command[RetentionSettled]):
@@ -293,9 +296,9 @@ class RemoveFlowArgs(Command[RetentionSettled]):
     failed_retention_ms: int | None = None
     members_kept_until: int = 0
     members_checked_for: int | None = None
-    """The time at which the flow was due for deletion when the sender checked the flow's members.
+    """The flow's scheduled deletion time, as it was when the sender of this command checked the members.
 
-    Deletion starts only if the flow is still due at exactly this time.
+    Deletion starts only if that time has not changed since.
     """
     keys: tuple[str, ...] = ()
     last: bool = False
@@ -398,7 +401,7 @@ class ForgetLedgersArgs(Command[Settled]):
     ledger_ids: tuple[str, ...]
     """The ledgers to process. For the current period, only ledgers of deleted executions are listed."""
     last: bool
-    """Whether this is the last batch: the period has no other ledgers to delete or to merge at present."""
+    """Whether this is the last batch, meaning that the period currently has no more ledgers to process."""
 
 
 class PruneLedgersArgs(Command[Settled]):
@@ -435,7 +438,7 @@ class SettleQuotaKeysArgs(Command[Settled]):
 
 
 class SettleAdmissionArgs(Command[Settled]):
-    """Release a quota admission that no claim has used."""
+    """Release the quota slot of an execution that was admitted but never claimed."""
 
     admission_id: str
 
@@ -483,9 +486,10 @@ class UnblockWaiterArgs(Command[Settled]):
 
 
 class RetryHeldBackArgs(Command[Settled]):
-    """Unblock a held-back execution, so that a worker that runs ``release`` can try to continue it.
+    """Unblock an execution that was held back because a worker's code could not continue it.
 
-    The command has no effect if this same release held the execution back.
+    A worker that runs the code version ``release`` can then try to continue the execution. The command has no
+    effect if the execution was held back under that same release.
     """
 
     execution_id: ExecutionId
@@ -497,7 +501,10 @@ class UnblockRouteArgs(Command[Settled]):
 
     execution_id: ExecutionId
     has_worker: bool = False
-    """Whether the sender has already found a capable worker. Otherwise the engine searches the registry."""
+    """Whether the sender has already found a worker that can run the execution.
+
+    If false, the engine searches the worker registry for such a worker.
+    """
 
 
 class CancelForBudgetArgs(Command[Settled]):
@@ -517,7 +524,7 @@ class SettleBudgetHeadroomArgs(Command[Settled]):
 
 
 class RoomLeft(Outcome, tag="RoomLeft"):
-    """The number of executions that a quota policy can admit now, and whether any may be waiting.
+    """The number of executions that a quota policy can admit now, and whether any may be waiting for it.
 
     The number is capped at the page size of the request.
     """
@@ -526,9 +533,9 @@ class RoomLeft(Outcome, tag="RoomLeft"):
     turn: int
     waiting: bool
     due: bool
-    """Whether the waiting executions are due to be unblocked now."""
+    """Whether it is time to unblock the executions that are waiting for the quota."""
     room_to_resume: int | None = None
-    """The number of resuming executions that a quota key can admit now.
+    """The number of executions resuming from a wait that can be admitted now under one quota key.
 
     The rate limit does not apply to such executions. None unless the record is a per-key copy of a policy.
     """

@@ -61,7 +61,7 @@ class Arrival(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Applied(msgspec.Struct, frozen=True, kw_only=True):
-    """The effect of a signal on a resume condition, with the signals, waitpoints or sources now counted."""
+    """The result of applying a signal to a resume condition: its effect and the updated ``satisfiers``."""
 
     effect: SignalEffect
     satisfiers: Satisfiers
@@ -102,9 +102,9 @@ def apply_signal(condition: ResumeCondition, satisfiers: Satisfiers, arrival: Ar
 
 
 def awaits(condition: ResumeCondition, satisfiers: Satisfiers, arrival: Arrival) -> bool:
-    """Return whether the condition would still consume this signal on its waitpoint.
+    """Return whether the resume condition would still consume this signal.
 
-    A second signal from a source that was already counted is consumed too, so that it cannot count for a
+    A second signal from a source that was already counted is also consumed, so that it cannot count towards a
     later wait.
     """
     for path, node in signal_nodes(condition):
@@ -135,7 +135,7 @@ def is_met(condition: ResumeCondition, satisfiers: Satisfiers, path: str = ROOT)
 
 
 class Unmet(msgspec.Struct, frozen=True, kw_only=True):
-    """A condition node that still needs signals, with the numbers received and needed."""
+    """A condition node that is not yet satisfied, with the number of signals received and needed."""
 
     path: str
     waitpoint_keys: tuple[str, ...]

@@ -1,4 +1,4 @@
-"""Computing a schedule's times, in milliseconds since 1970, and tracking which of them have run."""
+"""Computing a schedule's run times, in milliseconds since 1970, and tracking which of them have run."""
 
 from __future__ import annotations
 
@@ -91,7 +91,7 @@ def local_time(timing: ScheduleTiming, at: int) -> datetime:
 
 
 def has_run(spans: Spans, at: int) -> bool:
-    """Return whether a scheduled time lies in one of the spans."""
+    """Return whether a scheduled time lies in one of the ranges of times that have already run."""
     return any(first <= at <= last for first, last in spans)
 
 
@@ -113,7 +113,7 @@ def with_run(timing: ScheduleTiming, spans: Spans, at: int) -> Spans:
 
 
 def times_not_run(timing: ScheduleTiming, spans: Spans, start: int, end: int) -> Iterator[int]:
-    """Yield the scheduled times from ``start`` up to ``end`` (exclusive) that are not in any span."""
+    """Yield the scheduled times from ``start`` up to ``end`` (exclusive) that have not run yet."""
     for first, last in (*spans, (end, end)):
         gap_end = min(first, end)
         if start < gap_end:

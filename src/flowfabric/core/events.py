@@ -17,7 +17,7 @@ __all__ = ["UNTRIMMED_FAMILIES", "Event", "Family", "StoredEvent"]
 UNTRIMMED_FAMILIES: Final = frozenset({Family.OPERATOR})
 """The event families that ordinary log trimming skips, because they have their own longer retention.
 
-When such events are eventually deleted, a ``log_trimmed`` event stays in the log to record which ones.
+When such events are eventually deleted, a ``log_trimmed`` event records which events were removed.
 """
 
 
@@ -33,7 +33,7 @@ class Event(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=Fa
     flow_id: str | None = None
     data: dict[str, str | int | None] = {}
     tags: dict[str, str] = {}
-    """The execution's tags at the time, so that a feed can filter by tag without loading records."""
+    """The execution's tags when the event occurred, so that feeds can filter without loading records."""
 
 
 class StoredEvent(msgspec.Struct, frozen=True, kw_only=True, gc=False):

@@ -61,16 +61,16 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     flow: Flow | None = None
     lane: Lane | None = None
     open_edges: tuple[EdgeSnapshot, ...] = ()
-    """The incoming edges whose upstream has not ended."""
+    """The incoming flow edges whose upstream execution has not ended."""
     cause: Execution | None = None
-    """For a skipped execution: the failed or cancelled execution that caused it to be skipped."""
+    """The failed or cancelled execution that caused this execution to be skipped, if any."""
     child_groups: tuple[ChildGroup, ...] = ()
     """The child groups that the execution waits for."""
     compensating_children: CompensatingChildren | None = None
     """The children that must roll back before the execution's own rollback can start."""
     suspension: Suspension | None = None
     mailbox: Waitpoint | None = None
-    """The waitpoint that buffers signals that no wait has consumed yet."""
+    """The waitpoint that buffers incoming signals until a wait consumes them."""
     waitpoints: tuple[Waitpoint, ...] = ()
     """The execution's open waitpoints."""
     next_try: JournalRecord | None = None
@@ -82,7 +82,7 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     ahead: int = 0
     """The number of executions ahead of this execution in its lane, up to a limit."""
     ahead_is_all: bool = True
-    """False if ``ahead`` is only a lower bound."""
+    """Whether ``ahead`` is the exact count rather than a lower bound."""
 
 
 class Reason(msgspec.Struct, frozen=True):
@@ -143,7 +143,9 @@ def _with_rollback(reason: Reason, execution: Execution) -> Reason:
         if not rollback.is_finished and execution.replay_count < replay_cap(execution):
             change = "Replay it with --keep-journal to continue the rollback."
     else:
-        sentence = f"It is rolling back: {progress}, and then ends as {rollback.outcome}. {reason.sentence}"
+        sentence = (
+            f"It is rolling back: {progress}. It will then end as {rollback.outcome}. {reason.sentence}"
+        )
         change = f"{change} To end it without undoing the rest, cancel it with --no-rollback.".lstrip()
     details = {**reason.details, "rollback_done": rollback.done, "rollback_total": execution.compensations}
     return Reason(reason.code, sentence, change, details)
@@ -199,7 +201,9 @@ def _active(facts: Facts) -> Reason:
             "lease_expires_at": lease.expires_at,
             "attempt_index": execution.attempt_count - 1,
         }
-        sentence = f"It runs on {lease.worker_instance_id}, whose lease ends at {ends} unless it is renewed."
+        sentence = (
+            f"It is running on {lease.worker_instance_id}, whose lease ends at {ends} unless it is renewed."
+        )
         return Reason(WaitingReason.RUNNING, sentence, "", details)
     fate = f"expired at {shown_time(lease.expires_at)}"
     if lease.state is LeaseState.REVOKED:
@@ -212,14 +216,20 @@ def _active(facts: Facts) -> Reason:
         "lost_leases": facts.execution.lost_leases,
         **_worker_details(facts),
     }
-    sentence = f"The lease of {lease.worker_instance_id} {fate}. It waits for another worker to reclaim it."
+    sentence = (
+        f"The lease of {lease.worker_instance_id} {fate}. The execution is waiting for another worker to "
+        "reclaim it."
+    )
     if facts.execution.pause_reason is not None:
         change = "An operator unpauses it; it cannot be reclaimed while it is paused."
     elif _lane_gives_no_work(facts):
         change = f"Its lane {facts.execution.lane_id!r} is resumed; until then workers cannot claim from it."
     elif lease.reclaimable_at is not None and facts.execution.lost_leases > SUSPECT_LOSSES:
         sentence += f" Consecutive workers lost while running it: {facts.execution.lost_leases}."
-        change = f"At {shown_time(lease.reclaimable_at)} a worker may reclaim it, and runs it alone."
+        change = (
+            f"At {shown_time(lease.reclaimable_at)} a worker may reclaim it, and will then run it in "
+            "isolation."
+        )
     elif lease.reclaimable_at is not None and lease.reclaimable_at > facts.now:
         change = f"Its grace period ends at {shown_time(lease.reclaimable_at)}; then a worker may reclaim it."
     elif _capable_workers(facts):
@@ -335,7 +345,7 @@ def _runnable(facts: Facts) -> Reason:
         ends = shown_time(grant.expires_at)
         return Reason(
             WaitingReason.GRANTED,
-            f"It is reserved for {grant.worker_instance_id} until {ends}, which has not claimed it yet.",
+            f"It is reserved until {ends} for {grant.worker_instance_id}, which has not claimed it yet.",
             "That worker claims it, or the grant expires.",
             {"worker_instance_id": grant.worker_instance_id, "grant_expires_at": grant.expires_at},
         )
@@ -354,7 +364,7 @@ def _runnable(facts: Facts) -> Reason:
             "Workers finish the executions ahead of it, more workers start, or its priority is raised.",
             details,
         )
-    sentence = f"It is the next in lane {facts.execution.lane_id!r}."
+    sentence = f"It is next in line in lane {facts.execution.lane_id!r}."
     return Reason(WaitingReason.CLAIMABLE, sentence, "The next free worker of the lane claims it.", details)
 
 
@@ -366,7 +376,10 @@ def _no_capable_worker(facts: Facts) -> Reason:
         sentence = f"No live worker of lane {execution.lane_id!r} has {_describe_handler(execution)}."
     else:
         lacking = ", ".join(_fewest_missing(facts))
-        sentence = f"No live worker of lane {execution.lane_id!r} offers all it requires; missing: {lacking}."
+        sentence = (
+            f"No live worker of lane {execution.lane_id!r} offers all the required capabilities; "
+            f"missing: {lacking}."
+        )
     return Reason(
         WaitingReason.NO_CAPABLE_WORKER, sentence, _start_worker_advice(facts), _worker_details(facts)
     )
@@ -446,7 +459,7 @@ def _blocked(facts: Facts, blocker: Blocker) -> Reason:
             code, sentence = WaitingReason.PAUSED_BY_OPERATOR, f"An operator has paused it{detail_text}."
         case BlockerKind.LANE:
             code, details = WaitingReason.LANE_NOT_OPEN, {"lane_id": execution.lane_id, **details}
-            sentence = f"Its lane {execution.lane_id!r} gives no work to workers{detail_text}."
+            sentence = f"Its lane {execution.lane_id!r} is not giving work to workers{detail_text}."
             change = "The lane is resumed." if _lane_gives_no_work(facts) else UNBLOCK_IT
         case BlockerKind.DEPENDENCIES:
             return _by_dependencies(facts)
@@ -454,12 +467,12 @@ def _blocked(facts: Facts, blocker: Blocker) -> Reason:
             return _by_other_executions(facts, blocker, details)
         case BlockerKind.SIBLINGS:
             code, sentence = WaitingReason.SIBLINGS_FIRST, f"It waits for its turn: {blocker.detail}."
-            change, details["parent_id"] = "The children before it end.", execution.parent_id
+            change, details["parent_id"] = "The child executions ahead of it finish.", execution.parent_id
         case BlockerKind.TIME:
             until = until or 0
             code, details = WaitingReason.NOT_DUE, {"until_ms": until, **details}
             sentence = f"It is not due before {shown_time(until)} ({blocker.reason.replace('_', ' ')})."
-            overdue = "The background duty that ends delays runs; make sure that a worker or a server is up."
+            overdue = "A worker or a server processes the expired delay. Make sure that one is running."
             change = overdue if until <= facts.now else f"Time passes; it is due at {shown_time(until)}."
         case BlockerKind.BUDGET:
             code = WaitingReason.BUDGET_EXHAUSTED
@@ -471,7 +484,7 @@ def _blocked(facts: Facts, blocker: Blocker) -> Reason:
                 detail_text = f" ({quota.name or quota.quota_policy_id}): {_key_usage(execution, quota)}"
             code, sentence = (
                 WaitingReason.QUOTA_EXHAUSTED,
-                f"A quota's limit is reached{detail_text}.",
+                f"A quota's limit has been reached{detail_text}.",
             )
             change = "The rate window frees up, or running work ends." if blocker.waits_for else UNBLOCK_IT
         case BlockerKind.ROUTE:
@@ -485,8 +498,8 @@ def _by_dependencies(facts: Facts) -> Reason:
     shown = _first_ids(upstreams)
     return Reason(
         WaitingReason.UPSTREAMS_OPEN,
-        f"It waits for {needed} of {len(upstreams)} upstreams that have not ended to succeed: {shown}.",
-        "They succeed. If too many of them fail, it is skipped.",
+        f"It is waiting for {needed} of its {len(upstreams)} unfinished upstreams to succeed: {shown}.",
+        "Those upstreams succeed. If too many of them fail, it is skipped.",
         {
             "flow_id": facts.execution.flow_id,
             "needed": needed,
@@ -497,7 +510,7 @@ def _by_dependencies(facts: Facts) -> Reason:
 
 
 def _by_other_executions(facts: Facts, blocker: Blocker, details: dict[str, Detail]) -> Reason:
-    """Explain a wait for children, for their rollback, or for other executions to end."""
+    """Explain why an execution is waiting for its children, their rollback, or other executions."""
     code, waits, until = WaitingReason.CHILDREN_OPEN, [], blocker.until_ms
     if awaited := facts.execution.awaited_executions:
         code, details["executions"] = WaitingReason.EXECUTIONS_OPEN, awaited[:NAMES_SHOWN_MAX]
@@ -511,7 +524,7 @@ def _by_other_executions(facts: Facts, blocker: Blocker, details: dict[str, Deta
         details["children"] = children
         waits.append(f"the rollback of its children: {_first_ids(children)}")
     instant = "" if until is None else f" It resumes at {shown_time(until)} in any case."
-    change = f"Those executions end; explain one of them to see why it has not.{instant}"
+    change = f"Those executions end; explain one of them to see why it has not ended yet.{instant}"
     return Reason(code, f"It waits for {', or for '.join(waits)}.", change, details)
 
 
@@ -539,7 +552,7 @@ def _key_usage(execution: Execution, quota: QuotaPolicyLimits) -> str:
         window = _WINDOWS.get(seconds) or f"in {shown_duration(seconds * 1_000)}"
         return f"{limit} of {limit} {window} for {key!r} are used; next at {shown_time(next_at)}"
     if 0 < quota.max_concurrent <= quota.active:
-        return f"{quota.active} of {quota.max_concurrent} at once for {key!r} are running"
+        return f"{quota.active} of {quota.max_concurrent} concurrent slots for {key!r} are in use"
     return f"earlier work for {key!r} comes first"
 
 
@@ -548,7 +561,7 @@ def _by_route(facts: Facts, blocker: Blocker, details: dict[str, Detail]) -> Rea
         return Reason(
             WaitingReason.NO_CAPABLE_WORKER,
             f"It is held back, because the worker's code cannot continue it: {blocker.detail}.",
-            f"A worker with other code continues it. Otherwise it is tried again at {shown_time(at)}.",
+            f"A worker with compatible code continues it. Otherwise it is tried again at {shown_time(at)}.",
             {"until_ms": at, "times": facts.execution.held_back_count, **details},
         )
     if _capable_workers(facts):

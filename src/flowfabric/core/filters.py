@@ -1,4 +1,4 @@
-"""Matching executions against filters, and the search terms and failure groups that indexes use."""
+"""Matching executions against filters, and computing their search terms and failure groups for indexing."""
 
 from __future__ import annotations
 
@@ -32,7 +32,10 @@ _ERROR_CLASS: Final = re.compile(r"(\w+\.)*[A-Z]\w*[a-z]:")
 
 
 def matches(execution: Execution, criteria: ExecutionFilter) -> bool:
-    """Return whether an execution matches a filter whose times were resolved by ``ExecutionFilter.at``."""
+    """Return whether an execution matches a filter.
+
+    The filter's times must already have been resolved with ``ExecutionFilter.at``.
+    """
     return (
         criteria.kind in (None, execution.execution_kind)
         and criteria.lane in (None, execution.lane_id)
@@ -88,7 +91,7 @@ def search_terms(tags: Mapping[str, str], *, retrying: bool) -> list[str]:
 
 
 def digest(*parts: str) -> str:
-    """Return a short fixed-length digest that represents strings of any length in an index."""
+    """Return a short, fixed-length digest to store in an index in place of arbitrarily long strings."""
     return hashlib.sha256("\x00".join(parts).encode(errors="surrogatepass")).hexdigest()[:24]
 
 
@@ -101,7 +104,7 @@ def reason_of(execution: Execution) -> str:
 def failure_step_of(execution: Execution) -> str:
     """Return the name of the step whose failure ended the execution's latest attempt.
 
-    Return an empty string if no step's failure did.
+    Return an empty string if the attempt was not ended by a failing step.
     """
     attempt = execution.attempt
     return attempt.failure_step if attempt and attempt.generation == execution.replay_count else ""
@@ -145,7 +148,7 @@ def text_prefix(data: bytes, size: int) -> str:
 
 
 def common_text(*reasons: str) -> str:
-    """Return the text common to the reasons of one failure group, with ``…`` where they differ.
+    """Return the text that several failure reasons have in common, with ``…`` where they differ.
 
     >>> common_text("HTTP 503 for order 7", "HTTP 503 for order 12")
     'HTTP 503 for order …'

@@ -79,10 +79,11 @@ EVERYWHERE: Final = ""
 """The index scope that covers all namespaces. It is empty, so it cannot clash with a namespace's name."""
 
 AGEING_MS_PER_DOUBLING: Final = 2 * 3_600_000
-"""The waiting time that moves an execution as far up the queue as doubling ``priority + 1`` does.
+"""The waiting time that gives an execution the same advantage in the queue as doubling ``priority + 1``.
 
-Priority 1 overtakes priority 0 executions that have waited up to two hours longer, and priority 9000
-overtakes those that have waited up to 26 hours longer. Low-priority executions therefore never starve.
+An execution with priority 1 overtakes those with priority 0 that have waited up to two hours longer. With
+priority 9000, it overtakes those that have waited up to 26 hours longer. Low-priority executions therefore
+never starve.
 """
 
 FOREVER: Final = 9_999_999_999_999
@@ -263,7 +264,7 @@ def scope_of(*parts: str) -> str:
 
 @cache
 def head_start_ms(priority: int) -> int:
-    """Return how much earlier than its arrival an execution of this priority is placed in the queue.
+    """Return the head start in the queue: the waiting time that this priority is credited with.
 
     The head start grows by a fixed time whenever ``priority + 1`` doubles, and linearly in between.
 
@@ -413,9 +414,9 @@ def _execution_rows(execution: Execution) -> set[IndexRow]:
 
 
 def _awaiting_rows(execution: Execution) -> set[IndexRow]:
-    """Return the index rows of an execution that waits for budget headroom or for other executions.
+    """Return the index rows of an execution that is waiting for budget headroom or for other executions.
 
-    The engine uses these rows to find the execution when it is time to wake it.
+    The engine uses these rows to find the execution when it needs to be woken.
     """
     member = execution.execution_id
     rows: set[IndexRow] = {

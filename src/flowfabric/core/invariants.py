@@ -82,7 +82,7 @@ Finding = tuple[str, str]
 """A violated invariant's name and a description of the violation."""
 
 PAUSABLE: Final = (LifecyclePhase.ACTIVE, LifecyclePhase.SUSPENDED)
-"""The phases in which an execution can have a pending pause, which takes effect once it is runnable."""
+"""The phases in which a pause can be pending. The pause takes effect when the execution is runnable."""
 
 STARTED: Final = "started"
 INITIAL: Final = "initial"
@@ -114,7 +114,7 @@ class ExecutionRecords(msgspec.Struct, frozen=True, kw_only=True):
     signal_sequences: frozenset[int]
     """The sequence numbers of the stored signals."""
     events: tuple[Event, ...]
-    """The execution's events that are still in the log, in order, from its latest ``created`` event on."""
+    """The execution's events that are still in the log, in order, starting at its last ``created`` event."""
     history_is_whole: bool = True
     """Whether ``events`` is complete. False if the log may have been trimmed."""
     has_compensating_children: bool = False
@@ -134,7 +134,7 @@ def latest_life(events: list[Event]) -> tuple[Event, ...]:
 
 
 def check_all(invariants: Mapping[str, Callable[[H], Iterable[str]]], records: H) -> list[Finding]:
-    """Return all violations of the given invariants by one execution or flow."""
+    """Check one execution or flow against the given invariants, and return all violations."""
     return [(name, detail) for name, check in invariants.items() for detail in check(records)]
 
 
@@ -144,40 +144,43 @@ def check_all(invariants: Mapping[str, Callable[[H], Iterable[str]]], records: H
 def _legal_situation(records: ExecutionRecords) -> Iterator[str]:
     execution = records.execution
     if situation_of(execution) is None:
-        yield f"no situation is {execution.phase} with outcome {execution.outcome}"
+        yield f"no legal state has the phase {execution.phase} and the outcome {execution.outcome}"
     if execution.blockers and execution.phase is not LifecyclePhase.RUNNABLE:
-        yield f"blocked although {execution.phase}"
+        yield f"the execution is blocked although it is {execution.phase}"
     kinds = [blocker.kind for blocker in execution.blockers]
     if len(set(kinds)) < len(kinds):
-        yield "two blockers of one kind"
+        yield "the execution has two blockers of the same kind"
     for blocker in execution.blockers:
         ends = blocker.until_ms is not None
         may_end = blocker.kind in (BlockerKind.ROUTE, BlockerKind.CHILDREN, BlockerKind.BUDGET)
         if not may_end and ends is not (blocker.kind is BlockerKind.TIME):
-            yield f"a {blocker.kind} blocker until {blocker.until_ms}"
+            yield f"the {blocker.kind} blocker has an invalid end time: {blocker.until_ms}"
     if execution.pause_reason is not None and execution.phase not in PAUSABLE:
-        yield f"is to be paused although {execution.phase}"
+        yield f"a pause is pending although the execution is {execution.phase}"
     if execution.admitted_round is not None and execution.lease is None:
-        yield "holds an admission without a lease"
+        yield "the execution holds a quota admission but has no lease"
     if execution.suspension_id is not None and execution.phase is not LifecyclePhase.SUSPENDED:
-        yield f"has an open suspension although {execution.phase}"
+        yield f"the execution has an open suspension although it is {execution.phase}"
 
 
 def _terminal_is_clean(records: ExecutionRecords) -> Iterator[str]:
     execution = records.execution
     if execution.phase is not LifecyclePhase.TERMINAL:
         if execution.outcome is not TerminalOutcome.NONE or execution.completed_at is not None:
-            yield f"{execution.phase} with an end: {execution.outcome} at {execution.completed_at}"
+            yield (
+                f"the execution is {execution.phase} but has an outcome or end time: {execution.outcome} "
+                f"at {execution.completed_at}"
+            )
         return
     if execution.completed_at is None:
-        yield "has ended but has no end time"
+        yield "the execution has ended but has no end time"
     left = [
         name
         for name in ("lease", "grant", "blockers", "suspension_id", "waitpoint_id", "open_waitpoint_ids")
         if getattr(execution, name)
     ]
     if left:
-        yield f"still has {', '.join(left)}"
+        yield f"the execution has ended but still has {', '.join(left)}"
     attempt = execution.attempt
     if attempt is not None and (attempt.ended_at is None or attempt.timeout_at is not None):
         yield f"its last attempt has not ended: {attempt.state}"
@@ -185,14 +188,14 @@ def _terminal_is_clean(records: ExecutionRecords) -> Iterator[str]:
 
 def _input_is_immutable(records: ExecutionRecords) -> Iterator[str]:
     if records.payload is None:
-        yield "its input is gone"
+        yield "its input is missing"
     elif hashlib.sha256(records.payload.data).digest() != records.execution.input_sha256:
         yield "its input has changed since it was created"
 
 
 def _result_is_kept(records: ExecutionRecords) -> Iterator[str]:
     if records.execution.has_result and not records.has_result:
-        yield "its result is gone"
+        yield "its result is missing"
 
 
 # Leases
@@ -207,10 +210,10 @@ def _active_means_running(records: ExecutionRecords) -> Iterator[str]:
         "running": running,
     }
     if len(set(facts.values())) > 1:
-        yield "not all of " + ", ".join(f"{name}={value}" for name, value in facts.items())
+        yield "these flags must agree: " + ", ".join(f"{name}={value}" for name, value in facts.items())
     lease = execution.lease
     if lease is not None and lease.epoch != execution.lease_epoch:
-        yield f"leased under epoch {lease.epoch}, the latest is {execution.lease_epoch}"
+        yield f"the lease has epoch {lease.epoch}, but the latest epoch is {execution.lease_epoch}"
     timed = attempt is not None and attempt.timeout_at is not None
     if timed and (lease is None or lease.state is not LeaseState.HELD):
         yield "its attempt timeout is running although the lease is not held"
@@ -223,7 +226,7 @@ def _grant_fits(records: ExecutionRecords) -> Iterator[str]:
     lapsed = execution.lease is not None and execution.lease.state is not LeaseState.HELD
     fits = lapsed if grant.kind is GrantKind.RECLAIM else execution.phase is LifecyclePhase.RUNNABLE
     if not fits:
-        yield f"a {grant.kind} grant although {execution.phase}"
+        yield f"the execution has a {grant.kind} grant that its state ({execution.phase}) does not allow"
 
 
 def _one_lease(records: ExecutionRecords) -> Iterator[str]:
@@ -235,9 +238,9 @@ def _one_lease(records: ExecutionRecords) -> Iterator[str]:
         event_epoch = int(event.data.get("lease_epoch") or 0)
         if event.name in ("acquired", "reclaimed"):
             if event_epoch <= epoch:
-                yield f"epoch {event_epoch} was granted after {epoch}"
+                yield f"lease epoch {event_epoch} was granted after epoch {epoch}"
             if open_epoch:
-                yield f"epoch {event_epoch} was granted while {open_epoch} was held"
+                yield f"lease epoch {event_epoch} was granted while epoch {open_epoch} was still held"
             open_epoch = epoch = event_epoch
         elif event.name in ("released", "expired", "revoked") and event_epoch == open_epoch:
             open_epoch = 0
@@ -246,7 +249,7 @@ def _one_lease(records: ExecutionRecords) -> Iterator[str]:
             open_epoch = epoch
     lease = records.execution.lease
     if lease is not None and lease.state is LeaseState.HELD and open_epoch != lease.epoch:
-        yield f"epoch {lease.epoch} is held, the log has {open_epoch or 'none'}"
+        yield f"lease epoch {lease.epoch} is held, but the event log shows {open_epoch or 'none'}"
 
 
 def _no_early_reclaim(records: ExecutionRecords) -> Iterator[str]:
@@ -257,7 +260,10 @@ def _no_early_reclaim(records: ExecutionRecords) -> Iterator[str]:
         if event.name == "renewed":
             expires_at[epoch] = int(event.data.get("expires_at") or 0)
         elif event.name == "expired" and event.at_ms < expires_at.get(epoch, 0):
-            yield f"epoch {epoch} was marked at {event.at_ms}, before {expires_at[epoch]}"
+            yield (
+                f"lease epoch {epoch} was marked as expired at {event.at_ms}, but was valid until "
+                f"{expires_at[epoch]}"
+            )
 
 
 # Attempts
@@ -267,19 +273,19 @@ def _attempts_without_gaps(records: ExecutionRecords) -> Iterator[str]:
     execution, attempt = records.execution, records.execution.attempt
     latest = -1 if attempt is None else attempt.attempt_index
     if latest != execution.attempt_count - 1:
-        yield f"attempt {latest} is the latest of {execution.attempt_count}"
+        yield f"the latest attempt has index {latest}, but the attempt count is {execution.attempt_count}"
     indices = [past.attempt.attempt_index for past in records.past_attempts]
     if sorted(indices) != list(range(execution.attempt_count - 1)):
-        yield f"the attempts before it are {sorted(indices)} of {execution.attempt_count}"
+        yield f"the past attempts are {sorted(indices)}, but the attempt count is {execution.attempt_count}"
     for past in records.past_attempts:
         if past.attempt.ended_at is None:
             yield f"attempt {past.attempt.attempt_index} was superseded before it ended"
     if attempt is None:
         return
-    # An execution that ended before its first claim and was then replayed has a replay as its first attempt.
+    # The first attempt can be a replay, if the execution ended before it was ever claimed.
     first = latest == 0 and attempt.generation == 0
     if (attempt.attempt_type == INITIAL) is not first:
-        yield f"attempt {latest} is of type {attempt.attempt_type}"
+        yield f"attempt {latest} has the wrong type: {attempt.attempt_type}"
 
 
 def _limits_hold(records: ExecutionRecords) -> Iterator[str]:
@@ -287,16 +293,16 @@ def _limits_hold(records: ExecutionRecords) -> Iterator[str]:
     counts = {name: getattr(execution, name) for name in ("retry_count", "reclaim_count", "replay_count")}
     for name, count in counts.items():
         if count < 0:
-            yield f"{name} is {count}"
+            yield f"{name} is negative: {count}"
     if execution.replay_count > replay_cap(execution):
-        yield f"replayed {execution.replay_count} times of {replay_cap(execution)}"
+        yield f"it was replayed {execution.replay_count} times, but the limit is {replay_cap(execution)}"
     if policy is None:
         return
     retries = policy.retry_policy
     if retries is not None and execution.retry_count > retries.max_retries:
-        yield f"retried {execution.retry_count} times of {retries.max_retries}"
+        yield f"it was retried {execution.retry_count} times, but the limit is {retries.max_retries}"
     if policy.max_reclaim_count is not None and execution.reclaim_count > policy.reclaim_cap:
-        yield f"reclaimed {execution.reclaim_count} times of {policy.reclaim_cap}"
+        yield f"it was reclaimed {execution.reclaim_count} times, but the limit is {policy.reclaim_cap}"
 
 
 def _one_completion(records: ExecutionRecords) -> Iterator[str]:
@@ -314,9 +320,12 @@ def _one_completion(records: ExecutionRecords) -> Iterator[str]:
     terminal = execution.phase is LifecyclePhase.TERMINAL
     expected = list(range(execution.replay_count + terminal))
     if generations != expected:
-        yield f"completion events of the generations {generations}, not {expected}"
+        yield f"expected completion events for the generations {expected}, found {generations}"
     elif terminal and dict(recorded)[execution.replay_count] != execution.outcome:
-        yield f"the completion event says {dict(recorded)[execution.replay_count]}, not {execution.outcome}"
+        yield (
+            f"the completion event is {dict(recorded)[execution.replay_count]}, but the outcome is "
+            f"{execution.outcome}"
+        )
 
 
 # Waiting
@@ -327,31 +336,37 @@ def _suspension_matches(records: ExecutionRecords) -> Iterator[str]:
     if execution.phase is not LifecyclePhase.SUSPENDED:
         return
     if suspension is None or suspension.suspension_id != execution.suspension_id:
-        yield f"its suspension {execution.suspension_id} is gone"
+        yield f"its suspension {execution.suspension_id} is missing"
         return
     if suspension.closed_at is not None:
-        yield "suspended, and its suspension is closed"
+        yield "the execution is suspended, but its suspension is closed"
     index = None if execution.attempt is None else execution.attempt.attempt_index
     if suspension.attempt_index != index:
-        yield f"the suspension belongs to attempt {suspension.attempt_index}, the latest is {index}"
+        yield f"the suspension belongs to attempt {suspension.attempt_index}, but the latest is {index}"
     active = {point.waitpoint_id for point in records.waitpoints if point.state == WaitpointState.ACTIVE}
     closed = {point.waitpoint_id for point in records.waitpoints if point.state == WaitpointState.CLOSED}
     missing = set(suspension.waitpoint_ids) - active - closed
     if missing:
-        yield f"its waitpoints {sorted(missing)} take no signals"
+        yield f"its waitpoints {sorted(missing)} are neither active nor closed"
 
 
 def _waitpoints_match(records: ExecutionRecords) -> Iterator[str]:
     execution = records.execution
     opened = {point.waitpoint_id for point in records.waitpoints if point.state != WaitpointState.CLOSED}
     if opened != set(execution.open_waitpoint_ids):
-        yield f"open waitpoints are {sorted(opened)}, but it lists {sorted(execution.open_waitpoint_ids)}"
+        yield (
+            f"the open waitpoints are {sorted(opened)}, but the execution lists "
+            f"{sorted(execution.open_waitpoint_ids)}"
+        )
     for waitpoint in records.waitpoints:
         if (waitpoint.state == WaitpointState.CLOSED) is (waitpoint.closed_at is None):
-            yield f"waitpoint {waitpoint.waitpoint_id} is {waitpoint.state}, closed at {waitpoint.closed_at}"
+            yield (
+                f"waitpoint {waitpoint.waitpoint_id} is {waitpoint.state}, but its closing time is "
+                f"{waitpoint.closed_at}"
+            )
         active = waitpoint.state == WaitpointState.ACTIVE
         if active and waitpoint.suspension_id != execution.suspension_id:
-            yield f"waitpoint {waitpoint.waitpoint_id} is active for a suspension that is over"
+            yield f"waitpoint {waitpoint.waitpoint_id} is active for a suspension that has ended"
 
 
 def _resume_has_a_cause(records: ExecutionRecords) -> Iterator[str]:
@@ -363,43 +378,50 @@ def _resume_has_a_cause(records: ExecutionRecords) -> Iterator[str]:
     execution, suspension = records.execution, records.suspension
     if execution.resumed_suspension_id is not None and execution.suspension_id is None:
         if suspension is None:
-            yield f"resumed from {execution.resumed_suspension_id}, which is gone"
+            yield f"it resumed from suspension {execution.resumed_suspension_id}, which is missing"
         elif suspension.closed_at is None:
-            yield f"resumed from {suspension.suspension_id}, which is open"
+            yield f"it resumed from suspension {suspension.suspension_id}, which is still open"
     if suspension is not None:
         unknown = set(suspension.satisfier_signals) - records.signal_sequences
         if unknown:
-            yield f"resumed by the signals {sorted(unknown)}, which are gone"
+            yield f"it was resumed by the signals {sorted(unknown)}, which are missing"
 
 
 def _signals_without_gaps(records: ExecutionRecords) -> Iterator[str]:
     expected = frozenset(range(1, records.execution.signal_count + 1))
     if records.signal_sequences != expected:
         wrong = records.signal_sequences ^ expected
-        yield f"{records.execution.signal_count} signals; missing or too many: {sorted(wrong)[:10]}"
+        yield (
+            f"the signal count is {records.execution.signal_count}, but these signals are missing or "
+            f"unexpected: {sorted(wrong)[:10]}"
+        )
 
 
 def _waiters_are_listed(records: ExecutionRecords) -> Iterator[str]:
-    """Check that every awaited execution is indexed, and that only finished executions wake their waiters."""
+    """Check the records that are used to wake waiting executions.
+
+    Every execution that this execution awaits must be indexed, and only a finished execution may be due to
+    wake the executions that await it.
+    """
     execution = records.execution
     if unlisted := set(execution.awaited_executions) - set(execution.retained_executions):
-        yield f"nothing wakes it when {sorted(unlisted)[:3]} end"
+        yield f"it awaits {sorted(unlisted)[:3]}, but will not be woken when they end"
     if execution.waiters_due_at is not None and execution.phase is not LifecyclePhase.TERMINAL:
-        yield f"its waiters are to be woken although it is {execution.phase}"
+        yield f"the executions that await it are due to be woken although it is {execution.phase}"
 
 
 def _rollback_goes_on(records: ExecutionRecords) -> Iterator[str]:
     if CHILDREN_FIRST in records.execution.blockers and not records.has_compensating_children:
-        yield "it waits for the rollback of its children, and none has one"
+        yield "it is waiting for its children to roll back, but none of them has compensations"
 
 
 def _namespaces_agree(records: ExecutionRecords) -> Iterator[str]:
     namespace = records.execution.namespace
     if records.suspension is not None and records.suspension.namespace != namespace:
-        yield f"in {namespace!r}, its suspension in {records.suspension.namespace!r}"
+        yield f"it is in namespace {namespace!r}, but its suspension is in {records.suspension.namespace!r}"
     foreign = {event.namespace for event in records.events} - {namespace}
     if foreign:
-        yield f"in {namespace!r}, its events in {sorted(foreign)}"
+        yield f"it is in namespace {namespace!r}, but has events in {sorted(foreign)}"
 
 
 INVARIANTS: Final[dict[str, Callable[[ExecutionRecords], Iterable[str]]]] = {
@@ -454,9 +476,12 @@ def _members_without_gaps(records: FlowRecords) -> Iterator[str]:
     for position, member in enumerate(records.members):
         execution = None if member is None else records.executions.get(member.execution_id)
         if member is None or execution is None:
-            yield f"member {position} of {records.flow.node_count} is gone"
+            yield f"member {position} of {records.flow.node_count} is missing"
         elif (execution.flow_id, execution.flow_position) != (records.flow.flow_id, position):
-            yield f"{execution.execution_id} is in flow {execution.flow_id} at {execution.flow_position}"
+            yield (
+                f"member {position} is {execution.execution_id}, which is recorded in flow "
+                f"{execution.flow_id} at position {execution.flow_position}"
+            )
 
 
 def _graph_is_mirrored(records: FlowRecords) -> Iterator[str]:
@@ -469,9 +494,9 @@ def _graph_is_mirrored(records: FlowRecords) -> Iterator[str]:
         for edge in records.edges.values()
     }
     for edge_id, *_ in sorted((outgoing ^ incoming) | (outgoing ^ edges)):
-        yield f"edge {edge_id} differs between its record and its two ends"
+        yield f"the record of edge {edge_id} does not match the links stored at its two ends"
     if len(edges) != records.flow.edge_count:
-        yield f"{len(edges)} edges of {records.flow.edge_count}"
+        yield f"expected {records.flow.edge_count} edges, found {len(edges)}"
 
 
 def _graph_is_acyclic(records: FlowRecords) -> Iterator[str]:
@@ -487,7 +512,7 @@ def _graph_is_acyclic(records: FlowRecords) -> Iterator[str]:
                 if in_degree[link.execution_id] == 0:
                     ready.append(link.execution_id)
     if in_degree:
-        yield f"a cycle among {sorted(in_degree)[:5]}"
+        yield f"the graph has a cycle among {sorted(in_degree)[:5]}"
 
 
 def _edges_counted_once(records: FlowRecords) -> Iterator[str]:
@@ -497,7 +522,7 @@ def _edges_counted_once(records: FlowRecords) -> Iterator[str]:
     """
     short = sum(is_short(group) for group in records.groups.values())
     if records.flow.short_joins != short:
-        yield f"{records.flow.short_joins} joins are short of edges, not {short}"
+        yield f"the flow counts {records.flow.short_joins} joins with too few edges, but has {short}"
     for name, group in records.groups.items():
         edges = [edge for edge in records.edges.values() if edge.downstream_execution_id == name]
         states = [edge.state for edge in edges]
@@ -505,11 +530,11 @@ def _edges_counted_once(records: FlowRecords) -> Iterator[str]:
         counted = (len(edges), states.count(SATISFIED), states.count(IMPOSSIBLE) - skipped, skipped)
         recorded = (group.total, group.satisfied, group.failed, group.skipped)
         if counted != recorded:
-            yield f"the join of {name} counts {recorded}, its edges are {counted}"
+            yield f"the join of {name} has the counts {recorded}, but its edges add up to {counted}"
 
 
 def _ends_are_passed_on(records: FlowRecords) -> Iterator[str]:
-    """Check that the end of every upstream execution reaches its edges.
+    """Check that when an upstream execution ends, its outcome is propagated to its outgoing edges.
 
     Each such edge must either be resolved already, or be covered by an undelivered outbox message.
     """
@@ -528,19 +553,28 @@ def _one_verdict(records: FlowRecords) -> Iterator[str]:
         if decided is (group.state == PENDING) or (
             group.total and not decided and verdict_of(group) != group.state
         ):
-            yield f"the join of {name} is {group.state}, decided at {group.decided_at}"
+            yield (
+                f"the join of {name} is {group.state}, which contradicts its edge counts or its decision "
+                f"time ({group.decided_at})"
+            )
         if child is None:
             continue
         ended = child.phase is LifecyclePhase.TERMINAL
         if group.state == IMPOSSIBLE and not ended and child.rollback is None:
-            yield f"{name} is {child.phase} although its join is impossible"
+            yield f"{name} is {child.phase} although its join can no longer be satisfied"
         if not ended and child.unresolved_dependencies != open_dependencies(group):
-            yield f"{name} waits for {child.unresolved_dependencies} of {open_dependencies(group)}"
+            yield (
+                f"{name} is waiting for {child.unresolved_dependencies} dependencies, but its join has "
+                f"{open_dependencies(group)} open"
+            )
         # An execution that is rolling back never waits for its dependencies.
         must_wait = bool(child.unresolved_dependencies) and child.rollback is None
         waits = any(blocker.kind is BlockerKind.DEPENDENCIES for blocker in child.blockers)
         if child.phase is LifecyclePhase.RUNNABLE and waits is not must_wait:
-            yield f"{name} has {child.unresolved_dependencies} open dependencies and {child.blockers}"
+            yield (
+                f"{name} has {child.unresolved_dependencies} open dependencies, but its blockers are "
+                f"{child.blockers}"
+            )
 
 
 def _cancelled_with_its_members(records: FlowRecords) -> Iterator[str]:
@@ -567,7 +601,9 @@ def _members_counted_once(records: FlowRecords) -> Iterator[str]:
         outcomes,
         lost_sinks,
     ):
-        yield f"its progress is not {outcomes} with {lost_sinks} lost sinks"
+        yield (
+            f"its progress record does not match its members: expected {outcomes} and lost_sinks={lost_sinks}"
+        )
     for member in records.members:
         execution = None if member is None else records.executions.get(member.execution_id)
         if member is None or execution is None or member.execution_id in records.with_messages:
@@ -575,7 +611,7 @@ def _members_counted_once(records: FlowRecords) -> Iterator[str]:
         if member.counted != counted_as(execution):
             yield f"{member.execution_id} is counted as {member.counted!r}, not {counted_as(execution)!r}"
         if member.lost_sink != is_lost_sink(execution, records.nodes.get(member.execution_id)):
-            yield f"{member.execution_id} is counted among the lost sinks: {member.lost_sink}"
+            yield f"{member.execution_id} has the wrong lost_sink flag: {member.lost_sink}"
 
 
 def _closed_graph_stays(records: FlowRecords) -> Iterator[str]:
@@ -583,7 +619,10 @@ def _closed_graph_stays(records: FlowRecords) -> Iterator[str]:
     ends = [instant for instant in (records.flow.sealed_at, records.flow.cancelled_at) if instant is not None]
     for edge in records.edges.values():
         if ends and edge.created_at > min(ends):
-            yield f"edge {edge.edge_id} was added at {edge.created_at}, the graph was closed at {min(ends)}"
+            yield (
+                f"edge {edge.edge_id} was added at {edge.created_at}, after the graph was closed at "
+                f"{min(ends)}"
+            )
 
 
 def _one_namespace(records: FlowRecords) -> Iterator[str]:
@@ -596,7 +635,7 @@ def _one_namespace(records: FlowRecords) -> Iterator[str]:
     )
     for part in parts:
         if part.namespace != namespace:
-            yield f"in {namespace!r}, {part.key} in {part.namespace!r}"
+            yield f"the flow is in namespace {namespace!r}, but {part.key} is in {part.namespace!r}"
 
 
 FLOW_INVARIANTS: Final[dict[str, Callable[[FlowRecords], Iterable[str]]]] = {
@@ -620,35 +659,47 @@ FLOW_INVARIANTS: Final[dict[str, Callable[[FlowRecords], Iterable[str]]]] = {
 def check_reservation(reservation: Reservation, execution: Execution | None, now: int) -> Iterator[Finding]:
     """Check that an idempotency key has the right identity and refers to an execution in its namespace."""
     if reservation.identity != reservation_identity(reservation.namespace, reservation.idempotency_key):
-        yield "create_once", "stored under the wrong identity"
+        yield "create_once", "the idempotency key is stored under the wrong identity"
     is_due = reservation.outlived or reservation.expires_at <= now
     if reservation.confirmed and execution is None and not is_due:
-        yield "create_once", f"its execution {reservation.execution_id} is gone"
-    # Only confirmed reservations are checked, because another namespace may since have used the execution id
-    # in an unconfirmed reservation.
+        yield "create_once", f"its execution {reservation.execution_id} is missing"
+    # Check only confirmed reservations. The execution id of an unconfirmed reservation may since have been
+    # taken by another namespace.
     if reservation.confirmed and execution is not None and execution.namespace != reservation.namespace:
-        yield "namespaces_agree", f"its execution is in {execution.namespace!r}"
+        yield "namespaces_agree", f"its execution is in another namespace, {execution.namespace!r}"
 
 
 def check_keyring(ring: Keyring) -> Iterator[Finding]:
     """Check that key ids are unique, and that every key except the current signing key has an expiry."""
     kids = [key.kid for key in ring.keys]
     if len(set(kids)) < len(kids) or ring.current_kid not in kids:
-        yield "kid_ring", f"the current key is {ring.current_kid!r} of {kids}"
+        yield (
+            "kid_ring",
+            (f"the key ids {kids} must be unique and include the current key {ring.current_kid!r}"),
+        )
     for key in ring.keys:
         if (key.kid == ring.current_kid) is (key.expires_at is not None):
-            yield "kid_ring", f"{key.kid!r} expires at {key.expires_at}"
+            yield "kid_ring", f"key {key.kid!r} has an invalid expiry time: {key.expires_at}"
 
 
 def check_worker(worker: WorkerRegistration) -> Iterator[Finding]:
     """Check a worker registration's timestamps, lanes and capabilities for consistency."""
     if worker.expires_at != min(worker.last_heartbeat_at + worker.ttl_ms, SAFE_INTEGER_MAX):
-        detail = f"last heartbeat at {worker.last_heartbeat_at}, alive until {worker.expires_at}"
+        detail = (
+            f"its expiry time {worker.expires_at} does not match its last heartbeat at "
+            f"{worker.last_heartbeat_at}"
+        )
         yield "worker_is_sound", detail
     if not worker.registered_at <= worker.last_heartbeat_at:
-        yield "worker_is_sound", f"registered at {worker.registered_at}, after its last heartbeat"
+        yield "worker_is_sound", f"it registered at {worker.registered_at}, after its last heartbeat"
     if not worker.lanes or list(worker.capabilities) != sorted(set(worker.capabilities)):
-        yield "worker_is_sound", f"lanes {worker.lanes}, capabilities {worker.capabilities}"
+        yield (
+            "worker_is_sound",
+            (
+                f"expected at least one lane and sorted, unique capabilities, found {worker.lanes} and "
+                f"{worker.capabilities}"
+            ),
+        )
 
 
 def check_stream(
@@ -656,13 +707,13 @@ def check_stream(
 ) -> Iterator[Finding]:
     """Check that the stored frames are in order and match the counts in the stream's record."""
     if stream.attempt_index >= owner.attempt_count:
-        yield "frames_match", "there is no such attempt"
+        yield "frames_match", "the stream belongs to an attempt that does not exist"
     for part, count in counts.items():
         recorded = getattr(stream, f"{part}_retained")
         if count != recorded:
-            yield "frames_match", f"{count} {part} frames of {recorded}"
+            yield "frames_match", f"expected {recorded} {part} frames, found {count}"
     if not in_order:
-        yield "frames_match", "not in strict order, or beyond its newest entry"
+        yield "frames_match", "the frames are out of order, or newer than the stream's last recorded entry"
 
 
 # Budgets and quota policies
@@ -676,7 +727,7 @@ def check_budget(
     Also check that the budget is closed if its usage has reached a hard limit.
     """
     if usage is None:
-        yield "conservation", "its counters are gone"
+        yield "conservation", "the budget's usage record is missing"
         return
     total: Counter[str] = Counter()
     reserved: Counter[str] = Counter()
@@ -684,28 +735,37 @@ def check_budget(
         total.update(ledger.spent)
         reserved.update(ledger.reserved)
     if dict(reserved) != usage.reserved:
-        yield "conservation", f"{usage.reserved} reserved, {dict(reserved)} in ledgers"
+        yield "conservation", f"{usage.reserved} is reserved, but the ledgers add up to {dict(reserved)}"
     for name in sorted(total.keys() | usage.usage.keys()):
         if usage.usage.get(name, 0) != total[name]:
-            yield "conservation", f"{name}: {usage.usage.get(name, 0)} used, {total[name]} in ledgers"
+            yield (
+                "conservation",
+                (
+                    f"the usage of {name} is {usage.usage.get(name, 0)}, but the ledgers add up to "
+                    f"{total[name]}"
+                ),
+            )
     exhausted = exhausted_dimension(budget, usage.usage)
     if exhausted and budget.closed_at is None:
-        yield "hard_limit", f"the limit of {exhausted} is reached, and it is open"
+        yield "hard_limit", f"the limit on {exhausted} has been reached, but the budget is still open"
     if budget.enforcement_mode is EnforcementMode.ADVISORY and budget.closed_at is not None:
-        yield "hard_limit", "it is closed although its limits are not enforced"
+        yield "hard_limit", "the budget is closed although its limits are not enforced"
 
 
 def check_quota(quota: QuotaPolicy, admissions: int, windows: Iterable[QuotaWindow]) -> Iterator[Finding]:
     """Check that a quota's count of active admissions is correct, and that its limits are respected."""
     if quota.active != admissions:
-        yield "quota", f"{quota.active} active, {admissions} admissions"
+        yield "quota", f"expected {quota.active} active admissions, found {admissions}"
     if quota.concurrent_max and admissions > quota.concurrent_max + quota.excess:
-        yield "quota", f"{admissions} admissions of {quota.concurrent_max}"
+        yield "quota", f"there are {admissions} admissions, but the limit is {quota.concurrent_max}"
     if not quota.requests_max:
         return
     instants = [at for window in sorted(windows, key=lambda segment: segment.piece) for at in window.instants]
     if len(instants) != min(quota.window_position, quota.requests_max):
-        yield "quota", f"{len(instants)} timestamps in the window of {quota.window_position}"
+        yield (
+            "quota",
+            (f"the rate window has {len(instants)} timestamps for {quota.window_position} admissions"),
+        )
         return
     start = quota.window_position % quota.requests_max
     in_order = [*instants[start:], *instants[:start]]
@@ -776,7 +836,7 @@ _OWNERS: Final[dict[str, type[Record]]] = {
 
 def missing_row(row: IndexRow) -> Finding:
     """Return the violation to report when an expected index row is missing."""
-    index, detail = row[0], f"no row {row[:3]} in {row[0]}"
+    index, detail = row[0], f"the row {row[:3]} is missing from the index {row[0]}"
     if index in indexes.PRIMARY:
         return "one_primary_index", detail
     if index == indexes.WORKER_LEASES:

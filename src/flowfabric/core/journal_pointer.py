@@ -14,7 +14,7 @@ from flowfabric.contracts.journal import JournalKind
 from flowfabric.contracts.limits import NAME_CHARS_MAX, U32_MAX
 
 TRY: Final = " try"
-"""The suffix of the journal entry names under which the failed tries of a step are recorded."""
+"""The name suffix of the journal entries that record a step's failed tries."""
 
 _POINTER: Final = re.compile(
     rf"journal:(?P<kind>wait|sleep):(?P<ordinal>[0-9]{{1,10}}):(?P<name>.{{1,{NAME_CHARS_MAX}}})"
@@ -53,7 +53,7 @@ def parse_journal_pointer(text: str | None) -> JournalPointer | None:
 
 
 def first_wait_id(execution_id: str, name: str) -> str:
-    """Return the suspension and waitpoint id for a handler's first wait for the signal ``name``.
+    """Return the id of the suspension and waitpoint of a handler's first wait for the signal ``name``.
 
     A predictable id lets the sender of a signal load the wait together with the execution. A wait with any
     other id costs one extra load.

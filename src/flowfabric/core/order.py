@@ -34,7 +34,10 @@ class Flag(IntFlag):
     The earlier calls of the series are not stored in the delivery order.
     """
     OPTIONAL = 8
-    """A re-run may omit this event. Examples are a progress report, a note and a timer."""
+    """The event need not occur again when the handler is re-run.
+
+    Examples are a progress report, a note and a timer.
+    """
     HINT = 16
     """The event is only a hint for a re-run, which need not repeat it.
 
@@ -52,7 +55,11 @@ class Event(msgspec.Struct, array_like=True, omit_defaults=True, frozen=True, gc
 
 
 class Splice(msgspec.Struct, array_like=True, frozen=True):
-    """One stored edit to the delivery order: it replaces ``removed`` events at ``start`` with ``events``."""
+    """One stored edit to the delivery order.
+
+    The edit deletes ``removed`` events, beginning at position ``start``, and inserts ``events`` in their
+    place.
+    """
 
     writer: str
     """A digest of the worker release and the attempt that wrote the edit.
@@ -69,5 +76,5 @@ decode_splice: Final = msgspec.msgpack.Decoder(Splice).decode
 
 
 def is_order_entry(name: str) -> bool:
-    """Return whether a journal entry name belongs to a delivery order or an asyncio timer's deadline."""
+    """Return whether the named journal entry stores a delivery order or an asyncio timer's deadline."""
     return name.startswith(ORDER)

@@ -32,9 +32,9 @@ It is used when Pydantic could not serialise the result. Like ``UNVALIDATED``, i
 """
 
 CLASS_KEY: Final = b'"__flowfabric_class__"\t\t'
-"""The first key of an object whose class cannot be inferred from its fields. Its value is the class name.
+"""The JSON key that holds an object's class name, if the class cannot be inferred from the fields.
 
-The trailing whitespace distinguishes it from the same key in user data.
+It is the object's first key. Its trailing whitespace distinguishes it from the same key in user data.
 """
 
 CLASS_TAG: Final = re.compile(rb"\{" + CLASS_KEY + rb':("(?:[^"\\]|\\.)*"),?')

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 Schema: TypeAlias = "dict[str, Any]"
 
 COERCING: Final = "x-coercing"
-"""A top-level schema keyword meaning that the handler coerces types, as Pydantic reads ``"5"`` as 5."""
+"""A top-level schema keyword meaning that the handler coerces values, for example ``"5"`` to ``5``."""
 
 UNCHECKED: Final = "x-unchecked"
 """A schema keyword that marks a subschema as stricter than the handler's type.
@@ -67,7 +67,7 @@ _FORMATS: Final = {
     "uuid": UUID,
 }
 STEPS_MAX: Final = 20_000
-"""The maximum number of comparisons per payload. It is bounded because validation blocks the engine."""
+"""The maximum number of comparisons per payload. A limit is needed because validation blocks the engine."""
 
 _TOO_DEEP: Final = "$: expected fewer levels"
 _BOOLEAN_STRINGS: Final = frozenset({"0", "1", "f", "false", "n", "no", "off", "on", "t", "true", "y", "yes"})
@@ -209,7 +209,7 @@ def _misfits(comparison: _Comparison, schema: Schema | bool, value: Any, path: s
 def _misfits_of_options(
     comparison: _Comparison, schema: Schema, options: list[Schema], value: Any, path: str
 ) -> Iterator[str]:
-    """Yield the schema violations of a value against the options of an ``anyOf`` or ``oneOf``.
+    """Validate a value against the options of an ``anyOf`` or ``oneOf``, and yield the violations.
 
     Nothing is yielded if any option matches. Otherwise the violation refers to the option that the sender
     most likely intended.

@@ -31,7 +31,7 @@ NEVER_RETRIED: Final = frozenset(
         "runtime_no_handler",
     }
 )
-"""Failure categories for which another attempt cannot help."""
+"""The failure categories that are never retried, because another attempt would not help."""
 
 SUBMISSION_TIME_FIELDS: Final = (
     "routing_requirements",
@@ -40,11 +40,11 @@ SUBMISSION_TIME_FIELDS: Final = (
     "budget_ids",
     "quota_policy_id",
 )
-"""The fields of a handler's policy that apply from submission, before the first claim."""
+"""The fields of a handler's policy that take effect at submission, before the first claim."""
 
 
 def idempotency_window_ms(policy: ExecutionPolicy | None) -> int:
-    """Return how long an idempotency key stays bound after its execution has ended."""
+    """Return how long an idempotency key still deduplicates submissions after its execution has ended."""
     if policy is None or policy.dedup_window_ms is None:
         return IDEMPOTENCY_WINDOW_MS
     return policy.dedup_window_ms
@@ -122,9 +122,10 @@ def resolve_names(policy: ExecutionPolicy | None, namespace: str) -> ExecutionPo
 
 
 def renewed_deadline(execution: Execution, now: int) -> int | None:
-    """Return the deadline for a replay or fork that starts now, allowing as much time as the original had.
+    """Return the deadline for a replay or fork that starts now.
 
-    An absolute deadline is kept if it is still in the future.
+    The new deadline allows as much time as the original execution had. An absolute deadline that is still in
+    the future is returned unchanged.
     """
     timeouts = None if execution.policy is None else execution.policy.timeout_policy
     allowed_ms = None if timeouts is None else timeouts.execution_deadline_ms

@@ -35,7 +35,7 @@ def is_overdue(question: Question, now: int) -> bool:
 
 
 def people_asked(question: Question, now: int) -> tuple[str, ...]:
-    """Return the named approvers at time ``now``, including any added by escalation, in their given order."""
+    """Return the named approvers at time ``now``, in order, including any added by escalation."""
     terms = question.terms
     if terms is None:
         return ()
@@ -61,7 +61,7 @@ def waits_for(question: Question, person: str, now: int) -> bool:
 
 
 def people_missing(question: Question, now: int) -> tuple[str, ...]:
-    """Return the named approvers that have not yet answered."""
+    """Return the named approvers who have not yet answered."""
     return tuple(person for person in people_asked(question, now) if waits_for(question, person, now))
 
 

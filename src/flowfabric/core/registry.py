@@ -58,11 +58,11 @@ def result_type_of(command_type: type[Command[Any]]) -> Any:
         arguments = get_args(base)
         if arguments:
             return arguments[0]
-    raise TypeError(f"{command_type.__name__} does not name its result: class X(Command[Result])")
+    raise TypeError(f"{command_type.__name__} has no result type; declare it as class X(Command[Result])")
 
 
 def execution_subject(command: Any) -> Key:
-    """Return the key of the execution that a command names. By default, this is the command's main record."""
+    """Return the key of the execution that a command refers to, which is its main record by default."""
     return f"{Execution.KIND}/{command.execution_id}"
 
 
@@ -74,7 +74,7 @@ def no_subject(command: Any) -> None:
 
 
 def no_reads(command: Any) -> tuple[Key, ...]:
-    """Return no keys, for a rule that needs nothing prefetched besides the command's main record."""
+    """Return no keys. This is for rules that need only the command's main record to be prefetched."""
     return ()
 
 

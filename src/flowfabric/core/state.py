@@ -104,7 +104,7 @@ def ownership_state(execution: Execution) -> OwnershipState:
 
 
 def eligibility_state(execution: Execution) -> EligibilityState:
-    """Return the execution's eligibility: either claimable now, or the kind of obstacle that blocks it."""
+    """Return whether the execution can be claimed now and, if not, which kind of obstacle blocks it."""
     if execution.phase is not LifecyclePhase.RUNNABLE:
         return EligibilityState.NOT_APPLICABLE
     blocker = first_blocker(execution)
@@ -124,7 +124,7 @@ def blocking_reason(execution: Execution) -> BlockingReason:
 
 
 def blocking_detail(execution: Execution) -> str:
-    """Return a description for operators to accompany ``blocking_reason``, or ``""`` if not blocked."""
+    """Return a human-readable description of why the execution is blocked, or ``""`` if it is not."""
     if execution.phase is LifecyclePhase.RUNNABLE:
         blocker = first_blocker(execution)
         return "" if blocker is None else with_reason_code(blocker.detail, blocker.code)
@@ -277,7 +277,7 @@ TRANSITIONS: Final[dict[Situation, tuple[Situation, ...]]] = {
     Situation.EXPIRED: _REPLAYED,
     Situation.SKIPPED: _REPLAYED,
 }
-"""The legal transitions: for each ``Situation``, the other situations that one command can lead to."""
+"""The legal transitions: a mapping from each state to the states that a single command can lead to."""
 
 
 def situation_of(execution: Execution) -> Situation | None:

@@ -38,12 +38,12 @@ _decode = msgspec.msgpack.Decoder(_StoredFrame).decode
 
 
 def stream_key(execution_id: str, attempt_index: int, part: str) -> str:
-    """Return the key under which a store keeps one part of an attempt's stream."""
+    """Return the storage key for the frames of one stream mode in an attempt's stream."""
     return f"{execution_id}/{attempt_index}/{part}"
 
 
 def stream_keys(execution_id: str, attempt_index: int) -> tuple[str, ...]:
-    """Return the keys of all three parts of an attempt's stream."""
+    """Return the three storage keys of an attempt's stream, one for each stream mode."""
     return tuple(stream_key(execution_id, attempt_index, part) for part in PARTS)
 
 
@@ -84,7 +84,7 @@ def _clamped_int(digits: str) -> int:
 
 
 def encode_frame(stream: str, position: Position, fields: dict[str, str], payload: bytes) -> Frame:
-    """Encode a frame for appending to one part of a stream, with its fields sorted by name."""
+    """Encode a frame for storage, with its fields sorted by name."""
     ms, seq = position
     return Frame(stream, ms, seq, _encode(_StoredFrame(dict(sorted(fields.items())), payload)))
 

@@ -26,12 +26,12 @@ if TYPE_CHECKING:
     from flowfabric.core.records import Keyring, SigningKey
 
 MAC_PATTERN: Final = "[0-9a-f]{32,64}"
-"""A pattern for a token's MAC, or at least its first half, in text that may be truncated.
+"""A pattern that matches a token's MAC, or at least its first half if the text was truncated.
 
-A shorter fragment need not be matched, because it is too short to guess the MAC from.
+A shorter fragment need not be matched, because it reveals too little for the MAC to be guessed.
 """
 LINK_PATTERN: Final = "(?<=/w/#)eyJlIjoi[A-Za-z0-9_-]*"
-"""A pattern for the secret part of a link for answering a question.
+"""A pattern that matches the secret part of a link that lets a person answer a question.
 
 That part is base64 text that decodes to a string starting with ``{"e":"``.
 """
@@ -158,7 +158,7 @@ def check_token(
     *,
     person: str = "",
 ) -> Waitpoint:
-    """Verify a waitpoint's token, or ``person``'s personal token for it, and return the waitpoint.
+    """Verify a waitpoint token, or the personal token of ``person``, and return the waitpoint.
 
     An unknown waitpoint is rejected like a wrong token, after the same amount of computation.
 

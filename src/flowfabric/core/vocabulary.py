@@ -28,7 +28,7 @@ class LeaseState(StrEnum):
 
 
 class GrantKind(StrEnum):
-    """The way in which a ``Grant`` permits a worker to take an execution: claim, resume or reclaim."""
+    """The action that a ``Grant`` permits a worker to perform on an execution: claim, resume or reclaim."""
 
     CLAIM = "claim"
     RESUME = "resume"
@@ -36,11 +36,11 @@ class GrantKind(StrEnum):
 
 
 class ShareState(StrEnum):
-    """The state, for one journal, of a compensation that an execution shares with its forks.
+    """One journal's state for a compensation that an execution shares with its forks.
 
     ``HELD`` means that no rollback of this journal has reached the compensation yet. ``LEFT`` means that the
-    rollback skipped it because of another execution that shares it. ``CLAIMED`` means that this journal's
-    rollback runs it.
+    rollback skipped the compensation because another execution shares it. ``CLAIMED`` means that this
+    journal's rollback runs the compensation.
     """
 
     HELD = "held"

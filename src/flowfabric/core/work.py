@@ -1,4 +1,4 @@
-"""The records that a batch of commands works on, and the view that each command's rule has of them.
+"""The records loaded for a batch of commands, and each command's view of those records.
 
 A rule reads the loaded records, overlaid with the changes of earlier commands in its batch. The rule's own
 changes stay private until it returns, so a rule that raises an error or needs an unloaded record has no
@@ -94,7 +94,7 @@ class WorkingSet:
         self.versions: dict[Key, int] = {}
         self.current: dict[Key, Record | None] = {}
         self._snapshot: dict[Key, int] = {}
-        """The record versions that the latest load returned, at the time ``now``."""
+        """The version of each record that the latest load returned. ``now`` is the time of that load."""
 
     def put_loaded(self, now: int, rows: Sequence[tuple[Key, int, Record | None]]) -> None:
         """Add the rows that a store returned. Version 0 means that the record does not exist."""
@@ -128,9 +128,7 @@ class WorkingSet:
         return True
 
     def assume_absent(self, key: Key) -> None:
-        """Assume that a record does not exist unless it is loaded or cached.
-
-        The commit verifies the assumption.
+        """Assume that a record does not exist, unless it is loaded or cached. The commit verifies this.
 
         No assumption is made if there is no cache, if an earlier assumption in this batch was wrong, or if
         another batch is writing the record.
@@ -229,7 +227,7 @@ class Work:
         return record
 
     def read_constant(self, record_type: type[AnyRecord], identity: str) -> AnyRecord | None:
-        """Return any committed version, possibly stale, of a record that is never deleted.
+        """Return a possibly stale copy of a record that is never deleted.
 
         The commit checks the record only if it was not found, to verify that it is still absent. Use this for
         facts that never change, such as a budget's existence and namespace.
@@ -305,11 +303,11 @@ class Work:
         self.events.append(event)
 
     def append(self, frame: Frame) -> None:
-        """Append a frame to a stream in the commit."""
+        """Add a stream frame to the commit."""
         self.appends = (*self.appends, frame)
 
     def trim(self, trim: Trim) -> None:
-        """Trim a stream in the commit, after the commit's frames have been appended."""
+        """Add the trimming of a stream to the commit. It happens after the commit's frames are appended."""
         self.trims = (*self.trims, trim)
 
     def discard(self) -> None:

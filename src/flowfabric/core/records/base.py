@@ -27,11 +27,10 @@ lease_id epoch worker_id worker_instance_id acquired_at expires_at ttl_ms attemp
 attempt_type state ended_at stream_closed_at stream_closed_reason operation journal_format
 """
 SHORT_NAMES: Final = dict(zip(_FREQUENT_FIELDS.split(), ascii_letters, strict=False))
-"""One-letter names under which the common fields of an execution are stored.
+"""The one-letter names under which the common fields of an execution are stored.
 
-The full names would take up half of the record.
-
-The letters are assigned by position, so only ever append to ``_FREQUENT_FIELDS``.
+The full names would take up half of the record. The letters are assigned by position, so new fields must be
+added at the end of ``_FREQUENT_FIELDS``.
 """
 
 
@@ -45,7 +44,7 @@ class LastRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
     outcome: bytes
     """The encoded outcome. It may contain a waitpoint token, so ``repr`` omits it."""
     operation: str = ""
-    """The command's type name. The same request id with a different command is a different request."""
+    """The command's type name. Requests with the same id but different command types are distinct."""
 
     def __repr__(self) -> str:
         fields = f"request_id={self.request_id!r}, operation={self.operation!r}"
@@ -53,11 +52,11 @@ class LastRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Record(msgspec.Struct, kw_only=True, omit_defaults=True, gc=False):
-    """Base of all records."""
+    """The base class of all records."""
 
     KIND: ClassVar[str]
     LARGE: ClassVar[bool] = False
-    """True for record types that hold payloads, which stores keep separately from small records."""
+    """Whether this record type holds payloads. Stores keep such records separate from small records."""
 
     last_request: LastRequest | None = None
     earlier_requests: tuple[LastRequest, ...] = ()
@@ -111,7 +110,7 @@ def decode_record(key: Key, data: bytes) -> Record:
     decoder: msgspec.msgpack.Decoder[Record] = decoder_of(RECORD_TYPES[key.partition("/")[0]])
     try:
         return decoder.decode(data)
-    # Records written in store format 1 have full field names until they are next written.
+    # A record written in store format 1 keeps its full field names until it is rewritten.
     except msgspec.ValidationError:
         return decoder.decode(encode_record(_with_short_names(kind_of(key), msgspec.msgpack.decode(data))))
 

@@ -46,22 +46,22 @@ class Budget(Record):
     oldest_period: int = 0
     """The oldest budget period for which ``BudgetLedger`` records may still exist."""
     joining_at: int | None = None
-    """When the ledgers of deleted executions are next merged into one ledger."""
+    """The time at which the ledgers of deleted executions will next be merged into one ledger."""
     closed_at: int | None = None
-    """When the budget closed. While it is closed, its executions are not claimed."""
+    """The time at which the budget closed. Executions that use a closed budget cannot be claimed."""
     closed_dimension: str = ""
     cancelling_at: int | None = None
-    """A cutoff time, set while the budget's executions still have to be cancelled.
+    """The cutoff time for a pending cancellation of the budget's executions, or None if none is pending.
 
     Only executions that were created up to this time are cancelled.
     """
     waking_at: int | None = None
-    """When the executions that wait for headroom in this budget became due to be unblocked.
+    """The time at which to unblock the executions that are waiting for headroom in this budget.
 
     None if no unblocking is pending.
     """
     largest_wanted: dict[str, int] = {}
-    """The largest amount that an execution ever had to wait to reserve, by dimension.
+    """For each dimension, the largest amount that an execution has ever had to wait for before reserving it.
 
     If the budget has room for all these amounts, no execution needs to keep waiting.
     """
@@ -132,14 +132,14 @@ class UsageReservation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
     The reserved amounts are then reported as spent.
     """
     attempt_index: int | None = None
-    """The index of the attempt until whose end the reservation stays open.
+    """The index of the attempt that the reservation is tied to. It stays open until that attempt ends.
 
     None if the reservation stays open only as long as the lease under which it was made.
     """
 
     @property
     def is_lasting(self) -> bool:
-        """Whether a later run of the handler may settle the reservation."""
+        """Whether the reservation outlives its lease, so that a re-run of the handler can settle it."""
         return self.attempt_index is not None
 
 
@@ -185,7 +185,7 @@ class BudgetLedger(Record):
     """The amounts spent by dimension, including open reservations."""
     reservations: tuple[UsageReservation, ...] = ()
     lease_expires_at: int = 0
-    """When to check whether the spender still holds the lease under which it made its reservations."""
+    """The time at which to check whether the spender still holds the lease that its reservations need."""
     is_ranked: bool = False
     """Whether the ledger is listed in the ``spenders`` index, which ranks ledgers by amount spent.
 

@@ -20,7 +20,7 @@ class ChildGroup(Record):
     """The id of the parent execution."""
     parent_created_at: int
     first: int
-    """The child number of the group's first child.
+    """The sequence number of the group's first child.
 
     A parent numbers its children consecutively across all of its groups.
     """
@@ -36,7 +36,7 @@ class ChildGroup(Record):
     started: int = 0
     """The number of children that the concurrency limit has allowed to start."""
     ended: bytes = b""
-    """A bitmap, by position in the group, of the children that have ended."""
+    """A bitmap of the children that have ended, indexed by position in the group."""
     failed: int | None = None
     """The position of the child whose failure ended the group."""
     has_failures: bool = False
@@ -61,7 +61,7 @@ class ChildGroup(Record):
 
     @property
     def ended_count(self) -> int:
-        """How many children have ended."""
+        """The number of children that have ended."""
         return int.from_bytes(self.ended).bit_count()
 
     @property
@@ -98,7 +98,7 @@ class CompensatingChildren(Record):
     execution_id: str
     """The id of the parent execution."""
     bits: bytes = b""
-    """A bitmap of the children in the set, by child number."""
+    """A bitmap of the children in the set, indexed by each child's sequence number."""
 
     @property
     def identity(self) -> str:
@@ -109,7 +109,10 @@ class CompensatingChildren(Record):
         return bool(int.from_bytes(self.bits) >> number & 1)
 
     def mark(self, number: int, *, counts: bool) -> None:
-        """Add the child with this number to the set if ``counts`` is true, or else remove it."""
+        """Add the child with this number to the set if ``counts`` is true.
+
+        Otherwise remove it from the set.
+        """
         self.bits = _with_bit(self.bits, number, is_set=counts)
 
     def numbers(self) -> Iterator[int]:
@@ -123,9 +126,9 @@ def _with_bit(bits: bytes, position: int, *, is_set: bool) -> bytes:
 
 
 def child_id(parent_id: str, parent_created_at: int, number: int) -> str:
-    """Derive a child's execution id, in its parent's partition.
+    """Derive a child's execution id, which is in the same partition as its parent's id.
 
-    The parent's creation time distinguishes successive parents that had the same id.
+    The parent's creation time is included, to distinguish successive parents that had the same id.
     """
     partition, _, parent_uuid = parent_id.rpartition(":")
     # The id ends with the child's number, so siblings created in the same millisecond queue in order.

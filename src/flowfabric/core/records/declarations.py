@@ -1,4 +1,4 @@
-"""Records of the handler declarations published for a kind, and of the workers that serve them."""
+"""Records of the handler declarations published for each execution kind, and of the workers that use them."""
 
 from __future__ import annotations
 
@@ -35,9 +35,9 @@ class KindDeclarations(Record):
     entries: tuple[StoredDeclaration, ...]
     """The declarations, highest version first and then most recently published first. Never empty."""
     last_served: int = 0
-    """The number of the declaration that was current when the kind's last worker stopped.
+    """The sequence number of the declaration that was current when the last worker for this kind stopped.
 
-    The value is 0 while any worker serves the kind.
+    The value is 0 while any worker for this kind is running.
     """
 
     @property
@@ -46,9 +46,9 @@ class KindDeclarations(Record):
 
     @property
     def in_force(self) -> list[HandlerDeclaration]:
-        """The declarations that running workers serve, newest first.
+        """The declarations of the workers that are currently running, newest first.
 
-        If no worker is running, the list holds only the declaration that was served last.
+        If no worker is running, the list holds only the declaration that was in use last.
         """
         served = [entry.declaration for entry in self.entries if entry.is_served]
         last = next((entry for entry in self.entries if entry.number == self.last_served), self.entries[0])
@@ -56,7 +56,7 @@ class KindDeclarations(Record):
 
 
 class ServingWorker(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A worker that runs a kind's handler, with the number of its handler declaration.
+    """A running worker, with the sequence number of the handler declaration that it uses.
 
     ``since`` is the time when the worker began to serve that declaration.
     """

@@ -30,13 +30,13 @@ class Blocker(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=
     reason: BlockingReason
     detail: str = ""
     until_ms: int | None = None
-    """When the block ends automatically, if it does. Always set if ``kind`` is ``TIME``."""
+    """The time at which the block ends automatically, or None. Always set if ``kind`` is ``TIME``."""
     waits_for: str = ""
-    """The id of the budget or quota policy in which the blocked execution is waiting for headroom."""
+    """The id of the budget or quota policy that the blocked execution is waiting for."""
     code: str = ""
     """The caller's free-form reason code, if it differs from ``reason``."""
     check_at: int | None = None
-    """When to check, once, whether a worker that can run the execution has registered.
+    """The time of a one-off check for a newly registered worker that can run the execution.
 
     This applies only if ``kind`` is ``ROUTE``. If such a worker exists, the execution is unblocked.
     """
@@ -55,7 +55,7 @@ class Lease(msgspec.Struct, rename=SHORT_NAMES, frozen=True, kw_only=True, omit_
     state: LeaseState = LeaseState.HELD
     last_renewed_at: int | None = None
     ended_at: int | None = None
-    """When the lease was marked as expired or was revoked."""
+    """The time at which the lease was marked as expired or was revoked."""
     reclaimable_at: int | None = None
     revoke_reason: str = ""
     alone: bool = False
@@ -128,12 +128,15 @@ class Attempt(msgspec.Struct, rename=SHORT_NAMES, frozen=True, kw_only=True, omi
     Only time under a lease counts. The time used is subtracted whenever the lease is released.
     """
     timeout_at: int | None = None
-    """When the attempt times out; set only while its lease is held."""
+    """The time at which the attempt times out. None unless a worker currently holds the lease."""
     generation: int = 0
 
 
 class ChildSuccess(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """The time of a child's success, and the generation and attempt count that identify its result."""
+    """A child execution's successful completion.
+
+    ``generation`` (the replay count) and ``attempt_count`` identify the result that the child produced.
+    """
 
     generation: int
     attempt_count: int
@@ -173,7 +176,7 @@ class ParentLink(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, 
 
 
 class Rollback(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
-    """The progress of a rollback, and the outcome that the execution gets when the rollback finishes."""
+    """The progress of a rollback, and the outcome that the execution will have when the rollback finishes."""
 
     outcome: TerminalOutcome
     requested_at: int
@@ -182,7 +185,7 @@ class Rollback(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc
     failure_reason: str = ""
     failure_category: str = ""
     done: int = 0
-    """How many compensations have run."""
+    """The number of compensations that have run."""
     left: int = 0
     """The number of compensations skipped because other executions share them."""
     is_finished: bool = False
@@ -253,7 +256,7 @@ class Execution(Record, rename=SHORT_NAMES):
     lost_leases: int = 0
     """How many times in a row the execution has lost its worker without making progress."""
     lost_alone: int = 0
-    """How many of the ``lost_leases`` were lost by a process that was running no other execution.
+    """The number of ``lost_leases`` that were lost while the worker process was running only this execution.
 
     In those cases, this execution probably caused the process to die.
     """
@@ -286,7 +289,7 @@ class Execution(Record, rename=SHORT_NAMES):
     next_child: int = 0
     """The number that the execution's next child gets. Child numbers are never reused."""
     awaited_signals: tuple[str, ...] = ()
-    """The names of signals that the handler awaits but that did not fit in the execution's suspension.
+    """The names of signals that the handler awaits but for which the suspension record had no room.
 
     A signal with one of these names still wakes the execution.
     """
@@ -330,9 +333,9 @@ class Execution(Record, rename=SHORT_NAMES):
     Such a fork reads the results of this execution's children or upstreams, or shares its compensations.
     """
     first_original_id: str | None = None
-    """The id of the first original in the chain of forks that this execution belongs to.
+    """The id of the execution from which this execution's chain of forks originally descends.
 
-    None until the execution shares compensations with a fork or an original.
+    None until this execution shares compensations with a fork, or with the execution that it was forked from.
     """
     completed_journals: tuple[str, ...] = ()
     """The ids of the journals that share compensations and whose executions have completed.
@@ -343,7 +346,7 @@ class Execution(Record, rename=SHORT_NAMES):
     is_undone_elsewhere: bool = False
     """Whether another execution ran one of this execution's compensations after this execution ended.
 
-    The other execution is a fork or an original that shares the compensation.
+    The two executions share the compensation because they are related by forking.
     """
     deadline_at: int | None = None
     submitted_deadline_at: int | None = None
@@ -355,12 +358,12 @@ class Execution(Record, rename=SHORT_NAMES):
     open_waitpoint_ids: tuple[str, ...] = ()
     """The ids of the execution's pending and active waitpoints."""
     published_waitpoint_ids: tuple[str, ...] = ()
-    """The ids of the waitpoints that the handler has published and whose waits have no outcome yet.
+    """The ids of the waitpoints that the handler has published and whose waits have not ended yet.
 
     Only waitpoints that were published through the journal are listed.
     """
     resumed_suspension_id: str | None = None
-    """The suspension from which the current or next claim resumes."""
+    """The id of the suspension that the execution is resuming from, or will resume from when next claimed."""
     resumption_journalled: bool = False
     """Whether the outcome of the resumed suspension is already recorded in the journal.
 
@@ -379,23 +382,26 @@ class Execution(Record, rename=SHORT_NAMES):
     False for executions written by earlier releases, which did not have these indexes.
     """
     inputs_of: str | None = None
-    """The id of the flow member whose upstream results this execution reads.
+    """The id of the flow member whose upstream results this execution reads as its inputs.
 
-    Set only if this execution is a fork of that member.
+    None unless this execution is a fork of that flow member.
     """
     restarted_at: int | None = None
-    """When the execution was first claimed after its latest replay."""
+    """The time at which the execution was first claimed after its latest replay."""
     cancellation_reason: str = ""
     cancelled_by: str = ""
     cancelled_from: LifecyclePhase | None = None
-    """The phase in which a cancelled execution was cancelled."""
+    """The phase that the execution was in when it was cancelled."""
     unresolved_dependencies: int = 0
     """The number of required dependencies whose upstream has not ended yet."""
     progress_pct: int | None = None
     progress_message: str | None = None
     progress_updated_at: int | None = None
     notes_version: int = 0
-    """The number of writes to the notes since the current journal began. 0 means there are no notes."""
+    """The number of times the execution's notes were written since the current journal began.
+
+    The value is 0 if there are no notes.
+    """
     has_result: bool = False
     journal_generation: int = 0
     quota_key: str = ""
@@ -411,7 +417,7 @@ class Execution(Record, rename=SHORT_NAMES):
     None while the execution holds no admission.
     """
     stopping_round: int | None = None
-    """The lease epoch of the latest quota admission whose handler was still running after losing its lease.
+    """The lease epoch of the latest quota admission during which the handler outlived its lease.
 
     That handler may still occupy the quota slot, so later claims cannot reuse the admission.
     """
@@ -433,9 +439,10 @@ class Execution(Record, rename=SHORT_NAMES):
     The pause takes effect when the execution next becomes runnable. None if no pause is pending.
     """
     keyed_until: int | None = None
-    """The end of the window in which the idempotency key must still refer to this execution.
+    """The time until which the idempotency key must continue to refer to this execution.
 
-    The window starts again when the execution ends. The key never expires while the execution is unfinished.
+    The deduplication window starts again when the execution ends. The key never expires while the execution
+    is unfinished.
     """
     retention_from: int | None = None
     """The time from which the execution's retention period is counted.
@@ -443,17 +450,17 @@ class Execution(Record, rename=SHORT_NAMES):
     This is the execution's end time, unless a retention check has postponed the deletion.
     """
     removing_since: int | None = None
-    """When the deletion of the execution began, or None.
+    """The time at which deletion of the execution began, or None.
 
     From that time on, the execution is treated as nonexistent.
     """
     resumed_entry: str = ""
-    """The ordinal and name of the journal entry that ended the execution's latest wait.
+    """The journal key (ordinal and name) of the entry that ended the execution's latest wait.
 
     The value is used only as a hint for prefetching that entry.
     """
     journal_format: int = 2
-    """The store format version whose rules for naming concurrent branches the journal follows.
+    """The store format version that determines how concurrent branches are named in the journal.
 
     The version is set when the execution is first claimed with this journal.
     """
@@ -468,7 +475,7 @@ class Execution(Record, rename=SHORT_NAMES):
 
     @property
     def limits(self) -> dict[str, int]:
-        """The spending limits for the execution and its descendants together."""
+        """The limits on the combined spending of the execution and its descendants."""
         return {} if self.policy is None else self.policy.limits or {}
 
     @property
@@ -526,7 +533,7 @@ class Execution(Record, rename=SHORT_NAMES):
         return not self.quota_key or self.continuation is not Continuation.RESUME
 
     def begin_journal(self, version: int) -> None:
-        """Set the journal format and the handler version, on a journal's first claim."""
+        """Set the journal format and the handler version when a new journal begins."""
         self.journal_format = JOURNAL_FORMAT
         if self.version != version:
             self.set_version(version)
@@ -608,7 +615,7 @@ class ExecutionResult(Record):
 
 
 class Reservation(Record):
-    """An idempotency key that is bound to one execution and to the digest of its request."""
+    """An idempotency key that is bound to one execution and to the digest of the request that created it."""
 
     KIND = "reservation"
 
@@ -621,7 +628,7 @@ class Reservation(Record):
     expires_at: int
     confirmed: bool = False
     closing_at: int | None = None
-    """When the key was marked for release because its execution had not been created in time.
+    """The time at which the key was marked for release because its execution was not created in time.
 
     No execution may be created with the key until the key is reserved again.
     """
@@ -631,9 +638,9 @@ class Reservation(Record):
     If so, ``expires_at`` is the time at which the reservation is next checked.
     """
     declared_digest: bytes = b""
-    """The digest of the request after the handler declaration was applied, for a submission by name.
+    """The digest of the request after the published handler declaration was applied to it.
 
-    Empty if it would equal ``digest``.
+    This is used only for submissions by handler name. It is empty if it would equal ``digest``.
     """
 
     @property
@@ -642,7 +649,10 @@ class Reservation(Record):
 
 
 def reservation_identity(partition_tag: str, namespace: str, idempotency_key: str) -> str:
-    """Return a key reservation's identity. The length prefix is needed because names may contain ``/``."""
+    """Return the identity of an idempotency key's reservation.
+
+    The identity has a length prefix because names may contain ``/``.
+    """
     return f"{partition_tag}/{len(namespace)}/{namespace}/{idempotency_key}"
 
 

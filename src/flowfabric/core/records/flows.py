@@ -31,8 +31,8 @@ class InlineGraph(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class Flow(Record):
     """A flow's definition: its graph, and whether it is sealed or cancelled.
 
-    Member outcomes are stored separately in ``FlowProgress``, because claims read this record and must not
-    conflict with other members ending.
+    Member outcomes are stored separately in ``FlowProgress``. Every claim of a member reads this record, and
+    would otherwise conflict with the completion of other members.
     """
 
     KIND = "flow"
@@ -46,11 +46,11 @@ class Flow(Record):
     node_count: int = 0
     edge_count: int = 0
     short_joins: int = 0
-    """The number of joins that require more successful upstreams than they have incoming edges so far."""
+    """The number of joins that currently have fewer incoming edges than the successes that they require."""
     submission_sha256: bytes = b""
     """A digest of the command that submitted the whole flow. Empty if the flow was built step by step."""
     sealed_at: int | None = None
-    """When the flow was sealed. A sealed flow accepts no more members or edges."""
+    """The time at which the flow was sealed. A sealed flow accepts no more members or edges."""
     tags: dict[str, str] = {}
     cancelled_at: int | None = None
     cancel_reason: str | None = None
@@ -61,7 +61,10 @@ class Flow(Record):
     False for flows written by earlier releases, which did not have this index.
     """
     removing_since: int | None = None
-    """When the deletion of the flow began, or None. From that time on, the flow is treated as nonexistent."""
+    """The time at which deletion of the flow began, or None.
+
+    From that time on, the flow is treated as nonexistent.
+    """
     graph: InlineGraph | None = None
 
     def __post_init__(self) -> None:
@@ -102,11 +105,11 @@ class FlowProgress(Record):
     outcomes: dict[str, int] = {}
     """The number of finished members, by outcome."""
     counted_at: int | None = None
-    """When a member's outcome was last counted."""
+    """The time at which a member's outcome was last counted."""
     retention_from: int | None = None
     """The earliest time from which the flow's retention period can be counted.
 
-    If a retention check finds that the flow cannot be deleted yet, it moves this time later.
+    A retention check postpones this time if it finds that the flow cannot be deleted yet.
     """
     lost_sinks: int = 0
     """The number of sinks (members without dependents) that ended without success."""
@@ -134,7 +137,7 @@ class FlowMember(Record):
     lost_sink: bool = False
     """Whether the member is counted in ``FlowProgress.lost_sinks``."""
     cancel_requested_at: int | None = None
-    """When the flow's cancellation requested that this member be cancelled.
+    """The time at which this member's cancellation was requested because its flow was cancelled.
 
     None unless that request is still pending.
     """
@@ -190,7 +193,7 @@ class Edge(Record):
     """
     upstream_outcome: str = ""
     upstream_generation: int = 0
-    """The upstream execution's replay generation at the time when its outcome resolved the edge."""
+    """The upstream execution's replay count when its outcome resolved the edge."""
 
     @property
     def identity(self) -> str:

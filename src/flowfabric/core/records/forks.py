@@ -9,14 +9,14 @@ from flowfabric.core.vocabulary import ShareState
 
 
 class Share(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
-    """The state of a shared compensation for one of the journals that contain it."""
+    """The state of a shared compensation in one of the journals that contain it."""
 
     journal: str
-    """The id of the journal that holds the share. See ``Execution.journal_id``."""
+    """The id of the journal that this state applies to. See ``Execution.journal_id``."""
     origin: str
     """The id of the journal in which the compensation was originally registered.
 
-    Two shares refer to the same compensation only if they have the same origin.
+    Two ``Share`` objects refer to the same compensation only if they have the same origin.
     """
     state: ShareState = ShareState.HELD
 
@@ -43,7 +43,7 @@ class SharedCompensation(Record):
         return shared_compensation_identity(self.execution_id, self.name, self.ordinal)
 
     def share_of(self, journal: str) -> Share | None:
-        """Return a journal's share, or None if its compensation at this journal key is not shared."""
+        """Return this compensation's state in the given journal, or None if it is not shared there."""
         return next((share for share in self.shares if share.journal == journal), None)
 
 

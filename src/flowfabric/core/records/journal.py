@@ -7,7 +7,7 @@ from flowfabric.core.records.base import Record
 
 
 class JournalRecord(Record):
-    """One recorded step, wait or sleep of an execution, per replay generation."""
+    """One recorded step, wait or sleep of an execution. Entries are stored per replay generation."""
 
     KIND = "journal"
     LARGE = True
@@ -22,7 +22,7 @@ class JournalRecord(Record):
     wake_at: int | None = None
     timed_out: bool = False
     position: int = 0
-    """The entry's position among the entries that a fork copied from its original. Used only in forks."""
+    """The entry's position among those that a fork copied from the original execution. Used only in forks."""
     is_checked: bool = False
     failed_try: FailedTry | None = None
     compensation: CompensationState | None = None

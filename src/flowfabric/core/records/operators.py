@@ -48,7 +48,7 @@ class BulkProgress(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     passes: int = 0
     """The number of times that the cursor has reached the end of the matching executions."""
     batch: dict[str, int] = {}
-    """The ids of the executions in the current batch, mapped to their replay generations when selected."""
+    """Maps the id of each execution in the current batch to its replay count when it was selected."""
     in_flight: tuple[str, ...] = ()
     """The ids of the replayed executions that count towards the concurrency limit, ``at_once``."""
     done: int = 0
@@ -67,7 +67,7 @@ class Bulk(Record):
     started_by: str
     started_at: int
     due_at: int
-    """When the bulk action next needs background processing: to run a batch or to delete this record."""
+    """The time at which the bulk action next needs processing, to run a batch or to delete this record."""
     state: BulkState = BulkState.RUNNING
     ended_at: int | None = None
     progress: BulkProgress = msgspec.field(default_factory=BulkProgress)
@@ -84,7 +84,7 @@ class Bulk(Record):
 
 
 class TallyRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """How many executions of a lane completed, or failed, in one minute of an hour."""
+    """The number of executions in one lane that completed or failed during one minute."""
 
     minute: int
     lane_id: str

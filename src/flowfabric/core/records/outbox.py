@@ -8,7 +8,11 @@ from flowfabric.core.records.base import Record
 
 
 class ChildCancellation(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """A request to cancel the children numbered from ``Message.position`` up to ``behind`` (exclusive)."""
+    """A request to cancel a range of child executions.
+
+    The range covers the child numbers from ``Message.position`` up to, but not including, the ``behind``
+    field.
+    """
 
     behind: int
     reason: str
@@ -18,7 +22,7 @@ class ChildCancellation(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
 
 class Message(Record):
-    """An outbox message, which describes a change that a commit left to be applied later.
+    """An outbox message, which describes a follow-up change to be applied after a commit.
 
     The change affects records in the same partition. The message is deleted when it is delivered.
     """

@@ -54,9 +54,9 @@ class QuotaPolicy(Record):
     revision: int = 0
     """A counter incremented on every change to ``active``."""
     waiting: bool = False
-    """Whether executions may be waiting for this quota. Set before the first execution is blocked."""
+    """Whether executions may be waiting for this quota. It is set before the first execution is blocked."""
     waking_at: int | None = None
-    """When to unblock waiting executions."""
+    """The time at which to unblock the executions that are waiting for this quota."""
     turn: int = 0
     """A counter incremented whenever the quota's waiting executions need to be processed again."""
     settings: Settings | None = None
@@ -68,7 +68,10 @@ class QuotaPolicy(Record):
     limits_revision: int = 0
     """A counter incremented when the limits change. A per-key copy with a lower value is out of date."""
     keys_due_at: int | None = None
-    """When the policy's changed limits are due to be written to its per-key copies, if any are pending."""
+    """The time at which to write the policy's changed limits to its per-key copies.
+
+    None if no update is pending.
+    """
     is_first_key_pass: bool = False
 
     @property
@@ -114,7 +117,7 @@ class QuotaWindow(Record):
 
 
 class Admission(Record):
-    """An execution's permission for one claim under a quota policy. It occupies one quota slot."""
+    """A quota policy's permission for an execution to be claimed once. It occupies one quota slot."""
 
     KIND = "admission"
 
@@ -126,11 +129,14 @@ class Admission(Record):
     """The lease epoch of the claim that this admission permits."""
     admitted_at: int
     settle_at: int | None = None
-    """When to check whether a claim has used the admission. None once a claim is known to have used it."""
-    is_superseded: bool = False
-    """Whether the execution was admitted again while the handler admitted earlier was still stopping.
+    """The time at which to check whether a claim has used the admission.
 
-    The flag is set on the earlier admission.
+    None once a claim is known to have used it.
+    """
+    is_superseded: bool = False
+    """Whether the execution received a newer admission while its handler was still stopping.
+
+    The flag is set on the older admission.
     """
 
     @property
@@ -154,7 +160,7 @@ class PendingRelease(Record):
     round: int
     due_at: int
     lease_epoch: int | None = None
-    """The epoch of the lease, if the lease was taken away from its holder.
+    """The epoch of the lease that was taken away from its worker, or None if no lease was taken away.
 
     After a reclaim, this epoch differs from ``round``. The holder does not know ``round``, so it uses this
     epoch to identify the record when it reports that the handler has stopped.

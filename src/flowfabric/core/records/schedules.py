@@ -18,7 +18,7 @@ from flowfabric.core.records.overrides import Settings
 
 
 class RunQueue(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
-    """The scheduled times that are waiting to run, and the executions that must end before they can."""
+    """A schedule's queue of times waiting to run, and the running executions that must end first."""
 
     times: tuple[int, ...] = ()
     running: tuple[str, ...] = ()
@@ -49,7 +49,7 @@ class Schedule(Record):
     next_at: int | None = None
     """The first scheduled time that has not been queued, missed or skipped."""
     due_at: int | None = None
-    """When the schedule next needs to be processed."""
+    """The time at which the schedule next needs to be processed."""
     queue: RunQueue = RunQueue()
     backfill: RunQueue = RunQueue()
     served: tuple[tuple[int, int], ...] = ()

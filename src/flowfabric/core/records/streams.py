@@ -24,7 +24,7 @@ class StreamMeta(Record):
     total_bytes: int = 0
     last_frame_at: int | None = None
     trimmed_at: int | None = None
-    """When frames of any mode were last trimmed."""
+    """The time at which frames of any mode were last trimmed."""
     removed: int = 0
     """The number of durable frames that were deleted to keep the stream within its length limit.
 
@@ -41,7 +41,7 @@ class StreamMeta(Record):
 
 
 class StreamSummary(Record):
-    """The JSON summary document of a stream, which each frame in summary mode updates."""
+    """The JSON summary document of a stream. Every summary-mode frame updates this document."""
 
     KIND = "summary"
     LARGE = True

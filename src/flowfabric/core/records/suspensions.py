@@ -61,11 +61,12 @@ class BufferedSignal(msgspec.Struct, frozen=True, array_like=True, gc=False):
     source_type: str
     source_identity: str
     waitpoint_key: str = ""
-    """The key of the waitpoint that held the signal, if the execution ended while it was buffered there."""
+    """The key of the waitpoint at which the signal was still buffered when the execution ended, if any."""
     only_for: str = ""
-    """The id of the only waitpoint that may consume the signal, which answers that waitpoint's question.
+    """The id of the only waitpoint that may consume the signal.
 
-    Empty if the signal is not restricted to one waitpoint.
+    It is set if the signal answers that waitpoint's question, and is empty if the signal is not restricted to
+    one waitpoint.
     """
 
 
@@ -140,7 +141,7 @@ class Waitpoint(Record):
 
 
 class Signal(Record):
-    """One delivered signal. Sequence numbers are gap-free per execution."""
+    """One delivered signal. An execution's signals are numbered consecutively."""
 
     KIND = "signal"
     LARGE = True
@@ -163,9 +164,10 @@ class Signal(Record):
     idempotency_key: str | None = None
     created_at: int | None = None
     only_for: str = ""
-    """The id of the only waitpoint that may consume the signal, which answers that waitpoint's question.
+    """The id of the only waitpoint that may consume the signal.
 
-    Empty if the signal is not restricted to one waitpoint.
+    It is set if the signal answers that waitpoint's question, and is empty if the signal is not restricted to
+    one waitpoint.
     """
 
     @property

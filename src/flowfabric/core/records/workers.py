@@ -30,7 +30,7 @@ class WorkerRegistration(Record):
     kinds: tuple[str, ...] = ()
     """The execution kinds that the worker has handlers for, sorted. Empty if it accepts every kind."""
     versions: dict[str, int] = {}
-    """The worker's handler versions by kind. Version 1 is omitted."""
+    """The worker's handler versions by execution kind. Handlers at version 1 are not listed."""
 
     @property
     def identity(self) -> str:
