@@ -59,7 +59,7 @@ from flowfabric.core.payload_marks import (
 JSON: Final = "json"
 BYTES: Final = "bytes"
 UNEXPECTED_BYTES: Final = "unexpected-bytes"
-"""The encoding of a result that is ``bytes`` although its return annotation does not allow bytes."""
+"""The encoding name for a result that is ``bytes`` although the return annotation does not allow bytes."""
 
 _MASK: Final = b"**********"
 """The placeholder that Pydantic writes instead of a secret."""
@@ -119,7 +119,7 @@ def encode_value(value: Any, expected: Any = Any) -> tuple[bytes, str]:
 
 
 def encode_message(value: Any) -> tuple[bytes, str]:
-    """Encode a value without knowing the type that its reader expects, as for a signal's payload.
+    """Encode a value, such as a signal's payload, without knowing the type that its reader expects.
 
     Raises:
         Unencodable: the value is not JSON-serialisable, or part of it would not survive decoding.
@@ -186,8 +186,8 @@ def encode_result(value: Any, expected: Any, owner: str) -> tuple[bytes, str]:
 def _encode_lossless(value: Any, expected: Any, *, result_of: str | None) -> bytes:
     """Encode a value in the first candidate encoding that preserves all of its data and classes.
 
-    If no encoding preserves the classes, use the first that preserves the data, and pass the changed part to
-    ``_report_change``.
+    If no encoding preserves the classes, use the first that preserves the data, and report the change of
+    class through ``_report_change``.
     """
     is_result = result_of is not None
     # User-defined validators may raise any exception, and a result must be stored regardless.
@@ -208,8 +208,8 @@ def _encode_lossless(value: Any, expected: Any, *, result_of: str | None) -> byt
         if isinstance(value, str) and isinstance(decoded, _RAW):
             failure = failure or Undecodable(f"expected {name_of(expected)}, got str")
             continue
-        # An input also counts as intact if it equals its own JSON, even if the handler's type ignores parts
-        # of it. Senders can then be deployed with new fields before the handlers are.
+        # Accept an input that equals its own parsed JSON, even if the handler's type ignores some of its
+        # fields. This lets senders start sending new fields before the handlers are updated.
         is_same = is_equal(value, decoded) or (not is_result and is_equal(value, parse_json(form)))
         data, changed = form, None
         if is_same and not (is_result and reader.shape.has_equal_members):
@@ -249,15 +249,21 @@ def _report_change(sent: Any, read: Any, reader: Reader, result_of: str | None) 
     if result_of is not None:
         log.warning("in the result of %s, %s", result_of, change)
     elif type(sent) in named and isinstance(read, type(sent)) and type(read) not in named:
-        raise Undecodable(f"{change}: the value fails its own class's validation and fits only that subclass")
+        raise Undecodable(
+            f"{change}: the value is not a valid {type(sent).__name__}, and only the subclass "
+            f"{type(read).__name__} accepts it; correct the value or send it as that subclass"
+        )
     # A dataclass or model may be converted to another class without an error. Its class name is stored with
     # it, so it changes class only if the reader's type does not name that class.
     elif fields_of(sent) is None or isinstance(read, str):
-        raise Unencodable(f"{change}, which is written the same way; name only one of them in the type")
+        raise Unencodable(
+            f"{change}, because both have the same JSON form; use only one of the two classes in the "
+            "type annotation"
+        )
 
 
 def _with_zones(data: bytes, value: Any) -> bytes:
-    """Add a time zone label for each time in the value that has a ``ZoneInfo``."""
+    """Append a time zone label to the JSON for each datetime or time in the value that has a ``ZoneInfo``."""
     with suppress(RecursionError):
         parts = parts_in(value, parse_json(without_class_tags(data)), shape_of(Any))
         return with_labels(data, [zone_label(part.value) for part in parts])
@@ -300,8 +306,8 @@ def _labelled(
         pairs = list(
             zip(sent, plain if relabelled is read else parts_in(relabelled, parsed, shape), strict=True)
         )
-        # Keep a class label only if decoding with it gives the original value. It may not: Pydantic, for
-        # example, writes bytes as text, not as base64.
+        # Keep a class label only if decoding with it reproduces the original value. That can fail, for
+        # example because Pydantic writes bytes as text rather than as base64.
         fitting = [
             name if name and is_equal(part.value, decoded.value) else ""
             for name, (part, decoded) in zip(classes, pairs, strict=True)
@@ -347,7 +353,8 @@ def _candidate_encodings(value: Any, reader: Reader, *, is_result: bool) -> Iter
     try:
         data = write_without_models(value) or add_marks(write_json(value), value)
     except _ENCODE_ERRORS:
-        # The error is raised below, unless the value can be encoded after `expanded` has converted it.
+        # Ignore the error for now. It is raised below if the value still cannot be encoded after `expanded`
+        # has converted it.
         pass
     else:
         yield data
@@ -441,7 +448,7 @@ def require_type(kind: Any, label: str) -> None:
 
 
 def require_result_type(kind: Any, label: str) -> None:
-    """Reject the return annotation of a function that is about to run, if its result could not be stored.
+    """Check, before a function runs, that a result of its annotated return type can be stored.
 
     Raises:
         Unencodable: the type can never be decoded, or one of its required fields is never encoded.
@@ -456,8 +463,9 @@ def require_result_type(kind: Any, label: str) -> None:
 
 def _unusable_type_error(kind: Any, label: str, reason: object) -> Unencodable:
     return Unencodable(
-        f"{label} cannot be {name_of(kind)}: {reason}. Values travel as JSON: use plain types, dataclasses, "
-        "msgspec structs or pydantic models, and give the classes of a union different fields or tags"
+        f"{label} cannot be {name_of(kind)}: {reason}. Values travel as JSON: use plain types, "
+        "dataclasses, msgspec structs or pydantic models, and give the classes of a union different fields "
+        "or tags"
     )
 
 

@@ -1,7 +1,7 @@
 """Encoding any Python value as JSON, and parsing JSON without a target type.
 
-JSON cannot express NaN or infinity. These values are written and parsed as the standard ``json`` module does
-it, as ``NaN`` and ``Infinity``.
+JSON cannot express NaN or infinity. Like the standard ``json`` module, this module writes and parses them as
+``NaN`` and ``Infinity``.
 """
 
 from __future__ import annotations
@@ -82,7 +82,7 @@ def write_fieldwise(value: Any) -> bytes:
 
 
 def write_without_models(value: Any) -> bytes | None:
-    """Encode a value with msgspec alone. Return None if that fails, as it does for Pydantic models."""
+    """Encode a value using only msgspec. Return None if that fails, as it does for Pydantic models."""
     try:
         data = _encode(value)
     except TypeError:
@@ -386,7 +386,7 @@ def _possibly_zoned(items: list[Any]) -> list[Any]:
 
 @functools.lru_cache(1_024)
 def _field_getter(kind: Any) -> Callable[[Any], Iterable[Any]] | None:
-    """Return the fastest function for reading the field values of this class's instances.
+    """Return the fastest function for reading the field values of an instance of this class.
 
     Return None unless the class is a Pydantic model, a msgspec struct, a dataclass or an attrs class.
     """

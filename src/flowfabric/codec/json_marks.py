@@ -48,7 +48,8 @@ def add_marks(data: bytes, value: Any, is_tagged: Callable[[Any], bool] | None =
         return unique
 
     parsed = json.loads(data, object_pairs_hook=members)
-    # Marks are placed by counting JSON objects. Duplicate keys hide objects from the count, so add no marks.
+    # Marks are positioned by counting JSON objects. Duplicate keys make that count wrong, so return the data
+    # without marks.
     if any(repeats):
         return data
     records = (record for record, _ in _objects(value, parsed, in_sets=True))

@@ -125,12 +125,15 @@ class Reader:
 
     @cached_property
     def result_obstacle(self) -> str:
-        """The reason why no value of this type can be encoded and decoded again, or an empty string."""
+        """The reason why no value of this type can survive a round trip through JSON.
+
+        Empty if there is no such reason.
+        """
         return self.obstacle or self.shape.unwritten_field()
 
     @cached_property
     def direct(self) -> Read | None:
-        """A function that decodes the type in one call to msgspec or Pydantic, or None if neither can."""
+        """A function that decodes the type in one msgspec or Pydantic call, or None if there is none."""
         if is_pydantic(self.shape.bare) and not self.shape.metadata:
             # Models are encoded with their field names, so accept the names as well as the aliases.
             validate = self.shape.bare.model_validate_json
@@ -539,7 +542,7 @@ class _DocumentReader:
         is put back.
         """
         kind, record, kept = shape.origin, None, set()
-        with suppress(Exception):  # a validator may raise any exception
+        with suppress(Exception):  # Validators can raise any exception.
             record = _DocumentReader(shape, Checks.ALL)._record(shape, without_class_tags(data), path)  # noqa: SLF001
             written = self._write(record)
             rewritten = {"root": written} if is_root_model(kind) else split_object(written)
@@ -573,7 +576,7 @@ def _without_own_tag(data: bytes) -> bytes:
 def _constructed(
     shape: Shape, values: dict[str, Any], members: dict[str, bytes], *, is_validated: bool = True
 ) -> Any:
-    """Construct a record from its decoded field values."""
+    """Construct a dataclass, model or similar object from its decoded field values."""
     kind = shape.origin
     unknown = members.keys() - {field.key for field in shape.fields}
     if is_pydantic(kind):

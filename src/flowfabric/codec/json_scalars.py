@@ -33,7 +33,7 @@ _COPIES: Final[dict[type[Any], Callable[[Any, Any], Any]]] = {
         days=value.days, seconds=value.seconds, microseconds=value.microseconds
     ),
 }
-"""For each plain type, a function that copies a value into that type or into a subclass of it."""
+"""Maps each plain type to a function that converts a value to that type or to one of its subclasses."""
 
 _NUMPY_BASES: Final = {"b": bool, "i": int, "u": int, "f": float, "M": str}
 """The plain type of a NumPy scalar, by the ``kind`` of its dtype."""
@@ -53,8 +53,8 @@ def plain_scalar(value: Any) -> Any:
     if _has_pydantic_schema(kind):
         return _adapter(kind).dump_python(value, mode="json")
     if (kind.__module__, kind.__name__) == ("django.utils.functional", "__proxy__"):
-        # Reject a Django lazy plural string that has not been given its number yet, because it renders as "".
-        # Such a string can be recognised by having its own `__reduce__`.
+        # Reject a Django lazy plural string whose count has not been supplied yet, because it renders as "".
+        # Such a string is recognised by its custom `__reduce__` method.
         return str(value) if hasattr(kind, "casefold") and "__reduce__" not in vars(value) else NotImplemented
     return NotImplemented
 

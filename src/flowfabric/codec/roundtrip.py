@@ -1,4 +1,4 @@
-"""Detecting and repairing the changes that encoding and then decoding makes to a value.
+"""Detecting and repairing the changes that a round trip through JSON makes to a value.
 
 JSON does not record classes, and a class may exclude fields from its JSON. This module therefore compares the
 original and the decoded value part by part. A part that only changed its type does not count as lost, because
@@ -92,14 +92,15 @@ def lost_part(sent: Any, read: Any, path: str = "value", *, is_exact: bool = Fal
         parts = [(f"{path}[{index}]", part, decoded) for index, (part, decoded) in enumerate(pairs)]
     elif is_exact and (read is None or type(sent) is type(read)):
         compare: Any = type(sent).__eq__
-        # A class without its own `__eq__` compares by identity, so inequality does not show a loss.
+        # Instances of a class without `__eq__` are compared by identity, so being unequal does not mean that
+        # data was lost.
         return "" if compare is object.__eq__ else path
     losses = (lost_part(part, decoded, name, is_exact=is_exact) for name, part, decoded in parts)
     return next(filter(None, losses), "")
 
 
 def changed_class(sent: Any, read: Any, members: tuple[type[Any], ...]) -> tuple[Any, Any] | None:
-    """Find a part of a value that was decoded as another class, although the reader did not ask for that.
+    """Find a part of a value that was decoded as a different class without the reader's type requiring it.
 
     Args:
         sent: the original value.
@@ -139,7 +140,7 @@ def parts_in(value: Any, parsed: Any, shape: Shape) -> list[Part]:
 
 
 def zone_label(value: Any) -> str:
-    """Return ``@`` and the zone name for a datetime or time that has a ``ZoneInfo``.
+    """Return the label ``@<zone name>`` for a datetime or time that has a ``ZoneInfo``.
 
     Return an empty string for any other value.
     """
@@ -169,7 +170,7 @@ def class_label(sent: Part, read: Any) -> str:
 def restored(
     value: Any, parsed: Any, shape: Shape, labels: list[str], read: Callable[[Shape, Part], Any] | None
 ) -> Any:
-    """Restore the classes and time zones that a document's labels name, ignoring labels that do not apply.
+    """Restore the classes and time zones named in a document's labels. Inapplicable labels are ignored.
 
     Args:
         value: the decoded value.

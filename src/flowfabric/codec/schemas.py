@@ -35,13 +35,16 @@ def stated_schema(schema: Mapping[str, Any]) -> str:
 def _warn_of_unchecked(schema: str) -> None:
     if keywords := unchecked_keywords(msgspec.json.decode(schema)):
         log.warning(
-            "schema= does not support %s: payloads are not checked against that; use a payload_type",
+            (
+                "schema= does not support %s: those parts of the schema are not enforced; use a "
+                "payload_type instead"
+            ),
             ", ".join(keywords),
         )
 
 
 def declared_schemas(signals: Mapping[str, Any] | Iterable[str] | None) -> dict[str, str] | None:
-    """Return the schema of each signal that a handler declares. A name without a type accepts any payload.
+    """Return the schema of each signal that a handler declares. A signal without a type accepts any payload.
 
     Raises:
         Unencodable: a payload type can never be decoded.

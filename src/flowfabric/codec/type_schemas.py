@@ -143,8 +143,8 @@ def _correct(shape: Shape, part: Any, definitions: dict[str, Any], seen: set[str
 def _members_for_option(union: Shape, option: dict[str, Any], definitions: dict[str, Any]) -> list[Shape]:
     """Return the members of a union that one ``anyOf`` option of its schema describes.
 
-    Members are matched by class name or JSON type, which works because msgspec allows a union only one member
-    of each JSON type.
+    Members are matched by class name or JSON type. This works because msgspec allows only one member of each
+    JSON type in a union.
     """
     title = definitions.get(option.get("$ref", "").rpartition("/")[2], {}).get("title")
     return [

@@ -165,7 +165,7 @@ class Shape:
 
     @cached_property
     def has_equal_members(self) -> bool:
-        """Whether a union in this type has both a scalar class and its base, as in ``int | Priority``."""
+        """Whether a union in this type has both a scalar class and its subclass, as in ``int | Priority``."""
         for shape in self.reachable(into_models=True):
             kinds = [member.origin for member in shape.members if member.form is Form.SCALAR]
             if any(base in kinds for kind in kinds for base in getattr(kind, "__mro__", ())[1:]):
@@ -401,7 +401,7 @@ def _form_of(bare: Any, origin: Any) -> Form:
 
 
 def collection_of(origin: Any, items: Any) -> Any:
-    """Build the collection that an annotation names, from a list of items or from a dict."""
+    """Build a collection of the annotated type from a list of items or from a dict."""
     if origin in (abc.Set, abc.MutableSet):
         return set(items)
     if origin.__module__ == abc.Iterable.__module__:
