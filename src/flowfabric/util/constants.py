@@ -49,7 +49,7 @@ DEFAULT_FAILED_RETENTION_DAYS = 30
 DEFAULT_KEY_WINDOW_DAYS = 1
 """How long an idempotency key still deduplicates submissions after its execution has ended."""
 DEFAULT_HMAC_GRACE_MS = 86_400_000
-"""How long a signing key still verifies waitpoint tokens after it has been rotated out."""
+"""How long a signing key can still be used to verify waitpoint tokens after it has been replaced."""
 
 # Limits
 

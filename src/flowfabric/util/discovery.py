@@ -1,4 +1,4 @@
-"""Finding the modules of a package, so that no list of them has to be maintained."""
+"""Discovering the modules of a package, so that they do not have to be listed by hand."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ def submodule_names(package: str) -> list[str]:
 
 
 def import_submodules(package: str) -> None:
-    """Import every module below a package, for the registrations that run at import time."""
+    """Import all modules of a package recursively, so that their import-time registrations run."""
     for name in submodule_names(package):
         if hasattr(import_module(f"{package}.{name}"), "__path__"):
             import_submodules(f"{package}.{name}")

@@ -22,12 +22,12 @@ def escape_line(text: str) -> str:
 
 
 def escape_lines(text: str) -> str:
-    """Escape each line of a text, keeping its line feeds. Use it only where the line feeds are trusted."""
+    """Escape each line of a text, but keep the line feeds. Use this only if the line feeds are trusted."""
     return "\n".join(map(escape_line, text.split("\n")))
 
 
 def escape_json(document: str) -> str:
-    r"""Escape the control characters that JSON allows unescaped in strings, in a compact JSON document.
+    r"""Escape the control characters that JSON leaves unescaped in the strings of a compact document.
 
     >>> print(escape_json('"\x9b31m"'))
     "\u009b31m"

@@ -14,7 +14,7 @@ END: Final = "end"
 
 
 class Message(msgspec.Struct, frozen=True):
-    """A server-sent event: its name, its data, and the cursor from which to resume after it."""
+    """A server-sent event: its name, its data, and the cursor that resumes the stream after this event."""
 
     name: str
     content: Any

@@ -1,7 +1,8 @@
-"""Reading text files as editors, shells and spreadsheets save them, with or without a byte-order mark.
+"""Reading text files saved by editors, shells and spreadsheets, with or without a byte-order mark.
 
-All user-written files are read here: settings, tokens and payloads. A byte-order mark is trusted;
-without one, the file must be UTF-8. Errors name the file, the line and the fix.
+All user-written files (settings, tokens and payloads) are read through this module. A byte-order mark
+determines the encoding, and a file without one must be UTF-8. Error messages give the file, the line and the
+fix.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ TOML_BYTES_MAX: Final = 1_024 * 1_024
 _DEEP_KEY: Final = re.compile(
     r"""^[ \t\[]*(?:(?:[\w-]+|"[^"\n]*"|'[^'\n]*')[ \t]*\.[ \t]*){32}""", re.MULTILINE
 )
-"""Matches very long dotted keys, on which the TOML parser needs quadratic time and memory."""
+"""A pattern for very long dotted keys, which take the TOML parser quadratic time and memory to parse."""
 _TOO_DEEP: Final = "is nested too deeply. Write plain values, and lists of them"
 
 _MARKS: Final = (
