@@ -47,7 +47,7 @@ CONFLICTS_MAX: Final = 64
 BACK_OFF_MS_MAX: Final = 32
 """The longest back-off after a conflict.
 
-Without this cap, the process that last wrote a contended record would keep winning while the others slept.
+Without this cap, the process that last wrote a contended record would keep winning while the others sleep.
 """
 BATCH_LOADS_MAX: Final = 16
 """The maximum number of store loads that a batch waits for.
@@ -105,13 +105,14 @@ class Batcher:
         self._deciding: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
         """One lock per shard, held while a batch runs its rules.
 
-        It ensures that a batch marks the records that it will write before the next batch runs its own rules.
+        The lock ensures that each batch has marked the records that it will write before the next batch
+        starts.
         """
         self._collecting: asyncio.Task[None] | None = None
         self.dispatches = True
         """Whether the outbox entries of a commit are dispatched right after that commit.
 
-        If false, they are left to the background duties, as they would be after a crash.
+        If false, the background duties dispatch the entries later, as they would after a crash.
         """
         self.tasks: set[asyncio.Task[None]] = set()
 
@@ -246,10 +247,10 @@ class Batcher:
     async def _set_aside(
         self, shard: int, batch: list[Request], slow: list[Request], backlog: list[outbox.Entry] | None
     ) -> list[Request]:
-        """Commit a batch without its slow requests, which are those that need many loads.
+        """Set aside the requests that need many loads, and commit the rest of the batch.
 
-        Later requests on the same records are set aside too. The rules of all these requests then get a trial
-        run, which finds the records that they read without blocking other batches.
+        Later requests on the same records are set aside too. The rule of each request that was set aside is
+        then run without committing, to discover which records it reads while other batches proceed.
 
         Returns:
             The requests that still have to be committed, in order. One load can now fetch all their records.
@@ -264,11 +265,11 @@ class Batcher:
         rehearsal = WorkingSet(self._cache)
         await decide(self._store, aside, rehearsal, self._cache)
         for request in aside:
-            # Count this as a conflict to bound the retries: if its records keep changing, a request can be
-            # set aside again and again.
+            # Being set aside counts as a conflict, which limits the number of retries. Otherwise a request
+            # whose records keep changing could be set aside indefinitely.
             request.conflicts += 1
             request.prefetch = rehearsal.loaded.keys()
-            # A rule that was given up on, or that used no records, has nothing to commit.
+            # There is nothing to commit if the rule was aborted or used no records.
             if not request.work.seen and not request.work.changed:
                 request.finish(request.answer)
             elif request.conflicts >= CONFLICTS_MAX:
@@ -276,13 +277,13 @@ class Batcher:
         return [request for request in aside if request.waiter is not None]
 
     async def _decide_messages(self, batch: list[Request], working_set: WorkingSet) -> list[Request]:
-        """Deliver a batch's messages in the commit that sends them, if they stay within the shard.
+        """Deliver a batch's outbox messages in the commit that sends them, if they stay within the shard.
 
-        Such messages never have to be stored. A message whose delivery cannot be decided now is delivered
-        after the commit.
+        Such messages never have to be stored. If the rule that delivers a message cannot be run now, the
+        message is delivered after the commit instead.
 
         Returns:
-            The delivery requests that change any record.
+            The delivery requests that change at least one record.
         """
         commands = outbox.local_deliveries([request.work for request in batch], working_set.now)
         if not commands or not self.dispatches:
@@ -356,8 +357,8 @@ class Batcher:
                 elif request.conflicts >= CONFLICTS_MAX:
                     request.finish(errors.Contention(record=min(changed), tries=CONFLICTS_MAX))
                 elif request.waiter is not None:
-                    # A message delivery has no waiter and is not retried by itself. Retrying the command that
-                    # sends the message creates the delivery again.
+                    # No caller waits for a message delivery, so it is not retried separately. The delivery is
+                    # created again when the command that sent the message is retried.
                     request.prefetch = request.work.seen.union(request.prefetch)
                     again.append(request)
         working_set.clear(outdated)
@@ -415,7 +416,7 @@ def _abandon(batch: list[Request]) -> None:
 
 
 def _may_be_caused_by_data(error: Exception) -> bool:
-    """Return whether one command's data may have caused an error. This is assumed for unknown errors."""
+    """Return whether one command's data may have caused an error. Return True for an unknown error."""
     unclassified = type(error) is errors.StoreError or not isinstance(error, errors.FlowFabricError)
     return unclassified or isinstance(error, DATA_FAULTS)
 

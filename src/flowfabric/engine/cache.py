@@ -80,7 +80,8 @@ class RecordCache:
             if type(record) is Execution and record.completed_at is not None:
                 records.pop(key_for(Payload, record.execution_id), None)
                 if record.flow_id is None and record.parent is None:
-                    # A finished execution with no flow and no parent gets no further commands.
+                    # A finished execution that has no flow or parent receives no further commands, so it is
+                    # not cached.
                     continue
             elif record.LARGE and payload_bytes(record) > SMALL_BYTES_MAX:
                 continue

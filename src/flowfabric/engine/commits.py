@@ -76,7 +76,7 @@ def build_commit(works: Sequence[Work], working_set: WorkingSet) -> Commit | Non
         read |= work.reads
         commit.events += work.events
         commit.appends += work.appends
-        # Keep only the last trim of each stream, since it takes all earlier appends into account.
+        # Keep only the last trim request for each stream, since it accounts for all earlier appends.
         for trim in work.trims:
             trims[trim.stream] = trim
     commit.trims = list(trims.values())

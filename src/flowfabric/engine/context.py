@@ -23,7 +23,7 @@ R = TypeVar("R")
 
 
 class OutboxContext(Protocol):
-    """The engine interface for the operations that the outbox dispatcher can also run."""
+    """The minimal engine interface, used by operations that must also work inside the outbox dispatcher."""
 
     store: Store
 

@@ -1,7 +1,8 @@
 """Running the rules of a batch on records that are loaded on demand.
 
-- A commit checks the versions of the records that it depends on. A refusal, or any other result that changes
-  nothing, gets no such check. Its records and the current time must therefore all come from a single load.
+- A commit checks the versions of the records that it depends on. A result that changes nothing, such as a
+  refusal, is not committed and so is never checked. Such a result must therefore be based on records and a
+  current time that all come from a single load.
 - A rule that keeps requesting records without making progress fails with ``Contention``.
 """
 
@@ -173,8 +174,9 @@ def run_rule(request: Request, working_set: WorkingSet) -> Collection[Key]:
 def endless_loads(request: Request, loads: int) -> errors.Contention:
     """Build the error for a request whose rule never stops requesting records."""
     return errors.Contention(
-        f"{request.rule.name} still asked for other records after {loads} loads, and changed nothing. "
-        "Try again; if this repeats while nothing else changes these records, report it as a bug.",
+        f"{request.rule.name} still asked for other records after {loads} loads, so it was "
+        "abandoned and changed nothing. Try again. If this keeps happening while nothing else "
+        "changes these records, report it as a bug.",
         operation=request.rule.name,
         loads=loads,
     )

@@ -116,7 +116,7 @@ class Engine(Subscribing, BaseEngine):
         self.planner = ClaimPlanner(store, self.cache)
         self.durability: Durability | None = None
         self.replaced = asyncio.Event()
-        """An event that is set when the store that the engine opened has been replaced by a different store.
+        """An event that is set when the engine detects that its store has been replaced by a different one.
 
         The engine cannot recover from this without a restart.
         """
@@ -186,8 +186,9 @@ class Engine(Subscribing, BaseEngine):
             self.observer.attested(self.durability)
         if before is not None and before.level != self.durability.level:
             log.error(
-                "the store's durability level is now %s, but was %s: its settings were changed (%s). "
-                "Change them back, or restart to check the new level against the required one.",
+                "the store's durability level is now %s, but was %s, because its settings were changed "
+                "(%s). Restore the settings, or restart this process to check the new level against the "
+                "required level.",
                 self.durability.level,
                 before.level,
                 self.durability.settings,
@@ -266,7 +267,8 @@ class Engine(Subscribing, BaseEngine):
             _check_name("actor", actor)
         return Envelope(
             request_id=request_id or f"{self._request_prefix}-{next(self._request_numbers)}",
-            # Only None means unrestricted. An empty string is kept as it is, and matches no namespace.
+            # Only None lifts the namespace restriction. An empty string is passed on and matches no
+            # namespace.
             namespace=self.namespace if namespace is None else namespace,
             actor=actor,
             random=random.random(),  # noqa: S311 - jitter for retries, not cryptography
@@ -279,7 +281,7 @@ class Engine(Subscribing, BaseEngine):
 
 
 def _check_name(field: str, name: str) -> None:
-    """Reject a name that cannot be stored, since it would fail the whole batch that it is committed with.
+    """Reject a name that cannot be stored, because it would make the commit of the whole batch fail.
 
     Raises:
         InvalidInput: the name is too long, or contains control characters or lone surrogates.

@@ -1,9 +1,9 @@
 """The event loop that owns an engine, and the forwarding of calls from other loops and threads.
 
 An engine's connections, locks and queues work only in the event loop that started it. A call from another
-loop or thread is forwarded to that loop, and its result is passed back. A loop that has ended, is blocked or
-belongs to the parent of a forked process would never respond, so the caller checks it periodically and gets
-an error that explains the fix.
+loop or thread is forwarded to that loop, and the result is passed back. The owning loop would never respond
+if it had ended, were blocked, or belonged to the parent of a forked process. A waiting caller therefore
+checks the loop periodically, and in these cases raises an error that explains the fix.
 """
 
 from __future__ import annotations
@@ -32,16 +32,18 @@ BLOCKED_S: Final = 60.0
 """How long the owning loop may take to start a call before it counts as blocked."""
 
 FORKED: Final = (
-    "FlowFabric was started in the process that this one was forked from, and works only there. "
-    "Start it here as well."
+    "FlowFabric was started in the process that this one was forked from, and works only "
+    "there. Start it again in this process."
 )
 ENDED: Final = (
-    "FlowFabric was started in an event loop that does not run any more. Use it inside of `async with ff:`, "
-    "in the function that is given to asyncio.run, or take flowfabric.sync, which has a loop of its own."
+    "FlowFabric was started in an event loop that is no longer running. Use it within "
+    "`async with ff:` in the function that you pass to asyncio.run, or use flowfabric.sync, "
+    "which runs its own event loop."
 )
 BLOCKED: Final = (
-    "The event loop in which FlowFabric was started is blocked, so nothing was done. Does it wait for this "
-    "call? Await the call there instead of waiting for a thread."
+    "The event loop in which FlowFabric was started is blocked, so nothing was done. If "
+    "that loop is waiting for this thread, await the call in the loop instead of making it "
+    "from a thread."
 )
 CUT_OFF: Final = "FlowFabric was stopped during this call. It is not known whether the call took effect."
 

@@ -13,9 +13,9 @@ from flowfabric.contracts.suspensions import FreshWaitpoint
 
 STICKY_IDS: Final = 32
 STICKY_S: Final = 0.05
-"""The limits on the number and the time span of consecutive submissions that share a partition.
+"""The maximum time for which consecutive submissions share a partition.
 
-Because of the time limit, a retried submission can go to a different shard.
+Because of this limit, a retried submission can go to a different shard.
 """
 MINTED_AT_ONCE: Final = 256
 
@@ -83,7 +83,8 @@ def execution_id_of(own: str, quota_key: str | None) -> ExecutionId:
     """Build an execution id from the UUID ``own``.
 
     The partition is derived from the quota key if there is one, and otherwise from the UUID's first eight
-    characters. UUIDs that start alike thus share a partition, and their execution ids keep their order.
+    characters. UUIDs with the same prefix thus share a partition, and the resulting ids sort in the same
+    order as the UUIDs.
     """
     spread = quota_key.encode(errors="replace") if quota_key else own[:8].encode()
     return f"{{fp:{crc_hqx(spread, 0) % FLOW_PARTITIONS}}}:{own}"
@@ -121,7 +122,7 @@ def deterministic_execution_id(
     flow_id: str | None = None,
     partitions: int = FLOW_PARTITIONS,
 ) -> ExecutionId:
-    """Derive an execution id from a caller's UUID, so that submitting twice refers to one execution.
+    """Derive an execution id from a caller's UUID, so that a repeated submission gets the same id.
 
     Raises:
         InvalidInput: the text is not a UUID.

@@ -37,7 +37,7 @@ _WORD_BOUNDARY: Final = re.compile(r"(?<=[a-z0-9])(?=[A-Z])")
 
 
 class CallOptions(TypedDict, total=False):
-    """The keyword arguments of ``execute``, for typing layers that forward them."""
+    """The keyword arguments of ``execute``, for use in the type annotations of layers."""
 
     request_id: str | None
     namespace: str | None
@@ -45,7 +45,7 @@ class CallOptions(TypedDict, total=False):
 
 
 class BatchOptions(TypedDict, total=False):
-    """The keyword arguments of ``execute_many``, for typing layers that forward them."""
+    """The keyword arguments of ``execute_many``, for use in the type annotations of layers."""
 
     request_ids: Sequence[str | None] | None
     namespace: str | None
@@ -198,7 +198,7 @@ class Metered:
 
 
 def outcome_of(answer: object) -> str:
-    """Return the outcome label of a result: ``ok``, its error code, ``cancelled``, or else ``error``."""
+    """Return the label for a command's outcome: ``ok``, the error code, ``cancelled`` or ``error``."""
     if isinstance(answer, errors.FlowFabricError):
         return answer.code
     if isinstance(answer, asyncio.CancelledError):
@@ -336,7 +336,7 @@ class CircuitBreaker:
     async def execute_many(
         self, commands: Sequence[Command[R]], **options: Unpack[BatchOptions]
     ) -> list[R | Exception]:
-        """Execute several commands, which count as a single success or failure.
+        """Execute several commands. The circuit breaker counts the call as one success or failure.
 
         Raises:
             StoreUnreachable: the circuit is open; nothing was sent.
@@ -356,7 +356,7 @@ class CircuitBreaker:
         state = self.state
         if state == "open" or (state == "half_open" and self._trying):
             raise errors.StoreUnreachable(
-                f"The circuit breaker {self._name!r} is open after {self._faults} faults in a row. "
+                f"The circuit breaker {self._name!r} is open after {self._faults} store errors in a row. "
                 "Nothing was sent. Check the store, then try again.",
                 breaker=self._name,
             )

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 
 class Observer(Protocol):
-    """A receiver of engine events other than command results."""
+    """A receiver of notifications about an engine's internal activity, such as commits and duty sweeps."""
 
     def committed(self, commands: int, elapsed_s: float) -> None:
         """Record a commit of ``commands`` commands that the store acknowledged."""
@@ -28,7 +28,7 @@ class Observer(Protocol):
         """Record a failed sweep of a background duty. The duty will retry."""
 
     def tailed(self, events_behind: int) -> None:
-        """Record that a reader's page ended ``events_behind`` events before the end of the event log."""
+        """Record a feed reader's lag: the number of events between its last page and the end of the log."""
 
     def attested(self, durability: Durability) -> None:
         """Record the durability that the store has reported."""

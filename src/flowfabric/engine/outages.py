@@ -28,16 +28,19 @@ ANSWERS: Final = (
     errors.LimitExceeded,
     errors.RunEnded,
 )
-"""The error families that are a rule's verdict on a command. Handlers see no other errors."""
+"""The error families with which a rule refuses a command. Handlers see no other errors."""
 OVERLOAD: Final = (errors.Contention, errors.ResourceExhausted, errors.RetryExhausted)
-"""The error classes that only mean that the store or server is busy. Their subclasses are real verdicts."""
+"""The error classes that only mean that the store or server is busy.
+
+Their subclasses, in contrast, are genuine refusals of a command.
+"""
 
 QUIET_S: Final = 60.0
 """How long repeats of the same kind of error are logged at DEBUG instead of WARNING."""
 
 
 def is_outage(error: BaseException) -> bool:
-    """Return whether an error is an outage rather than a verdict, so that the command must be resent.
+    """Return whether an error is an outage, after which the command must be resent, rather than a refusal.
 
     >>> is_outage(errors.StoreUnusable()), is_outage(OSError()), is_outage(errors.BudgetExceeded())
     (True, True, False)
@@ -57,7 +60,10 @@ class FaultLog:
         self._logged_at: dict[str, float] = {}
 
     def warn(self, log: logging.Logger, doing: str, error: BaseException) -> None:
-        """Log a warning, or a debug line if this outage was logged recently. Corrupt records always warn."""
+        """Log an error as a warning, or at debug level if the same outage was logged recently.
+
+        A corrupt record is always logged as a warning.
+        """
         level = logging.WARNING
         if isinstance(error, TimeoutError) or _affects_all_commands(error):
             kind, now = type(error).__name__, time.monotonic()
@@ -81,7 +87,7 @@ class OutageGuard(Protocol):
         """Return whether calls to this engine are currently retried."""
 
     def repeat(self, send: Callable[[str], Awaitable[R]]) -> Awaitable[R]:
-        """Call ``send`` with the same request id until it ends without an outage."""
+        """Call ``send``, and retry it with the same request id for as long as an outage lasts."""
 
 
 current_guard: Final[ContextVar[OutageGuard | None]] = ContextVar("flowfabric_outage_guard", default=None)

@@ -44,7 +44,8 @@ class Queries:
     async def _run_queued(self) -> None:
         """Run the queued queries, loading records until every query has its result.
 
-        Each load fetches a query's earlier records again, so that all its records come from one snapshot.
+        Each load also refetches the records that a query loaded earlier, so that all of the query's records
+        come from one snapshot.
         """
         wanted = {request: set(request.reads) for request in self._queue}
         self._queue = []

@@ -42,7 +42,7 @@ def payload_bytes(struct: msgspec.Struct) -> int:
 
 @cache
 def _payload_fields(struct_type: type[msgspec.Struct]) -> tuple[tuple[str, bool], ...]:
-    """Return the fields that hold bytes, each with a flag for whether the bytes are in nested structs."""
+    """Return the fields that hold bytes, each paired with whether the bytes are inside nested structs."""
     fields = []
     for field in msgspec.structs.fields(struct_type):
         if _holds_bytes(field.type):

@@ -1,7 +1,8 @@
 """Tallies: each process counts the executions that it finishes, so that charts need not scan executions.
 
-A process writes one record per namespace and hour under its own key, so there is no contention. Records hold
-totals, so writing one twice is harmless. A killed process loses the counts of its last few seconds.
+A process writes one record per namespace and hour under its own key, so there is no contention. The records
+hold totals, so repeating a write is harmless. A process that is killed loses the counts from its last few
+seconds.
 """
 
 from __future__ import annotations
@@ -95,7 +96,9 @@ class Tallies:
                 )
                 result = await self._submit(saving)
                 if isinstance(result, Exception):
-                    self._fault_log.warn(log, "the tallies were not saved, trying again later", result)
+                    self._fault_log.warn(
+                        log, "could not save the counts of finished executions, trying again later", result
+                    )
                     return
                 hour.saved = total
             elif hour_at < latest:

@@ -30,7 +30,10 @@ if TYPE_CHECKING:
 
 R = TypeVar("R")
 
-_OUTDATED: Final = "the store was changed from outside its lock. Roll the transaction back and run it again."
+_OUTDATED: Final = (
+    "the store was changed by a writer that did not hold its lock. Roll the transaction "
+    "back and run it again."
+)
 
 
 class InlineEngine:
@@ -57,14 +60,14 @@ class InlineEngine:
         await self.store.keep()
 
     async def execute(self, command: Command[R], *, namespace: str | None = None) -> R:
-        """Execute one command inside ``act``, raising any refusal."""
+        """Execute one command inside an ``act()`` block, and raise the error if the command is refused."""
         if isinstance(command, CreateExecutionArgs) and has_key(command):
             check(command)
             return cast("R", await create_once(self, command, self._envelope()))
         return (await self.execute_many([command]))[0]
 
     async def execute_many(self, commands: Sequence[Command[R]]) -> list[R]:
-        """Execute several commands inside ``act``, raising the first refusal."""
+        """Execute several commands inside an ``act()`` block, and raise the first error, if any."""
         if any(isinstance(command, CreateExecutionArgs) and has_key(command) for command in commands):
             return [await self.execute(command) for command in commands]
         results: list[R] = []

@@ -33,11 +33,12 @@ if TYPE_CHECKING:
 FOLLOWED_S: Final = 1.5
 """How long the in-memory copy of a queue is trusted after the queue was read.
 
-The time is limited because notifications can be lost. An idle worker polls its queues again before it ends.
+The time is limited because notifications can be lost. An idle worker polls more often than this, which renews
+the copy.
 """
 WAITING_MAX: Final = 128
 SCOPES_MAX: Final = 4_096
-"""The maximum number of queues in the cache that maps each queue to the backlogs that track it."""
+"""The maximum size of the cache that maps each queue to the backlogs that track it."""
 
 
 class Candidate(NamedTuple):
@@ -158,7 +159,7 @@ class Arrivals:
         try:
             rows = (await self._store.load(wanted)).rows if wanted else []
         except errors.StoreError:
-            return None  # the next claim will hit the same error and report it
+            return None  # The next claim will hit the same error and report it.
         self._cache.add([row for row in rows if row[2] and payload_bytes(row[2]) <= SMALL_BYTES_MAX])
         return [row for _, _, record in rows for row in index_rows(record) if row[0] == ELIGIBLE]
 

@@ -48,12 +48,12 @@ READ_AHEAD_S: Final = RESERVED_MS / 1_000
 More urgent work that another process submits can go unnoticed for this long.
 """
 CONTENDED_S: Final = 5.0
-"""How long an engine keeps reserving the queue rows that it reads, after competing with another engine."""
+"""How long an engine keeps reserving the queue rows that it reads, after losing claims to another engine."""
 RESERVED_FROM_ROWS: Final = 8
-"""The minimum number of rows that a queue read must request in order to reserve them pre-emptively.
+"""The size, in rows, at which a queue read starts to reserve its rows even if there is no contention yet.
 
-This applies when several processes use the store. Losing that many rows to another process would cost more
-than reserving them.
+This applies only when several processes use the store. Losing that many rows to another process would cost
+more than reserving them.
 """
 GIVE_WAY_S: Final = 0.01
 """How long to wait, per competing engine, before taking queue rows that other engines have reserved."""
@@ -100,15 +100,15 @@ class Snapshot:
     def worth_reading(self) -> int:
         """Return how many rows to read ahead next, based on how many of this snapshot's rows were used.
 
-        While the snapshot is fresh, the result is twice the number used. Shortly after the snapshot has
-        expired, the result is half that number, and later it is zero.
+        The result is twice the number of used rows while the snapshot is fresh, half the number of used rows
+        shortly after it has expired, and zero after that.
         """
         late_s = time.monotonic() - self.fresh_until
         return min(2 * self.used if late_s < 0 else self.used // 2 * (late_s < READ_AHEAD_S), READ_AHEAD_MAX)
 
 
 class ScopePage:
-    """One page of the list of queues. Claims that began before the page was read all share it."""
+    """One page of the list of queues, shared by all claims that began before the page was read."""
 
     def __init__(self) -> None:
         self.lock = asyncio.Lock()
@@ -145,7 +145,7 @@ class Plan:
         The next claim continues after that row.
         """
         self.by_turn = False
-        """Whether the next claim goes to the least recently served lane."""
+        """Whether the next claim picks the least recently served lane instead of the most urgent lane."""
 
 
 class ClaimPlanner:
@@ -226,7 +226,7 @@ class ClaimPlanner:
             plan.wanted -= limit
 
     async def look(self, plan: Plan, limit: int, after: Mapping[str, Row]) -> tuple[list[Candidate], bool]:
-        """Read the candidates that follow the given row of each queue. Also return whether there may be more.
+        """Return the candidates that follow the rows in ``after``, and whether there may be more.
 
         The candidates' execution records are not loaded, because the caller may need only a few of them.
         """
@@ -248,8 +248,8 @@ class ClaimPlanner:
             return []
         rows, left_s = snapshot.worth_reading(), snapshot.fresh_until - time.monotonic()
         if snapshot.used * left_s <= rows * (READ_AHEAD_S - left_s):
-            # At the current rate of claims, new rows would expire before they were used. Other queues may
-            # have work in the meantime.
+            # Skip the read: at the current rate of claims, the new rows would expire before being used.
+            # Meanwhile, work may also arrive in other queues.
             return []
         snapshot.refill = self._takes(snapshot.scopes, rows, None)
         return snapshot.refill
@@ -257,8 +257,8 @@ class ClaimPlanner:
     def note_commit(self, commit: Commit) -> None:
         """Update the read-ahead snapshots after a commit of this engine.
 
-        A snapshot is expired if the commit changed a lane, or added work that belongs among the snapshot's
-        rows.
+        A snapshot is marked as expired if the commit changed a lane, or added work that should be claimed
+        before some of the snapshot's rows.
         """
         if not self._plans:
             return
@@ -347,7 +347,7 @@ class ClaimPlanner:
         if len(heads) == 1:
             return next(iter(heads))
         for lane in sorted(heads.keys() - self._served.keys(), key=heads.__getitem__):
-            # A lane that is seen for the first time counts as just served, so it waits for its turn.
+            # Treat a new lane as if it had just been served, so that it waits for its turn.
             _remember(self._served, lane, next(self._numbers))
         if plan.by_turn:
             chosen = min(heads, key=lambda lane: self._served.get(lane, 0))
@@ -380,7 +380,7 @@ class ClaimPlanner:
             if reserved := [scope for scope in scopes if taken[scope].contended]:
                 self._contended_until = time.monotonic() + CONTENDED_S
                 snapshot.has_gaps = True
-                # The number of rows needed by all claims that share this read.
+                # Compute the number of rows that is enough for all the claims that share this read.
                 enough = min(max(needed, plan.wanted) + len(self.in_flight), rows)
                 if all(len(taken[scope].rows) < enough for scope in scopes):
                     others = max(taken[scope].contended for scope in reserved)
@@ -438,7 +438,7 @@ class ClaimPlanner:
     async def _scopes(self, plan: Plan, snapshot: Snapshot, request_number: int) -> list[str]:
         """Return the non-empty queues that a worker serves.
 
-        Set ``snapshot.is_partial`` if some are omitted.
+        If the list is incomplete, ``snapshot.is_partial`` is set.
         """
         start, plan.walk_from = plan.walk_from, None
         rest = await self._walk(plan, snapshot, request_number, start) if start else []
@@ -454,7 +454,7 @@ class ClaimPlanner:
         return [scope for scope in scopes if keys[scope] not in closed]
 
     def _closed(self, lane_keys: Iterable[str]) -> set[str]:
-        """Return the keys of those lanes that were closed to claims when they were last loaded."""
+        """Return the keys of the lanes that were closed to claims when they were last loaded."""
         lanes = {key: entry[1] for key in lane_keys if (entry := self._cache.recall(key))}
         return {key for key, lane in lanes.items() if isinstance(lane, Lane) and lane.state in GIVES_NO_WORK}
 

@@ -1,10 +1,10 @@
 """Finding the queues that a worker can serve, without reading the names of all queues.
 
-Each queue is one scope of the ``eligible`` index. The scope's name consists of a namespace, a lane, the
-required handler (kind and version), and the required capabilities. In sort order, the scopes that a worker
-serves are scattered among the others. From any scope, ``skip_after`` gives the next position where a served
-scope could be. The number of reads in a scan therefore depends on the number of such positions, not on the
-number of scopes.
+Each queue is a named section, or scope, of the ``eligible`` index. The name consists of a namespace, a lane,
+the required handler (kind and version), and the required capabilities. In sort order, the queues that a
+worker serves are scattered among the others. Given any queue's name, ``skip_after`` returns the next position
+at which such a queue could exist. The number of reads in a scan therefore depends on the number of these
+positions, not on the total number of queues.
 """
 
 from __future__ import annotations
@@ -26,7 +26,8 @@ LAST: Final = "\x7f"
 AFTER_PREFIX: Final = " "
 """The lowest character that a name can contain.
 
-A scope prefix followed by this character sorts after all scopes that continue the prefix with more parts.
+Appending it to a prefix gives a cursor that skips every queue whose name consists of that prefix and further
+parts.
 """
 NO_HANDLER: Final = HANDLER + "\U0010ffff"
 """A string that sorts after every handler requirement and before every capability name.
@@ -170,9 +171,9 @@ class QueueMatcher:
 
 
 def kind_in(scope: str) -> str:
-    """Return the handler kind named in a queue's scope, or "" if it names none.
+    """Return the handler kind that appears in a queue's name, or "" if there is none.
 
-    A long kind appears in the scope as a digest, and that digest is returned.
+    A long kind is abbreviated to a digest in the queue's name, in which case the digest is returned.
     """
     return "".join(_parts(scope)[2]).removeprefix(HANDLER).partition(VERSION_MARK)[0]
 

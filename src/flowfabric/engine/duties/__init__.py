@@ -1,4 +1,4 @@
-"""The background duties, each running in its own loop of the same shape.
+"""The background duties. Each runs in its own loop, and all follow the same pattern.
 
 A duty reads an index of due times up to now, and issues one command per entry. The duty decides nothing: the
 command's rule checks again whether the entry is due. Several processes can therefore run the same duty at

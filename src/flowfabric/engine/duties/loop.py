@@ -28,7 +28,7 @@ PAUSE_AFTER_FAULT_MS: Final = 1_000
 STALLED_MS_MIN: Final = 60_000
 """The minimum time without a finished sweep after which a background duty counts as stalled.
 
-If three of the duty's intervals are longer than this, that longer time applies.
+The actual threshold is this value or three times the duty's interval, whichever is longer.
 """
 
 

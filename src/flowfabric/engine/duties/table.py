@@ -74,13 +74,13 @@ class Duty(msgspec.Struct, frozen=True):
     def parts(self) -> tuple[Duty, ...]:
         """The sub-duties in ``timers`` if there are any, otherwise this duty alone.
 
-        Settings and metrics refer to duties by the names of these parts.
+        Their names are the duty names that appear in settings and metrics.
         """
         return self.timers or (self,)
 
 
 def _each(command: type[Command[Any]], **fields: Any) -> Callable[[str], Command[Any]]:
-    """Return a function that builds ``command`` from the id of a due entry, which becomes its first field."""
+    """Return a function that builds ``command``, passing the id of a due entry as the first field."""
     return lambda member: command(**{command.__struct_fields__[0]: member}, **fields)
 
 

@@ -1,8 +1,8 @@
 """Waking the tasks that wait for executions to finish, after another process has changed the store.
 
-Each woken task reloads the full state of its execution. With many waiters, every commit of a busy process
-elsewhere would trigger all these reloads. Their executions are therefore loaded in bulk, and only the waiters
-of finished executions are woken. With few waiters, it is as quick to wake them all.
+Each woken task reloads the full state of its execution. With many waiters, every commit by another busy
+process would trigger all these reloads. The awaited executions are therefore loaded in bulk, and only the
+waiters of finished executions are woken. With few waiters, it is just as fast to wake them all.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 FEW: Final = 8
 """The largest number of awaited executions for which a change in the store simply wakes every waiter.
 
-With more, the executions are first loaded in bulk to see which have finished.
+Above this number, the executions are first loaded in bulk to see which have finished.
 """
 LOADED_AT_ONCE: Final = 256
 REST_S: Final = 0.01

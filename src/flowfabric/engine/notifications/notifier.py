@@ -34,9 +34,9 @@ _EXECUTION: Final = key_for(Execution, "")
 
 SCOPES_MAX: Final = 4_096
 NEAR_MS: Final = 5_000
-"""How soon a new entry must be due for its background duty to be notified.
+"""The notification window: a background duty is notified of a new entry that is due within this time.
 
-The duty's regular sweeps find later entries in time.
+Entries that are due later are found by the duty's regular sweeps.
 """
 
 
@@ -103,7 +103,10 @@ _TOPICS_OF: Final = {
     "due": _due_of,
     EVENTS: _feeds_of,
 }
-"""For each kind of topic (the first part of its name), the function that derives topics from a commit."""
+"""A map from each kind of topic to the function that derives topics of that kind from a commit.
+
+A topic's kind is the first part of its name.
+"""
 
 
 def _kind_of(topic: str) -> str:
@@ -116,7 +119,7 @@ class Notifier:
     def __init__(self) -> None:
         self._waiters: dict[str, set[Subscription]] = {}
         self._kinds: Counter[str] = Counter()
-        """The number of topics that have subscribers, by the first part of the topic's name."""
+        """The number of subscribed topics of each kind. A topic's kind is the first part of its name."""
         self.workers: dict[str, Subscription] = {}
         """The subscriptions of workers, by worker instance id."""
         self._planned: set[str] = set()
@@ -289,9 +292,9 @@ class Subscription:
         self.loop = running_loop()
         self.waker: Waker = self.event
         self.serves: Callable[[str], bool] | None = None
-        """An optional predicate on queue scopes.
+        """An optional function that returns whether the subscriber serves a given queue.
 
-        New work wakes the subscriber only if its queue is accepted.
+        New work wakes the subscriber only if the function returns true for the work's queue.
         """
         self.worker = ""
         """The instance id of the worker that claims work when this subscription wakes, if any."""

@@ -1,4 +1,4 @@
-"""An engine's background tasks that watch for changes by other processes and in the store's durability."""
+"""Background tasks that detect commits by other processes and changes in the store's durability."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 ATTEST_S: Final = 60
 """The interval between checks of the store's durability."""
 WATCH_MS: Final = 1_000
-"""The timeout of each wait for changes by other processes. It is also the pause after a failed wait."""
+"""The timeout of each wait for changes by other processes, and the length of the pause if a wait fails."""
 
 log = logging.getLogger("flowfabric.engine")
 
@@ -41,8 +41,8 @@ class Watched(Protocol):
 async def watch_store(engine: Watched) -> None:
     """Wake this process's subscribers whenever another process changes the store.
 
-    If the store has been replaced by another, set ``engine.replaced`` and wake the subscribers, so that they
-    notice it.
+    If the store has been replaced by a different store, set ``engine.replaced`` and wake the subscribers so
+    that they notice the replacement.
     """
     store, notifier, completions = engine.store, engine.notifier, engine.completions
     pop_new_work = getattr(store, "pop_new_work", lambda: None)

@@ -40,7 +40,7 @@ NO_HEADROOM: Final = (
     errors.ConcurrencyLimitExceeded,
     errors.QuotaPolicyNotFound,
 )
-"""The errors that block an execution until its budget or quota has headroom (remaining capacity) again."""
+"""The errors that block an execution until its budget or quota has spare capacity again."""
 ADMISSIONS_MAX: Final = 3
 """The maximum number of quota admissions that are requested for one claim.
 
@@ -78,7 +78,7 @@ async def claim_admitted(
 async def _claim(
     engine: Context, commands: Sequence[ClaimCandidateArgs], envelope: Envelope
 ) -> list[ClaimCandidateResult | Exception]:
-    """Execute claim commands, and retry once those whose response was lost.
+    """Execute claim commands. If the response to a claim is lost, send that claim once more.
 
     Without the retry, an execution that was in fact claimed would sit idle until its lease expired.
     """
@@ -124,14 +124,19 @@ async def block_for_headroom(
             await engine.execute_many(unblocking, namespace=envelope.namespace)
     except errors.FlowFabricError as error:
         # Only log the error, because raising it would discard the claims that succeeded.
-        engine.fault_log.warn(log, "could not re-check the headroom of blocked work", error)
+        engine.fault_log.warn(
+            log,
+            "could not check whether the budgets and quotas of blocked executions have capacity again",
+            error,
+        )
     return set(subjects)
 
 
 def _has_returned(record: Record | None) -> bool:
-    """Return whether a budget or quota may have capacity again, with no wake-up pending for its waiters.
+    """Return whether a budget or quota may have regained capacity without scheduling a wake-up.
 
-    In that case the caller has to unblock the executions that it has just blocked.
+    If so, nothing else would unblock the executions that the caller has just blocked, so the caller must
+    unblock them itself.
     """
     if isinstance(record, QuotaPolicy):
         return not record.waiting

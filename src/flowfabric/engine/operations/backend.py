@@ -22,7 +22,7 @@ ABILITIES: Final = {
     "stream_durable_summary": "read_summary",
     "stream_best_effort_live": "append_frame",
 }
-"""A map from each named feature that the engine reports to the operation that the feature requires."""
+"""A map from the name of each engine feature to the operation that the feature requires."""
 
 
 @operation(PingArgs)
@@ -36,7 +36,7 @@ async def ping(engine: Context, args: PingArgs, envelope: Envelope) -> Pong:
 async def capabilities(engine: Context, args: CapabilitiesArgs, envelope: Envelope) -> BackendCapabilities:
     """Return the store's name, its durability, and all supported operations."""
     durability = engine.durability
-    assert durability is not None, "a command only gets here in a running engine"
+    assert durability is not None, "expected the engine to be running, but its durability is not set"
     operations = public_operations()
     supports = dict.fromkeys(operations, True)
     supports |= {ability: needed in operations for ability, needed in ABILITIES.items()}

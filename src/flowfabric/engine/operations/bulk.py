@@ -1,8 +1,8 @@
 """Executing bulk actions in rounds.
 
-A round saves the executions that it has selected, acts on each, and saves the counts. Request ids are derived
-from the bulk action's id, so a round that is repeated after a crash gets the stored results: nothing is done
-or counted twice.
+A round selects some executions, saves the selection, acts on each execution, and saves the resulting counts.
+Request ids are derived from the bulk action's id, so a round that is repeated after a crash gets the stored
+results, and nothing is done or counted twice.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ async def preview_bulk(engine: Context, args: PreviewBulkArgs, envelope: Envelop
 
 @operation(StartBulkArgs)
 async def start_bulk(engine: Context, args: StartBulkArgs, envelope: Envelope) -> BulkView:
-    """Store a bulk action and start it, so that a small one is already finished when this returns."""
+    """Store a bulk action and run its first rounds, which are enough to finish a small action."""
     started = await decide_one(engine, args, envelope)
     first_rounds = AdvanceBulkArgs(bulk_id=args.bulk_id, rounds=_passes(args.act))
     return await advance_bulk(engine, first_rounds, envelope) or started
@@ -80,7 +80,10 @@ async def start_bulk(engine: Context, args: StartBulkArgs, envelope: Envelope) -
 
 @operation(AdvanceBulkArgs)
 async def advance_bulk(engine: Context, args: AdvanceBulkArgs, envelope: Envelope) -> BulkView | None:
-    """Run rounds of a bulk action until it finishes, has to wait, or another process is advancing it."""
+    """Run up to ``args.rounds`` rounds of a bulk action.
+
+    Stop early if the action finishes, if it has to wait, or if another process is already running it.
+    """
     rounds = args.rounds
     while True:
         bulk = await load_one(engine.store, Bulk, spread_identity(args.bulk_id))
@@ -111,7 +114,7 @@ async def _do_round(engine: Context, bulk: Bulk) -> bool:
         return await engine.execute_direct(saving, envelope) and not is_done
 
     if bulk.is_over:
-        # The save command deletes the record of a bulk action that finished long enough ago.
+        # Saving a finished bulk action deletes its record once the record is old enough.
         return await save()
     if not progress.batch:
         progress = await _choose_batch(engine, bulk)
@@ -176,7 +179,7 @@ async def _select(
     *,
     limit: int,
 ) -> tuple[list[Execution], int, str | None]:
-    """Select the executions that a bulk action would change from one page of search results.
+    """Read one page of search results, and select the executions that a bulk action would change.
 
     A bulk replay skips child executions whose parent still exists, because only the parent's handler can
     decide whether it still needs a child. If the filter names the parent, the children were chosen
@@ -232,10 +235,10 @@ def _command(request: StartBulkArgs, execution_id: str, generation: int) -> Comm
 
 
 def refusals_among(results: dict[str, Any]) -> list[BulkRefusal]:
-    """Return the permanent refusals among results keyed by execution id.
+    """Return the permanent errors among command results that are keyed by execution id.
 
     Raises:
-        FlowFabricError: a result is a transient error, so the commands must be repeated.
+        FlowFabricError: one of the results is a transient error, so the commands must be repeated.
     """
     refusals = []
     for execution_id, result in results.items():

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 @operation(ListChildrenArgs)
 async def list_children(engine: Context, args: ListChildrenArgs, envelope: Envelope) -> ChildrenPage:
-    """Return a page of an execution's children, including those of its earlier replays.
+    """Return a page of an execution's children, including those created before it was replayed.
 
     Raises:
         ExecutionNotFound: the execution, or the one named by ``after``, does not exist.

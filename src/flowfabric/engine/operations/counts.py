@@ -58,13 +58,13 @@ If there are more, only the most recent failed executions are loaded and grouped
 EXAMPLES: Final = 4
 """The number of recent failures that are sampled for each failure reason.
 
-Their messages are compared with that of the earliest failure, to find the words that vary.
+Their messages are compared with the earliest failure's message to find the words that vary.
 """
 
 
 @operation(CountExecutionsArgs)
 async def count_executions(engine: Context, args: CountExecutionsArgs, envelope: Envelope) -> ExecutionCount:
-    """Count one bounded chunk of the executions that match a filter, with a cursor for the next chunk."""
+    """Count one chunk of the executions that match a filter, and return a cursor for the next chunk."""
     criteria = args.filter.at(await engine.store.now())
     search = await Search.begin(engine, envelope.namespace)
     plan = await search.plan(criteria, args.cursor)
@@ -78,7 +78,7 @@ async def count_executions(engine: Context, args: CountExecutionsArgs, envelope:
 
 @operation(CountStatesArgs)
 async def count_states(engine: Context, args: CountStatesArgs, envelope: Envelope) -> StateCounts:
-    """Count the executions that match a filter by state, and optionally by lane."""
+    """Count the executions that match a filter, grouped by state and optionally by lane."""
     criteria = args.filter.at(await engine.store.now())
     search = await Search.begin(engine, envelope.namespace)
     searches, lanes = {envelope.namespace: search}, []
@@ -231,9 +231,9 @@ async def _failures_by_reason(search: Search, criteria: ExecutionFilter) -> list
 
 @operation(ReadTalliesArgs)
 async def read_tallies(engine: Context, args: ReadTalliesArgs, envelope: Envelope) -> TallySeries:
-    """Return a time series of completed and failed executions.
+    """Return a time series of the numbers of completed and failed executions.
 
-    It sums the counts that all processes have saved, and this process's counts that are not saved yet.
+    The numbers include the counts that all processes have saved, and this process's unsaved counts.
     """
     now, interval_ms = await engine.store.now(), args.minutes * MINUTE_MS
     since = parse_since(args.since, now) // interval_ms * interval_ms

@@ -1,7 +1,7 @@
 """Opaque cursors.
 
-A list cursor holds the sort value and the member of the last row returned. A feed cursor holds the type of
-the store and a position in its event log.
+A list cursor holds the sort value and the record id of the last row returned. A feed cursor holds the type of
+the store and a position in the store's event log.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ _CHECKSUM: Final = struct.Struct(">I")
 
 
 def format_event_cursor(backend: BackendTag, position: int) -> str:
-    """Return the cursor after a log position: the store's tag byte, the position and a checksum, in hex.
+    """Return the feed cursor for a log position: the store's tag byte, the position and a checksum, in hex.
 
     >>> from flowfabric.contracts.handles import BackendTag
     >>> format_event_cursor(BackendTag.POSTGRES, 258)
@@ -56,7 +56,10 @@ def format_event_cursor(backend: BackendTag, position: int) -> str:
 
 
 def parse_event_cursor(cursor: str, backend: BackendTag) -> int:
-    """Return a feed cursor's log position. Raise if it is malformed or from another type of store."""
+    """Return a feed cursor's log position.
+
+    Raise an error if the cursor is malformed or comes from another type of store.
+    """
     try:
         data = bytes.fromhex(cursor)
         tag, unpacked = _EVENT.unpack(data[: _EVENT.size])

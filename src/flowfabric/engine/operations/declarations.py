@@ -20,7 +20,10 @@ if TYPE_CHECKING:
 async def list_declarations(
     engine: Context, args: ListDeclarationsArgs, envelope: Envelope
 ) -> DeclarationsPage:
-    """Return a page of a namespace's handler declarations; empty if the caller may not see the namespace."""
+    """Return a page of a namespace's handler declarations.
+
+    The page is empty if the caller has no access to the namespace.
+    """
     if envelope.namespace not in (None, args.namespace):
         return DeclarationsPage(declarations=())
     kinds, cursor = [args.kind or ""], None

@@ -62,7 +62,10 @@ class FeedOptions(TypedDict, total=False):
     """The start position and the filters of a feed."""
 
     after: str
-    """The cursor of the last processed event, or ``start`` for the oldest retained event. Defaults to now."""
+    """The cursor of the last event processed, or ``start`` to begin at the oldest retained event.
+
+    By default, the feed returns only new events.
+    """
     execution_id: str
     """Include only the events of this execution."""
     flow_id: str
@@ -226,8 +229,8 @@ def _topics(args: TailEventsArgs, namespace: str | None) -> list[str]:
 async def _position_of(engine: Context, cursor: str, envelope: Envelope, *, spared: bool) -> int:
     """Return the position in the event log that a cursor stands for.
 
-    ``spared`` means that the reader requests only event families that ordinary trimming skips. For such a
-    reader, the start of the log is position 0 rather than the last trimmed position.
+    ``spared`` is true if the reader requests only event families that are kept when the log is trimmed. Such
+    a reader starts at position 0 rather than at the last trimmed position.
     """
     if cursor == FROM_NOW:
         return await engine.store.last_event()

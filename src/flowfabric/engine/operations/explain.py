@@ -1,4 +1,7 @@
-"""Gathering the facts that explain an execution's state, with a number of reads independent of store size."""
+"""Gathering the facts that explain an execution's state.
+
+The number of reads does not depend on the size of the store.
+"""
 
 from __future__ import annotations
 
@@ -45,11 +48,11 @@ if TYPE_CHECKING:
 WORKERS_MAX: Final = 200
 """The maximum number of a lane's workers that are examined to explain an execution's state."""
 AHEAD_MAX: Final = 1_000
-"""The limit for counting the executions that are queued ahead of the execution being explained."""
+"""The number at which an explanation stops counting the executions that are ahead in the queue."""
 CHAIN_MAX: Final = 20
-"""The maximum number of skipped executions to follow upstream in search of the failure that caused a skip."""
+"""The maximum length of the chain of skipped executions that is followed to find the original failure."""
 ENTRIES_MAX: Final = 256
-"""The number of latest journal entries that are searched for a pending step retry."""
+"""The number of recent journal entries that are searched for a step that is waiting to be retried."""
 SCOPES_MAX: Final = 64
 """The maximum number of a lane's queues that are read to count the executions ahead in line."""
 
@@ -110,7 +113,7 @@ async def explain_execution(
 
 
 async def _with_declared_capabilities(engine: Context, execution: Execution) -> Execution:
-    """Return the execution with the capabilities that its handler declaration requires added to it.
+    """Return the execution with its handler declaration's required capabilities added.
 
     An execution that was submitted before the declaration was published does not list those capabilities.
     """

@@ -69,7 +69,7 @@ STATUS_OF_STATE: Final = {
     FAILED: FlowStatus.FAILED,
     CANCELLED: FlowStatus.CANCELLED,
 }
-"""The status for each final flow state. Any other state means that the flow is active."""
+"""A map from each final flow state to its status. A flow in any other state is active."""
 
 
 @operation(CancelFlowArgs)
@@ -117,9 +117,10 @@ async def cancel_flow_header(
 
 
 async def _all_member_ids(engine: Context, flow_id: str, first: tuple[str, ...]) -> tuple[str, ...]:
-    """Return the ids of all members of a cancelled flow, given the first ids that the rule returned.
+    """Return the ids of all members of a cancelled flow.
 
-    The remaining ids are read after the commit, which keeps the commit small.
+    The cancellation rule returns only the first ids, which keeps its commit small. This function reads the
+    rest.
     """
     ids = list(first)
     if len(ids) == MEMBERS_SHOWN_MAX and (flow := await load_one(engine.store, Flow, flow_identity(flow_id))):
@@ -129,7 +130,7 @@ async def _all_member_ids(engine: Context, flow_id: str, first: tuple[str, ...])
 
 
 async def _cancel_members(engine: Context, flow_id: str, count: int) -> tuple[str, ...]:
-    """Cancel all members whose cancellation is pending, and return the ids of those for which it failed."""
+    """Cancel all members whose cancellation is pending. Return the ids of any that could not be cancelled."""
     failed: list[str] = []
     member_ids = [f"{flow_identity(flow_id)}/{position}" for position in range(count)]
     for start in range(0, count, MEMBERS_PER_BATCH):

@@ -125,7 +125,7 @@ def _calls_in(entry: JournalRecord) -> list[str]:
 
 
 def _was_running(entry: JournalRecord, first_of_step: JournalRecord, later_calls: set[str]) -> bool:
-    """Return whether an entry is a sleep or timeout that was still running at the step being forked from.
+    """Return whether a journal entry is a sleep or timeout that was still running at the fork point.
 
     Such an entry is not copied, so the fork starts that timer again.
     """

@@ -36,9 +36,10 @@ if TYPE_CHECKING:
 
 PAGE_ENTRIES: Final = 256
 READ_AHEAD_ENTRIES: Final = 16
-"""The maximum number of entries in a journal that is fetched together with a claim.
+"""The size, in entries, of the largest journal that is fetched together with a claim.
 
-A longer journal would delay the claim, so the worker reads it when it starts the handler.
+Fetching a longer journal would delay the claim, so the worker reads such a journal when it starts the
+handler.
 """
 
 Journals = dict[tuple[str, str, int], asyncio.Task[tuple[JournalEntry, ...] | None]]
@@ -47,7 +48,7 @@ Journals = dict[tuple[str, str, int], asyncio.Task[tuple[JournalEntry, ...] | No
 
 @operation(ReadJournalArgs)
 async def read_journal(engine: Context, args: ReadJournalArgs, envelope: Envelope) -> JournalPage:
-    """Return all journal entries of the current generation, in the order in which they were recorded.
+    """Return the entries of an execution's current journal, in the order in which they were recorded.
 
     Raises:
         ExecutionNotFound: the execution does not exist.
@@ -103,7 +104,7 @@ async def list_steps(engine: Context, args: ListStepsArgs, envelope: Envelope) -
 
 
 def _name_and_ordinal(identity: str) -> tuple[str, int]:
-    """Return the step name and ordinal from a journal entry's identity."""
+    """Split a journal entry's identity into the step name and the call number for that name."""
     _, _, ordinal, name = identity.split("/", 3)
     return name, int(ordinal)
 

@@ -1,7 +1,7 @@
 """The operations that give work to workers, by trying the claim planner's candidates (see ``claims``).
 
-A candidate that another worker has claimed meanwhile, or holds a grant for, is skipped, and the search
-continues after it.
+If another worker has meanwhile claimed or reserved a candidate, the search skips that candidate and continues
+with the next.
 """
 
 from __future__ import annotations
@@ -103,8 +103,9 @@ async def claim_batch(engine: Context, args: ClaimBatchArgs, envelope: Envelope)
     try:
         for _ in range(PAGES_MAX):
             if after:
-                # Candidates that faster workers have claimed soon leave the queue, so a small page is enough.
-                # Candidates that are refused but stay queued are skipped with larger pages.
+                # If faster workers claimed the candidates, they will soon leave the queue, so a small page is
+                # enough. If the candidates were refused and stay queued, a larger page is needed to get past
+                # them.
                 size = max(
                     args.limit - len(claims), PAGE_ROWS if offered and not 0 < losses < PAGES_MAX // 2 else 0
                 )
@@ -148,7 +149,11 @@ async def claim_batch(engine: Context, args: ClaimBatchArgs, envelope: Envelope)
     if faults and not claims:
         raise faults[0]
     if faults:
-        engine.fault_log.warn(log, f"claiming stopped on an error, with {len(claims)} claimed", faults[0])
+        engine.fault_log.warn(
+            log,
+            f"claiming stopped because of an error, after {len(claims)} executions had been claimed",
+            faults[0],
+        )
     return ClaimBatchResult(claims=tuple(claims))
 
 
@@ -197,7 +202,10 @@ async def _claim_page(
         others = [result for result in results if not isinstance(result, CandidateClaimed)]
         for result in others:
             if isinstance(result, CandidateEnded):
-                log.error("%s is given up: its workers repeatedly stopped responding", result.execution_id)
+                log.error(
+                    "%s will not be run again, because its workers repeatedly stopped responding",
+                    result.execution_id,
+                )
             elif isinstance(result, (*PASSED_OVER, errors.StoreCorrupt)):
                 refusals.append(result)
             elif isinstance(result, Exception):
@@ -217,8 +225,8 @@ async def _claim_page(
 def _claims_of(candidates: list[Candidate], args: ClaimBatchArgs) -> list[ClaimCandidateArgs]:
     """Build one claim command for each candidate.
 
-    Each command lists only the kind of the candidate's queue, because validating all of the worker's kinds
-    for every command would be slow.
+    Each command lists only the handler kind of the candidate's queue, because validating all of the worker's
+    kinds for every command would be slow.
     """
     narrowed = {}
     for scope in {candidate.scope for candidate in candidates}:

@@ -1,8 +1,8 @@
 """List operations, and helpers that turn pages of index rows into read models.
 
-A page reads only the rows that it returns and those that its filters reject on the way. A cursor names the
-last row returned, so paging never repeats or skips a row that stays in place. A caller without a namespace
-sees all namespaces in every list.
+Reading a page touches only the rows that are returned and the rows that the filters reject along the way. A
+cursor identifies the last row returned, so paging never repeats or skips a row unless the row moves. A caller
+without a namespace sees all namespaces in every list.
 """
 
 from __future__ import annotations
@@ -116,7 +116,7 @@ async def load_one(store: RecordStore, kind: type[AnyRecord], identity: str) -> 
 
 
 async def load_member_ids(store: RecordStore, flow: Flow, first: int, limit: int) -> dict[int, str]:
-    """Return the execution ids of one page of a flow's members, by position."""
+    """Return the execution ids of one page of a flow's members, in member order."""
     positions = range(first, flow.node_count)[:limit]
     if flow.graph is not None:
         return {position: flow.graph.members[position] for position in positions}
@@ -239,7 +239,10 @@ async def _suspended_row(engine: Context, cursor: str, namespace: str | None) ->
 
 @operation(ListLanesArgs)
 async def list_lanes(engine: Context, args: ListLanesArgs, envelope: Envelope) -> ListLanesPage:
-    """Return a page of the lanes that have executions, even finished ones, or an operator-set state."""
+    """Return a page of lanes.
+
+    A lane is listed if it has any executions, finished or not, or if an operator has set its state.
+    """
     store, all_groups = engine.store, set[Group]()
     namespaces = set(await namespaces_in(engine, indexes.CREATED, envelope.namespace))
     if envelope.namespace is None:
@@ -285,7 +288,7 @@ async def lanes_set(engine: Context, namespace: str | None, lane_id: str | None 
 
 
 def closed_lanes(lanes: dict[Group, Lane]) -> frozenset[Group]:
-    """Return those lanes from which workers may not claim."""
+    """Return the lanes that are closed to claims."""
     return frozenset(group for group, lane in lanes.items() if lane.state in GIVES_NO_WORK)
 
 
@@ -316,7 +319,7 @@ async def scan_eligible(engine: Context, args: ScanEligibleArgs, envelope: Envel
 async def list_expired_leases(
     engine: Context, args: ListExpiredLeasesArgs, envelope: Envelope
 ) -> ListExpiredLeasesPage:
-    """Return a page of expired leases, oldest first, whether or not they are marked as expired yet."""
+    """Return a page of expired leases, oldest first, including any that are not yet marked as expired."""
     now = await engine.store.now()
     lanes = [(indexes.ACTIVE, scope) for scope in await scopes_in(engine, indexes.ACTIVE, envelope.namespace)]
 
@@ -339,7 +342,7 @@ async def list_expired_leases(
 
 
 def _expired_lease(execution: Execution, now: int) -> ExpiredLeaseEntry | None:
-    """Return the execution's expired lease, or None if it was reclaimed since its index row was read."""
+    """Return the execution's expired lease, or None if it has been reclaimed since the index was read."""
     lease, attempt = execution.lease, execution.attempt
     if lease is None or attempt is None:
         return None
@@ -388,7 +391,7 @@ async def fill_page(
 async def index_pages(
     store: Store, index: str, scope: str, size: int, *, after: Row | None = None, upto: int | None = None
 ) -> AsyncIterator[list[Row]]:
-    """Yield the rows of one scope in pages, reading each only after the previous one was consumed."""
+    """Yield the rows of one index scope, reading them lazily one page at a time."""
     while page := await store.read_index(index, scope, after=after, upto=upto, limit=size):
         yield page
         after = page[-1]

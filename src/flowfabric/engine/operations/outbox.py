@@ -46,9 +46,10 @@ if TYPE_CHECKING:
 
 ACTOR: Final = "engine"
 ROUNDS_MAX: Final = 8
-"""The maximum number of rounds of outbox entries that are dispatched before a commit's callers get results.
+"""The maximum number of rounds of outbox dispatch that a commit's callers wait for.
 
-Dispatching an entry can create new entries, for the next round. Background duties handle any that remain.
+Dispatching an entry can create new entries, which are dispatched in the next round. Background duties handle
+any entries that remain after the last round.
 """
 
 log = logging.getLogger("flowfabric.engine")
@@ -83,7 +84,7 @@ def apply_pending_release(member: str) -> ApplyPendingReleaseArgs:
 
 
 def forget_pending_release(member: str) -> ForgetPendingReleaseArgs:
-    """Build the command that deletes a pending release of a quota slot, once the slot has been freed."""
+    """Build the command that deletes the request to release a quota slot, once the slot has been freed."""
     return ForgetPendingReleaseArgs(release_id=member)
 
 
@@ -191,7 +192,11 @@ class Dispatcher:
                     try:
                         await entry.delivery.operation(self, entry.delivery.act(entry.member), self._envelope)
                     except Exception as error:  # noqa: BLE001 - the commit has succeeded, whatever happens to its dispatch
-                        log.warning("%s is left to the background duties: %s", entry.member, error)
+                        log.warning(
+                            "%s could not be dispatched now and is left to the background duties: %s",
+                            entry.member,
+                            error,
+                        )
         return {entry.index for entry in left + self._backlog}
 
     async def execute_unrestricted(
@@ -206,6 +211,10 @@ class Dispatcher:
             commands, await self.execute_unrestricted([*commands.values()]), strict=True
         ):
             if isinstance(result, Exception):
-                log.warning("%s is left to the background duties: %s", type(commands[entry]).__name__, result)
+                log.warning(
+                    "%s could not be dispatched now and is left to the background duties: %s",
+                    type(commands[entry]).__name__,
+                    result,
+                )
                 failed.append(entry)
         return failed

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from flowfabric.engine.context import Context
 
 AHEAD_MAX: Final = 4
-"""The maximum number of executions queued ahead of a candidate for which admission is requested first.
+"""The maximum number of earlier executions in a quota's queue that are offered a slot before a candidate.
 
 If the quota has more free slots than this, those executions run concurrently anyway, so their order does not
 matter.
@@ -50,10 +50,10 @@ KEYS_PAGE: Final = 250
 async def admit_in_order(
     engine: Context, args: CheckAdmissionArgs, envelope: Envelope
 ) -> CheckAdmissionResult:
-    """Request a quota slot for an execution, after first requesting slots for the executions ahead of it.
+    """Request a quota slot for an execution, after doing so for the executions queued ahead of it.
 
-    Workers pick up work in no strict order. This ensures that free slots still go to the executions that are
-    first in line for the quota key.
+    Workers pick up work in no strict order. Requesting slots in queue order ensures that free slots still go
+    to the executions that are first in line for the quota key.
     """
     quota_id = quota_key_id_of(args.quota_policy_id, args.quota_key)
     keys = [key_for(QuotaPolicy, quota_identity(policy_id)) for policy_id in (args.quota_policy_id, quota_id)]
@@ -93,7 +93,7 @@ async def _ahead(engine: Context, execution: Execution, envelope: Envelope) -> l
 
 @operation(UpdateQuotaKeysArgs)
 async def update_quota_keys(engine: Context, args: UpdateQuotaKeysArgs, _envelope: Envelope) -> Settled:
-    """Copy a quota policy's limits to each of its quota keys that is in use.
+    """Copy a quota policy's limits to each quota key that is currently in use under that policy.
 
     Keys that have waiting executions are updated first.
     """
@@ -139,7 +139,7 @@ async def list_quota_policies(
 
 @operation(ListQuotaKeysArgs)
 async def list_quota_keys(engine: Context, args: ListQuotaKeysArgs, envelope: Envelope) -> QuotaKeys:
-    """Return the busiest keys of a quota policy, or no keys if the policy does not exist."""
+    """Return the busiest keys of a quota policy. The result is empty if the policy does not exist."""
     store, keys = engine.store, []
     rows = await store.read_index(QUOTA_KEYS, args.quota_policy_id, limit=args.limit, descending=True)
     for quota in await load_all(store, QuotaPolicy, members(rows)):

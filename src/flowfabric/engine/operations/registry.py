@@ -21,7 +21,7 @@ OperationFunction: TypeAlias = "Callable[[Context, C, Envelope], Awaitable[R]]"
 
 
 class Operation(NamedTuple):
-    """The function that executes a command type, and an optional predicate for when to use it."""
+    """The function that executes a command type, and an optional predicate that decides when it is used."""
 
     function: OperationFunction[Any, Any]
     applies: Callable[[Any], bool] | None
@@ -31,7 +31,7 @@ OPERATIONS: Final[dict[type[Command[Any]], Operation]] = {}
 
 
 def operation_for(command: Command[Any]) -> OperationFunction[Any, Any] | None:
-    """Return the operation that executes this command, or None if its rule alone does."""
+    """Return the operation that executes this command, or None if the command needs only its rule."""
     registered = OPERATIONS.get(type(command))
     if registered is None or (registered.applies is not None and not registered.applies(command)):
         return None

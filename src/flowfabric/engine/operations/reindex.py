@@ -49,7 +49,11 @@ async def backfill_indexes(engine: Context) -> int:
                 executions = await load_executions(engine, members(rows), namespace)
             except StoreCorrupt as error:
                 # Only log the error, because raising it would restart the whole scan every second.
-                log.warning("searches in %r stay slow until this is repaired: %s", namespace, error)
+                log.warning(
+                    "searches in namespace %r will stay slow until this corrupt record is repaired: %s",
+                    namespace,
+                    error,
+                )
                 break
             commands = [
                 IndexExecutionArgs(execution_id=execution.execution_id)

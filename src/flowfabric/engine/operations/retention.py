@@ -74,9 +74,8 @@ PIECE_MAX: Final = 64
 PIECE_S: Final = 0.04
 """The target duration of a commit that deletes a chunk of executions.
 
-If a chunk takes longer, the next chunk is made smaller. With a shorter target, the load of one busy worker
-would be enough to shrink the chunks, and executions would be deleted more slowly than that worker finishes
-them.
+If a chunk takes longer, the next chunk is made smaller. The target must not be much shorter: a single busy
+worker would then slow the commits enough to shrink the chunks, and deletion would fall behind that worker.
 """
 
 _Removal = RemoveExecutionArgs | RemoveFlowArgs
@@ -84,7 +83,7 @@ _FLOW_KINDS: Final = (Flow.KIND, FlowProgress.KIND)
 _DUTY_ENVELOPE: Final = Envelope(request_id="retention", actor="scanner")
 """The envelope of the commands that the retention duty sends.
 
-They can all share one request id, because a deletion stores no result that a later command could be given.
+All these commands can share one request id, because deletions do not store their results for deduplication.
 """
 
 
@@ -194,7 +193,8 @@ async def _remove_all(
     The record of the execution or flow itself is deleted last.
 
     Raises:
-        FlowFabricError: a pending quota release cannot be applied now. The execution is kept until it is.
+        FlowFabricError: the execution's quota slot cannot be released now. The execution is kept until the
+            slot is released.
     """
     while True:
         [owned] = await _list_owned(engine.store, [identity])
@@ -262,10 +262,10 @@ async def trim_log(engine: Context, retention_ms: int) -> int:
 
 
 async def trim_operator_log(engine: Context, retention_ms: int) -> int:
-    """Delete the operator log entries that are past that log's own, longer retention period.
+    """Delete the operator log entries that have expired. This log is kept for longer than other events.
 
-    A new log entry records how far the log was trimmed. It is committed before the deletion, so that readers
-    of the log learn of the gap. Expired entries are collected and deleted together, so that the log does not
+    A new log entry records how far the log was trimmed. That entry is committed before the deletion, so that
+    readers of the log can detect the gap. Expired entries are deleted in groups, so that the log does not
     gain a new entry for each deleted entry.
     """
     store = engine.store
@@ -307,10 +307,14 @@ async def _readable_events(
 
 @operation(TrimRetentionArgs)
 async def trim_retention(engine: Context, args: TrimRetentionArgs, envelope: Envelope) -> RetentionTrimmed:
-    """Make one pass over all executions, flows and events past their retention, oldest first."""
+    """Delete all executions, flows and events whose retention period has ended, oldest first."""
     if envelope.namespace is not None:
-        raise errors.Unauthorized("Retention covers all namespaces. Run it without a namespace restriction.")
-    # Log before deleting: many commits follow, and a crash could come after any of them.
+        raise errors.Unauthorized(
+            "Retention covers all namespaces, so it must be run by a caller that is not restricted "
+            "to one namespace."
+        )
+    # Write the operator log entry first, because deletion takes many commits and could be interrupted by a
+    # crash.
     logged = LogActArgs(act="retention_trimmed", namespace="", told={"retention_ms": args.retention_ms})
     await execute_all(engine, [logged], envelope.actor)
     kept: dict[str, Any] = {

@@ -1,4 +1,4 @@
-"""Unblocking executions that wait for a capable worker, or that were held back by another code release."""
+"""Unblocking executions that wait for a capable worker, or for code that fits their journal."""
 
 from __future__ import annotations
 
@@ -24,16 +24,18 @@ if TYPE_CHECKING:
 
 PAGE: Final = 250
 HELD_BACK_MAX: Final = 1_000
-"""The maximum number of held-back executions per lane that are retried when a new worker registers.
+"""The maximum number of executions per lane that a newly registered worker causes to be retried.
 
-The others are retried when their backoff delay ends.
+The limit applies to executions that are waiting for code that fits their journal. The remaining executions
+are retried when their backoff delay ends.
 """
 
 
 async def unblock_for_worker(engine: Context, worker: RegisterWorkerArgs, *, is_new: bool) -> None:
     """Unblock the executions that were waiting for a capable worker and that this worker can run.
 
-    If the worker is new, executions that a different release held back are retried too.
+    A new worker also triggers a retry of executions whose journal did not fit a different release of the
+    code.
 
     Raises:
         FlowFabricError: some executions are still blocked. Registering again unblocks the rest.

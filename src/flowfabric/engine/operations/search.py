@@ -48,7 +48,7 @@ if TYPE_CHECKING:
 
 FAILED_STATES: Final = (PublicState.FAILED, PublicState.EXPIRED)
 ROWS_COMPARED: Final = 2_000
-"""The limit for counting the rows of each usable index, when a search looks for the smallest index."""
+"""The number at which a search stops counting an index's rows when it looks for the smallest index."""
 PAGES_SORTED: Final = 10
 """The maximum number of pages of unfinished executions that a search sorts in memory.
 
@@ -72,7 +72,7 @@ class Plan(msgspec.Struct, frozen=True):
     since: int | None = None
     """The lowest sort value that can match."""
     is_queue: bool = False
-    """Whether the rows are in processing order rather than time order."""
+    """Whether the rows are sorted in the order in which they will be processed, rather than by time."""
     order: str = ""
 
 
@@ -266,7 +266,7 @@ class Search:
         return sorted(scopes)
 
     def everywhere(self, index: str, *parts: str) -> list[Scope]:
-        """Return the given scope of an index in each searched namespace."""
+        """Return the given scope of an index for each namespace that is being searched."""
         return [(index, scope_of(namespace, *parts)) for namespace in self.namespaces]
 
     async def is_indexed(self) -> bool:
@@ -332,7 +332,7 @@ def row_of(cursor: str | None) -> Row | None:
 def _is_second_row(row: Row, execution: Execution, read_from: set[str], since: int | None) -> bool:
     """Return whether a search should skip this row to avoid listing an execution twice.
 
-    An execution can have rows in two of the indexes being read, and it is listed at only one of them.
+    An execution can have rows in two of the indexes being read. Only one of these rows is reported.
     """
     if indexes.CREATED in read_from:
         return execution.created_at >= (since or 0) and row[0] != execution.created_at

@@ -1,7 +1,7 @@
 """Reading frame streams, by range or by tailing.
 
-A read never returns a frame while an earlier one could still be missing: each page ends at the newest frame
-that the stream's record listed before any frame was read.
+A read never returns a frame while an earlier frame could still be missing. To ensure this, it loads the
+stream's record first, and returns no frame newer than the latest frame listed in that record.
 """
 
 from __future__ import annotations

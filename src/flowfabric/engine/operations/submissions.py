@@ -1,8 +1,9 @@
 """Creating an execution with an idempotency key: reserve the key first, then create the execution.
 
-The two are in different partitions, so this takes two commits. A crash in between leaves only the
-reservation, which a repeat of the request completes or a background duty frees. The second commit checks the
-reservation, so nothing is created under a key that was freed meanwhile.
+The key and the execution are in different partitions, so this takes two commits. A crash between them leaves
+only the reservation. Repeating the request then creates the execution; otherwise a background duty frees the
+key. The second commit checks the reservation, so nothing is created under a key that has been freed in the
+meantime.
 """
 
 from __future__ import annotations
@@ -52,7 +53,7 @@ def has_key(args: CreateExecutionArgs) -> bool:
 async def create_once(
     engine: Decider, args: CreateExecutionArgs, envelope: Envelope
 ) -> CreateExecutionResult:
-    """Create the execution, unless its idempotency key is already bound to one.
+    """Create the execution, unless its idempotency key already belongs to an execution.
 
     Raises:
         IdempotencyConflict: the key is bound to a request with different content.

@@ -61,7 +61,7 @@ PAGE: Final = 100
 STEPS_MAX: Final = 10
 """The maximum number of pages of waiting executions to try, if some of them cannot be unblocked."""
 LEDGER_PAGES_MAX: Final = 100
-"""The maximum number of pages of budget ledgers that one sweep deletes.
+"""The maximum number of pages of a budget's spending ledgers that one sweep deletes.
 
 With a lower limit, deletion could not keep up when many executions spend from one budget.
 """
@@ -77,7 +77,7 @@ ACTOR: Final = "headroom"
 async def release_blocked_work(
     engine: OutboxContext, args: ReleaseBlockedWorkArgs, _envelope: Envelope
 ) -> Settled:
-    """Unblock the executions that wait for a budget or quota, page by page, while it has capacity."""
+    """Unblock waiting executions, page by page, for as long as their budget or quota has capacity."""
     release = _release_for_budget if kind_of(args.subject) == Budget.KIND else _release_for_quota
     for _ in range(args.pages):
         if not await release(engine, args.subject.partition("/")[2]):
@@ -207,7 +207,8 @@ async def _run(engine: OutboxContext, command: Command[Any]) -> Any:
 async def prune_ledgers(engine: Context, args: PruneLedgersArgs, _envelope: Envelope) -> Settled:
     """Delete a budget's spending ledgers from past periods.
 
-    Afterwards, if a merge is due, the current ledgers of deleted executions are merged into one.
+    If a merge is due, also combine the current period's ledgers of all deleted executions into a single
+    ledger.
     """
     store, identity = engine.store, args.budget_identity
 

@@ -46,7 +46,10 @@ async def suspend_for_executions(
 
 
 async def wake_waiters(engine: OutboxContext, args: WakeWaitersArgs, _envelope: Envelope) -> Settled:
-    """Wake the waiters of a finished execution. The outbox entry stays until all of them are woken."""
+    """Wake the executions that wait for a finished execution.
+
+    The outbox entry is kept until all of them have been woken.
+    """
     ended = await load_one(engine.store, Execution, args.ended_id)
     if ended is None or ended.waiters_due_at is None:
         return Settled(action="gone")

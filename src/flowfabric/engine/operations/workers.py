@@ -1,8 +1,8 @@
-"""The worker registry: listing workers, and revoking the leases of dead ones.
+"""The worker registry: listing workers, and revoking the leases of dead workers.
 
-A worker's death is stored as its own record. Its leases are in other partitions, so they are revoked one at
-a time, each by a command that checks again. The record is then deleted. After a crash, a duty finishes the
-job.
+A worker's death is stored in a separate record. The worker's leases are in other partitions, so they are
+revoked one at a time, and each revocation checks the lease again. The death record is then deleted. If a
+crash interrupts this work, a background duty finishes it.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ A background duty revokes the rest.
 async def register_worker(
     engine: Context, args: RegisterWorkerArgs, envelope: Envelope
 ) -> RegisterWorkerResult:
-    """Register a worker, and unblock the executions that were waiting for a worker like it."""
+    """Register a worker, and unblock the executions that were waiting for a worker that can run them."""
     result = await decide_one(engine, args, envelope)
     if not args.draining:
         await unblock_for_worker(engine, args, is_new=isinstance(result, WorkerRegistered))
@@ -87,7 +87,7 @@ async def mark_worker_dead(
 async def settle_worker_death(
     engine: Context, args: SettleWorkerDeathArgs, envelope: Envelope
 ) -> WorkerDeathSettled:
-    """Revoke a dead worker's leases, and delete its death record once all of them have been handled."""
+    """Revoke a dead worker's leases, and then delete the record of the worker's death."""
     results = []
     if death := await load_one(engine.store, WorkerDeath, args.death_id):
         scope = scope_of(death.namespace, death.worker_instance_id)
