@@ -50,7 +50,7 @@ class Publisher:
         self._handlers = handlers
         self._commands: dict[str, PublishDeclarationArgs] = {}
         self._settled: set[str] = set()
-        """The handler kinds whose declarations need not be resent until all are published again."""
+        """The handler kinds whose declarations need not be sent again before the next periodic refresh."""
         self._heartbeats = 0
 
     def note_heartbeat(self) -> None:
@@ -60,10 +60,10 @@ class Publisher:
             self._settled.clear()
 
     async def publish(self, timeout_s: float) -> None:
-        """Publish the handler declarations that are new or whose last publication failed.
+        """Publish the handler declarations that are new or that could not be published last time.
 
-        A declaration that competes with another worker's different declaration is also sent again, in case
-        that worker has died.
+        A declaration that conflicts with another worker's declaration is also sent again, in case that worker
+        has died.
         """
         kinds = [kind for kind in self._handlers if kind not in self._settled]
         for kind in kinds:
@@ -79,12 +79,13 @@ class Publisher:
                 self._settled.add(kind)
         if refusal := next((error for error in results if isinstance(error, errors.InvalidInput)), None):
             log.warning(
-                "a handler declaration was rejected, so submissions by name do not get its options: %r",
+                "a handler declaration was rejected, so executions submitted by name will not get that "
+                "handler's options: %r",
                 refusal,
             )
 
     async def withdraw(self, timeout_s: float) -> None:
-        """Withdraw the worker's declarations, as it no longer serves their kinds."""
+        """Withdraw the worker's handler declarations, because the worker no longer runs these handlers."""
         commands = [
             WithdrawDeclarationArgs(
                 namespace=self._namespace, worker_instance_id=self._instance_id, kind=kind

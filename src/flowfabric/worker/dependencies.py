@@ -42,9 +42,10 @@ class Providers:
         """
         self._values: dict[Provider, asyncio.Future[Any]] = {}
         self._keepers: dict[asyncio.Task[None], asyncio.Event | None] = {}
-        """The asyncio tasks that own the worker-scoped dependencies, in the order in which these were opened.
+        """The asyncio tasks that own the worker-scoped dependencies, in the order of opening.
 
-        Each task maps to the event that makes it close its dependency, or to None while it is still opening.
+        Each task maps to an event that is set to close the dependency, or to None while the dependency is
+        still being opened.
         """
 
     @asynccontextmanager
@@ -80,7 +81,11 @@ class Providers:
                 closing.set()
             await asyncio.wait([keeper], timeout=CLOSE_S)
             if keeper.cancel():
-                log.warning("a dependency did not close within %d s; it is left behind", CLOSE_S)
+                log.warning(
+                    "a dependency did not close within %d s; it is left behind, and the worker is shutting "
+                    "down without it",
+                    CLOSE_S,
+                )
 
     async def _keep(
         self, dependency: Dependency, within: tuple[Provider, ...], value: asyncio.Future[Any]

@@ -1,7 +1,8 @@
 """Dry runs, which re-run a handler from an execution's journal and stop before it does anything new.
 
-A dry run uses the normal runner with an engine that serves reads and never completes a write. Its lease
-always appears expired, so each new step first tries to renew it and stops before its function is called.
+A dry run uses the normal runner with an engine that serves reads and never completes a write. The handler's
+lease always appears to have expired, so each new step first tries to renew the lease. That write never
+completes, so the step's function is never called.
 """
 
 from __future__ import annotations
@@ -41,15 +42,15 @@ READS: Final = ("Describe", "Get", "List", "Observe", "Read", "ServerTime")
 PATIENCE_S: Final = 30.0
 """How long a handler's code outside of steps may take in a dry run."""
 GRACE_S: Final = 1.0
-"""How long a dry run lets a handler's other concurrent branches run after one branch has been stopped."""
+"""How long a dry run lets a handler's remaining branches continue after one branch has been stopped."""
 POLL_S: Final = 0.005
 
 
 class Finding(NamedTuple):
     """A problem that a dry run found with an execution.
 
-    If ``held_back`` is true, ``reason`` is why the execution would be held back. Otherwise it is why the
-    execution could not be checked.
+    If ``held_back`` is true, the execution could not continue with this code, and ``reason`` explains why.
+    Otherwise ``reason`` explains why the execution could not be checked.
     """
 
     reason: str
@@ -59,7 +60,7 @@ class Finding(NamedTuple):
 async def dry_run(
     engine: AnyEngine, handlers: Mapping[str, Handler[..., Any]], namespace: str, execution_id: str
 ) -> Finding | None:
-    """Check whether these handlers can continue an execution, and return the problem found or None.
+    """Check whether these handlers can continue an execution. Return the problem, or None if they can.
 
     ``handlers`` must include a handler for the execution's kind.
 

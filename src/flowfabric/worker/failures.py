@@ -1,4 +1,4 @@
-"""Turning a handler's exception into a failure category for the retry policy and a readable description."""
+"""Classifying a handler's exception for the retry policy, and describing the exception in readable form."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from flowfabric.handlers import Handler
 
 CAUSES_MAX: Final = 10
-"""The maximum number of exceptions described from one chain or group."""
+"""The maximum number of exceptions that are included in the description of an exception chain or group."""
 _ELLIPSIS: Final = b"\n[...]\n"
 
 
@@ -80,7 +80,7 @@ def _is_named(error: BaseException, name: str, classes: tuple[type[Exception], .
 
 
 def held_back_reason(error: BaseException | None) -> str | None:
-    """Return the reason why the handler was held back, or None if the error is not a hold-back."""
+    """Return the reason given by a ``HeldBackInterrupt`` within the error, or None if there is none."""
     leaves = () if error is None else _leaves(error)
     return next((leaf.reason for leaf in leaves if isinstance(leaf, HeldBackInterrupt)), None)
 
@@ -132,10 +132,10 @@ def _leaves(error: BaseException) -> Iterator[BaseException]:
 
 
 def printable(text: str) -> str:
-    """Make a text storable: escape lone surrogates, remove NUL characters, and truncate it."""
+    """Prepare text for storage: escape lone surrogates, remove NUL characters, and truncate it."""
     return text.encode(errors="backslashreplace").decode().replace("\x00", "")[:TEXT_CHARS_MAX]
 
 
 def printable_name(text: str) -> str:
-    """Make a text storable as a name: remove unprintable characters and truncate it."""
+    """Prepare text for storage as a name: remove unprintable characters and truncate it."""
     return "".join(filter(str.isprintable, text))[:NAME_CHARS_MAX]

@@ -1,7 +1,7 @@
 """Renewing the leases of running handlers, and stopping a handler whose execution was taken over.
 
-An unreachable store stops no handler. An expired lease remains valid until another worker takes the
-execution over, and after that the next renewal is refused.
+Handlers keep running while the store is unreachable. An expired lease remains valid until another worker
+takes over the execution. After that, the next renewal is refused.
 """
 
 from __future__ import annotations
@@ -93,7 +93,7 @@ class HeldLease(Lease):
 
     @property
     def may_hold_quota_slot(self) -> bool:
-        """Whether the quota slot may stay occupied until the worker reports that the handler has ended."""
+        """Whether the execution may hold a quota slot until the worker reports that the handler has ended."""
         if self.threads is None or self.is_abandoned:
             return False
         return self.must_stop or self.stopped not in (None, Stop.GIVE_BACK)
@@ -110,7 +110,8 @@ class HeldLease(Lease):
     def _stop_at(self, instant: int, reason: Stop) -> None:
         """Schedule the handler to be stopped at ``instant``, a time on the store's clock.
 
-        The delay is computed from the store's time of the claim, so the local wall clock is not used.
+        The delay is measured from the time of the claim, as reported by the store, so the local wall clock is
+        not used.
         """
         claimed_at = self.claim.lease_expires_at - self.claim.lease_ttl_ms
         left_s = (instant - claimed_at) / 1_000 + LIMIT_SLACK_S

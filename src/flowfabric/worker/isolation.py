@@ -1,11 +1,12 @@
 """Running one execution while nothing else runs in this process.
 
-An execution whose workers have died repeatedly may be the cause, or just a bystander. Running it alone keeps
-it from taking other executions down, and only crashes that happen while it is alone count against it.
+If workers keep dying while they run an execution, that execution may be the cause or just a bystander.
+Running it alone keeps it from taking other executions down, and only crashes that happen while it runs alone
+count against it.
 
-Isolation blocks all other slots, so every part of it is bounded. If other handlers take too long to finish,
-the suspect goes back to the queue for a while, where a freshly started, idle worker can claim it. Isolation
-ends after one minute, a limit that doubles with each further crash.
+Isolation blocks all other slots, so each phase has a time limit. If the other handlers take too long to
+finish, the suspect execution goes back to the queue for a while, where a freshly started, idle worker can
+claim it. Isolation ends after one minute, and this limit doubles with each further crash.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ POLL_S: Final = 0.02
 
 
 class Isolation:
-    """Runs executions that are suspected of crashing workers alone, across all workers of one event loop.
+    """Isolates executions that are suspected of crashing workers. All workers in an event loop share it.
 
     Attributes:
         workers: the slot pool of each worker.
@@ -67,7 +68,7 @@ class Isolation:
         return True
 
     def end(self, lease: Lease) -> None:
-        """End the isolation of this lease, so that other executions can run again."""
+        """End the isolation of this lease's execution, so that other executions can run again."""
         lease.alone = False
         if lease in self._suspects:
             self._suspects.remove(lease)

@@ -60,7 +60,10 @@ class Registration:
         self._is_registered = False
 
     async def publish(self) -> None:
-        """Publish the declarations before the first claim. If that fails, the heartbeats retry it."""
+        """Publish the handler declarations before the first claim.
+
+        A failure is retried at the next heartbeat.
+        """
         if not self._has_published:
             self._has_published = True
             await self._publisher.publish(ANSWER_S)
@@ -130,7 +133,7 @@ def release_of(kinds: frozenset[str]) -> str:
     for path in sorted({getattr(module, "__file__", None) or "" for module in list(sys.modules.values())}):
         try:
             stat = Path(path).stat()
-        except OSError:  # the module is inside an archive, or its file has been deleted
+        except OSError:  # The module is inside an archive, or its file has been deleted.
             continue
         digest.update(f"{path} {stat.st_size} {stat.st_mtime_ns}\n".encode(errors="replace"))
     return digest.hexdigest()[:16]

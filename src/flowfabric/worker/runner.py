@@ -1,7 +1,7 @@
 """Running claimed executions: decode the input, call the handler, and report the outcome.
 
-Every run ends in one of these ways: the execution is completed, failed, returned to the queue or expired;
-or nothing is reported, because the handler has suspended or lost its lease.
+At the end of a run, the worker reports that the execution has completed, failed or expired, or returns it to
+the queue. If the handler has suspended or lost its lease, there is nothing to report.
 """
 
 from __future__ import annotations
@@ -107,7 +107,10 @@ class Runner:
         dependency_overrides: Mapping[Any, Any] | None = None,
     ) -> None:
         self.loop: asyncio.AbstractEventLoop | None = None
-        """The event loop, cached once started because looking it up takes a system call on Python 3.11."""
+        """The event loop.
+
+        It is cached at start-up, because looking it up takes a system call on Python 3.11.
+        """
         self.processes = ProcessPool(processes)
         self.providers = Providers({} if dependency_overrides is None else dependency_overrides)
         self._hooks: hooks.LoopHooks | None = None
@@ -122,14 +125,15 @@ class Runner:
         self._submissions = Submissions(handlers, namespace, dict if tracing is None else tracing.carried)
 
     async def start(self) -> None:
-        """Install the hooks into asyncio, and check that they work."""
+        """Install FlowFabric's asyncio hooks, and check that they work."""
         self.loop = asyncio.get_running_loop()
         self._hooks = hooks.install(self.loop)
         self._broken_hooks = await hooks.verify()
         if self._broken_hooks:
             log.warning(
-                "these hooks into asyncio do not work with this Python or event loop: %s. "
-                "Handlers that run calls concurrently or set asyncio timeouts are held back",
+                "these asyncio hooks do not work with this Python version or event loop: %s. Handlers "
+                "that run calls concurrently or set asyncio timeouts are held back until a worker with "
+                "working hooks runs them",
                 ", ".join(self._broken_hooks),
             )
 
@@ -198,7 +202,10 @@ class Runner:
                 lease.must_stop = True
                 log.warning("the outcome of %s came too late to be stored: %s", claim.execution_id, error)
             except (Exception, HeldBackInterrupt):
-                log.exception("the outcome of %s is not recorded; it will run again", claim.execution_id)
+                log.exception(
+                    "the outcome of %s could not be recorded, so the execution will run again",
+                    claim.execution_id,
+                )
             else:
                 if lease.error is not None:
                     _log_failure(claim, lease.error, is_final=isinstance(result, TerminalFailed))
@@ -217,7 +224,8 @@ class Runner:
     async def _report(self, lease: HeldLease, leased: LeasedEngine, report: Command[Any]) -> Any:
         """Report the handler's outcome.
 
-        If the store cannot accept that outcome, hold the execution back instead.
+        If the store cannot accept that outcome, the execution is held back instead: it waits, without
+        failing, and is run again later.
         """
         try:
             return await leased.report(report, lambda: lease.stopped is Stop.LOST)
@@ -226,7 +234,7 @@ class Runner:
         return await leased.report(instead, lambda: lease.stopped is Stop.LOST)
 
     def _held_back(self, claim: ClaimedWork, reason: str, *, has_begun: bool) -> HoldBackExecutionArgs:
-        log.warning("%s is held back, and is tried again later: %s", claim.execution_id, reason)
+        log.warning("%s is held back and will be tried again later: %s", claim.execution_id, reason)
         return HoldBackExecutionArgs(
             execution_id=claim.execution_id,
             fence=claim.fence,
@@ -243,7 +251,11 @@ class Runner:
         """
         claim = lease.claim
         if claim.lost_leases >= SUSPECT_LOSSES and not await isolation_here().begin(lease):
-            log.warning("%s cannot run alone here: other handlers take too long to end", claim.execution_id)
+            log.warning(
+                "%s cannot run alone on this worker, because other handlers are taking too long to "
+                "finish; returning it to the queue",
+                claim.execution_id,
+            )
             return _given_back(claim, await leased.now() + GIVEN_BACK_MS)
         await leased.confirm()
         handler = self._handlers.get(claim.execution_kind)
@@ -329,8 +341,8 @@ class Runner:
                     leased.failure_step = printable_name(journal.step_of(error))
                     await journal.end_attempt(journal.root_log, error)
                 raise
-            # Stop journalling calls. Calls from asyncio tasks that outlive the handler are not repeated on a
-            # re-run.
+            # Stop recording calls in the journal, because a re-run does not repeat the calls of asyncio tasks
+            # that outlive the handler.
             run.run_calls = None
             await journal.end_run()
             leased.unreached_steps = printable(journal.guard.unreached_steps())
@@ -390,9 +402,9 @@ async def _invoke(
 
 def _log_failure(claim: ClaimedWork, error: BaseException, *, is_final: bool) -> None:
     if is_final:
-        log.error("%s has failed, and no retry is left", claim.execution_id, exc_info=error)
+        log.error("%s has failed and will not be retried", claim.execution_id, exc_info=error)
     else:
-        log.info("%s has failed and is tried again", claim.execution_id, exc_info=error)
+        log.info("%s has failed and will be retried", claim.execution_id, exc_info=error)
 
 
 def _is_cancelled_from_outside(lease: HeldLease) -> bool:
@@ -414,8 +426,8 @@ def _warn_of_swallowed_interrupt(
         )
     if leased.gone and error is None:
         log.warning(
-            "the handler of %s went on after its lease was given up or lost, and returned; "
-            "its result is not used. Let interrupts pass: catch Exception, not BaseException",
+            "the handler of %s kept running after its lease was given up or lost, so its result is "
+            "not used. Catch Exception rather than BaseException, so that interrupts can propagate",
             claim.execution_id,
         )
 
@@ -434,15 +446,17 @@ def _completed(claim: ClaimedWork, result: Any, expected: Any, unreached_steps: 
         except (Undecodable, Unencodable) as error:
             data, encoding = encode_value(result)
             log.warning(
-                "the result of %s does not match its annotation, so typed reads get a different value: %s",
+                "the result of %s does not match its annotation, so reading it as the annotated type "
+                "will give a different value: %s",
                 claim.execution_id,
                 error,
             )
     require_size(data or b"", RESULT_BYTES_MAX, "the result")
     if unreached_steps:
         log.warning(
-            "%s completes without having reached these recorded steps: %s. Their effects stand; "
-            "to undo something only when the execution fails for good, use task.on_rollback",
+            "%s is completing without having reached these recorded steps: %s. Their effects are "
+            "not undone. To undo a step only when the execution fails permanently, use "
+            "task.on_rollback",
             claim.execution_id,
             unreached_steps,
         )
@@ -460,7 +474,7 @@ def _completed(claim: ClaimedWork, result: Any, expected: Any, unreached_steps: 
 def _given_back(claim: ClaimedWork, until: int) -> DelayExecutionArgs:
     """Build the command that returns an execution to the queue.
 
-    From the time ``until``, any worker can claim the execution and continue the same attempt.
+    Any worker can claim the execution at or after the time ``until``, and will continue the same attempt.
     """
     return DelayExecutionArgs(
         execution_id=claim.execution_id,

@@ -20,7 +20,7 @@ SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
 
 @contextmanager
 def stopped_by_signals(worker: Worker) -> Iterator[list[signal.Signals]]:
-    """Drain the worker on the first SIGTERM or SIGINT, and stop it at once on the second.
+    """Drain the worker on the first SIGTERM or SIGINT, and stop it immediately on the second.
 
     Yields the list of signals received.
     """

@@ -1,6 +1,7 @@
 """Slots, which limit how many handlers of one worker run at the same time.
 
-A handler that waits for other executions lends its slot meanwhile, since they may need to run on this worker.
+While a handler waits for other executions, it lends out its slot, because those executions may need to run on
+this worker.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ class Slots:
         self._claiming = 0
         """The number of slots reserved for claims in progress."""
         self._returning: deque[asyncio.Future[None]] = deque()
-        """One future for each handler that lent its slot and is waiting to get a slot back.
+        """One future for each handler that has lent out its slot and is waiting to get a slot back.
 
         These handlers take priority over new handlers.
         """
@@ -122,8 +123,8 @@ class Slot:
         if self._is_held:
             if self._slots.lent >= LENT_MAX:
                 raise errors.LimitExceeded(
-                    f"{LENT_MAX} handlers of this worker wait for other executions. Submit such work as a "
-                    "flow, or wait for it outside of handlers."
+                    f"{LENT_MAX} handlers of this worker already wait for other executions, which is the "
+                    "limit. Submit such work as a flow, or wait for the executions outside a handler."
                 )
             self._is_held = False
             self._slots.lent += 1
@@ -140,11 +141,11 @@ class Slot:
                 self._slots.lent -= 1
 
     def keep_for(self, threads: set[object]) -> None:
-        """Keep the slot occupied after the handler ends, until the set ``threads`` is empty."""
+        """Keep the slot occupied after the handler ends, until all the given threads have ended too."""
         self._threads = threads
 
     def thread_ended(self) -> None:
-        """Release the slot if the handler has ended and its last thread has now ended too."""
+        """Release the slot if the handler and all of its threads have now ended."""
         if not self._threads:
             self._stop_lingering()
 

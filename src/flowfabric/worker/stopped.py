@@ -20,7 +20,7 @@ POLL_S: Final = 0.02
 
 
 async def report_when_stopped(engine: AnyEngine, namespace: str, lease: HeldLease, period_s: float) -> None:
-    """Hold the quota slot of an ended run while any of its threads is still running, then release it.
+    """Keep an execution's quota slot occupied until all of its handler's threads have ended, then release it.
 
     Args:
         engine: the engine to report to.
@@ -33,7 +33,8 @@ async def report_when_stopped(engine: AnyEngine, namespace: str, lease: HeldLeas
         try:
             await engine.execute(lease.stop_report(has_stopped=has_stopped), namespace=namespace)
         except errors.FlowFabricError as error:
-            # Logging is enough: if no report arrives, the store releases the quota slot after one lease TTL.
+            # It is enough to log the error: if no report arrives, the quota slot is released after one lease
+            # TTL.
             engine.fault_log.warn(
                 log, f"could not update the quota slot of {lease.claim.execution_id}", error
             )

@@ -1,10 +1,11 @@
-"""Detects code that blocks a worker's event loop, logs its location, and renews the leases meanwhile.
+"""Detecting code that blocks a worker's event loop, logging its location, and renewing leases meanwhile.
 
-A blocked event loop cannot renew leases, so another worker would take the execution over, block at the same
-point, and so on. A thread checks that the loop is still running. If it is not, the thread opens a second
-connection to the store in its own event loop, and renews the leases until the worker's loop recovers.
+A blocked event loop cannot renew leases, so another worker would take over the execution, block at the same
+point, and so on. To prevent this, a thread checks that the loop is still running. If the loop is blocked, the
+thread opens a second connection to the store in its own event loop, and renews the leases until the worker's
+loop recovers.
 
-It does so for at most 15 minutes. Code that blocks for longer is probably stuck, and so is every other
+The thread gives up after 15 minutes. Code that blocks for longer is probably stuck, and so is every other
 execution that this worker holds.
 """
 
@@ -34,7 +35,7 @@ BLOCKED_S: Final = 2.0
 CHECKS: Final = 4
 """The number of checks that the watchdog thread makes per ``BLOCKED_S``."""
 RENEWED_S_MAX: Final = 900.0
-"""How long the leases of a blocked worker keep being renewed."""
+"""How long the watchdog keeps renewing the leases of a worker whose event loop is blocked."""
 FRAMES_SHOWN: Final = 6
 """The number of stack frames in the warning, innermost last."""
 
@@ -77,11 +78,11 @@ class Watchdog:
             if checks < CHECKS:
                 continue
             culprit = _describe_blocker(loop, thread_id, self._heartbeat)
-            if not self._is_blocked(beat_at):  # the loop recovered before its stack was captured
+            if not self._is_blocked(beat_at):  # The loop recovered before its stack was captured.
                 continue
             log.warning(
-                "%s blocks the event loop, and with it all other work of this worker. "
-                "Use `await`, or call slow functions with asyncio.to_thread.",
+                "%s blocks the event loop, which stalls all other work on this worker. Use `await`, or "
+                "call slow functions with asyncio.to_thread.",
                 culprit,
             )
             asyncio.run(self._keep_leases(beat_at))
@@ -107,7 +108,7 @@ class Watchdog:
 
 
 def _describe_blocker(loop: asyncio.AbstractEventLoop, thread_id: int, heartbeat: Heartbeat) -> str:
-    """Describe the handler or task that is running in a thread's event loop, with its stack."""
+    """Return a description and stack trace of the handler or task that is blocking a thread's event loop."""
     task: asyncio.Task[Any] | None = asyncio.current_task(loop)
     frame = sys._current_frames().get(thread_id)  # noqa: SLF001 - the only way to inspect another thread's stack
     lines = traceback.extract_stack(frame)[-FRAMES_SHOWN:]

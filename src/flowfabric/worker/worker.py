@@ -1,8 +1,8 @@
 """The worker's main loop, which claims as many executions as it has free slots.
 
-A commit that makes work claimable wakes the worker; a slow poll is only the safety net. On shutdown the
-worker stops claiming, gives running handlers time to finish, and returns the remaining executions to the
-queue, so that another worker can continue them immediately.
+The worker is woken by any commit that makes work claimable, and polls only as a fallback. On shutdown it
+stops claiming, gives running handlers time to finish, and returns the remaining executions to the queue, so
+that another worker can continue them immediately.
 """
 
 from __future__ import annotations
@@ -58,9 +58,9 @@ One execution can be running its handler while the outcome of the previous execu
 FIRST_PAUSE_MS: Final = 100
 PAUSE_MS_MAX: Final = 5_000
 NO_KINDS: Final = frozenset({" "})
-"""The set of kinds that a worker without handlers claims.
+"""The set of handler kinds that a worker asks for if it has no handlers.
 
-It holds a placeholder that matches no kind, because an empty set would match every kind.
+The set holds a placeholder that matches no kind, because an empty set would match every kind.
 """
 GIVE_BACK_S: Final = 1.0
 """How long stopped handlers may take to exit before the worker abandons them."""
@@ -74,7 +74,10 @@ class WorkerOptions(msgspec.Struct, frozen=True, kw_only=True):
     """The maximum number of handlers that run at the same time."""
     capabilities: frozenset[str] = frozenset()
     worker_id: str = constants.DEFAULT_WORKER_ID
-    """The worker's logical name. Workers with the same name may use each other's claim grants."""
+    """The worker's logical name.
+
+    An execution that is reserved for a worker can be claimed by any worker with the same name.
+    """
     lease_ttl_ms: LeaseTtlMs = constants.DEFAULT_LEASE_TTL_S * 1_000
     drain_timeout_s: Annotated[float, Meta(ge=0)] = float(constants.DEFAULT_DRAIN_TIMEOUT_S)
     """How long running handlers may take to finish once shutdown has begun."""
@@ -167,8 +170,8 @@ class Worker:
         """The event loop that the worker runs in, once started."""
 
     async def __aenter__(self) -> Self:
-        # Publish the handler declarations before the `async with` block starts, so that executions that the
-        # block submits by name get the handlers' options.
+        # Publish the handler declarations before the `async with` block starts. If the block submits an
+        # execution by name, that execution then gets the handler's options.
         await self._registration.publish()
         self._background = asyncio.create_task(self._run_in_background(), name="flowfabric worker")
         return self
@@ -198,7 +201,7 @@ class Worker:
         if self._loop is None or self._loop is running_loop():
             self._begin_shutdown()
         else:
-            with suppress(RuntimeError):  # the loop is closed, so the worker has already stopped
+            with suppress(RuntimeError):  # The loop is closed, so the worker has already stopped.
                 self._loop.call_soon_threadsafe(self._begin_shutdown)
 
     @property
@@ -272,7 +275,7 @@ class Worker:
     def _wake_up(self) -> None:
         """Wake the worker's main loop because a slot has become free.
 
-        This is skipped if the queues were empty at the last claim, since new work wakes the loop anyway.
+        Do nothing if the queues were empty at the last claim, since new work wakes the loop anyway.
         """
         if not self._queues_empty or self._stopping.is_set():
             self._wake.set()
@@ -302,16 +305,17 @@ class Worker:
         """Return how many more handlers may start.
 
         A finished handler frees its slot while its outcome is still being committed, so that the next handler
-        does not wait for the commit. The number of such pending outcomes is bounded too.
+        does not wait for the commit. The result also takes into account the limit on such uncommitted
+        outcomes.
         """
         runs_max = RUNS_PER_SLOT * self.options.concurrency + self._slots.lent
         return min(self._slots.free, runs_max - len(self._running))
 
     async def _claim(self, limit: int) -> list[HeldLease]:
-        """Claim up to ``limit`` executions, retrying until the store responds or an error is unrecoverable.
+        """Claim up to ``limit`` executions, retrying until the store responds or a fatal error occurs.
 
-        Overdue leases are renewed first: after this process was paused, it could otherwise reclaim its own
-        work.
+        Overdue leases are renewed first. Otherwise, a worker whose process was paused could claim the
+        executions that it is already running.
         """
         pause_ms = FIRST_PAUSE_MS
         try:
@@ -400,7 +404,11 @@ class Worker:
         if self._running:
             await asyncio.wait(self._running, timeout=GIVE_BACK_S)
         for task in self._running:
-            log.warning("%s did not end when it was stopped; it is left behind", task.get_name())
+            log.warning(
+                "%s did not end when it was stopped; it is left behind, and the worker is shutting down "
+                "without it",
+                task.get_name(),
+            )
         if self._reporting:
             await asyncio.wait(self._reporting, timeout=GIVE_BACK_S)
 
@@ -431,7 +439,7 @@ class Worker:
         return command
 
     def _refresh_handlers(self) -> None:
-        """Start claiming for handlers that were registered after this worker was created."""
+        """Start claiming work for handlers that were registered after this worker was created."""
         self._kinds = frozenset(self._handlers)
         self._claim_args = self._make_claim_args()
         self._registration.change(self._make_registration())
@@ -457,7 +465,7 @@ class Worker:
 
 
 def _validated(options: WorkerOptions) -> WorkerOptions:
-    """Validate the options and convert them to their declared types, such as a list of lanes to a tuple."""
+    """Validate the options and convert them to their declared types. A list of lanes becomes a tuple."""
     try:
         return msgspec.convert(msgspec.structs.asdict(options), WorkerOptions)
     except msgspec.ValidationError as error:
