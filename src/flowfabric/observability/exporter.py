@@ -26,7 +26,7 @@ READING_S: Final = 10.0
 
 
 class Exposed:
-    """The metrics of one process, plus its store's gauges if it has direct access to a store.
+    """The metrics of one process, including the store's gauges if the process accesses the store directly.
 
     Args:
         metrics: the process's metrics.
@@ -48,12 +48,12 @@ class Exposed:
 
 
 class _Server(ThreadingMixIn, WSGIServer):
-    """A server with one thread per scrape, so that a scrape waiting for the store blocks no other."""
+    """An HTTP server that uses one thread per scrape, so that a slow scrape does not block the others."""
 
     daemon_threads = True
 
     def server_bind(self) -> None:
-        """Bind without looking up the host's fully qualified name, which is slow if DNS has no answer."""
+        """Bind the socket without looking up the host's fully qualified name, which can be slow."""
         TCPServer.server_bind(self)
         self.server_name, self.server_port = str(self.server_address[0]), int(self.server_address[1])
         self.setup_environ()

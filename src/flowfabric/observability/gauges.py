@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("flowfabric.metrics")
 
 FRESH_S: Final = 5.0
-"""How long a reading is reused for later scrapes."""
+"""How long the gauge values that were read from the store are reused for later scrapes."""
 SCOPES_MAX: Final = 200
 COUNT_MAX: Final = 20_000
 """The maximum number of rows counted per lane. A gauge that shows this value means "at least this many"."""
@@ -52,7 +52,7 @@ STATES: Final = {
     "active": indexes.ACTIVE,
     "suspended": indexes.SUSPENDED,
 }
-"""The execution states that have a gauge, each with the index in which its executions are counted."""
+"""A map from each execution state that has a gauge to the index in which its executions are counted."""
 
 
 _MEANINGS: Final = {
@@ -177,7 +177,7 @@ async def read_store(engine: Engine, duties: Iterable[Duty], lanes: Names) -> li
 
 
 class Counts:
-    """Counts index rows, within a budget of ``ROWS_MAX`` rows in total."""
+    """A counter of index rows that stops after ``ROWS_MAX`` rows in total."""
 
     def __init__(self, store: Store, lanes: Names) -> None:
         self._store = store

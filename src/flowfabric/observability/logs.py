@@ -59,11 +59,14 @@ OWN_LOGGERS: Final = (
         )
     ),
 )
-"""Every logger of the package, listed by name because child loggers do not inherit filters."""
+"""The names of all the package's loggers. Each is listed because child loggers do not inherit filters."""
 
 
 class bound:  # noqa: N801 - used like a function; a generator would add overhead to each request
-    """Add fields to every line logged inside the block, including from its tasks and handler threads."""
+    """Add fields to every line logged inside the block.
+
+    The fields also apply to asyncio tasks and handler threads that the block starts.
+    """
 
     def __init__(self, **fields: str | int) -> None:
         self._fields = fields
@@ -193,7 +196,8 @@ def configure_logging(form: str = "text", level: str = "info", stream: IO[str] |
 
 def _escape_record(record: logging.LogRecord) -> bool:
     """Escape a FlowFabric log record before it reaches any log handler, including the application's."""
-    # An exception in a filter would reach the code that logs, so leave formatting errors to the log handler.
+    # Ignore formatting errors and let the log handler report them. An exception raised in a filter would
+    # propagate to the caller of the logging function.
     with suppress(Exception):
         message = record.getMessage()
         if escape_line(message) != message:

@@ -77,7 +77,7 @@ NAMES_MAX: Final = 100
 CLAIMS_MAX: Final = 65_536
 """The maximum number of claims that are remembered until their attempts end.
 
-If there are more, the oldest claims are forgotten.
+When the limit is reached, the oldest claims are forgotten.
 """
 VERBS: Final = frozenset({"GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"})
 DURABILITY_LEVELS: Final = {"D0": 0, "D1": 1, "D2": 2, "D3": 3}
@@ -139,7 +139,7 @@ class Claim(NamedTuple):
     claimed_at: float
     """The time of the claim, on this process's monotonic clock."""
     waited_s: float | None
-    """Seconds from submission to claim, if the execution id contains its creation time."""
+    """The number of seconds from submission to claim, or None if the execution id has no creation time."""
 
 
 class Definition(NamedTuple):
@@ -156,7 +156,10 @@ class Definition(NamedTuple):
 
 
 class Names:
-    """A cap on label cardinality: the first ``NAMES_MAX`` names are kept; later ones become ``OTHER``."""
+    """A limit on label cardinality.
+
+    The first ``NAMES_MAX`` names are kept, and later names become ``OTHER``.
+    """
 
     def __init__(self, most: int = NAMES_MAX) -> None:
         self._most = most
@@ -318,7 +321,7 @@ class Metrics:
         self._series("ff_scanner_failure_total", duty).inc()
 
     def tailed(self, events_behind: int) -> None:
-        """Record how many events remain in the log after a page that a reader has fetched."""
+        """Record a feed reader's lag: the number of events between its last page and the end of the log."""
         self._series("ff_event_log_lag_events").observe(events_behind)
 
     def attested(self, durability: Durability) -> None:
@@ -344,7 +347,7 @@ class Metrics:
         self._series("ff_http_requests_waiting").set_function(count)
 
     def ended_late(self) -> None:
-        """Record a server shutdown that cut off unfinished requests."""
+        """Record a server shutdown that interrupted unfinished requests."""
         self._series("ff_shutdown_timeout_total").inc()
 
 

@@ -104,7 +104,8 @@ class _Sender(logging.Handler):
                 attributes |= {"msg": record.message, "args": None, "exc_info": None}
                 self._send(SentRecord(attributes, handled_by))
             elif not handled_by and logging.lastResort and record.levelno >= logging.lastResort.level:
-                # This is a fork of the pool process, which must not write to the pipe to the worker.
+                # This process was forked from a pool process, so it must not write to that process's pipe to
+                # the worker.
                 logging.lastResort.handle(record)
         except Exception:  # noqa: BLE001 - like any log handler, report the error instead of raising it
             self.handleError(record)

@@ -45,7 +45,7 @@ if TYPE_CHECKING:
 
 SERVICE: Final = "flowfabric"
 LINKS_MAX: Final = 32
-"""The maximum number of callers' spans that the span of one batched request links to."""
+"""The maximum number of links from the span of a batched request to the spans of its callers."""
 SERVER_ERRORS: Final = 500
 EXPORT_S: Final = 2.0
 """The timeout for exporting one batch of spans. An unreachable collector delays shutdown by this long."""
@@ -71,7 +71,7 @@ class Tracing:
 
     def __init__(self, provider: trace.TracerProvider | None = None) -> None:
         self.backend: str | None = None
-        """The type of the store, once known."""
+        """The type of the store, or None until it is known."""
         start = trace.get_tracer(SERVICE, installed_version(), provider).start_as_current_span
         self._is_exporting = False
         self._start = partial(start, record_exception=False, set_status_on_exception=False)
@@ -120,7 +120,7 @@ class Tracing:
     # Propagating the trace from the submitter to the handler
 
     def carried(self) -> dict[str, str]:
-        """Return the current trace context as tags for a submission, or no tags outside a trace."""
+        """Return the current trace context as tags for a submission. The result is empty outside a trace."""
         headers = self.headers()
         return {
             tag: headers[header]
@@ -301,7 +301,7 @@ def _address_of(url: str) -> dict[str, str | int]:
 
 
 def export_timeout_s(environment: Mapping[str, str]) -> float | None:
-    """Return the timeout for exporting a batch of spans, or None if an OpenTelemetry variable sets it.
+    """Return the timeout for exporting spans, or None if an OpenTelemetry environment variable sets it.
 
     >>> export_timeout_s({}), export_timeout_s({"OTEL_EXPORTER_OTLP_TIMEOUT": "10"})
     (2.0, None)
