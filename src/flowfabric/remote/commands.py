@@ -1,9 +1,9 @@
 """Batching commands into HTTP requests, and delivering each command's own result.
 
-- Commands issued in one iteration of the event loop share a request, as far as they fit.
-- The client gives every command a request id, so a lost response is recovered by sending the command again.
-- When a batch is rejected as a whole, the command at fault is unknown. The batch is split in half and resent,
-  down to single commands.
+- Commands issued in one iteration of the event loop share a request, up to the request's size limits.
+- The client gives every command a request id, so it can safely resend a command whose response was lost.
+- When a batch is rejected as a whole, the command at fault is unknown. The batch is split in half and each
+  half is resent, until the rejected command is alone in its request.
 """
 
 from __future__ import annotations
@@ -93,7 +93,7 @@ class Commands:
         self._is_closing = False
 
     def open(self) -> None:
-        """Reset the closing flag, so that failed requests are retried again after a restart."""
+        """Allow failed requests to be retried again, which ``close`` had disabled."""
         self._is_closing = False
 
     async def close(self) -> None:

@@ -2,7 +2,7 @@
 
 - A malformed URL or token is rejected before anything is sent.
 - Long polls use their own connection pool, so that they can never starve commands of connections.
-- A request is retried only if that may help, and a bounded number of times.
+- A request is retried only if a retry could succeed, and only a limited number of times.
 """
 
 from __future__ import annotations
@@ -67,7 +67,8 @@ class Connection:
         is_local = is_loopback(address.hostname or "")
         if address.scheme == "http" and not is_local:
             log.warning(
-                "traffic to %s, tokens included, is unencrypted and can be read on the way. Use https://.",
+                "traffic to %s is unencrypted, so API tokens and other data can be read on the way to "
+                "the server. Use an https:// URL.",
                 self.url,
             )
         # Loading CA certificates is slow. Plain HTTP needs none, so it gets an empty trust store.
@@ -122,7 +123,7 @@ class Connection:
         on_answer: Callable[[int], None] | None = None,
         **options: Any,
     ) -> httpx.Response:
-        """Send a request, retrying a bounded number of times while that may help.
+        """Send a request, retrying transient failures a limited number of times.
 
         Args:
             method: the HTTP method.
@@ -154,7 +155,9 @@ class Connection:
                 if response.has_redirect_location:
                     location = urlsplit(str(response.headers["location"]))
                     target = f"{location.scheme}://{location.hostname}"
-                    raise errors.StoreUnusable(f"{self.url} redirects to {target}. Use that address.")
+                    raise errors.StoreUnusable(
+                        f"{self.url} redirects to {target}. Use that address as the server URL."
+                    )
                 body = _document_of(response)
                 error, retry_after_s = error_of(response.status_code, body), _retry_after_s(response)
                 # Contention errors are not retried here, since the caller may need to send another command.

@@ -154,7 +154,9 @@ class HttpEngine(Subscribing, BaseEngine):
         return (await self.execute(ServerTimeArgs())).now_ms
 
     async def ask(self, path: str) -> bytes:
-        """POST to a server route that has no command, without a timeout, and return the response body.
+        """POST to a server route that does not correspond to a command, and return the response body.
+
+        The request has no timeout.
 
         Raises:
             Unauthorized: the token does not permit the request.
@@ -198,7 +200,8 @@ class HttpEngine(Subscribing, BaseEngine):
                 mark = str(reply["mark"])
                 self.notifier.publish_foreign_change()
             elif loop.time() - asked_at < PAUSE_S:
-                # The poll returned early without a change, perhaps due to a proxy. Avoid a busy loop.
+                # The poll returned early without a change, perhaps because of a proxy. Pause to avoid a busy
+                # loop.
                 await asyncio.sleep(PAUSE_S)
 
     def _require_running(self) -> None:

@@ -62,9 +62,13 @@ def error_of(status: int, body: Any) -> errors.FlowFabricError:
         named |= {"code": code} if code else {}
     if status == HTTPStatus.UNAUTHORIZED:
         return from_transport(
-            errors.Unauthorized("The server does not know this token. Set FF_TOKEN to one that it knows.")
+            errors.Unauthorized(
+                "The server does not know this token. Set FF_TOKEN to a valid API token for this server."
+            )
         )
-    text = problem.get("message") or problem.get("error") or f"The server answered {status}."
+    text = (
+        problem.get("message") or problem.get("error") or f"The server responded with HTTP status {status}."
+    )
     error = errors.rebuilt(kind, str(text), named)
     return error if is_from_engine and kind is not errors.Unavailable else from_transport(error)
 
@@ -100,13 +104,14 @@ def error_of_fault(fault: httpx.HTTPError) -> errors.StoreError:
         reason = _certificate_problem(fault)
         if reason is not None:
             return errors.StoreUnreachable(
-                f"The server cannot be reached, because its certificate is not trusted ({reason}). "
-                "Check its URL, or name its authority in SSL_CERT_FILE."
+                f"The server cannot be reached, because its certificate is not trusted ({reason}). Check "
+                "the URL, or set SSL_CERT_FILE to a file that contains the certificate of the issuing "
+                "authority."
             )
         return errors.StoreUnreachable("The server cannot be reached. Check its URL, then try again.")
     if isinstance(fault, httpx.TimeoutException):
-        return errors.StoreTimeout("The server did not answer in time. Ask again with the same request id.")
-    return errors.StoreUnreachable("The connection broke. Ask again with the same request id.")
+        return errors.StoreTimeout("The server did not answer in time. Retry with the same request id.")
+    return errors.StoreUnreachable("The connection to the server was lost. Retry with the same request id.")
 
 
 def _certificate_problem(fault: BaseException | None) -> str | None:

@@ -25,9 +25,9 @@ _TAG: Final = "type"
 
 
 class UnknownOutcome(Outcome):
-    """An outcome from a newer server that this client does not know. The command was executed.
+    """An outcome type that a newer server sent and this client does not recognise.
 
-    Its fields can be read as attributes, like those of other outcomes.
+    The command was executed. The outcome's fields can be read as attributes, like those of other outcomes.
     """
 
     name: str
@@ -37,7 +37,7 @@ class UnknownOutcome(Outcome):
         try:
             return self.content[field]
         except KeyError:
-            raise AttributeError(f"the outcome {self.name} has no {field}") from None
+            raise AttributeError(f"the outcome {self.name} has no field {field}") from None
 
 
 def read_answer(data: bytes, kind: Any) -> Any:
@@ -61,8 +61,9 @@ def read_answer(data: bytes, kind: Any) -> Any:
                 return UnknownOutcome(name=str(document[_TAG]), content=content)
             if not _drop_value(document, refusal.field):
                 unreadable = Unavailable(
-                    f"The server's answer cannot be understood ({refusal.field}: {refusal.rule}). Install "
-                    "its version of flowfabric here, too, or check the proxy in front of it."
+                    f"The server's answer cannot be understood ({refusal.field}: {refusal.rule}). The server "
+                    "may be newer than this client. Install its version of flowfabric on this machine, or "
+                    "check any proxy in front of the server."
                 )
                 raise from_transport(unreadable) from refusal
             _warn_once(re.sub(r"\d+", "", refusal.field), refusal.rule)
@@ -95,5 +96,8 @@ def _drop_value(node: Any, field: str) -> bool:
 @lru_cache(maxsize=256)
 def _warn_once(path: str, reason: str) -> None:
     log.warning(
-        "left out of the server's answers: %s (%s). Is the server newer than this client?", path, reason
+        "ignoring a value in the server's responses that this client cannot decode: %s (%s). Is "
+        "the server newer than this client?",
+        path,
+        reason,
     )
