@@ -37,7 +37,7 @@ class UnknownOutcome(Outcome):
         try:
             return self.content[field]
         except KeyError:
-            raise AttributeError(f"the outcome {self.name} has no field {field}") from None
+            raise AttributeError(f"the outcome {self.name} has no {field}") from None
 
 
 def read_answer(data: bytes, kind: Any) -> Any:
