@@ -1,7 +1,8 @@
 """Waiting for an approval.
 
-The engine counts the answers and journals the decision. In between, the handler runs only to send
-notifications. Their schedule follows from the time of the question, and each is a step, so none is repeated.
+The engine counts the answers and journals the decision. Until then, the handler runs only to send
+notifications. Their schedule is computed from the time at which the question was asked. Each notification is
+sent by a step, so a re-run does not send it again.
 """
 
 from __future__ import annotations
@@ -133,8 +134,8 @@ class ApprovalWait:
         async with journal.call(self._first) as call:
             assert call.log is not None
             call.on_cancel = partial(self._give_up, call)
-            # If `notify` raises, the whole wait for the approval fails. The re-run for a rollback raises such
-            # a failure from an earlier attempt again, unless a later attempt has received the decision.
+            # If `notify` raises, the whole wait for the approval fails. When a rollback re-runs the handler,
+            # that stored failure is raised again, unless a later attempt has received the decision.
             call.on_handled = self._withdraw
             is_outdated = journal.repeats_failures and self._journal_key in journal.recorded
             await call.raise_stored_failure(None if is_outdated else self._notify)
@@ -152,8 +153,8 @@ class ApprovalWait:
     def _step_name(self, request: ApprovalRequest) -> str:
         """Return the name of the step that sends a notification.
 
-        In a forked execution, the name includes the execution id. A fork has its own answer links, so people
-        must be notified again.
+        In a forked execution, the name includes the execution id. A fork has its own answer links, so the
+        approvers must be notified again.
         """
         verb = f"reminder {request.reminder} to" if request.reminder else "ask"
         fork = f" about {self._task.execution_id}" if FORKED_FROM_TAG in self._task.tags else ""
@@ -177,13 +178,16 @@ class ApprovalWait:
         call.log.given_up.append(self._request.waitpoint_id)
 
     async def _withdraw(self) -> None:
-        """Withdraw the question after the handler has caught a failure of ``notify``."""
+        """Withdraw the approval request after the handler has caught an exception from ``notify``."""
         journal = self._task._journal
         note = companion_key(self._first, CLOSED, journal.count(self._first, RETRIED))
         await journal.record_note(note, given_up=(self._request.waitpoint_id,))
 
     async def _advance(self, call: JournalCall) -> Decision | list[ApprovalRequest]:
-        """Wait until the approval is decided or notifications are due, and return whichever applies."""
+        """Wait until the approval is decided or notifications are due.
+
+        Return the decision, or the notifications that are due.
+        """
         task = self._task
         while True:
             journal_key = self._request.journal_name, self._request.journal_ordinal
@@ -206,7 +210,7 @@ class ApprovalWait:
                 return decision
 
     def _due_requests(self, requested: ApprovalRequested) -> list[ApprovalRequest]:
-        """Return the latest due notification for each person that has not answered.
+        """Return the latest due notification for each person who has not answered.
 
         Reminders that were missed during an outage are skipped.
         """
@@ -263,8 +267,9 @@ class ApprovalWait:
         """
         request = self._request
         ordinal = request.journal_ordinal + WAIT_ORDINAL_STRIDE
-        # Earlier releases also discarded invalid refusals and kept waiting. If the journal has a later
-        # decision, the handler may have acted on it, so the refusal must not be accepted now.
+        # Earlier releases discarded a refusal with invalid fields and kept waiting. If the journal has a
+        # later decision, the handler may have acted on that decision, so the refusal must not be accepted
+        # now.
         is_last_round = (request.journal_name, ordinal) not in self._task._journal.recorded
         answers, unreadable = [], []
         for signal in entry.signals:

@@ -110,24 +110,30 @@ class TaskBase(TaskParameter):
         self._reopened: set[str] = set()
         """The ids of the published waitpoints that a later wait may reopen.
 
-        The signal or timeout that closed each of these waitpoints was discarded.
+        Each of these waitpoints was closed by a signal or a timeout that was then discarded.
         """
 
     @property
     def attempt(self) -> int:
-        """The zero-based index of the attempt. A retry or a worker crash increments it; resuming does not."""
+        """The zero-based index of the attempt.
+
+        A retry or a worker crash starts a new attempt. Resuming after a wait does not.
+        """
         self._note_run_state(differs=self._claim.attempt_index > 0)
         return self._claim.attempt_index
 
     @property
     def resumed(self) -> bool:
-        """Whether this run continues an attempt that had waited or whose lease was released."""
+        """Whether this run continues an attempt that was paused by a wait or by a release of its lease."""
         self._note_run_state()
         return self._claim.resumed
 
     @property
     def idempotency_key(self) -> str:
-        """A key that is the same in every run of this execution. For calls to a service, use ``step_key``."""
+        """An idempotency key that is the same in every run of this execution.
+
+        To give each call to an external service its own key, use ``step_key`` instead.
+        """
         return f"{self.execution_id}/{self._claim.generation}"
 
     @property
@@ -153,7 +159,10 @@ class TaskBase(TaskParameter):
 
     @property
     def scheduled_at(self) -> datetime | None:
-        """The time that this execution was scheduled for, in the schedule's zone, or None if unscheduled."""
+        """The time for which a schedule submitted this execution, in the schedule's time zone.
+
+        The value is None if the execution was not submitted by a schedule.
+        """
         text = self.tags.get(SCHEDULED_AT_TAG)
         return None if text is None else datetime.fromisoformat(text)
 
@@ -161,7 +170,8 @@ class TaskBase(TaskParameter):
     def notes(self) -> dict[str, Any]:
         """A copy of the execution's current notes.
 
-        In a re-run, it includes the notes that earlier runs wrote at later points in the handler.
+        In a re-run, the copy includes all notes that earlier runs wrote, even those that the handler writes
+        further on in its code.
         """
         self._note_run_state()
         return msgspec.json.decode(self._notes.document, type=dict[str, Any])
@@ -180,9 +190,9 @@ class TaskBase(TaskParameter):
             self._journal.guard.has_read_run_state = True
 
     def _with(self, options: StepOptions) -> Self:
-        """Return a shallow copy of this task with other step options.
+        """Return a shallow copy of this task with different step options.
 
-        Mutable state must therefore be held in objects that the copy shares with the original.
+        Because the copy is shallow, a task must keep its mutable state in objects that both copies share.
         """
         task = copy.copy(self)
         task._options = options
@@ -223,7 +233,7 @@ class TaskBase(TaskParameter):
     async def _give_back(self) -> None:
         """Release the lease and stop this run of the handler.
 
-        The same attempt resumes as soon as possible.
+        The execution is then resumed as soon as possible, without starting a new attempt.
         """
         delay = DelayExecutionArgs(**self._journal.work, delay_until=0, source="lease_holder")
         await self._waits.until_over(Wait(command=delay))

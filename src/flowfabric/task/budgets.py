@@ -1,9 +1,9 @@
-"""Pausing a handler while a budget is closed or lacks headroom.
+"""Pausing a handler while a budget is closed or has too little headroom (the amount left below its limit).
 
 - While a budget is closed, running steps finish, and waits and notifications continue. Other calls are
   delayed until the budget reopens.
-- If code has made a paid call whose result is not recorded yet, the handler keeps its worker while it is
-  paused, since a re-run would pay for the call again.
+- If the handler has made a paid call whose result is not recorded yet, it stays on its worker during the
+  pause, since a re-run would pay for the call again.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 
 class Spending:
-    """The spending of one handler run, and the budgets that are blocking it."""
+    """A tracker of one handler run's paid calls, and of the budgets that are blocking the run."""
 
     def __init__(self, journal: Journal, waits: Callable[[], Waits]) -> None:
         self._journal, self._waits = journal, waits
@@ -38,7 +38,7 @@ class Spending:
 
     @property
     def is_paused(self) -> bool:
-        """Whether a budget is known to be closed."""
+        """Whether a budget is known to be closed, so that the handler's new calls must wait."""
         return bool(self._closed)
 
     def note_payment(self) -> None:
@@ -60,7 +60,10 @@ class Spending:
             await self._journal.begin()
 
     async def until_open(self) -> None:
-        """Wait until all budgets that are known to be closed have reopened. Inside a step, do not wait."""
+        """Wait until all budgets that are known to be closed have reopened.
+
+        Inside a step, return immediately.
+        """
         while self._closed and not is_inside_step():
             await self._wait_until_open(self._closed[0])
 
@@ -79,7 +82,7 @@ class Spending:
             self._overdrawn.add(current_try)
 
     async def wait_for(self, headroom: HeadroomWait) -> None:
-        """Wait until a budget may have the requested headroom."""
+        """Wait until it is worth checking again whether a budget has the requested headroom."""
         enclosing = (None, *current_tries())
         wait = Wait(headroom=headroom, must_stay=lambda: not self._paid.isdisjoint(enclosing))
         await self._waits().until_over(wait)

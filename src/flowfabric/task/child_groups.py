@@ -20,9 +20,9 @@ class Children:
     """The groups of child executions that are known to one handler run.
 
     Attributes:
-        submissions: the builder of the children's creation commands and ``Run`` handles.
-        sending: the submissions in flight. They outlive a cancelled branch, so that every submitted child is
-            tracked.
+        submissions: the object that builds the commands to create children, and their ``Run`` handles.
+        sending: the submissions that are in progress. A submission continues even if its branch is cancelled,
+            so that every submitted child is tracked.
     """
 
     def __init__(self, journal: Iterable[JournalEntry], submissions: Submissions) -> None:
@@ -32,7 +32,7 @@ class Children:
         self._in_branches: dict[str, ChildGroupEntry] = {}
 
     def sent(self, sending: asyncio.Task[Any]) -> None:
-        """Stop tracking a submission of children that has finished.
+        """Stop tracking a submission of child executions once the submission has finished.
 
         The submission's error is ignored if the submitting branch was cancelled meanwhile.
         """

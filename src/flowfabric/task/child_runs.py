@@ -1,9 +1,10 @@
 """The ``Run`` handle of a child, as returned by ``task.submit``.
 
-Waiting for the child and cancelling it use the parent's commands for its children, even inside steps. The
-handle's other methods are journalled like those of any other ``Run``. A detached child may be deleted by
-retention while its parent still runs, so the wait for a detached child is also journalled like the wait for
-any other ``Run``.
+To wait for the child or to cancel it, the handle uses the engine commands that are specific to parents and
+children, even inside steps. Its other methods are journalled like those of any other ``Run``.
+
+A detached child is an exception, because retention may delete it while its parent is still running. Waiting
+for a detached child is therefore journalled like waiting for any other ``Run``.
 """
 
 from __future__ import annotations
@@ -49,7 +50,10 @@ def submit_child(
 
 
 class ChildRun(Run[T]):
-    """A parent's handle on its child. Waiting for the child releases the worker and survives crashes."""
+    """A parent's handle to its child execution.
+
+    Waiting for the child frees the parent's worker, and the wait survives crashes.
+    """
 
     def __init__(self, task: TaskBase, group: Group) -> None:
         leased = task._leased
@@ -82,7 +86,7 @@ class ChildRun(Run[T]):
             return result
 
     async def wait(self) -> RunView:
-        """See ``Run.wait``."""
+        """Wait for the child to end; see ``Run.wait``."""
         if not self._is_in_parent:
             return await super().wait()
         journal, group = self._task._journal, self._group

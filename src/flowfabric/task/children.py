@@ -1,7 +1,8 @@
-"""Child executions: submitting them once, waiting without a worker, and reading their results.
+"""Submitting child executions once, waiting for them without occupying a worker, and reading their results.
 
-The journal has one entry for all children of a call. The results stay with the children, and each re-run
-reads them again. Only the small result of a single child is copied into the journal.
+The journal has one entry for all the children of a call. Their results are stored with the children, and each
+re-run reads them from there. A result is copied into the journal only if it is small and the call has a
+single child.
 """
 
 from __future__ import annotations
@@ -51,7 +52,7 @@ _NO_RESULT: Final = msgspec.msgpack.encode((b"null", "json"))
 RESUBMITTED: Final = " anew"
 """The suffix of the journal entry for children that a forked execution submits again.
 
-A fork does so if the children of the original execution did not succeed.
+A fork submits children again if the original execution's children did not succeed.
 """
 FAILURE_CHARS_MAX: Final = 80_000
 
@@ -187,7 +188,7 @@ class Group:
         self._resumes = is_inside_step()
         """Whether to resume the children that were cancelled earlier in this attempt.
 
-        This is true inside a step, because each new try of the step needs the children again.
+        The value is True inside a step, because each new try of the step needs the children again.
         """
         self._fingerprint = 0
         self._is_new = False
@@ -257,7 +258,10 @@ class Group:
             raise
 
     def result_of(self, view: RunView) -> Any:
-        """Return a finished child's result. If the result has the wrong type, the parent is held back."""
+        """Return a finished child's result.
+
+        If the result has the wrong type, the parent execution is held back until its code changes.
+        """
         try:
             return result_of(view, self.result_type)
         except Undecodable as error:
@@ -278,9 +282,10 @@ class Group:
         return None
 
     async def ends(self, call: JournalCall, failures: FailedChildren | None) -> list[RunView]:
-        """Return the final views of all children.
+        """Return the final state of every child.
 
-        Once the handler has continued past a failure, re-runs see the same failure, as with a caught error.
+        If the handler has continued after a child's failure, re-runs see the same failure, just as they see
+        an exception that the handler has caught.
         """
         task = self._task
         views: list[RunView] = []
@@ -292,16 +297,17 @@ class Group:
             return failures.restore(views)
         views = await self._until_decided(call, None)
         if any(view.cancellation_reason for view in views) and task._journal.compensations.replaying():
-            # The children were cancelled with their parent, so the rollback's re-run stops here.
+            # The children were cancelled together with their parent, so a rollback stops re-running the
+            # handler at this call.
             await task._begin()
         if any(view.public_state is not PublicState.COMPLETED for view in views):
             call.fails_with(FailedChildren.among(views))
         return views
 
     def _give_up(self, call: JournalCall) -> None:
-        """Schedule the children of a cancelled call to be cancelled once the handler continues.
+        """Arrange for the children of a cancelled call to be cancelled when the handler continues.
 
-        If the call is in a stopped branch of a race or another group, that group cancels the children
+        If the call is in a stopped branch of a ``race`` or a similar group, that group cancels the children
         instead.
         """
 
@@ -316,15 +322,18 @@ class Group:
             call.log.cleanups.append(cancel)
 
     def _look_up(self) -> JournalEntry | None:
-        """Return the group's journal entry. Hold the parent back if the inputs were reordered."""
+        """Return the journal entry for this group of children.
+
+        If the inputs are in a different order than before, the parent execution is held back.
+        """
         journal, name = self._task._journal, self._journal_key[0]
         entry = journal.find(self._journal_key, JournalKind.STEP)
         recorded = 0 if entry is None else entry.fingerprint
         self._fingerprint = fingerprint_of_inputs(name, self._inputs)
         if is_reordered(recorded, self._fingerprint):
             journal.leased.hold_back(
-                f"{name!r} has the items that it was recorded with, in another order. Sort them, or take "
-                "them from the input or from a step"
+                f"{name!r} has the same items as in an earlier run, but in another order. Sort the items, "
+                "or take them from the handler's input or from a step's result"
             )
         journal.guard.compare(self._journal_key, recorded, self._fingerprint)
         return entry
@@ -380,8 +389,9 @@ class Group:
         self.entry = entry = task._journal.value_of(recorded, ChildGroupEntry)
         if entry.size != len(self._inputs):
             raise errors.JournalMismatch(
-                f"{recorded.name!r} had {entry.size} items before, and has {len(self._inputs)} now. "
-                "Take the items from the input or from a step.",
+                f"{recorded.name!r} had {entry.size} items before, and has {len(self._inputs)} now. The "
+                "items must be the same in every run, so take them from the handler's input or from a "
+                "step's result.",
                 name=recorded.name,
             )
         return self.entry
@@ -412,8 +422,8 @@ class Group:
     async def _stop_if_cancelled(self, ended: RunView) -> None:
         """Stop the handler at this call if the parent has been cancelled.
 
-        During the re-run for a rollback, a child that failed without being cancelled does not stop the
-        handler, so that its failure is raised as in the original run.
+        When a rollback re-runs the handler, a child that failed without being cancelled does not stop the
+        handler. The child's failure is raised instead, as it was in the original run.
         """
         if ended.cancellation_reason or not self._task._journal.compensations.replaying():
             await self._task._begin(is_wait=True)

@@ -48,15 +48,15 @@ class Compensations:
         self.undoing = CancelScope() if is_rollback else None
 
     def replaying(self) -> Member | None:
-        """Return the cancel scope of a rollback's re-run if the current code is part of that re-run.
+        """Return the cancel scope in which a rollback is re-running the handler.
 
-        Otherwise return None. No new call may start during such a re-run.
+        Return None if the current code is not part of such a re-run. The re-run may not start any new call.
         """
         return None if self.replay is None or self.undoing in current_scopes() else self.replay
 
 
 async def park(replay: Member) -> None:
-    """Block a branch that has reached an unrecorded call during the re-run for a rollback.
+    """Block a branch that has reached an unrecorded call while a rollback is re-running the handler.
 
     The rollback cancels the branch once all branches are blocked.
     """

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 class Deadline:
-    """The deadline of one wait.
+    """The deadline of one wait for a child, another run or a flow.
 
     Args:
         task: the task that owns the journal.
@@ -80,4 +80,6 @@ class Deadline:
             await self._call.raise_stored_failure()
         finally:
             self._call.ended_at(self._at or 0)
-        raise AssertionError("the failure was stored just now")
+        raise AssertionError(
+            "raise_stored_failure() should have raised the TimeoutError that was just stored"
+        )

@@ -16,7 +16,7 @@ class StepTracing(Protocol):
         """Return a context manager that opens the tracing span for one try of a step."""
 
     def for_thread(self, function: Callable[[], Any]) -> Callable[[], Any]:
-        """Wrap a function so that it runs in the current span, in any thread."""
+        """Wrap a function so that it runs in the current tracing span, even if another thread calls it."""
 
     def for_process(self) -> Callable[[], AbstractContextManager[object]]:
         """Return a function that continues the current span in another process."""

@@ -21,30 +21,34 @@ if TYPE_CHECKING:
     from flowfabric.task.lease import LeasedEngine
 
 JournalKey = tuple[str, int]
-"""The key of a journal entry: its name and its ordinal among the uses of that name."""
+"""The key of a journal entry: a name, and an ordinal that counts the earlier uses of that name."""
 
 FAILED: Final = " failed"
 """The suffix of the entry that stores a call's failure."""
 RETRIED: Final = " begun anew"
 """The suffix of the journal entry that marks a failed call as retried.
 
-The marker has the same ordinal as the entry that stores the failure.
+The marker's key has the same ordinal as the key of the entry that stores the failure.
 """
 WAITS_AGAIN: Final = " waits again"
 """The suffix of the journal entry that marks a wait's outcome as discarded, so that the wait restarts."""
 CLOSED: Final = " closed"
-"""The suffix of the journal entry that records that a failed call's waits and children were closed."""
+"""The suffix of the journal entry that marks a failed call as cleaned up.
+
+The cleanup closes the call's waits and cancels its children.
+"""
 
 
 class Entries:
-    """The journal entries of earlier runs, and the commands that add entries under the lease.
+    """The journal entries of earlier runs, with methods that add entries under the run's lease.
 
     Attributes:
-        recorded: the entries by key. This run's entries are added only if it needs to look them up again.
+        recorded: the entries by key. An entry that this run writes is added only if the run needs to look
+            that entry up again.
         work: the fields that identify this run in every command.
         now_ms: the latest reading of the store's clock.
         repeats_failures: whether a stored failure is raised again even if it was marked for a retry. A
-            rollback requires this.
+            rollback needs this in order to follow the same code path as the failed attempt.
     """
 
     def __init__(self, leased: LeasedEngine, entries: Iterable[JournalEntry]) -> None:
@@ -60,9 +64,9 @@ class Entries:
         self.repeats_failures = False
 
     def get(self, journal_key: JournalKey, kind: JournalKind) -> JournalEntry | None:
-        """Return the entry with this key, or None.
+        """Return the journal entry with this key, or None if there is none.
 
-        If the entry has another kind, the execution is held back.
+        If the entry is not of the expected ``kind``, the execution is held back until its code changes.
         """
         entry = self.recorded.get(journal_key)
         if entry is not None and entry.kind is not kind:
@@ -86,7 +90,7 @@ class Entries:
             )
 
     def keep(self, entry: JournalEntry) -> JournalEntry:
-        """Add an entry that this run has written to ``recorded``, so that lookups find it."""
+        """Add a newly written entry to ``recorded``, so that later lookups in this run find it."""
         self.recorded[entry.name, entry.ordinal] = entry
         self.now_ms = max(self.now_ms, entry.recorded_at)
         return entry

@@ -1,7 +1,8 @@
 """Storing an exception in the journal, and rebuilding it in a re-run.
 
-A rebuilt exception has the original's class, arguments, attributes and cause, but no credentials. If it
-cannot be rebuilt, the execution is held back. The implementation is in ``stored_errors``.
+A rebuilt exception has the original's class, arguments, attributes and cause, but no credentials. If an
+exception cannot be rebuilt, the execution is held back until its code changes. The implementation is in
+``stored_errors``.
 """
 
 # ruff: noqa: PLC0415 - `stored_errors` is loaded at the first failure, to keep imports fast
@@ -114,7 +115,8 @@ def error_of(failure: StepFailure, function: Any, hold_back: HoldBack) -> BaseEx
     except NotStored as problem:
         reason = str(problem)
     except Exception:  # noqa: BLE001
-        # This error's message may quote stored values, so it is left out of the reason.
+        # The message of the error caught here may quote stored values, so it is not included in the reason
+        # for holding the execution back.
         name = ".".join(failure.classes[0]) if failure.classes else "of a step"
         reason = f"the caught exception {name} cannot be rebuilt from its stored form"
     hold_back(reason)

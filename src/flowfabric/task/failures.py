@@ -1,8 +1,10 @@
 """Deciding which failed calls are raised again in re-runs, and which are executed again by a retry.
 
-- A failure is stored before any later call starts. Re-runs raise it without making the call.
-- When an attempt fails, the next attempt repeats the failed calls that led to its exception, and the failed
-  calls that no code continued past. The same applies to a try of a step and the calls inside it.
+- A failure is stored before any later call starts. Re-runs raise the stored exception without making the call
+  again.
+- When an attempt fails, the next attempt repeats the failed calls that led to the attempt's exception. It
+  also repeats any failed call after which the handler made no further progress.
+- The same rules apply to the tries of a step and the calls inside that step.
 """
 
 from __future__ import annotations
@@ -28,16 +30,17 @@ Cleanup = Callable[[], Awaitable[None]]
 
 @dataclass(eq=False, kw_only=True)
 class Failure:
-    """An exception raised by a call of ``task``.
+    """An exception raised by a call to a ``Task`` method.
 
     Attributes:
         journal_key: the call's journal key.
         note: the journal key of the marker that records a retry of the call.
-        stored: the exception's stored form, or None if re-runs reproduce the exception without it.
-        stored_at: the journal key for the stored form.
+        stored: the exception's stored form, or None if re-runs can reproduce the exception without storing
+            it.
+        stored_at: the journal key under which ``stored`` is written.
         recorded_at: the time at which the failure was recorded, or None if it is not recorded yet.
         inner_notes: the keys of retry markers for nested calls, as stored by earlier releases.
-        on_handled: the cleanup to run once the handler has continued past the failure.
+        on_handled: the cleanup function to run once the handler has caught the exception and continued.
         key: the call's key in the event order.
         position: the call's position in the event order. If the call is not stored in that order, this is the
             position that it would have.
@@ -66,10 +69,10 @@ class Failure:
         return any(branch.continued_at > self.tick for branch in self.branch.lineage())
 
     def is_handled_despite(self, fatal: Failure) -> bool:
-        """Return whether the handler has continued past this failure, given that ``fatal`` ended the attempt.
+        """Return whether the handler continued after this failure, in an attempt that ended with ``fatal``.
 
-        Later calls in a common ancestor of the two failures' branches are ignored. That ancestor is only
-        cleaning up after ``fatal``, and may never see this failure.
+        Later calls are ignored if they come from a branch that is an ancestor of both failures' branches.
+        Such a branch is only cleaning up after ``fatal``, and may never see this failure.
         """
         below, shared = self.branch, set(fatal.branch.lineage())
         for branch in self.branch.lineage():
@@ -98,9 +101,9 @@ def retried_timers(
 ) -> list[Timer]:
     """Return the fired timers that a retry must start again.
 
-    These are the timers that caused a ``TimeoutError``, and the timers that enclose a retried call. The
-    timers that fired after the last step or wait (``called_at``) are included too, because ``asyncio.wait``
-    does not raise on a timeout and leaves that to its caller.
+    These are the timers that caused a ``TimeoutError``, and the timeouts that surround a call that is
+    retried. Timers that fired after the last step or wait (``called_at``) are included too, because
+    ``asyncio.wait`` reports a timeout without raising an exception.
     """
     raisers = {
         id(value) for reason in reasons if isinstance(reason, TimeoutError) for value in _raised_among(reason)
@@ -131,12 +134,13 @@ def _raised_among(error: BaseException) -> Iterable[object]:
 def reasons_of(error: BaseException, from_calls: Container[int]) -> list[BaseException]:
     """Return an exception together with the group members and causes that led to it.
 
-    If code raises its own exception in an ``except`` block, the caught exception counts as a cause. If a
-    call of ``task`` raises there, it does not, because the code had moved on to a fallback.
+    If the handler raises its own exception in an ``except`` block, the caught exception counts as a cause. If
+    a ``Task`` method raises in an ``except`` block, the caught exception does not count, because the handler
+    had already moved on to a fallback.
 
     Args:
         error: the exception that ended the attempt.
-        from_calls: the ids of the exceptions that calls of ``task`` have raised.
+        from_calls: the ids of the exceptions that ``Task`` methods have raised.
     """
     reasons, seen = [error], {id(error)}
     for reason in reasons:
@@ -152,7 +156,8 @@ def reasons_of(error: BaseException, from_calls: Container[int]) -> list[BaseExc
 def is_out_of_budget(error: BaseException) -> bool:
     """Return whether an exception is, or was caused by, a ``BudgetExceeded`` that must not be retried.
 
-    A retry would pay for the call again. ``raise Retry(...) from error`` still requests the retry.
+    A retry would repeat the paid call that exceeded the budget. A handler can still request a retry
+    explicitly with ``raise Retry(...) from error``.
     """
     chain = list(leaves(error))
     for link in chain:

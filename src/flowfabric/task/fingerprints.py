@@ -34,7 +34,8 @@ _encode: Final = msgspec.msgpack.Encoder(enc_hook=_plain, order="deterministic")
 def fingerprint_of(name: str, function: functools.partial[Any]) -> tuple[int, bool]:
     """Return a step's fingerprint, and whether its function could mutate the fingerprinted arguments.
 
-    A function without arguments is usually a lambda, so the strings and numbers in its closure are used.
+    A function without arguments is usually a lambda, so the strings and numbers in its closure are
+    fingerprinted instead.
     """
     arguments = (*function.args, *function.keywords.values())
     if not arguments and isinstance(inner := function.func, FunctionType):
@@ -50,7 +51,7 @@ def fingerprint_of(name: str, function: functools.partial[Any]) -> tuple[int, bo
 def _head(value: Any) -> Any:
     """Truncate a long list or dict before it is hashed.
 
-    A loop may pass the same large collection to every one of its steps.
+    This limits the cost of hashing when a loop passes the same large collection to each of its steps.
     """
     if type(value) in (list, tuple) and len(value) > _ITEMS_MAX:
         return value[:_ITEMS_MAX]
@@ -72,7 +73,7 @@ def fingerprint_of_inputs(name: str, inputs: Sequence[Any]) -> int:
 
 
 def is_reordered(recorded: int, current: int) -> bool:
-    """Return whether two child group fingerprints have the same inputs in a different order."""
+    """Return whether two fingerprints of child groups stand for the same inputs in a different order."""
     return bool(recorded) and recorded != current and recorded >> _ORDER_BITS == current >> _ORDER_BITS
 
 

@@ -1,4 +1,4 @@
-"""Storing the events that a ``Gate`` has delivered: their order, their failures and timer deadlines."""
+"""Storing the order in which call outcomes and timers reached the handler, with failures and deadlines."""
 
 from __future__ import annotations
 
@@ -29,20 +29,20 @@ This many events fit within the size limit of a step result, however long their 
 
 
 class GateLog:
-    """The stored event order of one ``Gate``, which belongs to the handler or to one try of a step.
+    """The stored order of the events that one ``Gate`` has delivered to a handler or to one try of a step.
 
     Args:
         entries: the journal's entries.
-        gate: the gate, which the constructor opens.
+        gate: the ``Gate`` that delivers the events. The constructor opens it.
         path: the step's label, or an empty string for the handler.
-        writer: an id of the release and the attempt.
-        series: an id of the attempt and the try. Timeouts restart in each new series.
+        writer: an id for the combination of code release and attempt.
+        series: an id for the combination of attempt and step try. Timeouts restart whenever this id changes.
         may_diverge: a function that returns whether the handler has read a value that differs between runs.
 
     Attributes:
         given_up: the ids of the waitpoints and groups of waits to close when the event order is next written.
         cleanups: the cleanup functions of cancelled calls, which run before the event order is next written.
-        is_frozen: whether the stored order must not be changed.
+        is_frozen: whether the stored order is read-only.
     """
 
     def __init__(
@@ -67,7 +67,7 @@ class GateLog:
         self._failures: list[Failure] = []
         self._unstored: list[Failure] = []
         self._unhandled: list[Failure] = []
-        """The failures whose cleanup function must run once the handler has continued past the failure."""
+        """The failures whose cleanup function must run once the handler has caught them and continued."""
         self._saving: asyncio.Task[None] | None = None
 
         splices: list[Splice] = []
@@ -78,7 +78,8 @@ class GateLog:
             splice.writer == writer for splice in splices
         )
         while self.is_frozen and splices and not splices[-1].writer:
-            # Undo the edits that were made for a retry, since a rollback follows the failed attempt's path.
+            # Ignore the edits that prepared the event order for a retry, since a rollback must follow the
+            # same code path as the failed attempt.
             splices.pop()
         events: list[Event] = []
         for splice in splices:
@@ -92,7 +93,7 @@ class GateLog:
     def is_strict(self) -> bool:
         """Whether the stored event order was written by the same code in the same attempt.
 
-        If so, a re-run must make every call in that order.
+        If so, a re-run must make all the stored calls, in the stored order.
         """
         return self._is_same_code and not self._may_diverge()
 
@@ -116,13 +117,13 @@ class GateLog:
         return None if entry is None else entry.wake_at
 
     def hold_back(self, reason: str) -> NoReturn:
-        """Release the execution until a worker with different code claims it."""
+        """Stop the handler, and make the execution wait for a worker that has different code."""
         self._entries.leased.hold_back(reason)
 
     # Writing to the journal
 
     def add_failure(self, failure: Failure) -> None:
-        """Register the failure of a call after the failure was delivered to the handler or step."""
+        """Register a call's failure after its exception has been delivered to the handler or step."""
         delivered = self._order.delivered
         failure.position = len(delivered) - bool(delivered and delivered[-1].key == failure.key)
         self._failures.append(failure)
@@ -134,7 +135,7 @@ class GateLog:
     def take_cleanups(self) -> list[Cleanup]:
         """Remove and return all pending cleanup functions.
 
-        This is called when the step that owns the gate has ended and will not be tried again.
+        This method is called when the step that this log belongs to has ended and will not be tried again.
         """
         cleanups = [
             *self.cleanups,
@@ -205,7 +206,8 @@ class GateLog:
         assert failure.stored_at is not None
         if failure.stored.lost:
             log.warning(
-                "the %s of step %r is stored without %s; a later run that uses any of this is held back",
+                "the %s of step %r is stored without %s; "
+                "if a later run uses any of the missing data, the execution is held back",
                 type(failure.error).__qualname__,
                 failure.journal_key[0],
                 ", ".join(failure.stored.lost),
@@ -216,7 +218,7 @@ class GateLog:
     async def _store_change(self, change: Change, writer: str, given_up: Sequence[str] = ()) -> None:
         """Write an edit of the event order as one or more journal entries.
 
-        The stored order is valid for a re-run after each entry, even if the later entries are never written.
+        Each entry leaves the stored order valid for a re-run, even if the later entries are never written.
         """
         start, removed, events = change
         for offset in range(0, max(len(events), len(given_up), 1), EVENTS_PER_ENTRY):
@@ -229,7 +231,7 @@ class GateLog:
             start, removed = start + count, removed - replaced
 
     async def record_deadline(self, timer: Timer, now_ms: int) -> None:
-        """Record a timer's deadline, so that it fires even if the handler leaves its worker."""
+        """Record a timer's deadline, so that the timer fires even if the handler is suspended meanwhile."""
         left_ms = round((timer.when() - self.gate.run.loop.time()) * 1_000)
         due_at = max(now_ms + left_ms, timer.not_before)
         timer.due_at = (await self._entries.record_sleep(self._timer_key(timer.key), due_at)).wake_at
@@ -238,7 +240,7 @@ class GateLog:
         return f"{ORDER}timer {_digest(f'{self._series}/{key}')}", 0
 
     async def end_attempt(self, reasons: Sequence[BaseException]) -> None:
-        """Record which calls and timers the next attempt or try starts again.
+        """Record which calls and timers must be started again by the next attempt, or the step's next try.
 
         Args:
             reasons: the exception that ended this attempt or try, and the exceptions that led to it.
@@ -253,7 +255,7 @@ class GateLog:
             and self._entries.leased.lease.has_compensations
             and not (was_frozen or self._order.is_saved)
         ):
-            # Store the timers' events now, so that the timers also fire in the re-run for a rollback.
+            # Store the timers' events now, so that the timers also fire when a rollback re-runs the handler.
             await self._store_change(self._order.take_change(), self._writer)
         positions = [*(failure.position for failure in failures), *(timer.fired_at[1] for timer in timers)]
         keys = {failure.key for failure in failures} | {timer.key for timer in timers}

@@ -1,12 +1,13 @@
 """Groups of branches: ``gather``, ``race``, ``quorum`` and ``map``. Each branch is a member of its group.
 
 - A member's journal keys derive from the group's key and the member's index, so timing does not affect them.
-- A group is handler code. A re-run runs all members again, and each member receives its events in the stored
-  order.
-- Once a group's outcome is decided, no member starts a new call. After a failure, running steps get time to
-  finish.
+- Unlike a step, a group is not skipped in a re-run. All its members run again, and each receives its events
+  in the stored order.
+- Once a group's outcome is decided, no member starts a new call. After a failure, running steps are given
+  time to finish.
 - The winners of a race are recorded, so that no deployment or retry can change them.
-- A failed group's children are cancelled only once the handler continues, because a retry needs them.
+- The children of a failed group are cancelled only if the handler catches the failure and continues, because
+  a retry would still need them.
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ Start = Callable[[], Awaitable[Any]]
 POLL_S: Final = 0.002
 
 CHILDREN_CANCELLED: Final = " children cancelled"
-"""The suffix of the journal entry that records that the losing branches' children were cancelled."""
+"""The suffix of the journal entry that marks the children of a group's losing branches as cancelled."""
 
 
 async def gather(task: TaskBase, branches: Sequence[Awaitable[Any]], *, return_exceptions: bool) -> list[Any]:
@@ -57,7 +58,7 @@ async def gather(task: TaskBase, branches: Sequence[Awaitable[Any]], *, return_e
 
 
 async def quorum(task: TaskBase, name: str, k: int, branches: Sequence[Awaitable[Any]]) -> list[Any]:
-    """Implement ``Task.quorum``. A race is a quorum of one."""
+    """Implement ``Task.quorum``. ``Task.race`` is the special case in which ``k`` is 1."""
     try:
         if not branches:
             raise arguments.refusal("branches", branches, "at least one branch")
@@ -81,7 +82,8 @@ async def map_items(
 ) -> list[Any]:
     """Implement ``Task.map``.
 
-    All of its steps form a single call in the event order, because no handler code runs between them.
+    The steps for all items count as a single call in the event order, because no handler code runs between
+    them.
     """
     if concurrency is not None and (type(concurrency) is not int or concurrency < 1):
         raise arguments.refusal("concurrency", concurrency, "a whole number, 1 or more")
@@ -123,7 +125,7 @@ async def map_items(
 
 
 def is_handler(value: object) -> bool:
-    """Return whether a value is a handler or the name of a kind."""
+    """Return whether a value is a ``Handler``, or a string that names a handler's kind."""
     return isinstance(value, (Handler, str))
 
 
@@ -171,7 +173,7 @@ class Group:
             return await self.outcomes(return_exceptions=return_exceptions)
 
     async def outcomes(self, *, return_exceptions: bool) -> list[Any]:
-        """Run all branches as ``all`` does, except that the caller must store any failure and clean up."""
+        """Run all branches as ``all`` does, but leave it to the caller to store a failure and clean up."""
         count = len(self._starts)
         await self._run(needed=count, tolerated=count if return_exceptions else 0)
         if self._failures and not return_exceptions:
@@ -193,7 +195,7 @@ class Group:
                 if len(self._results) < k:
                     failures = [error for _, error in sorted(self._failures.items())]
                     raise BaseExceptionGroup(
-                        f"{len(failures)} of {count} branches failed, {k} had to succeed", failures
+                        f"{len(failures)} of {count} branches failed, but {k} had to succeed", failures
                     )
         else:
             await self._repeat(journal.value_of(entry, list[int]))
@@ -212,7 +214,8 @@ class Group:
         """Re-run a race whose winners an earlier run has recorded."""
         if max(winners) >= len(self._starts):
             self._task._leased.hold_back(
-                f"branch {max(winners)} has won {self._path!r}, and is not there any more"
+                f"branch {max(winners)} won {self._path!r} in an earlier run, but the code no longer has "
+                "that branch"
             )
         for index, member in enumerate(self._members):
             member.has_won, member.has_lost = index in winners, index not in winners
@@ -221,7 +224,7 @@ class Group:
             raise next(iter(self._failures.values()))
 
     async def _raise_stored_failure(self) -> None:
-        """Raise the failure of the whole group, if a journal of store format 2 has recorded one.
+        """Raise the failure of the whole group, if one is recorded in an old journal (store format 2).
 
         The group's branches are still started, but only to repeat their recorded calls.
         """
@@ -350,7 +353,7 @@ class Group:
     def give_up(self, call: JournalCall) -> None:
         """Close the waits and cancel the children of a cancelled ``map``.
 
-        Re-runs start none of the map's steps.
+        A re-run does not start any of the cancelled map's steps.
         """
         assert call.log is not None
         call.log.given_up.append(self._label)
@@ -371,8 +374,8 @@ def _starts(branches: Sequence[Awaitable[Any]]) -> list[Start]:
     for branch in branches:
         if not inspect.isawaitable(branch):
             raise TypeError(
-                f"a branch is a coroutine, such as fetch(task, url), not {type(branch).__name__}; "
-                "pass a list of branches to gather and race as *branches"
+                f"a branch must be a coroutine, such as fetch(task, url), not {type(branch).__name__}. To "
+                "pass a list of branches to gather or race, unpack it as *branches"
             )
     return [functools.partial(branches.__getitem__, index) for index in range(len(branches))]
 

@@ -1,12 +1,13 @@
 """The journal of one handler run, shared by ``Task`` and ``SyncTask``.
 
-Every call of ``task`` has the same life cycle, which ``steps.py`` shows in full:
+Every call to a ``Task`` method has the same life cycle, which ``steps.py`` shows in full:
 
 1. ``next_key`` allocates the call's journal key.
 2. Inside ``async with journal.call(key)``, ``find`` looks up the call's entry.
-3. For a new call, ``begin`` waits until this run has caught up with earlier runs, and stores its events.
+3. For a new call, ``begin`` waits until this run has caught up with earlier runs, and then stores the events
+that this run has delivered so far.
 4. The call's outcome is recorded.
-5. Leaving the block delivers the outcome through the gate.
+5. Leaving the block returns the outcome to the handler, in the order that the ``Gate`` determines.
 """
 
 from __future__ import annotations
@@ -87,17 +88,23 @@ class Journal(Entries):
         self.release = f"{code.release}/{code.version}"
         self._writer = hashlib.blake2b(f"{self.release}/{self._series}".encode(), digest_size=4).hexdigest()
         self._used_once: set[str] = set()
-        """The journal names that must not be used again, because a call with no reproducible order used them.
+        """The journal names that were used by a call whose order a re-run cannot reproduce.
 
-        Calls from a thread pool are an example.
+        A call from a thread pool is an example. Each of these names may be used only once.
         """
         self._origins: dict[int, tuple[BaseException, str]] = {}
-        """The exceptions that calls have raised, by id, each with the name of the innermost call."""
+        """The exceptions that calls have raised, keyed by ``id()``.
+
+        Each exception is paired with the name of the innermost call that raised it.
+        """
         self.root.gate = Gate(run, run.task if claim.rollback is None else None)
         self.root_log = self.log_of(self.root)
 
     def branch(self) -> Branch:
-        """Return the calling branch, or a new unordered branch for code outside this run's branches."""
+        """Return the branch that the calling code runs in.
+
+        Code outside this run's branches gets a new branch, whose calls have no reproducible order.
+        """
         branch = active_branch.get()
         if branch is not None and branch.run is self.run:
             return branch
@@ -160,7 +167,7 @@ class Journal(Entries):
         return full_name, ordinal
 
     def rewind(self, names: set[str]) -> None:
-        """Reset the ordinals of these names, so that a step's next try gets the same journal keys."""
+        """Reset the use counts of these names, so that a step's next try gets the same journal keys."""
         for name in names:
             self.ordinals.pop(name, None)
             self._used_once.discard(name)
@@ -196,9 +203,10 @@ class Journal(Entries):
         return JournalCall(self, None, kind, is_optional=True)
 
     async def begin(self, *, is_wait: bool = False) -> None:
-        """Wait until the current call may have an effect or start to wait.
+        """Wait until the current call is allowed to perform its side effect or to start waiting.
 
-        By then, all events of earlier runs are delivered, and all events of this run are stored.
+        When this method returns, all events of earlier runs have been delivered, and all events of this run
+        have been stored.
 
         Raises:
             LeaseLostInterrupt: the handler has ended, or another worker is running the execution.
@@ -217,7 +225,8 @@ class Journal(Entries):
         ):
             if log is not None:
                 log.gate.stop_looking(call.gated)
-            # Block until the rollback or the group cancels this branch.
+            # Block until this branch is cancelled by the rollback, or by the race or other group that it
+            # belongs to.
             await (park(replay) if replay else Join())
         if log is not None:
             await self._require_fit(call, log.gate)
@@ -228,7 +237,7 @@ class Journal(Entries):
         if self.leased.lease.must_stop:
             raise asyncio.CancelledError
         if self.run.is_over:
-            raise LeaseLostInterrupt("the handler had ended before this call")
+            raise LeaseLostInterrupt("this call was made after the handler had ended")
 
     def require_unstopped(self, branch: Branch) -> None:
         """Raise if the lease is gone or the branch was stopped, for example because it lost a race."""
@@ -250,8 +259,8 @@ class Journal(Entries):
     async def _require_fit(self, call: JournalCall, gate: Gate) -> None:
         """Hold the execution back if the code does not match the journal or needs a broken asyncio hook."""
         journal_key, call.new_key = call.new_key, None
-        # If the handler has run steps in its own threads, the check needs the stored event order. Nothing
-        # else distinguishes those steps from the steps of ordinary branches.
+        # If the handler has run steps in its own threads, the check for skipped steps needs the stored event
+        # order. Nothing else distinguishes those steps from the steps of ordinary branches.
         is_checked = call.branch.is_calling and not call.branch.is_in_step
         is_checked = is_checked and (not self._used_once or bool(gate.order.optional))
         if journal_key is not None and self.guard.has_records and is_checked and not gate.has_history_ready:
@@ -266,8 +275,9 @@ class Journal(Entries):
         ]
         if needed:
             self.leased.hold_back(
-                f"it needs hooks into asyncio that do not work with this worker's Python or event loop: "
-                f"{', '.join(needed)}. Run it on a supported Python, with asyncio's loop or uvloop"
+                "the handler needs hooks into asyncio that do not work with this worker's Python or event "
+                f"loop: {', '.join(needed)}. Run the worker on a supported Python version, with asyncio's "
+                "event loop or uvloop"
             )
 
     # Failures
@@ -285,13 +295,16 @@ class Journal(Entries):
         return ""
 
     async def end_attempt(self, log: GateLog, error: BaseException) -> None:
-        """Record which calls a retry executes again, after the handler or a try of a step has raised."""
+        """Record which calls a retry must execute again.
+
+        This method is called after the handler, or a try of a step, has raised an exception.
+        """
         if not self.leased.is_ending():
             with engine_code():
                 await log.end_attempt(reasons_of(error, self._origins))
 
     async def end_run(self) -> None:
-        """Close the waits and cancel the children of failed calls after the handler has returned.
+        """Close the waits of failed calls and cancel their children, once the handler has returned.
 
         Once the handler returns, all of its failures are considered handled.
         """
@@ -302,7 +315,7 @@ class Journal(Entries):
 
 
 class JournalCall(Call):
-    """One call of ``task``, used as an ``async with`` block.
+    """One ``Task`` call, used as an ``async with`` block.
 
     Leaving the block waits until the ``Gate`` lets the call return to the handler. A call that is made
     internally by another call, such as a step of ``map``, is part of that outer call.
@@ -335,7 +348,7 @@ class JournalCall(Call):
 
     @property
     def gated(self) -> JournalCall:
-        """The call that appears in the event order: this call, or the outer call that it is part of."""
+        """The call that is listed in the event order: either this call, or the outer call that made it."""
         return self._outer or self
 
     async def __aenter__(self) -> Self:
@@ -368,8 +381,8 @@ class JournalCall(Call):
     async def __aexit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
         journal, log = self._journal, self.log
         is_gated = log is not None and self._outer is None
-        # Reset `current_call` before the delivery. Callbacks then count as handler code again, so the gate
-        # notices a cancellation that is about to arrive.
+        # Reset `current_call` before the outcome is delivered. Event loop callbacks then count as handler
+        # code again, so that the `Gate` can detect a cancellation that is about to arrive.
         with suppress(ValueError):  # the garbage collector may close a coroutine in another context
             current_call.reset(self._token)
         try:
@@ -399,8 +412,7 @@ class JournalCall(Call):
     def deliver(self) -> None:
         """Let the call return to its caller.
 
-        If the call has failed, the failure is stored in the same save as the call's position in the event
-        order.
+        If the call has failed, its failure and its position in the event order are stored together.
         """
         super().deliver()
         if not (self.is_cancelled or isinstance(self.error, Interrupt)):
@@ -458,14 +470,17 @@ class JournalCall(Call):
     async def expect_cancellation(self, after_ms: int) -> None:
         """Sleep, so that the handler has time to cancel this call as it did in an earlier run.
 
-        This is needed for journals of store format 2, which did not record the order of events.
+        The sleep is needed for old journals (store format 2), which do not record the order of events.
         """
         assert self.log is not None
         self.log.gate.stop_looking(self.gated)
         await asyncio.sleep(1.0 + 2 * after_ms / 1_000)
 
     def fails_with(self, error: BaseException) -> None:
-        """Mark an exception to be stored for re-runs. Call this after ``raise_stored_failure``."""
+        """Mark an exception as this call's failure, to be stored for re-runs.
+
+        ``raise_stored_failure`` must have been called first.
+        """
         assert self._journal_key is not None
         assert self._stored_at is not None
         self.failure = Failure(

@@ -1,10 +1,12 @@
 """A worker's lease on one execution, and the engine commands sent under that lease.
 
-- An outage never reaches the handler; its calls wait instead (see ``engine.outages``). If a single call keeps
-  failing while lease renewals succeed, the execution is held back, which uses no retry.
-- The handler ends when the store refuses a command because another worker owns the execution.
-- The local clock never ends a handler. If the lease may have expired during a pause, the worker checks with
-  the store before it starts new work.
+- A store outage never raises an error in the handler. The handler's calls wait instead; see
+  ``engine.outages``.
+- If a single call keeps failing while lease renewals succeed, the execution is held back. This does not count
+  as a retry.
+- The handler is stopped when the store refuses a command because another worker owns the execution.
+- A handler is never stopped on the basis of the local clock alone. If the lease may have expired while the
+  process was paused, the worker checks with the store before it starts new work.
 """
 
 from __future__ import annotations
@@ -41,7 +43,7 @@ LEASE_LOST: Final = (
     errors.ExecutionNotFound,
     errors.StoreReplaced,
 )
-"""The errors that mean that the lease is lost. ``StoreReplaced`` means that the store itself is gone."""
+"""The errors that indicate a lost lease. ``StoreReplaced`` means that the store itself is gone."""
 
 PATIENCE_S: Final = 60.0
 """How long a call may keep failing with a non-transient error while lease renewals succeed."""
@@ -50,8 +52,9 @@ PATIENCE_S: Final = 60.0
 class Lease:
     """A lease and its remaining time, as measured by the worker's clocks.
 
-    The time counts from before the claim or renewal was sent, so the lease never expires later here than in
-    the store. The wall clock is checked too, since the monotonic clock stops while a machine sleeps.
+    The time is measured from just before the claim or renewal was sent, so the lease never expires later on
+    the worker than in the store. The wall clock is checked too, since the monotonic clock stops while a
+    machine sleeps.
 
     Attributes:
         asked_at: the monotonic time at which the claim or the last renewal was sent.
@@ -112,7 +115,7 @@ class Lease:
 
 
 class LeasedEngine:
-    """The engine as one handler run uses it: commands are sent under its lease and retried in outages.
+    """A wrapper that sends one handler run's engine commands under its lease, and retries them in outages.
 
     Attributes:
         gone: whether the lease is lost or released. After that, no command that requires the lease is sent.
@@ -152,7 +155,7 @@ class LeasedEngine:
             raise LeaseLostInterrupt(str(error)) from error
 
     async def execute_unfenced(self, command: Command[R]) -> R:
-        """Execute a command that needs no lease. It is not retried once the handler is ending."""
+        """Execute a command that needs no lease. The command is not retried once the handler is ending."""
         return await self.persist(self._sender_of(command))
 
     async def report(self, command: Command[R], is_lost: Callable[[], bool]) -> R:
@@ -177,7 +180,7 @@ class LeasedEngine:
     def repeat(self, send: Callable[[str], Awaitable[R]]) -> Awaitable[R]:
         """Retry a call until the store's outage is over.
 
-        The outage error is raised only in an asyncio task that has outlived its handler.
+        The outage's error is raised only if the caller is an asyncio task that has outlived its handler.
 
         Raises:
             LeaseLostInterrupt: the handler was stopped during an outage.
@@ -191,7 +194,10 @@ class LeasedEngine:
             # The timeout may be caused by a database lock that the handler itself holds, in a transaction
             # that stays open until the handler is interrupted.
             if isinstance(error, errors.StoreTimeout) and time.monotonic() - since >= PATIENCE_S:
-                self.hold_back(f"one of its calls keeps failing, maybe on a lock that it holds: {error}")
+                self.hold_back(
+                    "one of its calls keeps failing, possibly because the handler itself holds a database "
+                    f"lock that the call needs: {error}"
+                )
             return True
 
         return self._outage.outlast(send, should_repeat)
@@ -227,7 +233,9 @@ class LeasedEngine:
     def _hold_back_if_alone(self, error: Exception, since: float) -> None:
         if self.lease.fails_alone(error, since):
             cause = error if isinstance(error, errors.FlowFabricError) else type(error).__name__
-            self.hold_back(f"one of its calls keeps failing although the store answers others: {cause}")
+            self.hold_back(
+                f"one of its calls keeps failing, although the store answers other requests: {cause}"
+            )
 
     def is_ending(self) -> bool:
         """Return whether the lease is gone or the handler was stopped."""
@@ -253,7 +261,7 @@ class LeasedEngine:
     def require(self) -> None:
         """Raise ``LeaseLostInterrupt`` if the lease is lost or released."""
         if self.gone:
-            raise LeaseLostInterrupt("the lease was given up or lost before this call")
+            raise LeaseLostInterrupt("the lease was released or lost before this call was made")
 
     def hold_back(self, reason: str) -> NoReturn:
         """Interrupt the handler, because this version of the code cannot continue with the stored state.
@@ -280,9 +288,9 @@ def _is_fenced_outage(error: Exception) -> bool:
 class Window:
     """A sliding window that limits how far concurrent calls may get ahead of the oldest running call.
 
-    A call whose response was lost is sent again, and is deduplicated by its request id. The record that the
-    call changed remembers only a fixed number of recent requests, so no more than that number of other calls
-    may come between a call and its repetition.
+    If a call's response is lost, the call is sent again, and the engine recognises the duplicate by its
+    request id. A stored record keeps only a fixed number of recent request ids. So at most that many other
+    calls may be made between a call and its repetition.
 
     Args:
         size: the window size, in calls.

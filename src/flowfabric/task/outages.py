@@ -28,7 +28,7 @@ PAUSE_MS_MAX: Final = 1_000
 
 
 class Outage:
-    """The calls of one worker that are waiting for the store, with their errors."""
+    """A registry of one worker's calls that are waiting for a store outage to end, and of their errors."""
 
     def __init__(self) -> None:
         self._waiting: dict[object, Exception] = {}
@@ -53,7 +53,8 @@ class Outage:
         if now - self._logged_at.get(type(error), -math.inf) >= QUIET_S:
             self._logged_at[type(error)], self._is_logged = now, True
             log.warning(
-                "the store fails; work waits until it is back, and none has failed: %s",
+                "the store fails to handle requests; work waits until it is back, and no execution has "
+                "failed because of this: %s",
                 error,
                 exc_info=None if isinstance(error, errors.FlowFabricError) else error,
             )

@@ -1,4 +1,4 @@
-"""A process pool for CPU-bound functions. A process that dies fails only its own call.
+"""A process pool for CPU-bound functions. If a process dies, only the call that it was running fails.
 
 Calls and results are pickled and sent over a pipe between a worker and the processes that it started.
 Data from a store or from the network is never unpickled.
@@ -123,7 +123,7 @@ class ProcessPool:
 
 
 class _Process:
-    """The worker's handle on one pool process. The process starts at the first call."""
+    """The worker's handle to one pool process. The process is started by the first call."""
 
     def __init__(self) -> None:
         context = multiprocessing.get_context("spawn")
@@ -167,7 +167,7 @@ class _Process:
         self.close()
         pid, code = self._process.pid or 0, self._process.exitcode or 0
         how = f"signal {-code} ({signal.strsignal(-code)})" if code < 0 else f"exit code {code}"
-        died = ChildProcessError(f"process {pid} ended with {how}: it has crashed, or run out of memory")
+        died = ChildProcessError(f"process {pid} ended with {how}: it crashed or ran out of memory")
         return ProcessUsage(pid=pid), None, error or died
 
     def _receive(self, deadline: float) -> Any:
@@ -179,7 +179,10 @@ class _Process:
         return self._pipe.recv()
 
     def kill(self) -> None:
-        """Kill the process and its descendants. The thread that waits for its result closes the pipe."""
+        """Kill the process and its descendants.
+
+        The pipe is closed by the thread that is waiting for the process's result.
+        """
         self._is_killed = True
         if self._process.pid is not None and not self._pipe.closed:
             _kill_group(self._process.pid)
@@ -204,7 +207,8 @@ def _kill_group(pid: int) -> None:
 def _serve(pipe: Connection) -> None:
     """Serve calls until the worker exits."""
     if hasattr(os, "setsid"):
-        # Leave the terminal's process group. Ctrl-C is meant for the worker, which lets running work finish.
+        # Leave the terminal's process group, so that Ctrl-C reaches only the worker. The worker then lets
+        # running work finish.
         os.setsid()
     # A daemon process may not have children, but the called function may need to start processes.
     multiprocessing.current_process().daemon = False
@@ -302,8 +306,9 @@ def _function_of_handler(module: str, name: str) -> Any:
 class _SentError:
     """An exception with its causes, in a form that can be pickled.
 
-    Pickle drops causes, and calls an exception's class with its ``args``, which many classes reject or
-    misread. So each exception in the chain is sent separately, in its stored form if pickle would change it.
+    Pickle drops an exception's cause. It also rebuilds an exception by calling its class with ``args``, which
+    many classes reject or misinterpret. So each exception in the chain is sent separately. If pickling would
+    alter an exception, it is sent in the form that the journal uses.
 
     Attributes:
         chain: the exception and its causes, outermost first.
@@ -351,7 +356,7 @@ class _StoredError:
         try:
             error = error_of(self.failure, function, _refuse)
         except AttributeError:
-            return ChildProcessError(f"the process has raised {self.summary}")
+            return ChildProcessError(f"the function raised an exception in its process: {self.summary}")
         vars(error).update(self.attributes)
         return error
 

@@ -1,15 +1,15 @@
-"""The question of an approval or a signal wait. An answer is valid only for the text that was shown.
+"""Tracking the question that an approval or a signal wait shows to people.
 
-The journal records each question before it is asked. If a re-run has a different text or different choices,
-the old question is withdrawn, and the wait starts again at a later ordinal with a new waitpoint. The question
-is not asked again in these cases:
+An answer is valid only for the text that was shown, so the journal records each question before it is asked.
+If a re-run has a different text or different choices, the old question is withdrawn, and the wait starts
+again with a new journal key and a new waitpoint. A changed question is not asked again in these cases:
 
-- The text is volatile, which means that it differs in every run, as a timestamp does. An extra re-run detects
-  this.
+- The text is volatile, which means that it differs in every run, for example because it contains a timestamp.
+  The handler is re-run one extra time to detect this.
 - Steps were recorded after the answer, the execution's input is unchanged, and the text is volatile or was
   reworded by a deployment. A rewording qualifies only within the same attempt, or if the question belongs to
   an earlier loop iteration.
-- The question was already repeated too often in this attempt.
+- The question has already been asked again ``CHANGES_MAX`` times in this attempt.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("flowfabric.worker")
 
 QUESTION: Final = " question"
-"""The suffix of the journal entries that record a wait's question."""
+"""The suffix of the journal entries that record the question that a wait shows to people."""
 
 CHANGES_MAX: Final = 3
 """The maximum number of times per attempt that a question is asked again because its text changed.
@@ -47,7 +47,7 @@ CHANGES_MAX: Final = 3
 Without a limit, workers that run different releases could keep replacing each other's question.
 """
 RELEASES_MAX: Final = 8
-"""The maximum number of releases that are recorded as having asked the same question."""
+"""The maximum number of code releases that the journal records as having asked the same question."""
 
 _NO_STEP: Final = re.compile(
     r"race|quorum|[0-9a-f]{64}|(note '|usage |on_rollback |waitpoint ).*|.*\[\d+\] [a-z ]+"
@@ -55,17 +55,17 @@ _NO_STEP: Final = re.compile(
 
 
 class Asked(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A journal entry that describes a question. The latest entry applies.
+    """A journal entry that describes a question shown to people. Only a wait's latest entry is in effect.
 
     Attributes:
-        ordinal: the ordinal at which the question's wait starts.
+        ordinal: the numeric part of the journal key at which the wait for the answer starts.
         text: the text shown to people.
         choices: the label of each choice, with the JSON payload that it sends.
         attempt: an id of the attempt and of the step tries that enclose the wait.
-        releases: digests of the releases that have asked this question.
+        releases: digests of the code releases that have asked this question.
         input: a digest of the execution's input.
         published_id: the id of the published waitpoint that the handler passed for this question.
-        changes: how often the question was asked again in this attempt.
+        changes: the number of times that the question was asked again in this attempt.
         other: a digest of a different text that the same code produced in this attempt.
         is_volatile: whether the text differs in every run.
     """
@@ -113,8 +113,8 @@ class Question:
         self._current = self._history[-1] if self._history else self._own
         compensations = journal.compensations
         if compensations.replaying() and compensations.registered - compensations.found.keys():
-            # The re-run for a rollback uses the last question that was answered. If a newer question is
-            # unanswered, the handler needs that earlier answer to reach its compensations.
+            # When a rollback re-runs the handler, use the last question that was answered, even if a newer
+            # question is still open. The handler needs that answer to reach its compensations.
             answered = [
                 question for question in self._history if (first[0], question.ordinal) in journal.recorded
             ]
@@ -122,7 +122,7 @@ class Question:
 
     @property
     def journal_key(self) -> JournalKey:
-        """The journal key at which the wait for the current question starts."""
+        """The journal key of the wait for an answer to the current question."""
         return self._first[0], self._current.ordinal
 
     @property
@@ -133,16 +133,20 @@ class Question:
 
     @property
     def is_waitpoint_withdrawn(self) -> bool:
-        """Whether the published waitpoint is unusable because its links were sent for an earlier question."""
+        """Whether the published waitpoint can no longer be used.
+
+        This is the case if links to the waitpoint were sent out for an earlier version of the question.
+        """
         earlier = (question for question in self._history if question.ordinal < self._current.ordinal)
         return any(question.published_id == self._own.published_id for question in earlier)
 
     async def record(self, call: JournalCall, waitpoint_at: Callable[[JournalKey], str]) -> None:
-        """Record a new question, or decide whether a changed question is asked again.
+        """Record a new question, or decide whether a changed question must be asked again.
 
         Args:
             call: the waiting call.
-            waitpoint_at: a function from the journal key at which a wait started to its open waitpoint's id.
+            waitpoint_at: a function that takes the journal key at which a wait started, and returns the id of
+                that wait's open waitpoint.
         """
         journal, last, proposed = self._journal, self._current, self._own
         if journal.compensations.replaying():
@@ -152,8 +156,8 @@ class Question:
         while unused in journal.recorded:
             outcome, unused = journal.recorded[unused], (unused[0], unused[1] + WAIT_ORDINAL_STRIDE)
         if not self._history:
-            # No question is recorded yet. If the wait has an outcome nevertheless, an earlier release wrote
-            # it.
+            # No question is recorded yet. If the wait already has an outcome, that outcome was written by an
+            # earlier release.
             if journal.find(begun, JournalKind.WAIT) is None:
                 await self._task._begin(is_wait=True)
             await self._note(proposed)
@@ -164,8 +168,8 @@ class Question:
             await self._task._begin(is_wait=True)
             changed = replace(
                 proposed,
-                # Skip the first unused ordinal, because an answer to the old question may be about to be
-                # recorded there.
+                # Skip the wait's next unused journal key, because an answer to the old question may be about
+                # to be recorded under that key.
                 ordinal=unused[1] + WAIT_ORDINAL_STRIDE,
                 changes=last.changes + 1 if proposed.attempt == last.attempt else 0,
                 is_volatile=last.is_volatile,
@@ -199,8 +203,8 @@ class Question:
                 return False
             if has_continued or last.changes or last.other not in ("", other):
                 log.warning(
-                    "the question %r differs from run to run, so it stays as it was first asked. "
-                    "Make it from the input and from the results of steps",
+                    "the question %r differs from run to run, so its original text is kept. Build the text "
+                    "only from the handler's input and the results of steps",
                     self._name,
                 )
                 await self._note(replace(last, is_volatile=True))
@@ -212,10 +216,10 @@ class Question:
             return True
         if answer is not None and has_continued and proposed.input == last.input:
             # If the same code wrote the stored event order, this call cannot be removed from that order, so
-            # the earlier answer must stand.
+            # the earlier answer must remain valid.
             is_bound = call.listed is not None and call.log is not None and call.log.is_strict
-            # A retry may repeat a failed step on the strength of this approval, so a reworded question is
-            # asked again. The exception is a loop that has already moved on to its next question.
+            # A retry may rely on this approval to repeat a failed step, so a reworded question is asked
+            # again, unless a loop has already moved on to its next question.
             next_round = companion_key((self._first[0], self._first[1] + 1), QUESTION, 0)
             is_reworded = not is_same_code and (is_same_attempt or next_round in self._journal.recorded)
             if is_bound or ((last.is_volatile or is_reworded) and self._has_steps_since(call, answer)):
@@ -227,7 +231,7 @@ class Question:
         return True
 
     def _has_steps_since(self, call: JournalCall, answer: JournalEntry) -> bool:
-        """Return whether a step or child was recorded after an answer, except in concurrent branches."""
+        """Return whether a step or a child was recorded after an answer. Concurrent branches are ignored."""
         journal, lineage = self._journal, list(call.branch.lineage())
         for entry in journal.recorded.values():
             path = "".join(entry.name.rpartition(" > ")[:2])
@@ -264,7 +268,7 @@ class Question:
 
 
 def current_round(journal: Journal, first: JournalKey) -> tuple[JournalKey, int]:
-    """Return the journal key at which a wait currently continues, and how often the wait was restarted."""
+    """Return the journal key that a wait currently uses, and the number of times that it was restarted."""
     name, ordinal = first
     starts = [ordinal]
     while (name, ordinal) in journal.recorded:

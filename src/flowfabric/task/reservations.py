@@ -1,11 +1,12 @@
 """Budget reservations in a handler: made before a paid call, and settled when the ``reserve`` block ends.
 
-- If a block contains steps or children, those are assumed to make the paid calls. The reservation persists
+- If a block contains steps or children, they are assumed to make the paid calls. The reservation persists
   across waits and is settled once. A re-run makes a new reservation only before a step that the earlier
   reservation cannot cover.
-- A block without steps or children is itself the paid call, so it is charged every time it runs.
-- The journal records the kind of each block and its reservation; see ``BlockState``. A block inside a step
-  writes no entries unless it contains steps.
+- A block without steps or children is treated as making the paid call itself, so it is charged every time it
+  runs.
+- The journal records which of these two cases applies to each block, and the block's reservation; see
+  ``BlockState``. A block inside a step writes no entries unless it contains steps.
 """
 
 from __future__ import annotations
@@ -42,22 +43,23 @@ Amounts = dict[str, int]
 NAME: Final = "usage (reservation)"
 """The journal name of a ``task.reserve`` block."""
 STATE: Final = " state"
-"""The suffix of the journal entries that record changes to a block's state."""
+"""The suffix of the journal entries that record changes to the state of a ``task.reserve`` block."""
 
 _RESERVATION_IDS: Final = uuid.UUID("3c1f6f0e-7a52-4d0b-9d5e-8a4b2c7e91f3")
 
 
 class BlockState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A journal entry that describes a ``task.reserve`` block. The latest entry applies.
+    """A journal entry that describes a ``task.reserve`` block. Only a block's latest entry is in effect.
 
     Attributes:
-        execution_id: the execution that wrote the entry. A fork does not inherit its original's reservation.
+        execution_id: the execution that wrote the entry. A fork does not inherit the reservation of the
+            execution that it was forked from.
         attempt_index: the attempt that wrote the entry.
         reservation_id: the block's current reservation, or an empty string if it has none.
-        step: the step that is starting under the reservation. If it starts again in another attempt, it was
-            interrupted.
+        step: the step that is starting under the reservation. If the same step starts again in another
+            attempt, it must have been interrupted.
         counted: the part of the block's cost that was already charged through earlier reservations.
-        has_raised: whether the block ended with an exception, so that a retry may settle a higher cost.
+        has_raised: whether the block ended with an exception, in which case a retry may report a higher cost.
     """
 
     execution_id: str
@@ -69,7 +71,7 @@ class BlockState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class Reservation:
-    """Budget amounts that are held while a paid call runs; see ``Task.reserve``."""
+    """Amounts that are reserved in budgets while a paid call runs; see ``Task.reserve``."""
 
     def __init__(self, task: TaskBase, budget: str | None, amounts: Amounts) -> None:
         if not checked_amounts(amounts, "amounts"):
@@ -118,7 +120,9 @@ class Reservation:
     async def _enter(self) -> None:
         """Reserve the amounts, unless an earlier run has reserved them for this block's steps."""
         if self._is_open:
-            raise RuntimeError("this reservation is in use; call task.reserve() for each paid call")
+            raise RuntimeError(
+                "this reservation is in use already; call task.reserve() again for each paid call"
+            )
         self._load()
         try:
             if is_inside_step():
@@ -198,8 +202,8 @@ class Reservation:
             if self._has_steps or (self._id and (is_same_attempt or claim.rollback is not None)):
                 return
             # The block's code runs again, so it needs a new reservation. In a resumed attempt, the
-            # reservation is granted even beyond a limit, because the handler must take the same path as
-            # before.
+            # reservation is granted even if it exceeds a limit, because the handler must take the same code
+            # path as before.
             self._id = self._inherited_id = ""
             if not claim.resumed:
                 await task._spending.until_open()
@@ -250,8 +254,8 @@ class Reservation:
         if step in self._begun:
             return
         if not self._has_steps:
-            # This is the block's first step. Runs that died before it paid for nothing, so release their
-            # reservations.
+            # This is the block's first step. Earlier runs that died before reaching this step made no paid
+            # call, so release their reservations.
             for earlier_id in {state.reservation_id: None for state in self._states}:
                 await self._settle("" if earlier_id == self._id else earlier_id, {})
         self._has_steps = self._has_begun_steps = True
@@ -300,7 +304,8 @@ class Reservation:
             await self._settle(self._id, more if has_run_steps else {})
         else:
             if self._id == self._inherited_id and may_reserve:
-                # The inherited reservation pays for the earlier run, so this run needs a new reservation.
+                # The reservation inherited from an earlier run covers that run's cost, so this run needs a
+                # new reservation.
                 await self._settle(self._id, cost)
                 await self._try_to_reserve(new_uuid4(), self._amounts, is_forced=True)
             await self._settle(self._id, cost)
@@ -325,7 +330,7 @@ class Reservation:
     # Commands to the engine
 
     async def _reserve(self, reservation_id: str, *, is_forced: bool = False) -> None:
-        """Reserve all amounts, waiting for headroom in budgets that pause."""
+        """Reserve all amounts. If a budget has too little headroom and its policy is to pause, wait."""
         while headroom := await self._try_to_reserve(reservation_id, self._amounts, is_forced=is_forced):
             await self._task._spending.wait_for(headroom)
 
@@ -334,8 +339,8 @@ class Reservation:
     ) -> HeadroomWait | None:
         """Try to reserve the amounts in all budgets and in the execution's own limits.
 
-        Return None on success. If a budget that pauses lacks headroom, release the partial reservations and
-        return a description of the headroom to wait for.
+        Return None on success. If a budget has too little headroom and its policy is to pause, release the
+        amounts reserved so far, and return a description of the headroom to wait for.
 
         Raises:
             BudgetExceeded: a budget or one of the execution's own limits refused the reservation.
@@ -409,9 +414,9 @@ class Reservation:
         return BlockState(execution_id=claim.execution_id, attempt_index=claim.attempt_index, **fields)
 
     async def _record(self, **fields: Any) -> None:
-        """Append the block's new state to the journal.
+        """Append the ``reserve`` block's new state to the journal.
 
-        The write is attempted even while the handler stops.
+        The write is attempted even if the handler is being stopped.
         """
         leased, state = self._task._leased, self._state(**fields)
         (name, ordinal), self._changes = (
@@ -426,7 +431,10 @@ class Reservation:
 
 
 def _step_level() -> tuple[int, bool]:
-    """Return the current step depth, and whether the code is in a step or an approval's notification."""
+    """Return the number of steps that enclose the current code, and a flag.
+
+    The flag is True if the code runs inside a step, or is sending a notification for an approval.
+    """
     return len(current_tries()), is_inside_step()
 
 
@@ -435,13 +443,14 @@ def _largest(first: Amounts, second: Amounts) -> Amounts:
 
 
 def exceeded(limit: OverLimit, *, is_own: bool) -> errors.BudgetExceeded:
-    """Build the ``BudgetExceeded`` error that a handler gets for a hard limit."""
+    """Build the ``BudgetExceeded`` error to raise in a handler that would exceed a hard limit."""
     used = f"{limit.current_usage} of {limit.hard_limit} {limit.dimension} are spent or reserved"
     return errors.BudgetExceeded(
-        f"The limits of {limit.name} leave no room for this amount: {used}. Replay it with higher limits."
+        f"The limits of {limit.name} leave no room for this amount: {used}. Replay the execution with "
+        "higher limits."
         if is_own
-        else f"The budget {limit.name!r} leaves no room for this amount: {used}. "
-        "Raise it or wait for its reset.",
+        else f"The budget {limit.name!r} leaves no room for this amount: {used}. Increase the budget's "
+        "limit, or wait until the budget resets.",
         name=limit.name,
         dimension=limit.dimension,
         current_usage=limit.current_usage,

@@ -1,9 +1,9 @@
 """Registering compensations with ``on_rollback``, and executing them in a rollback.
 
 Functions cannot be stored, so the journal records only that a compensation was registered, and when. To
-recover the functions, a rollback re-runs the handler: recorded calls return from the journal, and each
-branch is parked at its first new call. Once all are parked, the handler is cancelled and the compensations
-run as steps, in reverse order.
+recover the functions, a rollback re-runs the handler. Recorded calls return their results from the journal,
+and each branch blocks at its first new call. Once all branches are blocked, the handler is cancelled and the
+compensations run as steps, in reverse order.
 """
 
 from __future__ import annotations
@@ -35,12 +35,12 @@ if TYPE_CHECKING:
 
 RETRIES: Final = 10
 DONE: Final = " done"
-"""The suffix of the journal name of the step that executes a compensation."""
+"""The suffix that marks a step in the journal as the execution of a compensation."""
 
 REPLAY_S: Final = 300.0
-"""How long the re-run for a rollback may take to reach all registered compensations."""
+"""How long a rollback may re-run the handler in order to reach all registered compensations."""
 GRACE_S: Final = 1.0
-"""How long the re-run for a rollback may continue after it has reached all compensations.
+"""How long a rollback lets the handler's re-run continue after it has reached all compensations.
 
 The time is limited because the handler may hang at the point where it was originally cancelled.
 """
@@ -113,7 +113,13 @@ async def roll_back(task: TaskBase, handler: Callable[[], Any], *, is_async: boo
         except Exception as error:  # noqa: BLE001 - the other compensations must still run
             failed.append((name, error))
     failed += [
-        (journal_key[0], LookupError(f"the handler did not register it again; it ended with {ending}"))
+        (
+            journal_key[0],
+            LookupError(
+                "the handler did not register this compensation again when it was re-run "
+                f"for the rollback; the re-run ended with {ending}"
+            ),
+        )
         for journal_key in missing
     ]
     if failed:
@@ -161,8 +167,8 @@ async def _replay(task: TaskBase, handler: Callable[[], Any]) -> str:
                 if not await _is_at_work(task, at_locks=not has_all):
                     break
                 if replay.recording:
-                    # Time spent writing to the store does not count towards the time limit, so restart the
-                    # limit.
+                    # Time spent writing to the store does not count towards the time limit, so reset the
+                    # deadline.
                     while replay.recording:  # noqa: ASYNC110 - a counter has no event to wait for
                         await asyncio.sleep(POLL_S)
                     until = time.monotonic() + REPLAY_S
@@ -179,7 +185,7 @@ async def _replay(task: TaskBase, handler: Callable[[], Any]) -> str:
 
 
 async def _is_at_work(task: TaskBase, *, at_locks: bool) -> bool:
-    """Return whether any part of the handler is still busy during the re-run for a rollback.
+    """Return whether any part of the handler is still busy while a rollback is re-running it.
 
     If so, sleep briefly before returning. A branch that is storing a compensation is considered busy although
     it looks idle. Such a write happens if the previous run stopped between a step and its ``on_rollback``.

@@ -1,10 +1,12 @@
 """Journalling a handler's calls to other runs, such as ``ff.submit`` and the methods of ``Run``.
 
-- Each call's result is journalled, so re-runs do not depend on the other run being retained.
-- The effect and its entry are two commits, possibly in two stores. Request ids and the ids of created objects
-  derive from the call's journal key, so a call that is repeated after a crash is idempotent.
-- A submission to a closed lane waits until the lane reopens, so that an operator's action fails no work.
-- Journals of earlier releases have no such entries, so a new call never counts as a journal mismatch.
+- Each call's result is journalled, so a re-run works even if the other run has since been deleted.
+- A call's effect and its journal entry are committed separately, possibly in different stores. Request ids
+  and the ids of created objects derive from the call's journal key, so it is safe to repeat a call after a
+  crash.
+- A submission to a closed lane waits until the lane reopens, so that closing a lane does not make handlers
+  fail.
+- Earlier releases did not journal these calls, so a call without an entry never counts as a journal mismatch.
 """
 
 from __future__ import annotations
@@ -55,7 +57,7 @@ POLLED_SINCE: Final = " polled since"
 POLL_MS_MIN: Final = 250
 POLL_MS_MAX: Final = 3_600_000
 POLL_SHARE: Final = 10
-"""The divisor that turns the time waited so far into the next polling interval.
+"""The number by which the time waited so far is divided to get the next polling interval.
 
 The interval stays between ``POLL_MS_MIN`` and ``POLL_MS_MAX``. If the handler will most likely be woken by
 the end of an execution, the maximum interval is used from the start.
@@ -79,11 +81,11 @@ class Recorded(msgspec.Struct, frozen=True, omit_defaults=True):
     value: bytes = b""
     ended_at: int | None = None
     parts: tuple[int, ...] = ()
-    """The ordinals of the entries that hold the value in parts, if it is too large for this entry."""
+    """The numbers of the journal entries that hold the value in parts, if it is too large for one entry."""
 
 
 class JournalledCalls:
-    """The implementation of ``RunCalls`` for one handler run."""
+    """The object that journals one handler run's calls to other runs. It implements ``RunCalls``."""
 
     def __init__(self, task: TaskBase) -> None:
         self._task, self._journal = task, task._journal
@@ -105,8 +107,8 @@ class JournalledCalls:
         fingerprint = digest_of(own_name, arguments)
         journal_key = journal.next_key(own_name, alike=f"{fingerprint:x}")
         if self._is_left_behind():
-            # The call cannot be journalled any more. Ids derived from the journal key still keep a re-run
-            # from repeating its effect.
+            # The call can no longer be journalled. Its ids still derive from the journal key, which prevents
+            # a re-run from repeating the call's effect.
             return await perform(RepeatableSender(task, journal_key, sender))
         async with journal.call(journal_key, is_optional=True) as call:
             entry = journal.get(journal_key, JournalKind.STEP)
@@ -159,7 +161,7 @@ class JournalledCalls:
         if running_loop() is self.loop:
             return await wait(may_leave=True)
         # The caller is in another event loop, whose timers and tasks are not journalled. If that loop has
-        # any, the handler must stay on its worker, since a suspension would end them.
+        # timers or other tasks, the handler must stay on its worker, since a suspension would end them.
         may_leave = not has_other_work(asyncio.get_running_loop())
         return await self._from_other_loop(lambda: wait(may_leave=may_leave))
 
@@ -243,7 +245,7 @@ class JournalledCalls:
         return status
 
     async def _next_poll(self, journal_key: JournalKey, least_ms: int) -> int:
-        """Return the time of the next poll, for a condition whose change cannot wake the handler."""
+        """Return the time at which to poll next for a change that would not wake the handler by itself."""
         journal = self._journal
         now, since = await journal.now(), companion_key(journal_key, POLLED_SINCE, 0)
         began_at = (journal.recorded.get(since) or await journal.record_sleep(since, 0)).recorded_at
@@ -252,9 +254,9 @@ class JournalledCalls:
     async def _until_ended_here(
         self, call: JournalCall, sender: Sender, awaited: Awaited, deadline: Deadline
     ) -> Ended:
-        """Wait for another run to end without leaving the worker.
+        """Wait for another run to end, while the handler stays on its worker.
 
-        Other handlers may use the slot meanwhile.
+        Other handlers may use this handler's concurrency slot meanwhile.
         """
         assert call.log is not None
         while isinstance(status := await awaited.look(sender), Open):
@@ -268,10 +270,10 @@ class JournalledCalls:
         return status
 
     def _blocks_old_rollback(self) -> bool:
-        """Return whether the re-run for a rollback must execute this call although it has no journal entry.
+        """Return whether a call without a journal entry must be executed during a rollback.
 
-        Earlier releases did not journal calls to other runs. With such a journal, the re-run has to get past
-        the call to reach the remaining compensations.
+        Earlier releases did not journal calls to other runs. When a rollback re-runs the handler from such a
+        journal, the handler has to get past the call to reach the remaining compensations.
         """
         compensations = self._journal.compensations
         is_old_replay = self._task._run.has_old_names and compensations.replaying() is not None
@@ -362,8 +364,8 @@ class RepeatableSender(Sender):
             )
         except Exception as error:
             if may_pass(error) and not was_ending:
-                # The retries of a transient error ended because the handler was stopped meanwhile.
-                raise LeaseLostInterrupt("the lease was given up or lost during this call") from error
+                # The handler was stopped while the command was being retried after a transient error.
+                raise LeaseLostInterrupt("the lease was released or lost during this call") from error
             raise
 
     async def execute_many(self, commands: Sequence[Command[T]]) -> list[T | Exception]:
@@ -389,7 +391,7 @@ class RepeatableSender(Sender):
     def uuid(self, index: int = 0) -> str:
         """Return a UUID that is the same in every run.
 
-        It is labelled as version 4, because version 5 identifies flows that have an idempotency key.
+        The UUID is marked as version 4, because version 5 identifies flows that have an idempotency key.
         """
         return str(uuid.UUID(int=(self._base + index) % 2**128, version=4))
 

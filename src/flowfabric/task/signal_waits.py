@@ -1,12 +1,12 @@
 """Waiting for signals in a handler.
 
-A wait is identified in every run by its journal key, from which its waitpoint id is derived. Entries are
-immutable, so a wait whose outcome is discarded continues at a later ordinal. That happens if:
+A wait is identified in every run by its journal key, from which its waitpoint id is derived. Journal entries
+are immutable, so a wait whose outcome is discarded continues under a new journal key. That happens if:
 
 - the signal could not be decoded;
-- the call was cancelled before it received the signal, which then returns to the mailbox;
+- the call was cancelled before it received the signal, which is then returned to the execution's mailbox;
 - the wait timed out, and that failure is retried;
-- the wait's question has changed; see ``questions``.
+- the question that the wait shows to people has changed; see ``questions``.
 """
 
 from __future__ import annotations
@@ -159,8 +159,8 @@ async def suspend(
             if resume_policy is None and timeout_behavior is TimeoutBehavior.AUTO_RESUME_WITH_TIMEOUT_SIGNAL:
                 waitpoints = await _lasting(task, wait, waitpoints)
             else:
-                # A resume policy or a special timeout behaviour applies to the whole execution, so the
-                # execution is suspended for this wait alone.
+                # A resume policy or a special timeout behaviour applies to the whole execution, so this wait
+                # cannot share a suspension with other waits.
                 await task._begin(is_wait=True)
                 await task._waits.until_over(Wait(command=command))
                 await journal.read_again()

@@ -25,11 +25,11 @@ if TYPE_CHECKING:
     from flowfabric.contracts.journal import JournalEntry
 
 WAIT_ORDINAL_STRIDE: Final = 1 << 18
-"""The amount by which a wait's journal ordinal increases each time the wait is restarted.
+"""The amount added to the numeric part (the ordinal) of a wait's journal key when the wait is restarted.
 
-Journal entries are immutable, so a wait whose answer cannot be decoded continues at a higher ordinal. The
-stride is larger than any ordinal that a loop can reach. It still allows more restarts than the number of
-signals that an execution accepts.
+Journal entries are immutable, so a wait whose answer cannot be decoded needs a new key. The amount is larger
+than any ordinal that a loop can reach, so the keys do not collide. It is still small enough to allow a
+restart for every signal that an execution accepts.
 """
 
 
@@ -75,7 +75,10 @@ def binding_for(
 
 
 def prompt_for(name: str, question: str, choices: Mapping[str, Any] | Iterable[str] | None) -> Prompt:
-    """Build the prompt that the inbox shows for a wait. A choice without a payload sends its label."""
+    """Build the prompt that the inbox shows for a wait.
+
+    If a choice has no payload, its label is used as the payload.
+    """
     payloads = choices if isinstance(choices, Mapping) else {text: text for text in names(choices, "choices")}
     offered = (Choice(label=label, payload=write_json(value).decode()) for label, value in payloads.items())
     return Prompt(signal_name=name, question=question, choices=tuple(offered))

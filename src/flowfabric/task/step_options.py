@@ -16,7 +16,7 @@ DEFAULT_BACKOFF: Final = ExponentialBackoff()
 
 @dataclass(frozen=True, kw_only=True)
 class StepOptions:
-    """How a task runs its steps; see ``Task.with_options``."""
+    """The options with which a task runs its steps; see ``Task.with_options``."""
 
     retries: int = 0
     backoff: Backoff = DEFAULT_BACKOFF

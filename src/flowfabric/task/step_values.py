@@ -44,7 +44,7 @@ _AWAITABLES: Final = (abc.Awaitable, abc.Coroutine)
 
 
 def step_bytes(name: str, value: Any, returns: Any) -> bytes:
-    """Encode a step's result for the journal. Raise if the result could not be decoded again."""
+    """Encode a step's result for the journal. Raise an error if a re-run would be unable to decode it."""
     try:
         packed = msgspec.msgpack.encode(encode_result(value, returns, name))
         require_size(packed, JOURNAL_BYTES_MAX, "it")

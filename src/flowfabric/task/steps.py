@@ -1,7 +1,7 @@
-"""The life cycle of a step: look it up, run it, record its result and deliver the result.
+"""The life cycle of a step: look it up in the journal, run it, and record and deliver its result.
 
-- A failed try is recorded with the time of the next try. If the worker dies during a try, the try leaves no
-  record and does not count towards the retry limit.
+- A failed try is recorded together with the time of the next try. If the worker dies during a try, the try
+  leaves no record and does not count towards the retry limit.
 - A step's count of failed tries is reset in each retry or replay of the execution, and in each try of an
   outer step.
 """
@@ -186,7 +186,8 @@ class Tries:
                 if isinstance(error, Exception) and await self._retry_after(error):
                     continue
                 if inner is not None:
-                    # Defer the cleanups, since a retried execution needs the step's waits and children.
+                    # Defer the cleanups, since a retry of the execution would still need the step's waits and
+                    # children.
                     inner.is_frozen = True
                     outer.cleanups += inner.take_cleanups()
                     _close_inner_waits(self._call, self._journal_key)
@@ -231,7 +232,7 @@ class Tries:
             ) from error
 
     async def _call_function(self, function: Callable[[], Any], gate: Gate, invoke: Invoke | None) -> Any:
-        """Call the step's function in a new branch that has its own ``Gate``.
+        """Call the step's function in a new branch, with its own ``Gate`` to order the calls inside the step.
 
         The journal names of the calls that the function makes are prefixed with the step's path.
         """

@@ -79,7 +79,7 @@ class SyncTask(Claimed):
         )
 
     def with_options(self, **options: Unpack[StepKwargs]) -> SyncTask:
-        """Return a copy of this task with other step options; see ``Task.with_options``."""
+        """Return a copy of this task with different step options; see ``Task.with_options``."""
         return SyncTask(self._task.with_options(**options))
 
     def on_rollback(
@@ -101,7 +101,7 @@ class SyncTask(Claimed):
     def race(self, *branches: Callable[[], T]) -> T:
         """Run functions concurrently and return the first successful result; see ``Task.race``.
 
-        Threads cannot be cancelled, so a loser stops at its next step or wait.
+        Threads cannot be cancelled, so a losing branch keeps running until its next step or wait.
         """
         return self._wait(self._task.race(*_in_threads(branches)))
 
@@ -119,7 +119,8 @@ class SyncTask(Claimed):
     ) -> list[Any]:
         """Call a function or a handler for each item; see ``Task.map``.
 
-        A function runs in up to 64 threads, unless ``concurrency`` is given.
+        By default, a function is called in up to 64 threads at a time. Pass ``concurrency`` to change that
+        limit.
         """
         # Consume the items in the calling thread, since they may come from a thread-bound database cursor.
         items = in_order(items, "items")
@@ -191,7 +192,7 @@ class SyncTask(Claimed):
     def report_usage(
         self, budget: str | None = None, /, *others: str, **amounts: int
     ) -> UsageApplied | UsageSoftBreach | UsageAlreadyApplied:
-        """Charge usage to a budget after it was spent; see ``Task.report_usage``."""
+        """Charge a budget for usage that has already occurred; see ``Task.report_usage``."""
         return self._wait(self._task.report_usage(budget, *others, **amounts))
 
     @overload
@@ -241,7 +242,7 @@ class SyncTask(Claimed):
         return self._wait(self._task.resume_signals())
 
     def inputs(self, expected: Any = Any) -> dict[str, Any]:
-        """Return the results of the upstream flow members; see ``Task.inputs``."""
+        """Return the results of the executions that this one depends on in its flow; see ``Task.inputs``."""
         return self._wait(self._task.inputs(expected))
 
     def now(self) -> int:
@@ -260,7 +261,8 @@ class SyncTask(Claimed):
         if running_loop() is self._run.loop:
             # The caller is an async step function of a sync handler, so it runs in the worker's event loop.
             raise RuntimeError(
-                "a blocking call would stop the worker here; make this function sync, or the handler async"
+                "a blocking call would stop the worker here, because this async function runs in the "
+                "worker's event loop. Either make this function sync or make the handler async"
             )
         try:
             return CallingThread(self._run, self._journal.root).call(make)

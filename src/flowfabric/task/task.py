@@ -106,8 +106,8 @@ class Task(Claimed):
     async def _step(self, journal_key: JournalKey, call: functools.partial[Any]) -> Any:
         """Run a step.
 
-        This wrapper exists because the task factory recognises a step's asyncio task by the module of its
-        coroutine.
+        This wrapper exists because FlowFabric's asyncio task factory recognises a step by the module in which
+        the step's coroutine is defined.
         """
         return await run_step(self, journal_key, call)
 
@@ -327,8 +327,8 @@ class Task(Claimed):
                 await self._begin(is_wait=True)
                 entry = await journal.record_sleep(journal_key, await journal.now() + duration_ms)
             else:
-                # Check for skipped steps even though the sleep is recorded. No later step of this branch can
-                # have been recorded while the sleep is still running.
+                # Check for skipped steps even though the sleep is recorded. This is valid because no later
+                # step of this branch can have been recorded while the sleep is still running.
                 call.new_key = journal_key
             await self._sleep_until(entry.wake_at or 0)
             call.ended_at(entry.wake_at or 0)
@@ -423,7 +423,7 @@ class Task(Claimed):
         public_url: str | None = None,
         person: str | None = None,
     ) -> str:
-        """Return a single-use link with which an external person can answer a waitpoint in a browser.
+        """Return a single-use link that lets an external person answer a waitpoint in a browser.
 
         Args:
             waitpoint: a waitpoint from ``create_waitpoint``.
@@ -483,10 +483,11 @@ class Task(Claimed):
             await self._leased.execute(frame)
 
     async def note(self, /, **notes: Any) -> None:
-        """Update the notes that clients read with ``Run.notes`` or follow live: ``note(phase="drafting")``.
+        """Update the execution's notes, as in ``task.note(phase="drafting")``.
 
-        None removes a note, and a dict is merged into the existing dict. Notes persist across attempts and
-        waits. Outside steps this call is journalled, so re-runs do not write the notes again.
+        Clients can read the notes with ``Run.notes``, or follow them live. A value of None removes a note,
+        and a dict is merged into the existing dict. Notes persist across attempts and waits. Outside steps,
+        this call is journalled, so re-runs do not write the notes again.
 
         Raises:
             InvalidInput: the notes would exceed 64 KiB of JSON in total. Nothing was changed.
@@ -495,7 +496,7 @@ class Task(Claimed):
         await write_notes(self, notes)
 
     async def progress(self, percent: int | None = None, message: str | None = None) -> None:
-        """Report the execution's progress. An argument that is None keeps its previous value."""
+        """Report the execution's progress. If an argument is None, its previously reported value is kept."""
         update = UpdateProgressArgs(
             execution_id=self.execution_id,
             lease_id=self._fence.lease_id,
@@ -534,7 +535,7 @@ class Task(Claimed):
     async def report_usage(
         self, budget: str | None = None, /, *others: str, **amounts: int
     ) -> UsageApplied | UsageSoftBreach | UsageAlreadyApplied:
-        """Charge usage to a budget after it was spent: ``report_usage("team", tokens=310)``.
+        """Charge a budget for usage that has already occurred: ``report_usage("team", tokens=310)``.
 
         The usage is charged even beyond a hard limit, because it is already spent. Inside a step, it is
         charged every time the step runs. Outside steps, it is recorded like a step, so re-runs do not charge
@@ -616,7 +617,9 @@ class Task(Claimed):
         detach: bool = False,
         **options: Unpack[SubmitOptions],
     ) -> Coroutine[Any, Any, Run[Any]]:
-        """Submit a child like ``call``, but do not wait for it. The child outlives a parent that completes.
+        """Submit a child execution as ``call`` does, but do not wait for it.
+
+        The child keeps running if its parent completes first.
 
         Args:
             handler: a handler, or the kind of a handler that is defined in another program.
@@ -671,7 +674,10 @@ class Task(Claimed):
         return results
 
     async def now(self) -> int:
-        """Return the store's time in milliseconds. Outside steps, re-runs get the first run's value."""
+        """Return the store's current time in milliseconds.
+
+        Outside steps, a re-run gets the same value as the first run.
+        """
         async with self._journal.unjournalled("now") as call:
             now: int = call.remembered(await self._journal.now())
             return now

@@ -26,7 +26,7 @@ from flowfabric.task.step_options import NO_OPTIONS
 from flowfabric.task.steps import run_step
 
 COUNTED: Final = " counted"
-"""The suffix of the journal entry that marks a usage report as charged although it raised an error."""
+"""The suffix of the journal entry that marks a usage report as charged, although it raised an error."""
 
 
 async def report_usage(
@@ -107,8 +107,8 @@ async def _report_spent(
         budget_id = budget_id_of(task._leased.namespace, budget)
         is_attached = budget_id in task._budget_ids
         if answer.on_hard_limit is not OnHardLimit.PAUSE or not is_attached:
-            # Allow a retry of the execution only if the retry will wait for headroom in the budget and will
-            # not repeat a step that has already made its paid call.
+            # Allow a retry of the execution only under two conditions: the retry will wait for headroom in
+            # the budget, and it will not repeat a step that has already made its paid call.
             may_retry = is_attached and (not is_again or answer.on_hard_limit is OnHardLimit.CANCEL)
             finality: dict[str, Any] = {} if may_retry else {"is_final": True}
             raise errors.BudgetExceeded(

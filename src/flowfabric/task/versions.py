@@ -48,16 +48,16 @@ POLL_S: Final = 0.01
 UNREACHED_SHOWN: Final = 10
 
 NOT_REMEMBERED: Final = " not remembered"
-"""The suffix of the entry with which store format 2 marked a caught failure that could not be stored."""
+"""The suffix of an entry in old journals (store format 2) that marks a caught failure as not storable."""
 
 _NAME: Final = re.compile(r"(?P<path>(?:.*(?:\[\d+\]|/\d+) > )?)(?P<own>.*)")
 _MEMBER_PATH: Final = re.compile(r"(.*)\[(\d+)\]/\d+ > ")
 _TASK_PATH: Final = re.compile(r"(?:.* > )?[^ \]]+/\d+ > ")
 """A pattern for the branch path of an asyncio task, which is named after the task's function."""
 _KEY_END: Final = re.compile(r"\[(\d+)\](?: |/\d+ > )")
-"""A pattern for the ``[ordinal]`` that ends a call's journal key inside the name of a related entry.
+"""A pattern for the ``[ordinal]`` at the end of a journal key that is embedded in another entry's name.
 
-Related entries hold extra data about the call, or belong to calls nested in it.
+Such an entry holds extra data about the call with that key, or belongs to a call nested in that call.
 """
 _NO_STEP: Final = re.compile(r"note '.*|ff\.(?!submit).*|[0-9a-f]{64}|.*\[\d+\] [a-z ]+")
 """A pattern for the journal names that the check for skipped steps ignores.
@@ -112,18 +112,20 @@ class JournalGuard:
     def compare(self, journal_key: JournalKey, recorded: int, current: int) -> None:
         """Compare a call's fingerprint with the recorded fingerprint, which is 0 if there is no entry.
 
-        Different arguments alone prove nothing, since they may be timestamps, ids or a new prompt.
+        Different arguments alone do not prove a mismatch, since arguments such as timestamps, ids or an LLM
+        prompt may legitimately change.
 
         Raises:
-            HeldBackInterrupt: recorded results have reached the wrong calls.
+            HeldBackInterrupt: recorded results have been returned to the wrong calls.
         """
         if recorded == current:
             return
         if (other := self._misdelivered.get(current, journal_key)) != journal_key:
             self._leased.hold_back(
-                f"{_shown(journal_key)} has the arguments that {_shown(other)} was recorded with, and that "
-                "one has other arguments now. Make the calls in the same order in every run: sort a set, and "
-                "take the items from the input or from a step"
+                f"{_shown(journal_key)} has the arguments that {_shown(other)} was recorded with, and the "
+                "latter now has different arguments. Make the calls in the same order in every run: sort "
+                "any set that you iterate over, and take the items from the handler's input or from a "
+                "step's result"
             )
         if recorded:
             self._misdelivered[recorded] = journal_key
@@ -163,10 +165,18 @@ class JournalGuard:
             self._leased.hold_back(reason)
         self.has_records = False
         execution_id = self._leased.lease.claim.execution_id
-        log.warning("%s: %s. It runs; a handler with version= would be held back", execution_id, reason)
+        log.warning(
+            "%s: %s. The new call runs anyway; if the handler had version= set, the execution would be "
+            "held back",
+            execution_id,
+            reason,
+        )
 
     def require_compensations(self, missing: Sequence[JournalKey]) -> None:
-        """Hold a rollback back if a versioned handler has not reached all stored compensations."""
+        """Hold the execution back if a rollback has not reached all stored compensations.
+
+        This check applies only to handlers that have a version.
+        """
         if self._version and missing and not self.may_diverge():
             detours = _detours(self._entries)
             for entry in self._entries:
@@ -175,7 +185,8 @@ class JournalGuard:
                     start <= entry.recorded_at <= end for start, end in detours
                 ):
                     self._leased.hold_back(
-                        f"the rollback needs {_shown(journal_key)}, which this code does not reach"
+                        f"the rollback needs {_shown(journal_key)}, a compensation that this version of the "
+                        "code does not reach"
                     )
 
     def has_unreached_since(self, instant: int) -> bool:
@@ -192,7 +203,7 @@ class JournalGuard:
 
     def unreached_steps(self) -> str:
         """Describe the recorded steps that this run has not reached, or return an empty string."""
-        if not self.has_records:  # there are no recorded steps, or a warning has already named them
+        if not self.has_records:  # There are no recorded steps, or a warning has already listed them.
             return ""
         journal_keys = [
             (entry.name, entry.ordinal)
@@ -289,7 +300,7 @@ def _is_submission(name: str) -> bool:
 
 
 def _detours(entries: Sequence[JournalEntry]) -> list[tuple[int, float]]:
-    """Return the time spans in which the handler reacted to a failure that re-runs may not see again.
+    """Return the periods during which the handler was reacting to a failure that a re-run may not see again.
 
     Steps recorded in these spans are not expected in a re-run.
     """

@@ -1,10 +1,11 @@
 """The coordination of all of a handler's concurrent waits. Every wait goes through this module.
 
-- The handler leaves its worker when all of its code is waiting. By then its events are stored, and so are the
-  deadlines of the asyncio timeouts around its waits.
-- Until then, waits end on the worker, so a busy branch never delays another branch's signal or timer.
-- A branch that is busy outside steps can be restarted, so the handler waits for it only for a limited time.
-  That time grows whenever it was not enough.
+- The handler is suspended and frees its worker when all of its code is waiting. Before that, its events are
+  stored, and so are the deadlines of the asyncio timeouts around its waits.
+- While the handler is still on its worker, each wait is resolved there, so a busy branch never delays another
+  branch's signal or timer.
+- A branch that is busy outside steps can be restarted, so it delays the suspension only for a limited time.
+  The limit is increased each time that such a branch has to be interrupted.
 """
 
 from __future__ import annotations
@@ -52,9 +53,9 @@ log = logging.getLogger("flowfabric.worker")
 POLL_S: Final = 1.0
 """How often to poll the store while a branch is busy, unless a commit notification arrives first."""
 POLL_S_MIN: Final = 0.02
-"""The minimum polling interval.
+"""The minimum interval between polls of the store.
 
-It applies when commit notifications arrive constantly, for example while a branch emits frames.
+This limit matters when commit notifications arrive constantly, for example while a branch emits frames.
 """
 
 PATIENCE_S: Final = 300.0
@@ -108,9 +109,9 @@ class Wait:
         self.must_stay = must_stay
         self.execution_id = execution_id
         self.queued: QueuedWait | None = None
-        """A compact form of this signal wait that does not open its waitpoint yet.
+        """A compact form of this signal wait, which does not open the wait's waitpoint yet.
 
-        It is sent while the handler has more signal waits than one command can open.
+        This form is sent to the store while the handler has more signal waits than one command can open.
         """
         match signals:
             case BranchWait(resume_condition=Single(matcher=ByName(name=name)), waitpoints=(only,)):
@@ -163,7 +164,7 @@ class Waits:
         self._attending: asyncio.Task[None] | None = None
         self._patient_since: float | None = None
         self._stayed_at = -math.inf
-        """The loop time at which the waits were last checked without releasing the lease."""
+        """The event loop's time at which the waits were last checked without releasing the lease."""
 
     async def until_over(self, wait: Wait) -> Any:
         """Wait until ``wait`` is over. If the handler is suspended meanwhile, this call never returns."""
@@ -291,7 +292,10 @@ class Waits:
     async def _ask(
         self, waits: list[Wait], *, wake_at: int | None = None, keep_lease: bool = False
     ) -> list[tuple[Wait, JournalEntry | None]]:
-        """Ask the store which waits are over. If none is, release the lease unless ``keep_lease`` is set."""
+        """Ask the store which waits are over.
+
+        If no wait is over, release the lease, unless ``keep_lease`` is true.
+        """
         headrooms = {wait.headroom for wait in waits if wait.headroom is not None}
         store_waits = set(waits)
         queued = {wait: wait.queued for wait in self._pending() if wait.queued and wait not in store_waits}
@@ -328,8 +332,8 @@ class Waits:
         if ended or not due:
             return ended
         for wait in due:
-            # Send each queued wait as a full wait only once, so that the recursion ends even if the wait's
-            # signal turns out to be unusable.
+            # Send each deferred wait in its full form only once, so that the recursion ends even if the
+            # wait's signal turns out to be unusable.
             wait.queued = None
         return await self._ask(due, keep_lease=True) or await self._ask(
             waits, wake_at=wake_at, keep_lease=keep_lease
@@ -354,9 +358,10 @@ class Waits:
         ]
 
     async def _record_timers(self) -> list[int]:
-        """Record and return the deadlines of the timers whose tasks are waiting for the handler's calls.
+        """Record and return the deadlines of the timers whose asyncio tasks are waiting in ``Task`` methods.
 
-        The timers of background tasks that are doing other work do not resume the handler.
+        The timers of background tasks that are doing other work are left out, so they do not resume the
+        handler.
         """
         run = self._run
         states = (State.IDLE,) if run.waiting[run.caller] else (State.IDLE, State.LOCK)
@@ -394,7 +399,7 @@ class Waits:
         return self._patient_since + patience_s - now
 
     def _interruption_count(self) -> int:
-        """Return how often the handler has been suspended while branches were busy."""
+        """Return the number of times that the handler has been suspended while branches were busy."""
         count = 0
         while (LEFT_AT_WORK, count) in self._journal.recorded:
             count += 1
@@ -421,10 +426,9 @@ class Waits:
         return 0.0
 
     def _refuse(self, error: Exception) -> float:
-        """Raise an error from the store in the waits that the error concerns.
+        """Fail the waits that are affected by an error from the store.
 
-        If the error names a waitpoint, these are the waits on that waitpoint. Otherwise all waits get the
-        error.
+        If the error names a waitpoint, only the waits on that waitpoint fail. Otherwise all waits fail.
         """
         named = getattr(error, "details", {}).get("waitpoint_id")
         waits = [

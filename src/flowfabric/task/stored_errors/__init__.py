@@ -1,5 +1,6 @@
 """Storing and rebuilding an exception and the objects that it refers to. The API is ``task.exceptions``.
 
-Stored data never selects code to run. It contains no functions and causes no import by name. It is only
-turned into instances of exceptions, data classes and application classes, without calling ``__init__``.
+Stored data cannot be used to run arbitrary code. It contains no functions, and no module is imported merely
+because the data names it. The data is only turned into instances of exceptions, data classes and application
+classes, without calling ``__init__``.
 """

@@ -1,4 +1,4 @@
-"""Adapters for library objects that hold their state in C code, in a stream, or with credentials.
+"""Adapters for library objects that contain credentials, or that keep their state in C code or a stream.
 
 Most exceptions need no adapter. This module imports no library, and recognises classes by name.
 """
@@ -41,7 +41,8 @@ class Withheld(NamedTuple):
 class Adapter(NamedTuple):
     """The functions that store and rebuild the instances of one library class.
 
-    ``fields`` replaces ``attributes_of``. ``build``, if given, replaces ``allocate`` and ``set_attributes``.
+    ``fields`` reads an instance's state, in place of the default ``attributes_of``. ``build``, if given,
+    creates an instance from that state, in place of ``allocate`` and ``set_attributes``.
     """
 
     fields: Callable[[Any, Redactor], Fields]
@@ -74,8 +75,8 @@ def simplified(value: Any) -> Any:
 
 def without_request_data(fields: Fields, redactor: Redactor) -> Fields:
     """Return the fields of any library's HTTP request, with its headers and body withheld."""
-    # Let the redactor see the request's credentials, since the response may repeat them.
-    # Reading the headers fails if they are already a placeholder.
+    # Pass the request's credentials to the redactor, since the response may repeat them. Reading the headers
+    # fails if they have already been replaced by a placeholder.
     with suppress(Exception):
         _masked(fields["headers"].items(), redactor)
     private = ("headers", "unredirected_hdrs", "body", "data", "content", "json", "files", "extensions")
@@ -104,7 +105,7 @@ def _only(value: Any, stored: str, withheld: str) -> Fields:
     }
 
 
-# Adapters for httpx and httpx2, which the clients of model providers also use
+# Adapters for httpx and httpx2, which are also used by the client libraries of LLM providers
 
 
 def _httpx_request(request: Any, redactor: Redactor) -> Fields:

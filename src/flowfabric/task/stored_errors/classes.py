@@ -52,7 +52,7 @@ def describe(kind: type) -> StoredClass:
 
 
 class ClassFinder:
-    """A finder for the classes of one stored exception.
+    """A helper that finds the Python classes that one stored exception refers to.
 
     Args:
         function: the step's function, or None. Its variables and imports are searched for classes.
@@ -91,8 +91,8 @@ class ClassFinder:
             return candidates[0]
         if is_raised and lookup == "name" and _loads_on_attribute_access(module):
             raise NotStored(
-                f"the module of the caught exception {stored.name} is not imported; "
-                f"import {module} where the handler is defined"
+                f"the module of the caught exception {stored.name} is not imported; import {module} in the "
+                "module that defines the handler"
             )
         bases = [kind for name in stored.mro[1:] for kind in self._candidates(name, stored)]
         if not bases or not any(issubclass(base, BaseException) for base in bases):
@@ -103,7 +103,10 @@ class ClassFinder:
         return substitute
 
     def _candidates(self, name: ClassName, stored: StoredClass) -> list[type]:
-        """Return the existing classes that a name may refer to, or none if its module is not imported."""
+        """Return the existing classes that a name may refer to.
+
+        The result is empty if the name's module is not imported.
+        """
         module, qualname, lookup = name
         module = MOVED.get(module, module)
         if module not in sys.modules and _is_main(module):
@@ -216,7 +219,7 @@ def _with_name(values: Iterable[Any], name: ClassName) -> list[type]:
 
 
 def _is_main(module: str) -> bool:
-    """Return whether this process runs a module as its script, under the name ``__main__``."""
+    """Return whether a module is this process's main script, which runs under the name ``__main__``."""
     main = sys.modules["__main__"]
     names = (getattr(main.__spec__, "name", None), Path(getattr(main, "__file__", None) or "").stem)
     return module in (*names, *_MAIN)

@@ -1,7 +1,8 @@
 """Importing the module of a stored class, which a new process may not have loaded yet.
 
-Importing runs code, so a stored name is never imported directly. The only candidates are the ``import``
-statements in the step's own code and a fixed list of libraries.
+Importing runs code, so a module is never imported just because the journal names it. A module is imported
+only if an ``import`` statement in the step's own code names it, or if it is on a fixed list of library
+modules.
 """
 
 from __future__ import annotations

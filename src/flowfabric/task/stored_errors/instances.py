@@ -26,8 +26,9 @@ _NOT_STATE: Final = ("__dict__", "__weakref__", "__class__")
 def may_be_instantiated(kind: type, own_package: str) -> bool:
     """Return whether stored data may be turned into an instance of a class that is not an exception.
 
-    Library objects with chosen attributes can be chained to run arbitrary code. So only data classes and the
-    application's own classes are allowed, and only if they define neither ``__call__`` nor ``__del__``.
+    An attacker who controls the attributes of library objects could combine those objects to run arbitrary
+    code. So only data classes and the application's own classes are allowed, and only if they define neither
+    ``__call__`` nor ``__del__``.
 
     Args:
         kind: the class to check.

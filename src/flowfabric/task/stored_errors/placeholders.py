@@ -1,4 +1,7 @@
-"""Placeholders for values that were not stored. If a handler uses one, its execution is held back."""
+"""Placeholders for the parts of a caught exception that could not be stored.
+
+If a handler uses a placeholder, its execution is held back until its code changes.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +41,8 @@ def inspecting() -> Iterator[None]:
 def refuse(hold_back: HoldBack, description: str) -> NoReturn:
     """Hold the execution back because the handler uses a value that was not stored."""
     reason = (
-        f"the handler uses {description} of a caught exception, which was not stored; read it inside the step"
+        f"the handler uses {description} of a caught exception, which was not stored; read that value "
+        "inside the step that raises the exception"
     )
     if _is_inspecting.get():
         raise NotStored(reason)

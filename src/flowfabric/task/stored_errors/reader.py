@@ -1,7 +1,7 @@
 """Rebuilding an exception from its stored form.
 
-If the exception itself, a group member or a cause cannot be rebuilt, the execution is held back at once.
-Any other object that cannot be rebuilt becomes a placeholder.
+If the exception itself, a member of an exception group or a cause cannot be rebuilt, the execution is held
+back immediately. Any other object that cannot be rebuilt becomes a placeholder.
 """
 
 from __future__ import annotations
@@ -122,7 +122,7 @@ class Reader:
             with suppress(NotStored):  # `__context__` is only informative, so losing it is harmless
                 links["__context__"] = self.exception(stored.context, _at(path, "__context__"))
         for name, value in (*links.items(), ("__suppress_context__", stored.suppress_context)):
-            # Setting through the descriptor works even for a frozen dataclass.
+            # Setting the attribute through its descriptor works even for a frozen dataclass.
             vars(BaseException)[name].__set__(error, value)
         return error
 

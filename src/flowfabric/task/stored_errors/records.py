@@ -13,7 +13,10 @@ import msgspec
 TAG: Final = "$"
 
 Lookup: TypeAlias = Literal["name", "local", "generated"]
-"""How a class is looked up: by name in its module, inside a function, or among generated classes."""
+"""The method by which a stored class is found again.
+
+A class is looked up by name in its module, inside a function, or among the classes generated at run time.
+"""
 
 ClassName: TypeAlias = tuple[str, str, Lookup]
 """A class's module, qualified name and lookup method."""
@@ -43,7 +46,7 @@ class StoredObject(msgspec.Struct, kw_only=True, omit_defaults=True):
 
     cls: int
     form: Literal["exception", "instance", "snapshot", "omitted"]
-    """How the object is stored.
+    """The form in which the object is stored.
 
     An ``exception`` or ``instance`` is stored in full. For a ``snapshot``, only the public data is stored,
     and for ``omitted``, only the class.

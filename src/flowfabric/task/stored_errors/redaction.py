@@ -11,7 +11,7 @@ from typing import Any, Final
 
 MASK: Final = "***"
 CREDENTIAL_CHARS_MIN: Final = 8
-"""The minimum length of a credential that is also masked in other texts.
+"""The minimum length that a recognised credential needs in order to be masked wherever else it appears.
 
 A shorter credential could match unrelated text by chance.
 """
@@ -33,7 +33,7 @@ The value is more likely a parser token or the name of an authentication method.
 _SECRET_IN_QUERY: Final = re.compile(r"(^|_)(key|sig|signature)$")
 _HEADER: Final = re.compile(r"(authorization|cookie)$", re.IGNORECASE)
 _PLAIN_WORD: Final = re.compile(r"[a-z]{1,12}")
-"""Matches a short word, such as the validation message in ``{"password": "required"}``."""
+"""A pattern for a short word, such as the validation message in ``{"password": "required"}``."""
 
 _USERINFO: Final = re.compile(r"(?<=://)[^/\s?#'\"]{1,1024}(?=@)")
 _HEADER_LINE: Final = re.compile(
@@ -44,7 +44,7 @@ _HEADER_LINE: Final = re.compile(
 _KEY_FORMATS: Final = re.compile(
     r"(?<![\w-])(?:(?:sk-|[sr]k_(?:live|test)_|gh[opsu]_|xox[abp]-)[\w-]{16,}|eyJ[\w-]{8,}\.eyJ[\w-]+\.[\w-]+)"
 )
-"""Matches API keys of model providers, Stripe, GitHub and Slack, and JSON Web Tokens."""
+"""A pattern for JSON Web Tokens, and for the API keys of LLM providers, Stripe, GitHub and Slack."""
 _ASSIGNMENT: Final = re.compile(
     r"(?<![\w-])(?P<name>[\w-]{0,64}(?:passw(?:or)?d|pwd|passphrase|secret|token|key|sig|signature|auth|credential))"
     r"(?P<sign>=(?:b?['\"])?|['\"]: ?b?['\"](?=[^\s'\"]+['\"])|(?<=-key): |(?<=-token): )"
@@ -54,7 +54,7 @@ _ASSIGNMENT: Final = re.compile(
 
 
 class Redactor:
-    """A masker for credentials, which remembers the credentials that it has seen in one exception."""
+    """A helper that masks the credentials in one exception, and remembers those that it has seen."""
 
     def __init__(self) -> None:
         self.seen: set[str] = set()
@@ -73,7 +73,7 @@ class Redactor:
     def is_secret_item(self, key: Any, value: Any) -> bool:
         """Return whether a mapping item or header holds a credential.
 
-        A message about a credential, as in ``{"password": "required"}``, is not one.
+        A message about a credential, as in ``{"password": "required"}``, is not treated as a credential.
         """
         name, text = _as_text(key), _as_text(value)
         if not name or not text or not _is_credential(name, text):

@@ -73,12 +73,15 @@ def stand_in(
 
 
 def with_fixed_text(kind: type, stored: StoredClass, text: str) -> type[BaseException]:
-    """Build a subclass with a fixed message, for when ``__str__`` or ``__repr__`` needs unstored data."""
+    """Build a subclass of an exception class that has a fixed message.
+
+    The subclass is used if the original ``__str__`` or ``__repr__`` needs data that was not stored.
+    """
     return _subclass(stored, [kind], _texts(kind, text))
 
 
 def without_attributes(kind: type, stored: StoredClass, hold_back: HoldBack) -> type[BaseException]:
-    """Build a subclass for an exception of which only the class was stored."""
+    """Build a subclass to represent an exception whose class was stored, but none of its attributes."""
     # The `traceback` module reads attributes of these exception classes, so their attributes must stay
     # readable.
     is_shown = issubclass(kind, (AttributeError, ImportError, NameError, SyntaxError))
@@ -92,7 +95,9 @@ def without_attributes(kind: type, stored: StoredClass, hold_back: HoldBack) -> 
 
 
 def adopt_future_classes(substitute: type, base: type) -> None:
-    """Make a substitute class inherit from any subclass of ``base`` that is later created with its name.
+    """Make a substitute class inherit from the real class, if that is created later under ``base``.
+
+    The real class is recognised as a subclass of ``base`` with the same name as the substitute.
 
     With botocore, ``except client.exceptions.NoSuchKey`` generates the real class only after the exception
     has been raised.

@@ -1,7 +1,7 @@
 """Converting an exception to its stored form, within a size budget and without credentials.
 
-Objects are written breadth first, and one attribute may take half of the remaining budget. So the
-exception's own attributes come before those of its causes, and a large attribute cannot displace small ones.
+Objects are written breadth first, so the exception's own attributes come before those of its causes. An
+attribute may use at most half of the remaining budget, so a large attribute cannot displace small ones.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ class _Position(NamedTuple):
 
 
 class Writer:
-    """An encoder for one exception, which becomes the first entry of ``objects``.
+    """An encoder for one exception. The exception becomes the first entry of the ``objects`` table.
 
     Attributes:
         lost: the attributes that a re-run cannot use, or can use only in part.
@@ -88,7 +88,7 @@ class Writer:
         self._floor = 0
         """The number of bytes of the size budget that the current attribute must leave unused.
 
-        An attribute that needs more is not stored.
+        If writing the attribute would leave fewer bytes, the attribute is not stored.
         """
         self._sources: list[tuple[Any, _Position]] = []
         self._indexes: dict[int, int] = {}
@@ -361,7 +361,7 @@ def _package_of_step(error: BaseException) -> str:
 
 
 def _content_of(value: Any, base: Any) -> Any:
-    """Return the content of an instance of a built-in type's subclass, as a plain value."""
+    """Return the plain value held by an object whose class extends a built-in type, such as ``list``."""
     if issubclass(base, dict):
         return dict(base.items(value))
     if base in (str, bytes, int, float):
