@@ -46,7 +46,7 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 _NO_INPUT: Final = (b"null", b"", b"{}")
-"""The payloads that clients send to a handler that takes no input."""
+"""The payloads that mean "no input", which clients send to a handler that takes none."""
 
 log = logging.getLogger("flowfabric.worker")
 
@@ -96,17 +96,22 @@ class Handler(Generic[P, R]):
         self.takes_task, parameter, others = _parameters(function, self.dependencies, is_async=self.is_async)
         if process and self.takes_task:
             raise TypeError(
-                f"{kind!r} cannot take a task in another process; remove process=True from the handler, and "
-                "use task.with_options(process=True).step(...) for the CPU-bound part"
+                f"handler {kind!r} cannot take a task parameter when it runs in another process. Remove "
+                "process=True from the handler, and use task.with_options(process=True).step(...) for the "
+                "CPU-bound part"
             )
         if process and "<" in getattr(function, "__qualname__", ""):
-            raise TypeError(f"another process cannot import {kind!r}; define it at the top of a module")
+            raise TypeError(
+                f"handler {kind!r} has process=True, but another process cannot import its function. Define "
+                "the function at the top of a module"
+            )
         self.takes_input = parameter is not None
         self.input_type = Any if parameter is None else _type_of(function, parameter.name)
         self._options = others if parameter is None else ()
-        """The names of the function's parameters, if the function has no parameter for the input.
+        """The names of the function's parameters, or an empty tuple if the function has an input parameter.
 
-        A submitter might wrongly expect the input to fill these parameters.
+        The names are kept for an error message, since a submitter might wrongly expect the input to fill
+        these parameters.
         """
         self._has_warned = False
         self.has_default = parameter is not None and parameter.default is not parameter.empty
@@ -121,7 +126,8 @@ class Handler(Generic[P, R]):
                 self.encode_input(None)
             except InvalidInput:
                 raise TypeError(
-                    f"schedule= gives {kind!r} no input; give its input a default, or use ff.create_schedule"
+                    f"handler {kind!r} requires an input, but schedule= gives it no input. Add a default "
+                    "value to the input parameter, or use ff.create_schedule to pass an input"
                 ) from None
         self.__doc__ = function.__doc__
         self.__name__ = getattr(function, "__name__", kind)
@@ -135,7 +141,7 @@ class Handler(Generic[P, R]):
 
     @property
     def refuses_input(self) -> bool:
-        """Whether the function has parameters but none for the input.
+        """Whether the handler refuses any input, because it has parameters but none of them takes the input.
 
         A function without any parameters ignores an input instead of refusing it.
         """
@@ -200,8 +206,9 @@ class Handler(Generic[P, R]):
             return []
         if self._options:
             raise Undecodable(
-                f"an input does not fill {', '.join(self._options)}; "
-                "take one positional parameter, such as a dataclass with these fields"
+                f"an input does not fill {', '.join(self._options)}, because it is passed only to a "
+                "positional parameter. Give the handler one positional parameter, such as a dataclass with "
+                "these fields"
             )
         if not self._has_warned:
             self._has_warned = True
@@ -220,7 +227,9 @@ def require_handler(handler: Any) -> None:
 def _is_async(function: Callable[..., Any]) -> bool:
     candidates = (function, type(function).__call__, inspect.unwrap(function))
     if any(map(inspect.isgeneratorfunction, candidates)) or any(map(inspect.isasyncgenfunction, candidates)):
-        raise TypeError("a handler cannot yield: it returns its result, and emits frames with task.emit")
+        raise TypeError(
+            "a handler cannot yield. Return the result instead, and use task.emit to stream output"
+        )
     return any(map(inspect.iscoroutinefunction, candidates))
 
 
@@ -242,7 +251,8 @@ def _parameters(
     if len(required) > 1 or set(required) - {p.name for p in positional}:
         names = ", ".join(required)
         raise TypeError(
-            f"a handler takes a task and one positional input, got {names}; join them in one dataclass"
+            f"a handler takes a task and one positional input, got {names}. Combine these parameters into "
+            "one dataclass"
         )
     filled = {*getattr(function, "keywords", ()), *(p.name for p in positional[:1])}
     return (
@@ -277,8 +287,8 @@ def _type_of(function: Callable[..., Any], name: str, default: Any = Any) -> Any
         return without_metadata(resolve(annotations[name], function_scope(written)))
     except NameError as error:
         raise TypeError(
-            f"the types of {getattr(function, '__name__', function)!r} cannot be resolved ({error}); "
-            "define or import them at module level, above the handler"
+            f"the type annotations of {getattr(function, '__name__', function)!r} cannot be resolved "
+            f"({error}). Define the types or import them at module level, above the handler"
         ) from error
 
 
@@ -316,7 +326,7 @@ def handler_policy(
     limits: Mapping[str, int] | None = None,
     max_frames: int | None = None,
 ) -> ExecutionPolicy | None:
-    """Build the policy for a handler's decorator options, or return None if no policy option is set.
+    """Build the policy that a handler's decorator options describe, or return None if none of them is set.
 
     Raises:
         InvalidInput: an option is invalid.

@@ -1,7 +1,7 @@
 """Tracking which asyncio tasks and threads of a handler run are busy.
 
-A handler may leave its worker once all of its code is only waiting for calls of ``task``. Each asyncio task
-is classified by the object it awaits: it is busy unless it awaits a call of ``task`` or another of the
+A handler may be suspended once all of its code is waiting in ``Task`` methods. Each asyncio task is
+classified by the object that it awaits. It is busy unless it awaits a ``Task`` method or another of the
 handler's asyncio tasks.
 """
 
@@ -33,12 +33,12 @@ TURNS_MAX: Final = 1_000
 """The maximum number of event loop iterations to wait for a branch that keeps yielding to the loop."""
 
 THREADS_S: Final = 0.05
-"""How long to wait for further calls of ``task`` from a thread pool that the handler has started.
+"""How long to wait for further ``Task`` calls from a thread pool that the handler has started.
 
 A fixed delay is used because the jobs in such a pool cannot be observed.
 """
 LEND_S: Final = 0.1
-"""How often to check whether a handler that waits for other executions can free its worker slot."""
+"""How often to check whether a handler that is waiting for other executions can free its worker slot."""
 GRACE_S: Final = 30.0
 """The grace period for work that is still running after a failure.
 
@@ -54,10 +54,10 @@ class WorkerSlot(Protocol):
     """The concurrency slot that a handler occupies on its worker."""
 
     def lend(self) -> None:
-        """Let other handlers use the slot."""
+        """Let other handlers use this concurrency slot until ``take_back`` is called."""
 
     async def take_back(self) -> None:
-        """Wait until the handler has a slot again."""
+        """Wait until the handler has regained a concurrency slot after ``lend``."""
 
     def keep_for(self, threads: set[object]) -> None:
         """Keep the slot occupied after the handler has ended, until ``threads`` is empty."""
@@ -84,7 +84,10 @@ class Participant(Protocol):
 
     @property
     def scopes(self) -> tuple[object, ...]:
-        """The cancel scopes that enclose this branch: group members, as in a ``race``, and tries of steps."""
+        """The cancel scopes that enclose this branch.
+
+        Each scope is either a try of a step, or a member of a group such as a ``race``.
+        """
 
 
 class NoSlot:
@@ -136,7 +139,7 @@ class HandlerRun:
             the handler has called. None if there is no such framework.
         has_pool_threads: whether a thread started by the handler itself has called ``task``.
         has_lent: whether other handlers may use the worker slot while this handler waits on the worker.
-        waiting: the number of pending waits in calls of ``task``, counted for each asyncio task or thread and
+        waiting: the number of pending waits in ``Task`` calls, counted for each asyncio task or thread and
             for each ``Gate``.
         awaiting_others: for each asyncio task or thread, the number of its waits for other executions that
             keep the handler on its worker.
@@ -177,9 +180,10 @@ class HandlerRun:
         self._steps = Counts()
         """The number of nested steps that each asyncio task or thread is currently in."""
         self._left_behind: dict[object, float] = {}
-        """The gates of the finished step tries that have left asyncio tasks running.
+        """The ``Gate`` of each finished step try that has left asyncio tasks running.
 
-        Each gate maps to the monotonic time until which those tasks are still treated as part of the handler.
+        Each ``Gate`` maps to the monotonic time until which those tasks are still treated as part of the
+        handler.
         """
 
     def add(self, task: asyncio.Task[Any], branch: Participant) -> None:
@@ -192,7 +196,7 @@ class HandlerRun:
         self.notify()
 
     def leave_behind(self, gate: object, *, has_failed: bool) -> None:
-        """Disown the asyncio tasks that a step leaves running, such as the tasks of a connection pool.
+        """Stop tracking the asyncio tasks that a step leaves running, such as those of a connection pool.
 
         The tasks belong to the process from now on. The handler neither waits for them nor cancels them.
         """
@@ -221,7 +225,7 @@ class HandlerRun:
 
     @contextmanager
     def in_step(self, caller: object) -> Iterator[None]:
-        """Keep the handler on its worker while ``caller`` is inside the ``with`` block.
+        """Prevent the handler from being suspended while ``caller`` is inside the ``with`` block.
 
         This context manager may be used from any thread.
         """
@@ -234,7 +238,7 @@ class HandlerRun:
                 self.loop.call_soon_threadsafe(self.notify, context=Context())
 
     def enter_step(self, task: asyncio.Task[Any]) -> None:
-        """Mark the start of a journalled call, which keeps the handler on its worker.
+        """Mark the start of a journalled call, during which the handler is not suspended.
 
         This method must be called in the event loop's thread.
         """
@@ -262,7 +266,7 @@ class HandlerRun:
         return self.caller is self.task and caller is not self.task
 
     def leave(self) -> None:
-        """Cancel the handler's asyncio task, so that the handler leaves its worker.
+        """Cancel the handler's asyncio task, so that the handler stops and frees its worker.
 
         If the handler function itself is blocked in a wait, nothing is cancelled, because that wait raises an
         interrupt instead.
@@ -274,9 +278,9 @@ class HandlerRun:
     async def end(self, *, threads_s: float = 0.0) -> None:
         """Prevent new calls, and wait until the running steps are recorded.
 
-        Otherwise the next attempt would repeat those steps while they still run. They are cancelled only if
-        the handler was cancelled, after losing its lease or timing out. The wait is bounded, because a step
-        may depend on handler code that no longer runs.
+        Without this wait, the next attempt would repeat those steps while they are still running. The steps
+        are cancelled only if the handler itself was cancelled because it lost its lease or timed out. The
+        wait has a time limit, because a step may depend on handler code that is no longer running.
 
         Args:
             threads_s: how long to wait for cancelled steps to stop. Steps in threads cannot be interrupted.
@@ -312,7 +316,7 @@ class HandlerRun:
     def lend_at_locks(self) -> bool:
         """Let other handlers use the worker slot if all branches are blocked.
 
-        A branch is blocked if it waits for a call of ``task``, a lock, an event or a queue.
+        A branch is blocked if it waits for a ``Task`` call, a lock, an event or a queue.
         """
         states = {self.state_of(task) for task in self._tasks()}
         if states <= {State.IDLE, State.LOCK} and not self.has_busy_steps():
@@ -323,7 +327,8 @@ class HandlerRun:
     def lend_unless_steps_busy(self) -> None:
         """Let other handlers use the worker slot, unless one of this handler's steps is busy.
 
-        Busy code outside steps may itself be waiting for the executions that need the slot.
+        Code that is busy outside steps does not keep the slot, because it may itself be waiting for the
+        executions that need the slot.
         """
         threads = [branch.caller for branch in self.threads if branch.is_in_step]
         is_thread_at_work = not all(
@@ -359,7 +364,10 @@ class HandlerRun:
             self._slot.lend()
 
     async def in_own_loop(self, coroutine: Coroutine[Any, Any, None]) -> None:
-        """Run a coroutine in the worker's event loop. A sync handler may be waiting in another loop."""
+        """Run a coroutine in the worker's event loop.
+
+        The caller may be a sync handler that is waiting in an event loop of its own.
+        """
         if asyncio.get_running_loop() is self.loop:
             await coroutine
         else:
@@ -390,7 +398,7 @@ class HandlerRun:
         )
 
     def _is_inner_task(self, task: asyncio.Task[Any], gates: set[object]) -> bool:
-        """Return whether an asyncio task was started inside a step whose gate is in ``gates``.
+        """Return whether an asyncio task was started inside one of the steps that ``gates`` belong to.
 
         The result is False while the task is running a nested step.
         """
@@ -398,12 +406,12 @@ class HandlerRun:
         return branch is not None and branch.is_in_step and branch.gate in gates and not self._steps[task]
 
     def has_busy_steps(self, *, members: bool = True, within: object = None) -> bool:
-        """Return whether any running step is doing work, as opposed to waiting in a call of ``task``.
+        """Return whether any running step is doing work, as opposed to waiting in a ``Task`` method.
 
         Args:
             members: whether the members of a group, such as a ``gather``, are treated like steps. A member
                 that is waiting for a lock is not considered busy.
-            within: a group member to which the check is restricted.
+            within: a group member. If given, only the steps inside that member are checked.
         """
         if within is None and self._threads_at_work(lending=False):
             return True
@@ -430,7 +438,7 @@ class HandlerRun:
     def busy_branch_names(self) -> list[str]:
         """Return the function names of the busy branches that keep the handler on its worker.
 
-        While the handler function itself waits in a call of ``task``, only branches in steps are included. A
+        While the handler function itself waits in a ``Task`` call, only branches in steps are included. A
         branch that is blocked on a lock is left out if the lock's holder is waiting, because the handler is
         resumed when that wait ends.
         """
@@ -457,7 +465,7 @@ class HandlerRun:
         return state_of(task, self._is_own, self._waits_for_framework)
 
     def path_of(self, task: asyncio.Task[Any]) -> str:
-        """Return the path of the branch that a task runs."""
+        """Return the path of the branch that runs in the given asyncio task."""
         return self._branches[task].path if task in self._branches else ""
 
     def _waits_for_framework(self, task: asyncio.Task[Any]) -> bool:
@@ -470,7 +478,7 @@ class HandlerRun:
         """Return whether an asyncio task is busy.
 
         A step that waits for a lock is considered busy, unless another branch of that step is waiting in a
-        call of ``task``.
+        ``Task`` call.
         """
         state = self.state_of(task)
         if state is not State.LOCK:

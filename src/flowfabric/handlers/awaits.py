@@ -21,18 +21,18 @@ if TYPE_CHECKING:
 # ruff: noqa: SLF001 - see the module's docstring
 
 THREAD_STILL_S: Final = 0.02
-"""A thread that stays at the same instruction for this long is considered blocked."""
+"""The time after which a thread that stays at the same instruction is considered blocked."""
 THREAD_BUSY_S: Final = 1.0
-"""The maximum time to wait for a running thread to make its next call of ``task``."""
+"""The maximum time to wait for a running thread to make its next ``Task`` call."""
 
 _JOINS: Final = frozenset({"_wait", "_wait_for_one", "__aexit__", "_aexit"})
-"""The functions in which ``wait``, ``as_completed`` and task groups wait for other tasks."""
+"""The asyncio functions in which ``wait``, ``as_completed`` and task groups block on other tasks."""
 _GENERATOR_STEPS: Final = frozenset({"async_generator_asend", "async_generator_athrow", "coroutine_wrapper"})
 _HANDOVERS: Final = ("Event.wait", "Queue.get", "MemoryObject", "UnreliableObjectReceiveStream.__anext__")
 """The name prefixes of the asyncio and AnyIO functions in which one task waits for another's message."""
 
 Framework = Callable[[str], bool]
-"""A predicate that tells by a module's name whether the module belongs to a framework.
+"""A predicate that takes a module's name and returns whether the module belongs to a framework.
 
 A framework is a library that runs handler code in its own asyncio tasks.
 """
@@ -51,13 +51,13 @@ class State(Enum):
     """The activity of an asyncio task or a thread."""
 
     IDLE = auto()
-    """The asyncio task has finished, or is waiting for a call of ``task`` or another task of the handler."""
+    """The asyncio task has finished, or is waiting for a ``Task`` call or another task of the handler."""
     LOCK = auto()
     """The task or thread is waiting for a lock, a semaphore, an event or a queue."""
     SLEEP = auto()
     """The task is sleeping in ``asyncio.sleep``."""
     WORK = auto()
-    """The task or thread is runnable, or is waiting for I/O or for an unrecognised object."""
+    """The task or thread can run, or is waiting for I/O or for an unrecognised object."""
 
 
 def state_of(task: asyncio.Task[Any], is_own: Callable[[Any], bool], is_idle: Callable[[Any], bool]) -> State:
@@ -121,7 +121,10 @@ def waits_for_framework(task: asyncio.Task[Any], framework: Framework, *, is_fra
 
 
 def waiting_task(task: asyncio.Task[Any]) -> asyncio.Task[Any]:
-    """Return the task that is blocked on a lock: ``task``, or its inner ``wait_for`` task on Python 3.11."""
+    """Return the asyncio task that is actually blocked on a lock.
+
+    This is ``task`` itself, except on Python 3.11, where ``wait_for`` runs its awaitable in an inner task.
+    """
     *_, (_, frame) = _stack(task)
     inner = frame.f_locals.get("fut") if frame.f_code.co_name == "wait_for" else None
     return waiting_task(inner) if isinstance(inner, asyncio.Task) else task
@@ -134,7 +137,7 @@ def awaited_lock(task: asyncio.Task[Any]) -> object:
 
 
 def held_locks(tasks: Iterable[asyncio.Task[Any]]) -> set[int]:
-    """Return the ids of the locks and semaphores in whose ``async with`` blocks the tasks are suspended."""
+    """Return the ids of the locks and semaphores that the asyncio tasks hold through ``async with``."""
     held, leave = set(), asyncio.Lock.__aexit__
     for task in tasks:
         for coroutine, frame in _stack(task):
@@ -192,7 +195,7 @@ def _stack(task: asyncio.Task[Any]) -> Iterator[tuple[Any, FrameType]]:
 
 
 class ThreadWatch:
-    """A monitor for a thread that runs handler code between two calls of ``task``.
+    """A monitor for a thread that runs handler code between two ``Task`` calls.
 
     Args:
         ident: the thread's id.
@@ -206,13 +209,13 @@ class ThreadWatch:
         self.again()
 
     def again(self) -> Self:
-        """Reset the watch, because the thread's call has returned and the thread is running again."""
+        """Reset this monitor, because the thread has returned from a ``Task`` method and is running again."""
         self._position: tuple[int, int] | None = None
         self._since = self._moved_at = time.monotonic()
         return self
 
     def look(self, frames: dict[int, FrameType]) -> State | None:
-        """Return the thread's state, or None while it is running and likely to make its next call soon."""
+        """Return the thread's state, or None if the thread is running and may soon call a ``Task`` method."""
         frame, now = frames.get(self._ident), time.monotonic()
         if frame is None and not self._reports_end:
             return State.IDLE

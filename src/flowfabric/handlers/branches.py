@@ -1,12 +1,13 @@
 """The branches of a handler: concurrent sequences of calls, each with its own journal keys.
 
-``asyncio.gather``, ``create_task``, ``TaskGroup`` and the groups of ``task`` all start branches.
+Branches are started by ``asyncio.gather``, ``create_task`` and ``TaskGroup``, and by group methods such as
+``task.race``.
 
-- A branch is named after the function that it runs and the number of earlier branches that its parent started
-  with that function. So a library's internal tasks do not affect other branches' names.
+- A branch's name consists of the function that it runs and a counter. The parent branch keeps a separate
+  counter for each function, so a library's internal tasks do not affect the names of other branches.
 - The tasks of a framework that calls back into the handler, such as an agent library, are not named.
-- A call is ordered if it comes from the asyncio task or thread that owns the branch. The order of other
-  calls, such as those from a thread pool, is unknown.
+- A call has a reproducible order if it comes from the asyncio task or thread that owns the branch. The order
+  of other calls, such as those from a thread pool, is unknown.
 - An exception in a branch reaches the code that awaits the branch, never the event loop.
 """
 
@@ -37,9 +38,9 @@ T = TypeVar("T")
 active_branch: Final[ContextVar[Branch | None]] = ContextVar("flowfabric_branch", default=None)
 
 UNORDERED: Final = object()
-"""The ``caller`` of a branch whose calls have no known order."""
+"""A sentinel that is used as ``Branch.caller`` if the branch's calls have no reproducible order."""
 FRAMEWORK: Final = object()
-"""The ``caller`` of a branch that belongs to a framework, such as an agent library.
+"""A sentinel that is used as ``Branch.caller`` if a framework, such as an agent library, owns the branch.
 
 Frameworks move contexts between asyncio tasks, so any task may make calls in such a branch.
 """
@@ -153,14 +154,14 @@ class Branch:
         self.begun_at = next_tick()
         self.continued_at = 0
         self.begun: dict[str, int] = begun_by.begun if begun_by and begun_by.path == path else {}
-        """The number of the latest child branch with each label.
+        """A mapping from each label to the sequence number of the latest child branch with that label.
 
-        Branches with the same path share the dict.
+        Branches with the same path share this mapping.
         """
 
     @property
     def is_calling(self) -> bool:
-        """Whether the current task or thread owns the branch, so that its calls are ordered."""
+        """Whether the current task or thread owns the branch, so that its calls have a reproducible order."""
         # The thread of a sync handler owns the branch even while that thread runs an event loop of its own.
         if isinstance(self.caller, int):
             return self.caller == threading.get_ident()
@@ -284,7 +285,7 @@ class BranchCoroutine(CoroutineWrapper):
             # This clause also catches the StopIteration that is raised when the coroutine returns.
             self._end()
             if isinstance(error, (SystemExit, KeyboardInterrupt)):
-                raise ExitInBranch(f"{type(error).__name__} in a branch of the handler") from error
+                raise ExitInBranch(f"{type(error).__name__} was raised in a branch of the handler") from error
             raise
 
     def _end(self) -> None:
@@ -390,7 +391,7 @@ def current_lineage() -> tuple[str, ...]:
 
 @asynccontextmanager
 async def waiting_for_others() -> AsyncIterator[None]:
-    """Mark a block that waits for another execution without leaving the worker.
+    """Mark a ``with`` block in which the caller waits for another execution without being suspended.
 
     If the block is in a handler, other handlers may use that handler's worker slot meanwhile.
     """
@@ -418,10 +419,10 @@ def call_as_branch_owner(function: Callable[..., Any], *arguments: Any) -> Any:
 
 @contextmanager
 def framework_branch(parent: Branch, path: str, framework: Framework) -> Iterator[None]:
-    """Enter a branch for a framework that makes the handler's calls from its own asyncio tasks.
+    """Enter a branch for a framework that calls ``Task`` methods from its own asyncio tasks.
 
-    Those tasks change between versions of the framework, so they all share ``path``. They do not keep the
-    handler on its worker while they wait for each other.
+    Those tasks change between versions of the framework, so they all share the branch path ``path``. While
+    they are only waiting for each other, they do not prevent the handler from being suspended.
     """
     is_in_order = parent.is_calling or parent.run.has_old_names
     branch = Branch(parent.run, path, FRAMEWORK if is_in_order else UNORDERED, parent)
@@ -459,4 +460,4 @@ def current_caller() -> object:
 
 
 _NO_TASK: Final = object()
-"""The value of ``current_caller`` in an event loop callback, which belongs to no branch."""
+"""The value that ``current_caller`` returns in an event loop callback, which belongs to no branch."""

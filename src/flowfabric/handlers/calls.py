@@ -1,4 +1,4 @@
-"""The events that a ``Gate`` puts in order: calls of ``task``, and asyncio timers set by handler code."""
+"""The events that a ``Gate`` puts in order: calls to ``Task`` methods, and the handler's asyncio timers."""
 
 from __future__ import annotations
 
@@ -19,21 +19,21 @@ if TYPE_CHECKING:
     from flowfabric.handlers.awaits import Join
 
 REPEATS_MAX: Final = 1_000
-"""The limit on the timers and progress reports between two journalled calls of a branch.
+"""The maximum number of timers and progress reports to track between two journalled calls of a branch.
 
 Timers and reports beyond this number are not included in the event order.
 """
 
 Moment = tuple[float, float]
-"""A call's end time by the store's clock, plus a tie-breaker.
+"""A sort key that consists of a call's end time by the store's clock and a tie-breaker.
 
-It is the sort key for the events whose order no earlier run has stored.
+It orders the events for which no earlier run has stored an order.
 """
 FIRST: Final[Moment] = (-1, 0)
 NOW: Final[Moment] = (math.inf, 0)
 LAST: Final[Moment] = (math.inf, math.inf)
 AFTER_SIGNALS: Final = 2.0**62
-"""The tie-breaker in the ``Moment`` of an ordinary call.
+"""The tie-breaker with which ordinary calls are sorted when several events have the same timestamp.
 
 Within one millisecond, ordinary calls sort after signals and before timers.
 """
@@ -55,7 +55,7 @@ current_call: Final[ContextVar[object | None]] = ContextVar("flowfabric_call", d
 The value is ``ENGINE`` in other engine code, and None in handler code.
 """
 ENGINE: Final = object()
-"""The value of ``current_call`` in engine code that a handler has started without calling ``task``."""
+"""A sentinel that ``current_call`` holds in engine code that a handler runs outside ``Task`` methods."""
 
 next_tick: Final = itertools.count(1).__next__
 """Return the next value of a process-wide counter, which shows which of two events came first."""
@@ -86,7 +86,7 @@ class Origin(Protocol):
 
 
 class Call:
-    """One call of ``task``, as tracked by the ``Gate`` that orders the handler's events.
+    """One ``Task`` call, as tracked by the ``Gate`` that orders the handler's events.
 
     Attributes:
         key: the call's key in the event order.
@@ -148,7 +148,10 @@ class Call:
             self.turn.wake()
 
     def ended_at(self, instant: float, sequence: float = AFTER_SIGNALS, *, is_wait: bool = True) -> None:
-        """Set the call's end time by the store's clock. A re-run delivers the earliest call first."""
+        """Set the call's end time by the store's clock.
+
+        A re-run first delivers the call that ended earliest.
+        """
         self.moment, self.is_wait = (instant, sequence), is_wait
 
 
@@ -233,7 +236,7 @@ class Timer:
 
 
 class Line:
-    """The counters that generate event keys for the timers and unjournalled calls of one branch path.
+    """The counters that generate event keys for one branch's timers and unjournalled calls.
 
     Timers and unjournalled calls have no journal key. They are numbered starting from the path's latest step
     or wait, which is called the anchor.
@@ -248,8 +251,8 @@ class Line:
     def restart(self, anchor: str | None) -> None:
         """Reset the counters after a journalled call.
 
-        ``anchor`` is the call's event key, from which later timers are numbered. It is None for a call that a
-        code change may add, such as a note, so that the numbering is not affected.
+        ``anchor`` is the call's event key, from which later timers are numbered. It is None for a call such
+        as ``note``, so that adding such a call to the code does not change the numbering.
         """
         self.repeats = self.timeouts = self.readings = 0
         if anchor is not None:
@@ -274,14 +277,14 @@ class Line:
         return f"{self.anchor} {kind} {number}"
 
     def return_key(self, kind: str, key: str) -> None:
-        """Free the key of a timer that never fired, such as a library's connect timeout, for reuse."""
+        """Make a timer's key available again if the timer never fired, as is usual for a connect timeout."""
         number = self._uses.get(kind, 0) - 1
         if key == f"{self.anchor} {kind} {number}":
             self._uses[kind] = number
 
 
 def anchor_and_kind(key: str) -> tuple[str, str] | None:
-    """Split a key from ``Line.next_key`` into the preceding step's or wait's key and the event's kind.
+    """Split an event key from ``Line.next_key`` into the key of the preceding step or wait, and the kind.
 
     Return None for the key of a journalled call.
     """

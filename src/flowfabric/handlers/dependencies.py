@@ -53,12 +53,13 @@ class Dependency:
             )
             if needed is None and not is_optional:
                 raise TypeError(
-                    f"nothing provides {parameter.name!r} for {self.name}; give it a default or Depends(...)"
+                    f"nothing provides {parameter.name!r}, which is a required parameter of {self.name}. "
+                    "Give the parameter a default value, or declare it with Depends(...)"
                 )
             if needed is not None and (scope, needed.scope) == ("worker", "run"):
                 raise TypeError(
-                    f"{self.name} lives as long as the worker, and needs {needed.name}, which is closed "
-                    "after each run; give both the same scope"
+                    f"{self.name} lives as long as the worker, but depends on {needed.name}, which is "
+                    "closed after each run. Give both dependencies the same scope"
                 )
 
     def __repr__(self) -> str:

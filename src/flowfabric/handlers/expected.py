@@ -1,4 +1,4 @@
-"""Deciding whether and how long a re-run waits for a stored event that its code has not reached yet."""
+"""Deciding how long a re-run waits for a stored event that the handler has not reached yet."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 
 OUTSIDE_S: Final = 30.0
-"""How long I/O and sleeps outside steps may delay the call that is next in the stored order."""
+"""How long a re-run waits for the next stored call while code outside steps is sleeping or doing I/O."""
 LOCK_S: Final = 2.0
 """How long a re-run waits for a skippable stored call while the code is blocked on a lock.
 
@@ -40,11 +40,11 @@ The limit is short because another handler may hold the lock.
 """
 
 _DIGEST: Final = re.compile(r"[0-9a-f]{64}")
-"""Matches a name that was shortened to a digest, and so does not reveal its branch."""
+"""A pattern for a name that was shortened to a digest, and so does not reveal its branch."""
 
 
 class ExpectedEvents:
-    """A matcher between the events that earlier runs stored and the calls and timers of this run.
+    """A helper that matches the events stored by earlier runs to the calls and timers of this run.
 
     Args:
         code: the ``Gate``, which tracks the handler code's asyncio tasks, threads and timers.
@@ -87,8 +87,8 @@ class ExpectedEvents:
 
         If ``timer`` is cancelled before it fires, the next timer reuses its key.
         """
-        # A library timer that is already due will not be cancelled. The task that set the timer is waiting
-        # for it, as in a rate limiter.
+        # A library's timer that is already due will not be cancelled, because the task that set the timer is
+        # waiting for it to fire. Rate limiters use timers in this way.
         if timer.is_ready and timer.kind not in OWN_KINDS:
             return False
         is_outside = timer.task is not None and self._run.state_of(timer.task) is State.WORK
@@ -106,9 +106,9 @@ class ExpectedEvents:
         return is_library_timer or parts[0] in self.passed_anchors
 
     def harmless_timer_among(self, ready: Iterable[Call | Timer]) -> Timer | None:
-        """Return a due timer that a library has set and that cancelled no call in earlier runs, or None.
+        """Return a due timer that belongs to a library and did not cancel any call in earlier runs.
 
-        A rate limiter's timer is an example.
+        A rate limiter's timer is an example. Return None if there is no such timer.
         """
         for pending in ready:
             if isinstance(pending, Timer) and pending.kind not in OWN_KINDS:

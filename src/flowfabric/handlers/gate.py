@@ -1,6 +1,6 @@
 """The gate, which delivers events to handler code one at a time, in a reproducible order.
 
-An event is the end of a call of ``task``, or the firing of an asyncio timer. The handler has a gate, and
+An event is the end of a ``Task`` call, or the firing of an asyncio timer. The handler has a gate, and
 each try of a step has its own gate for the calls inside the step.
 
 - An event is delivered only while the gate's code is quiescent, that is, has no callbacks pending. The code's
@@ -44,7 +44,7 @@ if TYPE_CHECKING:
 TURNS_MAX: Final = 1_000
 """The number of loop iterations after which code that keeps yielding to the loop is treated as idle."""
 SPINNING_TURNS_MAX: Final = 8
-"""The lower iteration limit that applies after ``TURNS_MAX`` has been reached once.
+"""The lower limit on event loop iterations that applies after ``TURNS_MAX`` has been reached once.
 
 ``TURNS_MAX`` applies again when the handler code has stopped scheduling callbacks.
 """
@@ -54,7 +54,7 @@ _CANCELLED_TASK: Final = Flag.CANCELLED | Flag.INTERRUPTED
 
 
 class Parked(NamedTuple):
-    """A new call or wait that is suspended until the gate lets it start."""
+    """A new call or wait that is blocked until the ``Gate`` that orders events lets it start."""
 
     call: Call
     is_wait: bool
@@ -81,8 +81,8 @@ class Gate:
         has_missed_timer: whether a timeout was set that the timer hook did not intercept.
     """
 
-    # Every try of a step gets a gate, but most steps never call `task` and so never open it. These
-    # class-level defaults keep an unopened gate cheap.
+    # Every try of a step gets a `Gate`, but most steps never call a `Task` method and so never open theirs.
+    # These class-level defaults make an unopened `Gate` cheap to create.
     store: Store | None = None
     order: Order
     moves = called_at = 0
@@ -159,7 +159,7 @@ class Gate:
 
     @property
     def is_busy(self) -> bool:
-        """Whether the gate has or will soon have an event to deliver, or a thread is about to make a call."""
+        """Whether an event is ready or about to be ready, or a thread is about to call a ``Task`` method."""
         if not self.is_ordering:
             return False
         is_holding = self._is_scheduled or self._ready or self._parked or self._starting
@@ -178,7 +178,7 @@ class Gate:
         return self._branches > 0
 
     def line(self, path: str) -> Line:
-        """Return the counters for the calls, timers and tasks of a branch path."""
+        """Return the counters that number the calls, timers and asyncio tasks of a branch."""
         return self._lines.get(path) or self._lines.setdefault(path, Line(shortened(path)))
 
     def has_line(self, path: str) -> bool:
@@ -191,8 +191,8 @@ class Gate:
         """Register a branch that runs concurrently with the others."""
         self._branches += 1
         self._activity += 1
-        # A new branch inherits its parent's exhausted `REPEATS_MAX` limit. Otherwise a polling loop that
-        # starts a new task in each iteration would never reach the limit.
+        # If the parent branch has reached `REPEATS_MAX`, the new branch starts at that limit too. Otherwise a
+        # polling loop that starts a new task in each iteration would never reach the limit.
         if self.line(parent_path).repeats >= REPEATS_MAX:
             self.line(path).repeats = self.line(path).readings = REPEATS_MAX
 
@@ -215,7 +215,7 @@ class Gate:
     # Calls
 
     def enter(self, call: Call) -> None:
-        """Register a call of ``task`` that the handler code has just made."""
+        """Register a ``Task`` call that the handler code has just made."""
         ahead = self.order.ahead
         call.listed = self.order.listed.get(call.key)
         call.is_alone = call.listed is None and not (
@@ -238,7 +238,7 @@ class Gate:
             self._looking.add(call)
 
     async def begin(self, call: Call, *, is_wait: bool) -> None:
-        """Wait until a call may start new work, which is after all events of earlier runs are delivered.
+        """Wait until all events of earlier runs have been delivered, so that a call may start new work.
 
         Raises:
             CancelledError: the call was cancelled in an earlier run, and is cancelled in this run too.
@@ -264,7 +264,7 @@ class Gate:
             self._looking.add(call)
 
     def stop_looking(self, call: Call) -> None:
-        """Record that a call will not end soon, so that the gate can deliver other events first."""
+        """Record that a call will not end soon, so that other events can be delivered first."""
         self._looking.discard(call)
         if self._ready or self._parked or self.order.ahead:
             self.wake()
@@ -315,9 +315,9 @@ class Gate:
     # Timers
 
     def add_timer(self, timer: Timer) -> bool:
-        """Put a timer under the gate's control, and return whether that succeeded.
+        """Take control of a timer, so that it fires in the event order, and return whether that succeeded.
 
-        If the gate is closed or the timer's branch has set too many timers, the event loop handles the timer
+        If this gate is closed or the timer's branch has set too many timers, the event loop handles the timer
         as usual.
         """
         line = self.line(timer.branch.path)
@@ -328,7 +328,7 @@ class Gate:
         return True
 
     def start_timer(self, timer: Timer) -> None:
-        """Check whether an earlier run delivered a newly scheduled timer or recorded its deadline."""
+        """Check whether a newly scheduled timer has fired or recorded its deadline in an earlier run."""
         if self.store is not None:
             self._look_up(timer)
 
@@ -355,10 +355,11 @@ class Gate:
             self.wake()
 
     def apply_deadlines(self) -> None:
-        """Apply the deadlines that earlier runs recorded to the timers whose asyncio tasks are waiting.
+        """Restore the recorded deadlines of the timers whose asyncio tasks are now waiting.
 
-        The tasks were also waiting when the deadlines were recorded. A timeout whose block finished in an
-        earlier run never gets its old deadline, so it cannot fire late.
+        Those tasks were also waiting when an earlier run recorded the deadlines. If the block of a timeout
+        finished in an earlier run, its old deadline is never restored, so the timeout cannot fire after the
+        fact.
         """
         assert self.store is not None
         for timer in self._dormant[:]:
@@ -462,8 +463,8 @@ class Gate:
             self.apply_deadlines()
         earliest = self._earliest()
         if not self._is_catching_up:
-            # Hold a finished wait back while other calls are looking up their outcomes, since one of them may
-            # have ended earlier.
+            # Delay a finished wait while other calls are still looking up their outcomes, since one of those
+            # calls may have ended earlier.
             must_wait = isinstance(earliest, Call) and earliest.is_wait and self._looking
             return self._release() or (not must_wait and self._deliver_unlisted(earliest))
         if self._looking:
@@ -477,7 +478,7 @@ class Gate:
         """Deliver the next stored event."""
         ahead = self.order.ahead
         event = ahead[0]
-        # A timeout must not fire before the call that it cancelled has been made.
+        # A timeout that cancelled a call in an earlier run must not fire until this run has made that call.
         cancelled = ahead[1] if len(ahead) > 1 and ahead[1].flags & Flag.INTERRUPTED else None
         if (timer := self._expected.timer_of(event, cancelled)) is not None:
             if timer.kind != SLEEP and cancelled is not None and cancelled.key not in self._calls:
@@ -504,7 +505,9 @@ class Gate:
         if event.flags & Flag.CANCELLED and not isinstance(call.error, asyncio.CancelledError):
             call.error = asyncio.CancelledError()
         if call.is_cancelled and not event.flags & Flag.CANCELLED:
-            self._require_tolerance(event, f"{event.key!r} ended by itself before, and is cancelled now")
+            self._require_tolerance(
+                event, f"{event.key!r} finished in an earlier run, but was cancelled in this run"
+            )
             self.order.skip()
             self.order.add(call.event())
         else:
@@ -536,12 +539,16 @@ class Gate:
         return not self._may_still_come(event) and self._give_up(event, call)
 
     def _give_up(self, event: Event, call: Call | None) -> bool:
-        """Skip a stored event that will not occur, or hold the execution back if the code is unchanged."""
+        """Skip a stored event that will not occur in this run.
+
+        If the handler's code is unchanged, the event should have occurred, so the execution is held back
+        instead.
+        """
         if not (event.flags & Flag.HINT or self._is_nested):
             if self._deliver_unlisted(self._earliest()):
                 return True
             problem = (
-                "was cancelled before, and is not now"
+                "was cancelled in an earlier run, but not in this run"
                 if call
                 else "came next before, and is not asked for now"
             )
@@ -561,9 +568,9 @@ class Gate:
         assert self.store is not None
         if self.store.is_strict and not event.flags & (Flag.OPTIONAL | Flag.HINT):
             self.store.hold_back(
-                f"the handler does not behave as it did before: {problem}. Read clocks, random numbers and "
-                "other systems, and take locks that other work shares, in steps. "
-                "Then deploy that code or replay the execution"
+                f"the handler does not behave as it did before: {problem}. Use steps to read clocks, "
+                "generate random numbers, query other systems and take locks that are shared with other "
+                "work. Then deploy the corrected code or replay the execution"
             )
 
     def _may_still_come(self, event: Event) -> bool:
@@ -630,7 +637,7 @@ class Gate:
             self.order.add(pending.event())
             return self._deliver(pending)
         if pending.is_wait and pending.branch.is_stopped:
-            # A branch that has lost a race must not consume the signal, which the next wait receives.
+            # A branch that has lost a race must not consume the signal. The signal is left for the next wait.
             pending.error = asyncio.CancelledError()
         if pending.is_cancelled and pending.on_cancel is not None:
             pending.on_cancel()

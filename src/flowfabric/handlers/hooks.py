@@ -83,7 +83,10 @@ def uninstall(loop: asyncio.AbstractEventLoop) -> None:
 
 
 class LoopHooks:
-    """The hooks of one event loop. Methods are replaced on the instance, not on its class."""
+    """The hooks that are installed on one event loop.
+
+    They replace methods of the loop object, not its class.
+    """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
@@ -123,9 +126,9 @@ class LoopHooks:
 
 
 def _current_gate() -> tuple[Branch, Gate] | None:
-    """Return the current branch and the gate that orders its events.
+    """Return the current branch and the ``Gate`` that orders its events.
 
-    Return None outside handler code, and inside a call of ``task``.
+    Return None if the current code is not handler code, or is inside a ``Task`` method.
     """
     branch = active_branch.get()
     if branch is None or branch.gate is None or branch.run.is_over or current_call.get() is not None:
@@ -212,9 +215,9 @@ def _as_branch(parent: Branch, coroutine: Any, creator: FrameType | None) -> Bra
         is_in_order &= not is_ours or module == "flowfabric.task.task"
         if is_in_order and not is_ours:
             path = parent.path_below(function)
-    # Two kinds of asyncio task get no branch path of their own. The first runs the awaitable of `wait_for`,
-    # and exists only on Python 3.11. The second runs a call of `task`, which belongs to the branch that made
-    # the call.
+    # Two kinds of asyncio task get no branch path of their own. The first kind runs the awaitable of
+    # `wait_for`, and exists only on Python 3.11. The second kind runs a `Task` method, and belongs to the
+    # branch that called the method.
     elif not (is_wait_for or module.startswith("flowfabric.task.")):
         # An asyncio task that is created in an event loop callback also has a reproducible order.
         is_in_order |= parent.caller is not UNORDERED and asyncio.current_task() is None
@@ -343,7 +346,7 @@ def _reschedule(self: Any, when: float | None) -> None:
 
 
 def _set_in_order(*items: Any) -> Any:
-    """Replace the built-in ``set`` in ``asyncio.tasks``, to keep the argument order in ``as_completed``."""
+    """Act as the ``set`` of ``asyncio.tasks``, so that ``as_completed`` keeps its argument order."""
     if items and active_branch.get() is not None:
         caller = sys._getframe(1).f_code.co_qualname
         if caller in ("as_completed", "_AsCompletedIterator.__init__") and _current_gate():

@@ -21,7 +21,7 @@ class Store(Protocol):
     def is_strict(self) -> bool:
         """Whether the stored event order was written by the same code in the same attempt.
 
-        If so, a re-run must make every call in that order.
+        If so, a re-run must make all the stored calls, in the stored order.
         """
 
     @property
@@ -36,7 +36,7 @@ class Store(Protocol):
         """Return a timer's recorded deadline, or None if it has none."""
 
     def hold_back(self, reason: str) -> NoReturn:
-        """Release the execution until a worker with different code claims it."""
+        """Stop the handler, and make the execution wait for a worker that has different code."""
 
 
 class Order:
@@ -68,11 +68,11 @@ class Order:
         return self.saved == len(self.delivered) and not self._replaced
 
     def add(self, event: Event) -> None:
-        """Append an event to the delivered events, for an event that is not next in the stored order."""
+        """Record the delivery of an event that is not the next one in the stored order."""
         self.delivered.append(event)
 
     def follow(self) -> None:
-        """Move the next stored event to the delivered events."""
+        """Record the delivery of the next event in the stored order."""
         was_saved = self.is_saved
         self.delivered.append(self.skip())
         if was_saved:

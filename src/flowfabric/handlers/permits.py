@@ -16,9 +16,9 @@ from flowfabric.handlers.awaits import awaited_lock, waiting_task
 
 
 def advance_permit(task: asyncio.Task[Any]) -> bool:
-    """Let an asyncio task that is waiting for a semaphore proceed without a free permit.
+    """Let an asyncio task that is waiting for a semaphore proceed although no permit is free.
 
-    The semaphore's next ``release`` makes up for the extra permit.
+    The semaphore's next ``release`` repays the extra permit instead of freeing one.
 
     Returns:
         False if the task is not waiting for a semaphore.

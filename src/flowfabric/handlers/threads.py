@@ -1,7 +1,7 @@
 """Running sync functions in threads.
 
-Each call gets its own thread, which ends with the call. With a pool, a hanging handler would take a thread
-away from later handlers, and would keep the process alive until it returned.
+Each call gets its own thread, which ends with the call. A thread pool is not used, because a handler that
+hangs would take a thread away from later handlers, and would keep the process from exiting.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ async def run_branch_in_thread(function: Callable[[], Any], *, is_concurrent: bo
     """Run the current branch, which is a group member or a try of a step, in a new thread.
 
     Cancellation leaves the thread running. The handler waits for a member's thread, which stops at its next
-    call of ``task``.
+    ``Task`` call.
 
     Args:
         function: the function to call in the thread.
@@ -226,7 +226,8 @@ class HandlerThread:
     async def run(self, function: Callable[[], Any]) -> Any:
         """Run a function that opens or closes a dependency in the shared thread.
 
-        If a stopped handler still occupies the thread, the function is queued and is not awaited.
+        If a stopped handler still occupies the thread, the function is queued, and this method returns
+        without waiting for it.
         """
         job, finished = _job(self._context, function)
         self._jobs.put(job)
@@ -278,7 +279,7 @@ def _start_thread(
 def _job(
     context: contextvars.Context | None, function: Callable[..., Any], *args: Any
 ) -> tuple[Callable[[], None], asyncio.Future[_Outcome]]:
-    """Return a callable for a thread to run, and a future for its outcome.
+    """Return a callable for a thread to run, and a future that receives the callable's outcome.
 
     If ``context`` is None, the function runs in the thread's own context.
     """
