@@ -46,9 +46,9 @@ class Loaded(msgspec.Struct, gc=False):
     """
 
     now: int
-    """The store's clock in milliseconds, read after the records.
+    """The store's time in milliseconds, read after the records were read.
 
-    If no records were requested, it may be extrapolated from the server's most recent reply.
+    If no records were requested, the time may be extrapolated from the server's most recent reply.
     """
     rows: list[tuple[Key, int, Record | None]]
 
@@ -61,7 +61,7 @@ class Change(msgspec.Struct, gc=False):
     """The version that the stored record must have; 0 if the record must not exist yet."""
     record: Record | None
     rows: Collection[IndexRow] = ()
-    """All index rows of the new record, or empty if they have not been computed."""
+    """All index rows of the new record, or an empty value if the rows have not been computed."""
 
 
 class Commit(msgspec.Struct, gc=False):
@@ -123,7 +123,7 @@ class Take(NamedTuple):
     after: tuple[int, str] | None
     limit: int
     records: int
-    """How many of the first rows should be returned together with their execution record and its input."""
+    """The number of leading rows for which to also return the execution's record and input."""
     taker: str
     """The name that identifies this reader in reservations.
 
@@ -147,7 +147,7 @@ class Taken(NamedTuple):
 
 
 class RecordStore(Protocol):
-    """The part of a store that is needed to run rules: the clock, ``load`` and ``commit``."""
+    """The part of a store that is needed to process commands: the clock, ``load`` and ``commit``."""
 
     async def now(self) -> int:
         """Return the store's current time in milliseconds."""
@@ -187,14 +187,14 @@ class Borrowed(RecordStore, Protocol):
         Raises:
             TransactionRequired: the connection has no open transaction, or its transaction has failed.
             TransactionOutdated: the transaction can no longer write and must be retried.
-            StoreError: the connection does not lead to this store, or cannot be used with it.
+            StoreError: the connection is to another database, or cannot be used with this store.
         """
 
     async def keep(self) -> None:
         """Release the savepoint, keeping all writes since ``begin`` in the transaction."""
 
     async def undo(self) -> None:
-        """Roll back to the savepoint set by ``begin``. Harmless if the transaction has already ended."""
+        """Roll back to the savepoint set by ``begin``. This is harmless if the transaction has ended."""
 
 
 class Store(RecordStore, Protocol):
@@ -244,7 +244,7 @@ class Store(RecordStore, Protocol):
     def batches_at_once(self) -> int:
         """The number of command batches that an engine should process concurrently on this store.
 
-        A value above 1 lets the engine run rules while it waits for a server's reply.
+        A value above 1 lets the engine work on one batch while another batch waits for the server's reply.
         """
 
     async def read_index(
@@ -264,7 +264,7 @@ class Store(RecordStore, Protocol):
         """
 
     async def count_index(self, index: str, scope: str, *, limit: int | None = None) -> int:
-        """Return the number of rows in one index scope, counting at most ``limit`` rows."""
+        """Return the number of rows in one scope (group of rows) of an index, up to at most ``limit``."""
 
     async def index_scopes(
         self, index: str, prefix: str, *, after: str | None = None, limit: int = 1_000
@@ -318,15 +318,15 @@ class Store(RecordStore, Protocol):
     async def trim_events(self, upto: int, *, sparing: frozenset[Family] = frozenset()) -> None:
         """Delete the events up to and including sequence number ``upto``. Numbers are never reused.
 
-        Events of the event families in ``sparing`` are not deleted, although ``trimmed_events`` advances past
-        them. They stay readable until ``forget_events`` deletes them.
+        Events whose family is listed in ``sparing`` are not deleted, although ``trimmed_events`` advances
+        past them. They stay readable until ``forget_events`` deletes them.
         """
 
     async def forget_events(self, family: Family, upto: int) -> None:
-        """Delete the events of one event family that ``trim_events`` kept, up to sequence number ``upto``."""
+        """Delete one family's events up to sequence number ``upto``, which ``trim_events`` had spared."""
 
     async def set_clock_offset(self, offset_ms: int) -> None:
-        """Shift the store's clock and reset its high-water mark. Used only by ``flowfabric.testing``."""
+        """Shift the store's clock, and forget the latest time seen. Used only by ``flowfabric.testing``."""
 
     async def wait_for_change(self, timeout_ms: int) -> bool:
         """Wait until *another* process may have committed, or until the timeout expires.
@@ -347,9 +347,9 @@ async def take_by_reading(store: Store, takes: list[Take]) -> list[Taken]:
 
 
 async def take_beside(commit: Commit, writing: Awaitable[int], taking: Awaitable[list[Taken]]) -> int:
-    """Run a commit and its queue reads concurrently, and return the commit's version.
+    """Run a commit and its queue reads concurrently, and return the version that the commit wrote.
 
-    A failure of the reads alone is ignored: the next claim reads the queues again and reports the error.
+    If only the reads fail, the error is ignored: the next claim reads the queues again and reports it.
     """
     version, taken = await asyncio.gather(writing, taking, return_exceptions=True)
     if isinstance(version, BaseException):
@@ -359,10 +359,10 @@ async def take_beside(commit: Commit, writing: Awaitable[int], taking: Awaitable
 
 
 def loaded_row(key: Key, version: int = 0, data: bytes | None = None) -> tuple[Key, int, Record | None]:
-    """Decode a stored record into a row of ``Loaded``.
+    """Decode a stored record into its entry in a ``Loaded`` result.
 
     Raises:
-        StoreCorrupt: the bytes are not a record of the key's kind.
+        StoreCorrupt: the bytes are not a valid record of the type that the key names.
     """
     try:
         return key, version, None if data is None else decode_record(key, data)
@@ -371,9 +371,9 @@ def loaded_row(key: Key, version: int = 0, data: bytes | None = None) -> tuple[K
 
 
 def readable_rows(stored: Iterable[tuple[Key, int, bytes | None]]) -> list[tuple[Key, int, Record | None]]:
-    """Decode prefetched records for ``Taken``, skipping missing and corrupt records.
+    """Decode the records prefetched by a queue read, skipping missing and corrupt records.
 
-    A corrupt record is reported when its execution is claimed, so it does not fail other claims.
+    A corrupt record is reported only when its execution is claimed, so that other claims do not fail.
     """
     rows: list[tuple[Key, int, Record | None]] = []
     for key, version, data in stored:

@@ -1,9 +1,11 @@
 """The store's clock, which is the only clock used for expiry, delays, deadlines and time windows.
 
 A store keeps a high-water *mark*: the latest time that any commit has seen. The clock never reads earlier
-than the mark, so an event cannot precede its cause when the host's clock is set back slightly. A mark more
-than ``STEP_BACK_MS_MAX`` ahead of the host's clock is assumed to come from a forward spike. Holding it would
-freeze every expiry, so the host's clock is used again and the step is reported.
+than the mark, so an event cannot precede its cause when the host's clock is set back slightly.
+
+If the mark is more than ``STEP_BACK_MS_MAX`` ahead of the host's clock, the host's clock is assumed to have
+briefly jumped forward. Waiting for it to reach the mark would stop everything from expiring, so the store
+follows the host's clock again and reports the backward jump.
 """
 
 from __future__ import annotations
@@ -56,7 +58,7 @@ class ServerTime:
     def update(self, mark_ms: int, offset_ms: int, server_ms: int) -> None:
         """Cache the clock values from a server's reply.
 
-        These are the latest time seen by any commit, the offset set by tests, and the server's own time.
+        The values are the latest time seen by any commit, the offset set by tests, and the server's own time.
         """
         self._mark_ms, self._offset_ms, self._server_ms = mark_ms, offset_ms, server_ms
         self._updated_at = time.monotonic()
@@ -126,7 +128,8 @@ class StoreClock:
         self._reported_mark_ms = step.mark_ms
         self.steps += 1
         _logger.warning(
-            "the clock went back by %d ms, from %d to %d; using the new time. Check the time service.",
+            "the clock went back by %d ms, from %d to %d; the store now uses the new time. Check the "
+            "host's time synchronisation.",
             step.mark_ms - step.clock_ms,
             step.mark_ms,
             step.clock_ms,

@@ -18,7 +18,7 @@ class Keepalive(NamedTuple):
     interval_s: int = 5
     count_max: int = 3
     user_timeout_ms: int = 0
-    """How long sent data may stay unacknowledged."""
+    """How long sent data may stay unacknowledged before the connection is dropped."""
 
     def apply(self, raw: socket.socket) -> None:
         """Apply the settings to a TCP socket, skipping options that the system does not support."""

@@ -14,7 +14,10 @@ from typing import Final
 from flowfabric.stores.base import split_tag
 
 SEPARATOR: Final = "\x1f"
-"""The separator in stored keys. Names cannot contain it, and it sorts before every allowed character."""
+"""The separator between the parts of a stored key.
+
+Names cannot contain this character, and it sorts before every character that they can contain.
+"""
 
 _NAMES_CACHED: Final = 8_192
 """The maximum number of entries in the cache of ``stored_name``.
@@ -62,7 +65,9 @@ def owned_bounds(identity: str) -> tuple[str, str]:
     """
     rest, _ = split_tag(identity)
     low, high = prefix_bounds(rest)
-    assert high is not None, "an identity that ends with the last character there is"
+    assert high is not None, (
+        "the identity has no upper bound, because it ends with the highest Unicode character"
+    )
     return low, high
 
 

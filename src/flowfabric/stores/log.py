@@ -1,8 +1,9 @@
 """The storage format of the event log, in which the events of a commit are packed into one entry.
 
-Each event has its own sequence number, and an entry is stored under the number of its last event. A cursor
-is therefore always an event's number, and an event stored in format 1 is a valid entry with one event. An
-index lists the entries of each *topic*: an execution, an event family, or a family within one namespace.
+Each event has its own sequence number, and an entry is stored under the number of its last event. A cursor is
+therefore always an event's number, and an event written in the old storage format 1 is a valid entry with one
+event. An index lists the entries of each *topic*: an execution, an event family, or a family within one
+namespace.
 """
 
 from __future__ import annotations
@@ -90,7 +91,7 @@ def _pack(events: Sequence[Event | None]) -> bytes:
 
 
 class PackedLog(ABC):
-    """Base class that implements a store's event reading and trimming on top of packed log entries."""
+    """A base class that implements reading and trimming for an event log with several events per entry."""
 
     @abstractmethod
     async def read_entries(self, topics: list[str] | None, after: int, limit: int) -> list[tuple[int, bytes]]:
@@ -190,7 +191,8 @@ class PackedLog(ABC):
             except errors.StoreCorrupt as error:
                 log.warning("trimming skips damaged entry %d of the event log: %s", last, error)
                 # Leave the corrupt entry in place if it holds events of a family that is exempt from
-                # trimming. Readers of that family must get the corruption error, not a silent gap.
+                # trimming. Readers of that family must get the corruption error instead of silently missing
+                # events.
                 topics = [family.value for family in sparing if family in UNTRIMMED_FAMILIES]
                 spared = await self.read_entries(topics, last - 1, 1) if topics else []
                 if last <= upto and not (spared and spared[0][0] == last):

@@ -122,14 +122,18 @@ class MemoryStore:
         index, scope, sort, member = row
         rows = self._indexes.setdefault((index, scope), [])
         position = bisect_left(rows, (sort, member))
-        assert rows[position : position + 1] != [(sort, member)], f"index row {row} is there already"
+        assert rows[position : position + 1] != [(sort, member)], (
+            f"cannot add index row {row}, because it already exists"
+        )
         rows.insert(position, (sort, member))
 
     def _remove_row(self, row: IndexRow) -> None:
         index, scope, sort, member = row
         rows = self._indexes[index, scope]
         position = bisect_left(rows, (sort, member))
-        assert rows[position : position + 1] == [(sort, member)], f"index row {row} is not there"
+        assert rows[position : position + 1] == [(sort, member)], (
+            f"cannot remove index row {row}, because it does not exist"
+        )
         del rows[position]
         if not rows:
             del self._indexes[index, scope]

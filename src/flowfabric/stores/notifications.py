@@ -22,9 +22,9 @@ if TYPE_CHECKING:
     from flowfabric.stores.base import Commit
 
 NAMED_MAX: Final = 16
-"""The maximum number of executions listed in a notice to other processes.
+"""The maximum number of newly claimable executions that a notice to other processes lists.
 
-With more executions, reading the queues is just as fast as using the list.
+Beyond this number, the receivers can find the executions just as fast by reading the queues.
 """
 
 NewWork = dict[str, str] | None
@@ -71,7 +71,10 @@ class Notices:
 
 
 def new_work(commit: Commit) -> NewWork:
-    """Return the executions that a commit makes claimable, or None if a notice should not list them."""
+    """Return the executions that a commit makes claimable, for the notice to other processes.
+
+    Return None if the notice should not list individual executions.
+    """
     rows = [row for row in commit.rows_added if row[0] in (ELIGIBLE, LANES)]
     if len(rows) > NAMED_MAX or any(row[0] == LANES for row in rows):
         return None

@@ -1,4 +1,4 @@
-"""Paginated scans of a whole store that use few round trips."""
+"""Functions that read a whole store page by page, with few round trips."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ PAGE: Final = 200
 
 
 def scan_view(store: Store) -> Store:
-    """Return the store's view that pipelines concurrent reads, or the store itself if it has none."""
+    """Return a view of the store that pipelines concurrent reads, or the store if it has no such view."""
     view: Store = store.for_scan() if hasattr(store, "for_scan") else store
     return view
 

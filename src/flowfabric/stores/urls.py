@@ -1,4 +1,4 @@
-"""Store URLs. This is the only module that refers to the concrete stores.
+"""Parsing of store URLs. This is the only module that refers to the concrete store classes.
 
 SQLite and memory:
 
@@ -54,7 +54,7 @@ POSTGRES_OPTIONS: Final = (
 )  # fmt: skip
 """FlowFabric's own PostgreSQL URL options. The libpq options are in ``stores/postgres/parameters.py``."""
 _PRISMA_OPTIONS: Final = {"connection_limit": "connections", "pgbouncer": "pooler"}
-"""Prisma's aliases for FlowFabric's options. Hosted services include them in their URLs."""
+"""Prisma's names for FlowFabric's URL options. Hosted services include these names in their URLs."""
 
 VALKEY_SCHEMES: Final = (
     "valkey",
@@ -163,7 +163,8 @@ def require_store(url: str) -> None:
     path = _file_path(url)
     if path is not None and not Path(path).exists():
         raise StoreUnreachable(
-            f"there is no file {path}. Check the URL and the working directory, or submit work to create it."
+            f"there is no file {path}. Check the URL and the working directory, or submit work to create "
+            "the file."
         )
 
 
@@ -229,13 +230,15 @@ def back_up_store(url: str, file: str, progress: Callable[[int, int], None]) -> 
         )
     if parts.scheme.endswith("+sentinel"):
         raise Unavailable(
-            "Back up the Valkey primary that the Sentinels report, with "
-            f"valkey-cli -h HOST -p PORT --rdb {target}"
+            "Ask the Sentinels for the primary's address, then back up the primary with valkey-cli -h "
+            f"HOST -p PORT --rdb {target}"
         )
     if parts.scheme in VALKEY_SCHEMES:
         servers = "each primary of the cluster" if "+cluster" in parts.scheme else "the server"
         address = f"-h {parts.hostname or 'localhost'} -p {_port(url, 6379)}"
-        raise Unavailable(f"Use the Valkey backup tool, for {servers}: valkey-cli {address} --rdb {target}")
+        raise Unavailable(
+            f"Back up {servers} with the Valkey backup tool: valkey-cli {address} --rdb {target}"
+        )
     path = _file_path(url)
     if path is None:
         raise Unavailable("An in-memory store exists only inside its process, so there is nothing to copy.")

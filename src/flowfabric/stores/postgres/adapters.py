@@ -20,7 +20,7 @@ TEXT_ONLY: Final = (
 
 
 class Client(Protocol):
-    """The connection interface that ``BorrowedDatabase`` needs."""
+    """The interface through which the store uses the application's own PostgreSQL connection."""
 
     error_types: tuple[type[BaseException], ...]
     """The exception types that the connection's driver raises."""

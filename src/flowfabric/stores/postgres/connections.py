@@ -54,7 +54,7 @@ class Connections:
 
     def __init__(self, settings: Settings) -> None:
         self.settings = settings
-        """The connection settings. If ``pooler`` is unset, the first connection detects its value."""
+        """The connection settings. If ``pooler`` is unset, it is detected on the first connection."""
         self._idle: list[tuple[float, Any]] = []
         self._size = 0
         """The number of connections in the pool, including connections still being opened."""
@@ -80,7 +80,7 @@ class Connections:
             pass
 
     async def close(self) -> None:
-        """Close idle connections now, and connections in use when they are returned."""
+        """Close the idle connections now. Connections that are in use are closed when they are returned."""
         self._slots = None
         self._drop_idle()
         await asyncio.gather(*self._dropping)
@@ -94,7 +94,7 @@ class Connections:
 
     @asynccontextmanager
     async def use(self) -> AsyncIterator[Any]:
-        """Lend a connection for the block, translating driver exceptions to ``StoreError``."""
+        """Provide a connection for an ``async with`` block, translating driver errors to ``StoreError``."""
         slots = self._slots
         if slots is None:
             raise errors.StoreUnreachable(
@@ -118,8 +118,8 @@ class Connections:
             yield connection
             reusable = True
         except asyncpg.ReadOnlySQLTransactionError:
-            # The server has become read-only, as after a failover. Its address may now lead to the new
-            # primary, but open connections still lead to the old server, so drop the idle connections.
+            # The server has become read-only, for example after a failover. Its address may now point to the
+            # new primary, but the open connections are still to the old server, so drop the idle connections.
             self._drop_idle()
             raise
         except asyncpg.PostgresError:
@@ -143,7 +143,10 @@ class Connections:
             await slots.acquire()
 
     async def _acquire(self) -> Any:
-        """Return the most recently used idle connection, a new connection, or the next to be released."""
+        """Return the most recently used idle connection.
+
+        If no connection is idle, open a new connection, or wait until another caller releases a connection.
+        """
         connection = self._pop_idle()
         if connection is not None:
             return connection
@@ -185,7 +188,10 @@ class Connections:
         try:
             connection = await connect(self.settings, self.settings.url)
         except PoolerFound:
-            _logger.info("%s is reached through a pooler or proxy: using pooler=on", self.settings.label)
+            _logger.info(
+                "%s is reached through a pooler or proxy, so FlowFabric is using pooler=on",
+                self.settings.label,
+            )
             self.settings = msgspec.structs.replace(self.settings, pooler=True)
             return await connect(self.settings, self.settings.url)
         if self.settings.pooler is None:

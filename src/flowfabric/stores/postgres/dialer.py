@@ -21,8 +21,8 @@ STATEMENTS_MAX: Final = 100
 """The size of each connection's prepared statement cache."""
 
 _PLANNER: Final = {
-    # Statements stay prepared while tables grow from empty to millions of rows, so a plan must not be tuned
-    # to a small table. Every query accesses rows by key.
+    # Statements stay prepared while tables grow from empty to millions of rows, so their query plans must not
+    # be tuned to small tables. Every query accesses rows by key, so force index scans.
     "enable_seqscan": "off",
     "enable_bitmapscan": "off",
     "plan_cache_mode": "force_generic_plan",
@@ -99,7 +99,8 @@ async def _check_server(connection: Any, *, detect_pooler: bool) -> None:
 def _driver_arguments(settings: Settings, link: Link) -> dict[str, Any]:
     """Return the arguments for ``asyncpg.connect``, except host and port.
 
-    Planner settings and prepared statements are disabled through a pooler, which keeps no session state.
+    If the connection goes through a pooler, planner settings and prepared statements are not used, because a
+    pooler keeps no session state.
     """
     timeout_s = settings.timeout_ms / 1_000
     session = {"application_name": link.application_name} | ({} if settings.pooler else _PLANNER)

@@ -1,7 +1,8 @@
 """Translation of PostgreSQL and asyncpg errors to FlowFabric errors.
 
-The server's messages can quote values, and the driver's can quote the URL with its password, so neither is
-repeated. An error gives only the condition name and SQLSTATE; the details are in the server's log.
+The original messages are never included: the server's messages can quote data, and the driver's messages can
+quote the URL with its password. A translated error gives only the condition name and the SQLSTATE; the
+details are in the server's log.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ if TYPE_CHECKING:
     from flowfabric.stores.postgres.settings import Settings
 
 RETRYABLE_STATES: Final = ("40001", "40P01")
-"""The SQLSTATEs of a serialisation failure and a deadlock. The statement was rolled back; retry it."""
+"""The SQLSTATEs of a serialisation failure and a deadlock, after which a statement is safe to retry."""
 
 DRIVER_ERRORS: Final = (asyncpg.PostgresError, asyncpg.InterfaceError, asyncpg.InternalClientError, OSError)
 """The exceptions that asyncpg calls can raise. ``OSError`` includes ``TimeoutError``."""
@@ -27,19 +28,25 @@ _SQLSTATE_ERRORS: Final[tuple[tuple[tuple[str, ...], type[errors.StoreError], st
     (
         ("25006",),
         errors.StoreReadOnly,
-        "It accepts no writes: it has become a standby, or its service has run out of space.",
+        (
+            "The server accepts no writes. It has become a standby, or has run out of space on its hosted "
+            "service."
+        ),
     ),
     (
         ("53000", "53200", "53300", "53400"),
         errors.StoreOverloaded,
-        "It has no connections, memory or locks left. Raise its limits, or lower `connections` in URLs.",
+        (
+            "The server has no connections, memory or locks left. Raise its limits, or lower the "
+            "`connections` option in the store URLs."
+        ),
     ),
     (("28P01",), errors.StoreUnusable, "Check user and password."),
-    (("53100",), errors.StoreFull, "Free space on the server, then try again."),
+    (("53100",), errors.StoreFull, "Free space on the server's disk, then try again."),
     (
         ("0A", "22023", "28", "3D", "3F", "42501", "42704", "42883", "42P01", "57P04"),
         errors.StoreUnusable,
-        "Check the role's rights, the database and the schema.",
+        "Check the role's rights, and the names of the database and the schema.",
     ),
     (
         ("22", "54"),
@@ -54,14 +61,17 @@ _SQLSTATE_ERRORS: Final[tuple[tuple[tuple[str, ...], type[errors.StoreError], st
     (
         ("55P03",),
         errors.StoreTimeout,
-        "Waiting for a lock timed out. Retry with the same request id; pg_stat_activity shows the holder.",
+        (
+            "Waiting for a lock timed out. Retry with the same request id; pg_stat_activity shows which "
+            "session holds the lock."
+        ),
     ),
     (
         ("57014", "25P03", "25P04", *RETRYABLE_STATES),
         errors.StoreTimeout,
-        "It may have acted: repeat with the same request id.",
+        "The server may have acted on the request, so repeat the request with the same request id.",
     ),
-    (("08", "57P"), errors.StoreUnreachable, "Check that the server runs, then try again."),
+    (("08", "57P"), errors.StoreUnreachable, "Check that the server is running, then try again."),
     (
         ("XX001", "XX002", "23", "58P01"),
         errors.StoreCorrupt,
@@ -72,12 +82,12 @@ _SQLSTATE_ERRORS: Final[tuple[tuple[tuple[str, ...], type[errors.StoreError], st
 
 _TLS_REQUIRED: Final = ("SSL required", "SSL connection is required", "connection is insecure")
 _NO_RULE_WITHOUT_TLS: Final = ("no encryption", "SSL off")
-_USE_TLS: Final = "Use TLS: put sslmode=verify-full or sslmode=require into the URL."
+_USE_TLS: Final = "Add sslmode=verify-full or sslmode=require to the URL to use TLS."
 _LOGIN_PHRASES: Final[tuple[tuple[tuple[str, ...], type[errors.StoreError], str], ...]] = (
     (
         ("rejected SSL upgrade", "during SSL exchange"),
         errors.StoreUnusable,
-        "offers no TLS, which sslmode, sslrootcert or channel_binding requires. Enable TLS on the server.",
+        "offers no TLS, but sslmode, sslrootcert or channel_binding requires it. Enable TLS on the server.",
     ),
     (
         ("root certificate file",),
@@ -105,11 +115,18 @@ _LOGIN_PHRASES: Final[tuple[tuple[tuple[str, ...], type[errors.StoreError], str]
         errors.StoreUnusable,
         "refuses the login. Check user and password.",
     ),
-    (("no such database",), errors.StoreUnusable, "is not a database that the pooler knows. Check its name."),
+    (
+        ("no such database",),
+        errors.StoreUnusable,
+        "is not a database that the pooler knows. Check the database name.",
+    ),
     (
         ("no more connections allowed",),
         errors.StoreOverloaded,
-        "has a pooler with no connection left. Raise its limits, or lower `connections` in URLs.",
+        (
+            "is behind a pooler with no connection left. Raise the pooler's limits, or lower the "
+            "`connections` option in the store URLs."
+        ),
     ),
 )
 """The error type and advice for login failures, looked up by a phrase in the server's message.
@@ -132,22 +149,24 @@ def store_error(error: BaseException, label: str) -> errors.StoreError:
     """
     if isinstance(error, TimeoutError):
         return errors.StoreTimeout(
-            f"{label} did not answer in time. It may have acted: repeat with the same request id."
+            f"{label} did not answer in time. It may have acted on the request, so repeat the request with "
+            "the same request id."
         )
     if isinstance(error, asyncpg.TargetServerAttributeNotMatched):
         return errors.StoreReadOnly(
-            f"{label} accepts no writes: it is a standby. Connect to the primary. If this is a pooler, it "
-            "may be reporting an outdated standby status: add ?pooler=on to the URL."
+            f"{label} accepts no writes because it is a standby. Connect to the primary. If this is a "
+            "pooler, it may be reporting an outdated standby status: add ?pooler=on to the URL."
         )
     if type(error) is asyncpg.DataError:
         # A plain DataError means that the driver could not encode a value. Data errors reported by the server
         # are subclasses of DataError.
-        return errors.StoreRejected(f"{label}: a value cannot be written as it is ({type(error).__name__}).")
+        return errors.StoreRejected(f"{label}: the driver could not encode a value ({type(error).__name__}).")
     if isinstance(error, asyncpg.PostgresError):
         return server_error(error, label)
     # All other driver errors come from broken connections.
     return errors.StoreUnreachable(
-        f"{label} cannot be reached ({type(error).__name__}). Check the address and that the server runs."
+        f"{label} cannot be reached ({type(error).__name__}). Check the address, and that the server is "
+        "running."
     )
 
 
@@ -178,20 +197,21 @@ def login_error(error: BaseException, settings: Settings, link: Link) -> errors.
     if isinstance(error, ssl.SSLError):
         return errors.StoreUnusable(
             f"{label} failed the TLS handshake ({error.reason}). Check sslnegotiation, the TLS versions, "
-            "and whether the server asks for a client certificate: ?sslcert= and ?sslkey=."
+            "and whether the server asks for a client certificate (provide it with ?sslcert= and "
+            "?sslkey=)."
         )
     # With TLS 1.3, a server that rejects the client certificate may just disconnect after the handshake.
     has_hung_up = isinstance(error, asyncpg.ConnectionDoesNotExistError | ConnectionResetError)
     if has_hung_up and link.sslmode in ("require", "verify-ca", "verify-full"):
         return errors.StoreUnreachable(
-            f"{label} closed the connection before the login was complete. Check that the server runs, that "
-            "a pooler can log in to it, that this port speaks TLS, and whether it asks for a client "
-            "certificate: ?sslcert= and ?sslkey=."
+            f"{label} closed the connection before the login was complete. Check that the server is "
+            "running, that a pooler can log in to it, that this port speaks TLS, and whether it asks for "
+            "a client certificate (provide it with ?sslcert= and ?sslkey=)."
         )
     message = str(error)
     if "startup parameter" in message:
         advice = (
-            "Remove `options` from the URL, and set them with ALTER ROLE."
+            "Remove `options` from the URL, and apply those settings with ALTER ROLE."
             if settings.pooler
             else "Add ?pooler=on to the URL, and &direct_url=… to receive notifications without the pooler."
         )
@@ -218,5 +238,7 @@ def server_error(error: BaseException, label: str) -> errors.StoreError:
         if state.startswith(states):
             return error_type(f"{label}: {condition}. {advice}")
     if isinstance(error, asyncpg.PostgresConnectionError):
-        return errors.StoreUnreachable(f"{label}: {condition}. Check that the server runs, then try again.")
-    return errors.StoreError(f"{label}: {condition}. Look at the server's log.")
+        return errors.StoreUnreachable(
+            f"{label}: {condition}. Check that the server is running, then try again."
+        )
+    return errors.StoreError(f"{label}: {condition}. See the server's log for details.")

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 POLL_MS: Final = 50
 """The interval at which the commit counter is polled when LISTEN is unavailable."""
 NOTIFY_MS: Final = 10
-"""The minimum interval between notifications. Commits within it share one notification."""
+"""The minimum interval between notifications. Commits within one interval share a notification."""
 CLOSE_TIMEOUT_S: Final = 1
 LISTEN_AGAIN_S: Final = 5
 """The delay before retrying a failed LISTEN connection, and the timeout for pinging the listener."""
@@ -98,11 +98,11 @@ class ChangeListener:
         return self._channel, self.notices.format(work)
 
     def withdraw_notification(self) -> None:
-        """Allow the next commit to send a NOTIFY, after a commit conflict prevented the previous NOTIFY."""
+        """Allow the next commit to send a NOTIFY, because the last NOTIFY was not sent due to a conflict."""
         self._quiet_until = 0.0
 
     def committed(self, work: NewWork, *, has_notified: bool) -> None:
-        """Record a commit by this store, and schedule a NOTIFY unless the commit has already sent it."""
+        """Record a commit by this store, and schedule a NOTIFY unless the commit itself sent the NOTIFY."""
         self._own_commits += 1
         if not has_notified and self._connections.settings.listen:
             self._is_pending, self._pending = True, merge_work(self._pending, work)
@@ -184,7 +184,9 @@ class ChangeListener:
             if not await self._ping():
                 await self._listen()
         except errors.StoreError as error:
-            _logger.warning("cannot listen for changes by other processes, polling instead: %s", error)
+            _logger.warning(
+                "cannot listen for changes by other processes, so the store is polling instead: %s", error
+            )
             await asyncio.sleep(LISTEN_AGAIN_S)
         finally:
             self._reconnecting = None

@@ -72,7 +72,7 @@ The variables for the port and the login are omitted, because asyncpg reads them
 _SSLMODE_ALIASES: Final = {
     "true": "require", "1": "require", "no-verify": "require", "false": "disable", "0": "disable",
 }  # fmt: skip
-"""The JDBC and Node.js aliases for ``sslmode`` values."""
+"""The values that JDBC and Node.js URLs use for TLS modes, mapped to libpq's ``sslmode`` values."""
 _LABELS: Final = ("supa", "workaround")
 """Marker parameters that Vercel's Supabase integration adds to its URLs. They are ignored."""
 

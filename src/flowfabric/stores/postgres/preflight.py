@@ -73,8 +73,8 @@ async def attest(connections: Connections, required_level: str | None) -> Durabi
         summary = ", ".join(f"{name}={row[name]}" for name in _DURABILITY_SETTINGS)
         raise errors.StoreUnusable(
             f"{label} gives durability level {level}, but {required_level} is required ({summary}). Change "
-            "these settings; or, if the server makes commits durable by other means, as some services "
-            f"and ZFS do, add ?durability={level} to the URL."
+            "these settings. If the server makes commits durable by other means, as some hosted services "
+            f"and ZFS do, you can instead add ?durability={level} to the URL."
         )
     return Durability(level=level, store="postgres", settings={name: row[name] for name in _SETTINGS})
 
@@ -102,14 +102,14 @@ def _require_supported(row: Any, label: str) -> None:
         )
     if row["transaction_read_only"] == "on":
         raise errors.StoreReadOnly(
-            f"{label} accepts no writes: its transactions are read only by default. Change that default; "
-            "if a hosted service has set it, free disk space first."
+            f"{label} accepts no writes, because its transactions are read only by default. Change that "
+            "default. If a hosted service has set it, free disk space first."
         )
     for name, needed in (("server_encoding", "UTF8"), ("transaction_isolation", "read committed")):
         if row[name] != needed:
             raise errors.StoreUnusable(
-                f"{label} has {name} {row[name]!r}, but {needed!r} is needed. "
-                "Choose another database, or change the default of this one."
+                f"{label} has {name} {row[name]!r}, but {needed!r} is needed. Choose another database, or "
+                "change this database's default."
             )
 
 

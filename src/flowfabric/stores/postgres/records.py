@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from flowfabric.stores.clock import StoreClock
 
 _IS_CURRENT: Final = "((server_started_at, table_oid) = (pg_postmaster_start_time(), state.tableoid))"
-"""An SQL condition that tests whether the commit and event counters belong to the running server.
+"""An SQL condition that is true if the commit and event counters were last set on the running server.
 
 It is false after a failover, restart or restore, until ``skip_lost_numbers`` has advanced the counters.
 """
@@ -61,7 +61,7 @@ class State(msgspec.Struct, frozen=True):
     is_current: bool
 
     def now(self, clock: StoreClock) -> int:
-        """Return the store's time when this state was read."""
+        """Return the time that the store's clock showed when this state was read."""
         return clock.read(self.mark_ms, self.clock_offset_ms, server_ms=self.clock_ms)
 
 
@@ -102,8 +102,8 @@ class Statements:
             "unnest(skipped_events * int8multirange(int8range(trimmed_event, NULL, '()'))) AS gap"
         )
         self.write_commit: Final = f"SELECT * FROM {schema}.commit_changes($1::text::jsonb, $2)"
-        # One statement, so that all rows come from one snapshot. The clock row is last, so that the clock is
-        # read after the records.
+        # Use a single statement, so that all rows come from one snapshot. The clock row is last, so that the
+        # clock is read after the records.
         clock = f"SELECT NULL, NULL, NULL, {times}, {_IS_CURRENT} {now}"
         parts = [
             f"SELECT key, version, data, NULL::bigint, NULL::bigint, NULL::bigint, NULL::boolean "
@@ -202,7 +202,7 @@ class Statements:
         return f"SELECT ms, seq, data FROM {self.schema}.frame WHERE {where} ORDER BY {order_by}", values
 
     def read_entries(self, topics: list[str] | None, after: int, limit: int) -> tuple[str, Values]:
-        """Build the query for ``PackedLog.read_entries``. Each topic needs its own ordered index scan."""
+        """Build the query that reads event log entries. Each topic needs its own ordered index scan."""
         first = "sequence > $1 ORDER BY sequence LIMIT $2"
         if topics is None:
             return f"SELECT sequence, data FROM {self.schema}.log WHERE {first}", Values([after, limit])
@@ -214,7 +214,7 @@ class Statements:
         ), Values([after, limit, topics])
 
     def rewrite_entries(self, rewrites: list[Rewrite], trimmed: int, upto: int) -> tuple[str, Values]:
-        """Build the statement for ``PackedLog.rewrite_entries``."""
+        """Build the statement that rewrites or deletes event log entries when the log is trimmed."""
         kept = [rewrite for rewrite in rewrites if rewrite.data is not None]
         values = Values([trimmed, upto, [rewrite.sequence for rewrite in rewrites if rewrite.data is None]])
         values += [[rewrite.sequence for rewrite in kept], [rewrite.data for rewrite in kept]]
@@ -244,7 +244,7 @@ def _merged(parts: list[str], order: str) -> str:
 
 
 def loaded(keys: Iterable[Key], rows: Sequence[Any], clock: StoreClock) -> Loaded:
-    """Decode the rows of ``Statements.load``."""
+    """Decode the result of the ``load`` statement, which reads records by key."""
     *record_rows, (_, _, _, mark_ms, offset_ms, clock_ms, _) = rows
     stored = {row[0]: row[1:3] for row in record_rows}
     return Loaded(
@@ -254,7 +254,7 @@ def loaded(keys: Iterable[Key], rows: Sequence[Any], clock: StoreClock) -> Loade
 
 
 def taken(rows: Sequence[Any]) -> list[Taken]:
-    """Decode the rows of ``Statements.take``."""
+    """Decode the result of the ``take`` statement, which reads the first rows of queues."""
     results = []
     for _, (head, *queue_rows) in groupby(rows, itemgetter(0)):
         stored = [(f"{Execution.KIND}/{row[2]}", row[3], row[4]) for row in queue_rows]
@@ -273,7 +273,7 @@ def listed_keys(prefix: Key, rows: Sequence[Any]) -> list[Key]:
 
 
 def take_values(takes: list[Take]) -> list[Any]:
-    """Return the parameter values for ``Statements.take``."""
+    """Return the parameter values for the ``take`` statement, which reads the first rows of queues."""
     requests = [
         (scope, *(after or BEFORE_ALL_ROWS), limit, records, taker, reserves * RESERVED_MS)
         for scope, after, limit, records, taker, reserves in takes

@@ -41,10 +41,13 @@ if TYPE_CHECKING:
     from flowfabric.stores.postgres.settings import Settings
 
 MIGRATION_S: Final = 3_600
-"""The timeout for a migration and for the migration lock. A migration may read the whole event log."""
+"""The timeout for running a migration, and for acquiring the migration lock.
+
+It is long, because a migration may read the whole event log.
+"""
 
 _LOCK_SPACE: Final = 0x466C6F46
-"""The first key of FlowFabric's advisory locks: "FloF" in ASCII."""
+"""The first of the two integers that identify a FlowFabric advisory lock. It spells "FloF" in ASCII."""
 
 
 class Migration(msgspec.Struct, frozen=True):
@@ -255,8 +258,9 @@ async def migrate_schema(
             return []
         async with connection.transaction(isolation="read_committed"):
             await connection.execute("SET LOCAL statement_timeout = 0; SET LOCAL lock_timeout = 0")
-            # A transaction-level lock also works through a pooler. Check again after acquiring it, because
-            # another process may have migrated the schema meanwhile.
+            # Use a transaction-level lock, because it also works through a pooler. Look for pending
+            # migrations again after acquiring the lock, because another process may have applied them
+            # meanwhile.
             await connection.execute(
                 "SELECT pg_advisory_xact_lock($1, hashtext($2))",
                 _LOCK_SPACE,
@@ -277,13 +281,13 @@ async def _pending(connection: Any, settings: Settings, migrations: tuple[Migrat
         if number not in known:
             raise errors.StoreUnusable(
                 f"{settings.label} was written by a newer version of FlowFabric (its schema is "
-                f"{max(applied)}, this version knows {max(known)}). Upgrade FlowFabric, or choose another "
-                "schema."
+                f"{max(applied)}, but this version supports up to {max(known)}). Upgrade FlowFabric, or "
+                "choose another schema."
             )
         if known[number].checksum != checksum:
             raise errors.StoreUnusable(
                 f"{settings.label}: schema step {number} differs from the one this version would apply. "
-                "Open it with the version that made it, or restore a backup."
+                "Open the store with the FlowFabric version that created it, or restore a backup."
             )
     return [migration for migration in migrations if migration.number not in applied]
 
@@ -302,7 +306,7 @@ async def _applied_checksums(connection: Any, settings: Settings) -> dict[int, s
         if not tables:
             return {}
         raise errors.StoreUnusable(
-            f"{settings.label} has tables of another program ({min(tables)}). Choose another schema."
+            f"{settings.label} contains tables of another program ({min(tables)}). Choose another schema."
         )
     rows = await connection.fetch(
         f"SELECT number, checksum FROM {quoted(settings.schema)}.migration ORDER BY number"

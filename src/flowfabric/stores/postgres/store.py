@@ -57,7 +57,7 @@ SENDS_MAX: Final = 4
 
 
 class Statistics(msgspec.Struct):
-    """Counters since the store was opened."""
+    """Counts of the store's operations since it was opened."""
 
     commits: int = 0
     conflicts: int = 0
@@ -335,7 +335,7 @@ class PostgresStore(PackedLog):
                 changes.withdraw_notification()
             raise Conflict(frozenset(restored_key(name) for name in conflicts))
         self.statistics.commits += 1
-        # Reading the clock also reports a backward jump of the server's time.
+        # Read the store's clock, which as a side effect reports any backward jump of the server's time.
         mark_ms = self.clock.read(mark_ms, offset_ms, server_ms=clock_ms)
         self._server_time.update(mark_ms, offset_ms, clock_ms)
         changes.committed(work, has_notified=notify is not None)
@@ -356,7 +356,10 @@ class PostgresStore(PackedLog):
         await self._fetch(*self._statements.rewrite_entries(rewrites, trimmed, upto))
 
     def borrow(self, connection: object) -> BorrowedDatabase | None:
-        """Return a store that uses the connection's transaction, or None for an unsupported connection."""
+        """Return a view of this store that works inside the open transaction of ``connection``.
+
+        Return None if the type of the connection is not supported.
+        """
         client = client_of(connection)
         return None if client is None else BorrowedDatabase(client, self._connections.settings, self.clock)
 

@@ -1,4 +1,4 @@
-"""The PostgreSQL store inside a transaction on the application's own connection.
+"""A view of the PostgreSQL store that works inside a transaction on the application's own connection.
 
 Invariants:
 
@@ -67,7 +67,7 @@ _LOCKED: Final = "55P03"
 
 
 class BorrowedDatabase:
-    """The implementation of ``stores.base.Borrowed`` for a connection to the store's PostgreSQL database.
+    """A view of the PostgreSQL store that works inside the application's own transaction.
 
     Args:
         client: the adapter for the application's connection.
@@ -88,8 +88,9 @@ class BorrowedDatabase:
         with self._translate_errors():
             if not self._client.is_transactional():
                 raise errors.TransactionRequired(
-                    "the connection is in autocommit mode and has no open transaction. Begin one, as with "
-                    "`connection.transaction()`, and call this inside it."
+                    "the connection is in autocommit mode and has no open transaction. Begin a "
+                    "transaction, for example with `connection.transaction()`, and make this call inside "
+                    "it."
                 )
             await self._client.run(f"SAVEPOINT {SAVEPOINT}")
         try:
@@ -170,8 +171,8 @@ class BorrowedDatabase:
             )
         if not has_tables or await self._applied() != [(step.number, step.checksum) for step in MIGRATIONS]:
             raise errors.UnusableConnection(
-                f"database {database!r} of the connection has no schema {self._settings.schema!r} of this "
-                "version. Connect to the store's database, or run `flowfabric migrate`."
+                f"the connection's database {database!r} has no schema {self._settings.schema!r} of this "
+                "version of FlowFabric. Connect to the store's database, or run `flowfabric migrate`."
             )
 
     async def _applied(self) -> list[tuple[int, str]]:
@@ -203,13 +204,14 @@ def _transaction_error(error: BaseException, settings: Settings) -> errors.FlowF
     state = getattr(error, "sqlstate", None)
     if state in _FAILED:
         return errors.TransactionRequired(
-            f"the connection's transaction cannot go on (SQLSTATE {state}): a statement in it failed before. "
-            "Roll it back and begin another one."
+            f"the connection's transaction cannot continue (SQLSTATE {state}), because an earlier "
+            "statement in it failed. Roll it back and begin a new transaction."
         )
     if state in _OUTDATED:
         return errors.TransactionOutdated(
-            f"{settings.label}: this transaction conflicts with a concurrent write (SQLSTATE {state}). Roll "
-            "it back and run all of it again; READ COMMITTED, and submitting last, make this rare."
+            f"{settings.label}: this transaction conflicts with a concurrent write (SQLSTATE {state}). "
+            "Roll it back and run all of it again. To make this rare, use READ COMMITTED and submit at "
+            "the end of the transaction."
         )
     if state == _LOCKED:
         return errors.StoreTimeout(

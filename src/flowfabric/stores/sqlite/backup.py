@@ -25,8 +25,8 @@ if TYPE_CHECKING:
 LEAP: Final = 2**32
 """The amount by which a backup's commit and event counters are advanced.
 
-The original database keeps issuing numbers until the backup is restored. The restored database must not issue
-these numbers again, above all because subscribers hold event numbers as cursors.
+The original database keeps issuing commit and event numbers until the backup is restored. The restored
+database must not issue these numbers again, mainly because subscribers use event numbers as cursors.
 """
 
 
@@ -62,7 +62,9 @@ def back_up(
 
 def _require_absent(target: str) -> None:
     if os.path.lexists(target):
-        raise errors.Conflict(f"{target} exists already, and a backup overwrites nothing. Name another file.")
+        raise errors.Conflict(
+            f"{target} exists already, and a backup never overwrites a file. Choose another file name."
+        )
 
 
 def _create_file(path: str, mode: int) -> None:
@@ -83,7 +85,7 @@ def _copy(driver: Driver, path: str, target: str, progress: Callable[[int, int],
         source.run("BEGIN")
         check_ownership(source, path)
         if not source.rows("SELECT 1 FROM sqlite_master WHERE name = 'state'"):
-            raise errors.StoreUnusable(f"{path} is empty. Check the path; there is nothing to copy.")
+            raise errors.StoreUnusable(f"{path} is empty, so there is nothing to copy. Check the path.")
         source.copy_to(target, progress)
         source.run("COMMIT")
     finally:

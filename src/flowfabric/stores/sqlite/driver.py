@@ -42,7 +42,10 @@ _CORRUPT: Final = 11
 _FULL: Final = 13
 _CANTOPEN: Final = 14
 _PROTOCOL: Final = 15
-"""SQLite's result code for repeatedly losing a race for the WAL locks. The statement had no effect."""
+"""SQLite's result code for a statement that repeatedly failed to lock the write-ahead log.
+
+The statement had no effect.
+"""
 _TOOBIG: Final = 18
 _CONSTRAINT: Final = 19
 _NOTADB: Final = 26
@@ -78,7 +81,7 @@ class Connection(Protocol):
         """Roll back the open transaction, if any."""
 
     def pages_written(self) -> int | None:
-        """Return the number of pages this connection has written, or None if the driver has no count."""
+        """Return the number of pages this connection has written, or None if the driver cannot report it."""
 
     def schema_version(self) -> int:
         """Return the schema version from the header of the database file.
@@ -326,16 +329,21 @@ def _translate_error(error: Exception, code: int, path: str) -> Exception:
         return Busy(str(error))
     known = _EXTENDED_ERRORS.get(_extended_code(error)) or _ERRORS.get(code)
     if known is None:
-        return errors.StoreError(f"{path}: SQLite refused a statement: {error}. Report it.")
+        return errors.StoreError(
+            f"{path}: SQLite refused a statement: {error}. Please report this as a FlowFabric bug."
+        )
     error_type, message = known
     return error_type(f"{path}: {message} ({error})")
 
 
 _ERRORS: Final[dict[int, tuple[type[errors.StoreError], str]]] = {
-    _NOMEM: (errors.StoreOverloaded, "out of memory or file descriptors."),
+    _NOMEM: (errors.StoreOverloaded, "the process is out of memory or file descriptors."),
     _READONLY: (
         errors.StoreReadOnly,
-        "cannot be written. Check the permissions of file, directory and disk.",
+        (
+            "the file cannot be written. Check the permissions of the file and its directory, and that the "
+            "disk is writable."
+        ),
     ),
     _IOERR: (
         errors.StoreUnreachable,
@@ -343,9 +351,12 @@ _ERRORS: Final[dict[int, tuple[type[errors.StoreError], str]]] = {
     ),
     _CORRUPT: (errors.StoreCorrupt, "the file is damaged. Stop all processes and restore a backup."),
     _FULL: (errors.StoreFull, "the disk is full. Free space, then try again."),
-    _CANTOPEN: (errors.StoreUnreachable, "cannot be opened. Check the path and its permissions."),
+    _CANTOPEN: (errors.StoreUnreachable, "the file cannot be opened. Check the path and its permissions."),
     _TOOBIG: (errors.StoreRejected, "a value is longer than SQLite can hold. Nothing was written."),
-    _CONSTRAINT: (errors.StoreCorrupt, "a row exists already: an index does not match its records."),
+    _CONSTRAINT: (
+        errors.StoreCorrupt,
+        "a row exists already, which means that an index does not match its records.",
+    ),
     _NOTADB: (errors.StoreCorrupt, "this is not a SQLite database. Choose another path or restore a backup."),
 }
 
@@ -365,7 +376,10 @@ _CODE_OF_ERRNO: Final = {
     errno.EMFILE: _NOMEM,
     errno.ENFILE: _NOMEM,
 }
-"""A map from errno values to the SQLite result codes to use instead of SQLite's less specific code."""
+"""A map from ``errno`` values to SQLite result codes.
+
+The mapped code replaces the less specific code that SQLite itself reports for the failure.
+"""
 
 
 def _version(text: str) -> tuple[int, int, int]:

@@ -8,7 +8,7 @@ from typing import Final
 
 UNKNOWN: Final = "unknown"
 IN_MEMORY: Final = frozenset({"ramfs", "tmpfs"})
-"""File systems that lose their contents on power loss."""
+"""The types of file system that are held in memory, and so lose their contents on power loss."""
 REMOTE: Final = frozenset(
     {
         "9p", "afs", "ceph", "cifs", "fakeowner", "fuse.ceph", "fuse.gcsfuse", "fuse.glusterfs",

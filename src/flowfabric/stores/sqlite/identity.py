@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from flowfabric.stores.sqlite.lock import FileLock
 
 SCHEMA_CHANGES_MAX: Final = 2**16
-"""The limit on the difference between two schema versions of the same database.
+"""The threshold for deciding whether two SQLite schema versions belong to the same database.
 
 Versions that differ by this much or more are assumed to belong to different databases.
 """
@@ -57,7 +57,7 @@ class FileIdentity:
     def has_schema_of(self, saved: str) -> bool:
         """Return whether this file's schema version is close to the version in a saved file identity.
 
-        The inodes are not compared.
+        Close versions indicate the same database. The inodes are not compared.
         """
         return _are_near(int(saved.split()[1]), self._schema_version)
 
@@ -82,7 +82,7 @@ class FileIdentity:
         return errors.StoreReplaced(
             f"{self._path} {how} while it was open, so nothing can be written any more. Stop all processes "
             f"that use it, remove {self._path}-wal and {self._path}-shm if they are still there, put the "
-            "file that you want in place, and start again."
+            "correct database file in place, and restart the processes."
         )
 
 
@@ -113,7 +113,7 @@ def require_own_log(path: str, driver: Driver, lock: FileLock) -> None:
     if not is_own:
         raise errors.StoreCorrupt(
             f"{path} and its log do not fit together: {path}-wal belongs to the previous database file. "
-            f"Stop all processes that use it and move {path}-wal and {path}-shm away."
+            f"Stop all processes that use the database, and move {path}-wal and {path}-shm away."
         )
 
 

@@ -71,7 +71,7 @@ class FileLock:
                 raise errors.StoreUnusable(
                     f"{path} is open in this process through {min(others)}, so it cannot be used through "
                     f"{self._driver} as well: each has its own copy of SQLite, and they drop each other's "
-                    f"locks. Use {min(others)} for both, or another process for one of them."
+                    f"locks. Use {min(others)} for both connections, or open them in separate processes."
                 )
             _users[self._file][self._driver] += 1
 
@@ -129,7 +129,7 @@ def _open_lock_file(path: str) -> int:
             f"the directory {directory} does not exist. Create it, or choose another path."
         )
     if Path(path).is_dir():
-        raise errors.StoreUnusable(f"{path} is a directory. Name a file in it.")
+        raise errors.StoreUnusable(f"{path} is a directory. Specify the path of a database file instead.")
     try:
         return os.open(f"{path}-lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o666)
     except OSError as error:

@@ -32,7 +32,10 @@ LEVEL_OF_SYNCHRONOUS: Final = {0: "D0", 1: "D1", 2: "D2", 3: "D2"}
 
 CACHE_KIB: Final = 64 * 1024
 READER_PAGES: Final = 64
-"""A read connection's cache size. Every commit invalidates the cache, and a small cache clears faster."""
+"""The page cache size of a read connection.
+
+The cache is small, because every commit invalidates it and a small cache is faster to clear.
+"""
 WAL_BYTES_KEPT: Final = 64 * 1024 * 1024
 """The size to which a larger write-ahead log is truncated after a checkpoint."""
 
@@ -70,7 +73,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     driver: Driver
     synchronous: str
     required_level: str | None
-    """The minimum durability level, or None to accept the level of ``synchronous`` on this file system."""
+    """The minimum durability level, or None to accept any level that the settings and file system give."""
     wal_pages_max: int
     busy_timeout_ms: int
     allow_clock_offset: bool
@@ -225,8 +228,8 @@ def _open_reader(settings: Settings, *, busy_timeout_ms: int) -> Connection:
 
 def _close_writer(writer: Connection) -> None:
     try:
-        # Empty the write-ahead log even if other processes have the file open. If they are using the log,
-        # this fails without waiting.
+        # Try to empty the write-ahead log even if other processes have the file open. If they are using the
+        # log, the attempt fails immediately.
         writer.run("PRAGMA wal_checkpoint(TRUNCATE)")
     except Busy:
         pass
@@ -256,14 +259,14 @@ def _attest(connection: Connection, settings: Settings) -> Durability:
         raise errors.StoreUnusable(
             f"{path} gives durability level {level}, but {required_level} is required "
             f"(journal_mode={journal_mode}, synchronous={synchronous}, file system {file_system}). Use "
-            "synchronous FULL on a local disk, or lower the required level."
+            "synchronous=FULL and a local disk, or lower the required level."
         )
     safe = is_safe_to_share(driver.version)
     version = ".".join(str(part) for part in driver.version)
     if not safe and path != MEMORY:
         _logger.warning(
             "SQLite %s has a bug that can corrupt a shared file, so %s is locked for this process only. "
-            "Install apsw to share it.",
+            "Install apsw to share the file between processes.",
             version,
             path,
         )
@@ -284,12 +287,16 @@ def _attest(connection: Connection, settings: Settings) -> Durability:
 
 def _warn_of_file_system(path: str, file_system: str) -> None:
     if file_system in filesystem.IN_MEMORY:
-        _logger.warning("%s is on a %s, which is held in memory: power loss erases it.", path, file_system)
+        _logger.warning(
+            "%s is on a %s file system, which is held in memory, so a power loss erases it.",
+            path,
+            file_system,
+        )
         return
     _logger.warning(
-        "%s is on a %s. Durability depends on the remote machine, and processes on two machines (including "
-        "a host and its virtual machine) can corrupt the file. Use a local disk, or a PostgreSQL or Valkey "
-        "server for several machines.",
+        "%s is on a %s file system. Durability depends on the remote machine, and processes on two "
+        "machines (including a host and its virtual machine) can corrupt the file. Use a local disk, or a "
+        "PostgreSQL or Valkey server for several machines.",
         path,
         file_system,
     )

@@ -46,7 +46,7 @@ def read_rows(connection: Connection, take: Take) -> Taken:
 def add_records(connection: Connection, take: Take, taken: Taken) -> Taken:
     """Prefetch the execution records and small inputs for the first rows of a queue read.
 
-    ``take.records`` is the number of rows to prefetch for. The records are added to ``taken``.
+    Only the first ``take.records`` rows are considered. The records are added to ``taken``.
     """
     if members := [member for _, member in taken.rows[: take.records]]:
         names = msgspec.json.encode([stored_name(member) + SEPARATOR for member in members]).decode()

@@ -105,7 +105,7 @@ def load_records(connection: Connection, keys: Iterable[Key], clock: StoreClock)
 
 
 def list_keys(connection: Connection, prefix: Key, after: Key | None, limit: int) -> list[Key]:
-    """Return the keys that start with ``prefix``, in ``key_order``. May scan many other keys."""
+    """Return the keys that start with ``prefix``, in ``key_order``. The query may scan many other keys."""
     source = table_of(prefix) if "/" in prefix else _ALL_KEYS
     suffix = stored_suffix(prefix)
     cursor, end = stored_prefix_bounds(prefix)
@@ -175,7 +175,7 @@ def apply_commit(
     for entry in writes.entries:
         last_event += entry.events
         connection.run("INSERT INTO ff_log VALUES (?, ?)", (last_event, entry.data))
-        # OR FAIL spares SQLite from keeping a statement journal to undo this one statement. The whole
+        # With OR FAIL, SQLite does not need a statement journal to undo this one statement. The whole
         # transaction is rolled back on error anyway.
         connection.run(
             "INSERT OR FAIL INTO ff_log_topic SELECT value, ? FROM json_each(?) AS wanted",
@@ -199,8 +199,8 @@ def _many(connection: Connection, sql: str, rows: Sequence[Sequence[Any]]) -> No
     changed = connection.many(sql, rows)
     if changed != len(rows):
         raise errors.StoreCorrupt(
-            f"{len(rows) - changed} of {len(rows)} rows were not there: an index does not match its "
-            "records. Restore a backup."
+            f"{len(rows) - changed} of {len(rows)} rows were not there, which means that an index does not "
+            "match its records. Restore a backup."
         )
 
 
@@ -322,7 +322,7 @@ def read_frames(
 def read_entries(
     connection: Connection, topics: list[str] | None, after: int, limit: int
 ) -> list[tuple[int, bytes]]:
-    """Implement ``PackedLog.read_entries``. Each topic needs its own ordered scan of the index."""
+    """Read event log entries; see ``PackedLog.read_entries``. Each topic needs its own index scan."""
     where = "sequence > ?1"
     if topics is not None:
         reads = " UNION ALL ".join(
@@ -349,7 +349,7 @@ def trimmed_events(connection: Connection) -> int:
 
 
 def rewrite_entries(connection: Connection, rewrites: list[Rewrite], trimmed: int, upto: int) -> None:
-    """Implement ``PackedLog.rewrite_entries`` inside the open transaction."""
+    """Rewrite or delete event log entries in the open transaction; see ``PackedLog.rewrite_entries``."""
     if trimmed_events(connection) != trimmed:
         return
     for sequence, data, topics in rewrites:
@@ -366,5 +366,5 @@ def rewrite_entries(connection: Connection, rewrites: list[Rewrite], trimmed: in
 
 
 def set_clock_offset(connection: Connection, offset_ms: int) -> None:
-    """Shift the store's clock and reset its high-water mark, so that a test can also set it back."""
+    """Shift the store's clock, and forget the latest time seen so that a test can set the clock back."""
     connection.run("UPDATE state SET clock_offset_ms = ?1, clock_peak_ms = 0", (offset_ms,))

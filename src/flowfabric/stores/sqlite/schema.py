@@ -42,7 +42,10 @@ APPLICATION_ID: Final = 0x466C6F46
 LOCK_TIMEOUT_MS: Final = 10_000
 """How long to wait for another process that is opening the same file."""
 CONVERTED_PAGES_PER_MS: Final = 2
-"""The slowest expected migration speed, used to extend the lock timeout in proportion to the file size."""
+"""The slowest expected migration speed, in pages per millisecond.
+
+It is used to wait longer for another process's migration when the file is large.
+"""
 
 
 class Migration(msgspec.Struct, frozen=True):
@@ -116,8 +119,8 @@ CREATE INDEX event_by_namespace ON event (namespace, family);
 ALTER TABLE state ADD COLUMN trimmed_event INTEGER NOT NULL DEFAULT 0;
 """
 
-# The ``ff_`` prefix avoids clashes with users' own tables in the file. The ``state`` column is renamed so
-# that a format 1 process that is still running fails before it writes.
+# The ``ff_`` prefix avoids clashes with users' own tables in the file. A column of ``state`` is renamed so
+# that an older FlowFabric version that is still running fails before it writes.
 _LOG_ENTRIES: Final = """
 ALTER TABLE state RENAME COLUMN mark_ms TO high_water_ms;
 CREATE TABLE ff_log (sequence INTEGER PRIMARY KEY, data BLOB NOT NULL);
@@ -225,13 +228,13 @@ def pending_migrations(
     for number, checksum in applied.items():
         if number not in known:
             raise errors.StoreUnusable(
-                f"{path} was written by a newer version of FlowFabric (its schema is {max(applied)}, "
-                f"this version knows {max(known)}). Upgrade FlowFabric or choose another path."
+                f"{path} was written by a newer version of FlowFabric (its schema is {max(applied)}, but "
+                f"this version supports up to {max(known)}). Upgrade FlowFabric or choose another path."
             )
         if known[number].checksum != checksum:
             raise errors.StoreUnusable(
-                f"{path}: schema step {number} differs from the one this version would apply. "
-                "Open the file with the version that made it, or restore a backup."
+                f"{path}: schema step {number} differs from the one this version would apply. Open the "
+                "file with the FlowFabric version that created it, or restore a backup."
             )
     return [migration for migration in migrations if migration.number not in applied]
 
@@ -268,6 +271,6 @@ def rows_with_retry(connection: Connection, sql: str, path: str, extra_ms: int =
         except Busy as busy:
             if time.monotonic() > deadline:
                 raise errors.StoreTimeout(
-                    f"{path} stayed locked for {timeout_ms} ms. Find the process that holds it."
+                    f"{path} stayed locked for {timeout_ms} ms. Find the process that holds the lock."
                 ) from busy
         time.sleep(random.uniform(0.001, 0.02))  # noqa: S311 - retry jitter

@@ -58,22 +58,22 @@ The polling interval then grows from ``POLL_S`` to ``IDLE_POLL_S``.
 """
 POLL_S_MAX: Final = 0.5
 LATENESS_FACTOR: Final = 10
-"""The factor by which an overloaded process slows down its polling.
+"""The factor by which an overloaded process slows down its polling for changes.
 
-A process that wakes up late from its sleeps pauses between polls for about this multiple of the delay.
-Without this backoff, hundreds of processes would spend all their time polling.
+If a process wakes up late from a sleep, its next pause between polls is about this many times the delay.
+Without this backoff, hundreds of processes that share a file would spend all their time polling.
 """
 
 
 class Statistics(msgspec.Struct):
-    """Counters since the store was opened."""
+    """Counts of the store's operations since it was opened."""
 
     commits: int = 0
     conflicts: int = 0
     busy_waits: int = 0
     """The number of waits for a lock held by another process."""
     pages_written: int | None = None
-    """Pages written to the write-ahead log and the database; None if the driver does not report them."""
+    """The number of pages written to the write-ahead log and the database, or None if it is unknown."""
 
 
 class SqliteStore(PackedLog):
@@ -177,7 +177,7 @@ class SqliteStore(PackedLog):
 
     @property
     def statistics(self) -> Statistics:
-        """Counters since the store was opened."""
+        """Counts of the store's operations since it was opened."""
         if self._file is not None and not self._committing:
             self._statistics.pages_written = self._file.writer.pages_written()
         return self._statistics
@@ -352,7 +352,10 @@ class SqliteStore(PackedLog):
         await self._transact(lambda connection: records.rewrite_entries(connection, rewrites, trimmed, upto))
 
     def borrow(self, connection: object) -> BorrowedFile | None:
-        """Return a store that uses the connection's transaction, or None for an unsupported connection."""
+        """Return a view of this store that works inside the open transaction of ``connection``.
+
+        Return None if the type of the connection is not supported.
+        """
         return borrowed_file(connection, self.path, self.clock)
 
     async def set_clock_offset(self, offset_ms: int) -> None:
@@ -381,7 +384,8 @@ class SqliteStore(PackedLog):
             file = self._open_file()
             await self._retry_if_busy(lambda: file.writer.run("BEGIN IMMEDIATE"))
         except BaseException:
-            # Release the lock that was acquired above, since close() may have replaced self._lock meanwhile.
+            # Release the same lock object that was acquired above, since close() may have replaced self._lock
+            # meanwhile.
             lock.release()
             raise
         return file
@@ -416,13 +420,14 @@ class SqliteStore(PackedLog):
                     raise self._locked_too_long() from busy
             self._statistics.busy_waits += 1
             await asyncio.sleep(random.uniform(0.000_5, pause_s))  # noqa: S311 - retry jitter
-            # Increase the pause, or many waiting processes would starve the process that holds the lock.
+            # Lengthen the pause on each retry. Otherwise many waiting processes would starve the process that
+            # holds the lock.
             pause_s = min(pause_s * 1.25, 0.05)
 
     def _locked_too_long(self) -> errors.StoreTimeout:
         return errors.StoreTimeout(
-            f"{self.path} stayed locked by another process for {self._settings.busy_timeout_ms} ms. "
-            "Find the process that holds it, then send the same request again."
+            f"{self.path} stayed locked by another process for {self._settings.busy_timeout_ms} ms. Find "
+            "the process that holds the lock, then send the same request again."
         )
 
 

@@ -1,4 +1,4 @@
-"""The SQLite store inside a transaction on the application's own connection.
+"""A view of the SQLite store that works inside a transaction on the application's own connection.
 
 Invariants:
 
@@ -58,7 +58,7 @@ _LEGACY: Final = -1
 
 
 def borrowed_file(connection: object, path: str, clock: StoreClock) -> BorrowedFile | None:
-    """Return a store that uses the connection's transaction.
+    """Return a view of the store that works inside the transaction of the application's connection.
 
     Return None if the connection is neither a sqlite3 nor an apsw connection.
     """
@@ -72,7 +72,7 @@ def borrowed_file(connection: object, path: str, clock: StoreClock) -> BorrowedF
 
 
 class BorrowedFile:
-    """The implementation of ``stores.base.Borrowed`` for a connection to the store's SQLite file.
+    """A view of the SQLite store that works inside the application's own transaction.
 
     Args:
         app_connection: the application's connection, with its own settings.
@@ -112,7 +112,8 @@ class BorrowedFile:
         except Outdated as outdated:
             raise errors.TransactionOutdated(
                 f"another connection wrote to {self._path} after this transaction's first read, so the "
-                "transaction cannot write. Roll it back and run all of it again; BEGIN IMMEDIATE avoids this."
+                "transaction cannot write. Roll it back and run all of it again. To avoid this error, "
+                "start the transaction with BEGIN IMMEDIATE."
             ) from outdated
         except Busy as busy:
             raise errors.StoreTimeout(
@@ -152,18 +153,19 @@ class BorrowedFile:
         if _has_moved(self._app_connection):
             raise errors.UnusableConnection(
                 f"{self._path} was replaced after this connection opened it, so its commits would be lost. "
-                "Connect again."
+                "Connect again to use the new file."
             )
         hidden = self._connection.rows(
             "SELECT t.name FROM temp.sqlite_master AS t JOIN main.sqlite_master AS m ON m.name = t.name"
         )
         if hidden:
             raise errors.UnusableConnection(
-                f"the connection's temporary table {hidden[0][0]!r} hides a table of {self._path}. Rename it."
+                f"the connection's temporary table {hidden[0][0]!r} hides a table of {self._path}. Rename "
+                "the temporary table."
             )
 
     def _require_transaction(self) -> None:
-        """Require a transaction. In autocommit mode, the application could not roll the writes back."""
+        """Ensure that a transaction is open, since the application could not otherwise undo the writes."""
         if self._app_connection.in_transaction:
             return
         if isinstance(self._app_connection, sqlite3.Connection) and _begins_implicitly(self._app_connection):
@@ -173,7 +175,7 @@ class BorrowedFile:
             return
         raise errors.TransactionRequired(
             "the connection is in autocommit mode and has no open transaction. Execute BEGIN IMMEDIATE "
-            "first, and COMMIT after this."
+            "before this call, and COMMIT after it."
         )
 
     def _hold_file(self) -> None:
@@ -211,7 +213,7 @@ class _Hold:
 
 
 _holds: weakref.WeakValueDictionary[int, _Hold] = weakref.WeakValueDictionary()
-"""The ``_Hold`` of each application connection, keyed by the connection's ``id()``.
+"""The object that holds the file lock for each application connection, keyed by the connection's ``id()``.
 
 An entry disappears when its connection is closed, so it cannot be mistaken for a later connection with the
 same id.

@@ -1,8 +1,8 @@
 """The Valkey client, which routes each command to the server that owns its slot.
 
-A command whose reply was lost is never resent. A resend happens only if the server reports that it did not
-execute it: because another server owns the slot, the slot is migrating or unassigned, or the Lua function is
-missing. In the last case the library is loaded first.
+A command whose reply was lost is never resent. A command is resent only if the server reports that it was not
+executed: because another server owns the slot, the slot is migrating or unassigned, or the Lua function is
+missing. In the last case, the Lua library is loaded first.
 """
 
 from __future__ import annotations
@@ -92,7 +92,7 @@ class Client:
         return [by_position[position] for position in range(len(reads))]
 
     async def _read_from(self, server: Server, reads: list[tuple[int, Command]]) -> list[Any]:
-        """Pipeline reads to one server, then individually retry any read that it could not execute."""
+        """Pipeline reads to one server, then retry one by one the reads that the server did not execute."""
         try:
             replies = await server.send([command for _, command in reads])
         except errors.StoreError:
@@ -175,8 +175,9 @@ class Client:
             if not str(reply).startswith(NOT_ALLOWED):
                 raise server_error(reply, server.settings.label) from reply
             raise errors.StoreUnusable(
-                f"{server.settings.label} lacks the functions of this FlowFabric version, and its user may "
-                "not load them. Run `flowfabric migrate` as a user who may, then try again."
+                f"{server.settings.label} lacks the functions of this FlowFabric version, and the Valkey "
+                "user is not allowed to load them. Run `flowfabric migrate` as a user who may load "
+                "functions, then try again."
             )
 
     async def _has_library(self, server: Server) -> bool:

@@ -23,10 +23,7 @@ if TYPE_CHECKING:
     from flowfabric.stores.valkey.settings import Settings
 
 FALLBACK_WAIT_S: Final = 0.5
-"""How long to wait for another node's slot map if the only reply came from a suspected node.
-
-A node is suspected after it has reported ``CLUSTERDOWN``.
-"""
+"""How long to wait for another slot map if the only map so far is from a node in ``CLUSTERDOWN`` state."""
 
 SlotMap = tuple[list[list[Any]], str]
 """A node's reply to ``CLUSTER SLOTS``, and the host name that was used to reach the node."""
@@ -74,7 +71,7 @@ class Servers:
                 return server
         self.outdated = True
         raise errors.StoreUnreachable(
-            f"no server of {self._settings.label} has slot {slot}. Check the state of the cluster."
+            f"no server of {self._settings.label} owns slot {slot}. Check the state of the cluster."
         )
 
     async def primaries(self) -> list[Server]:

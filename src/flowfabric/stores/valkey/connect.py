@@ -39,8 +39,8 @@ async def connect(
             connection = await _dial(settings, lambda: Connection(settings.timeout_ms, on_message, on_lost))
     except TimeoutError as error:
         raise errors.StoreUnreachable(
-            f"{settings.label} accepted no connection in time. Check the address, and whether this port "
-            f"speaks TLS: the URL says it does{'' if settings.tls else ' not'}."
+            f"{settings.label} did not accept the connection in time. Check the address, and whether this "
+            f"port speaks TLS: the URL says it does{'' if settings.tls else ' not'}."
         ) from error
     try:
         await _handshake(connection, settings)
@@ -87,7 +87,8 @@ def _tls(settings: Settings) -> ssl.SSLContext:
 async def _handshake(connection: Connection, settings: Settings) -> None:
     """Log in, and check that the server is of the expected kind (a Valkey data server or a Sentinel).
 
-    The kind is checked before the other replies, because the errors of a wrong server would hide the cause.
+    The kind is checked before any other error is raised, because errors from the wrong kind of server would
+    hide the real cause.
     """
     commands: list[Command] = []
     if settings.password is not None:
@@ -95,7 +96,7 @@ async def _handshake(connection: Connection, settings: Settings) -> None:
         commands.append(("AUTH", *user, settings.password))
     if settings.primary is None:
         commands.append(("CLIENT", "SETNAME", CLIENT_NAME))
-        # Make a server that is demoted to a replica redirect reads instead of returning stale data.
+        # Ask the server to redirect reads, instead of returning stale data, if it is demoted to a replica.
         commands.append(("CLIENT", "CAPA", "redirect"))
     if settings.database:
         commands.append(("SELECT", settings.database))
@@ -107,7 +108,8 @@ async def _handshake(connection: Connection, settings: Settings) -> None:
         str(info).startswith("NOAUTH") or any(isinstance(reply, ReplyError) for reply in replies)
     ):
         raise errors.StoreUnusable(
-            f"{settings.label} refuses the login. Pass the Sentinels' own login, if they have one, as "
-            "?sentinel_password= and ?sentinel_username=; the login before the @ is for the data servers."
+            f"{settings.label} refuses the login. If the Sentinels require their own credentials, pass "
+            "them as ?sentinel_password= and ?sentinel_username=. The credentials before the @ in the URL "
+            "are used only for the data servers."
         )
     checked(replies, settings.label)

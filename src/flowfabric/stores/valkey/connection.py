@@ -150,7 +150,8 @@ class Connection(asyncio.Protocol):
             self._on_message(reply[2])
             return
         if not self._waiting:
-            # No command awaits this reply, so it is an error that the server sends before disconnecting.
+            # No command is waiting for this reply, so it must be an error that the server sends before it
+            # disconnects.
             self.close()
             return
         waiting = self._waiting[0]

@@ -16,10 +16,12 @@ FUNCTION_MISSING: Final = "ERR Function not found"
 LIBRARY_EXISTS: Final = "already exists"
 NOT_ALLOWED: Final = "NOPERM"
 
-_TRY_AGAIN: Final = "Nothing was changed. Check that it runs and accepts writes, then try again."
+_TRY_AGAIN: Final = (
+    "Nothing was changed. Check that the server is running and accepts writes, then try again."
+)
 _ERRORS_BY_CODE: Final[dict[str, tuple[type[errors.StoreError], str]]] = {
-    "OOM": (errors.StoreFull, "Its memory is full. Raise maxmemory or delete finished executions."),
-    "MISCONF": (errors.StoreFull, "It cannot write to its disk. Free space there, then try again."),
+    "OOM": (errors.StoreFull, "The server's memory is full. Raise maxmemory or delete finished executions."),
+    "MISCONF": (errors.StoreFull, "The server cannot write to its disk. Free up disk space, then try again."),
     "READONLY": (errors.StoreUnreachable, _TRY_AGAIN),
     "LOADING": (errors.StoreUnreachable, _TRY_AGAIN),
     "MASTERDOWN": (errors.StoreUnreachable, _TRY_AGAIN),
@@ -30,13 +32,22 @@ _ERRORS_BY_CODE: Final[dict[str, tuple[type[errors.StoreError], str]]] = {
     "CLUSTERDOWN": (errors.StoreUnreachable, _TRY_AGAIN),
     "BUSY": (errors.StoreUnreachable, _TRY_AGAIN),
     "REDIRECT": (errors.StoreUnreachable, "It is a replica. Connect to the primary, then try again."),
-    "UNBLOCKED": (errors.StoreUnreachable, "It is a replica now. Repeat with the same request id."),
-    "DENIED": (errors.StoreUnusable, "It accepts only local connections. Set a password on the server."),
+    "UNBLOCKED": (
+        errors.StoreUnreachable,
+        "It is a replica now. Repeat the request with the same request id.",
+    ),
+    "DENIED": (
+        errors.StoreUnusable,
+        "The server accepts only local connections. Set a password on the server.",
+    ),
     "NOAUTH": (errors.StoreUnusable, "Put user and password into the URL."),
     "WRONGPASS": (errors.StoreUnusable, "Check user and password."),
-    "NOPERM": (errors.StoreUnusable, "Give the user the commands and keys that the store needs."),
+    "NOPERM": (
+        errors.StoreUnusable,
+        "Grant the Valkey user access to the commands and keys that the store needs.",
+    ),
     "NOPROTO": (errors.StoreUnusable, "Valkey 8 or newer is needed."),
-    "WRONGTYPE": (errors.StoreCorrupt, "Another program has written to its keys. Restore a backup."),
+    "WRONGTYPE": (errors.StoreCorrupt, "Another program has written to the store's keys. Restore a backup."),
     "FFORDER": (
         errors.StoreCorrupt,
         "A stream has frames that are missing from its record. Restore a backup.",
@@ -46,14 +57,22 @@ _ERRORS_BY_PHRASE: Final[tuple[tuple[str, type[errors.StoreError], str], ...]] =
     (
         "max number of clients",
         errors.StoreUnreachable,
-        "It accepts no more connections: raise maxclients, or run fewer processes.",
+        "The server accepts no more connections. Increase maxclients, or run fewer processes.",
     ),
-    ("called without any password", errors.StoreUnusable, "It has no password. Leave it out of the URL."),
-    ("DB index is out of range", errors.StoreUnusable, "It has fewer databases. Use a lower number."),
+    (
+        "called without any password",
+        errors.StoreUnusable,
+        "The server has no password. Remove the password from the URL.",
+    ),
+    (
+        "DB index is out of range",
+        errors.StoreUnusable,
+        "The server has no database with that number. Use a lower number in the URL.",
+    ),
     (
         "SELECT is not allowed in cluster",
         errors.StoreUnusable,
-        "A cluster has database 0 only. Leave the number out of the URL.",
+        "A cluster has only database 0. Remove the database number from the URL.",
     ),
     (
         "unknown command",
@@ -61,7 +80,7 @@ _ERRORS_BY_PHRASE: Final[tuple[tuple[str, type[errors.StoreError], str], ...]] =
         "A required command is disabled: FUNCTION, FCALL or INFO.",
     ),
 )
-"""The error type and advice by message phrase, for replies that share the generic ``ERR`` code."""
+"""The error type and advice for replies with the generic ``ERR`` code, by a phrase in their message."""
 
 
 def server_error(reply: ReplyError, label: str) -> errors.StoreError:
@@ -81,28 +100,32 @@ def _match_phrase(message: str) -> tuple[type[errors.StoreError], str]:
     for phrase, error_type, advice in _ERRORS_BY_PHRASE:
         if phrase in message:
             return error_type, advice
-    return errors.StoreError, "Look at the server's log."
+    return errors.StoreError, "See the server's log for details."
 
 
 def connection_error(error: BaseException, label: str) -> errors.StoreError:
     """Translate a connection failure, TLS failure or timeout to a ``StoreError``."""
     if isinstance(error, TimeoutError):
         return errors.StoreTimeout(
-            f"{label} did not answer in time. It may have acted: repeat with the same request id."
+            f"{label} did not answer in time. It may have acted on the request, so repeat the request with "
+            "the same request id."
         )
     if isinstance(error, ssl.SSLCertVerificationError):
         return errors.StoreUnusable(
-            f"{label} has a certificate that is not trusted, or for another name ({error.verify_message}). "
-            "Provide its root certificate with ?ca_file=, and use the host name in the certificate."
+            f"{label} has a certificate that is not trusted, or was issued for another name "
+            f"({error.verify_message}). Provide its root certificate with ?ca_file=, and use the host name "
+            "in the certificate."
         )
     if isinstance(error, ssl.SSLError):
         return errors.StoreUnusable(
             f"{label} failed the TLS handshake ({error.reason}). Check that this port speaks TLS, and "
-            "whether the server requires a client certificate: ?cert_file= and ?key_file=."
+            "whether the server requires a client certificate (provide it with ?cert_file= and "
+            "?key_file=)."
         )
     return errors.StoreUnreachable(
-        f"{label} cannot be reached ({type(error).__name__}). Check the address, and that the server runs "
-        "and accepts more connections. It may have acted: repeat with the same request id."
+        f"{label} cannot be reached ({type(error).__name__}). Check the address, and that the server is "
+        "running and accepts more connections. It may have acted on the request, so repeat the request "
+        "with the same request id."
     )
 
 

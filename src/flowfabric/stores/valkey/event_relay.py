@@ -1,11 +1,12 @@
 """Relaying of events from per-shard outboxes to the event log, in a store with several shards.
 
 A commit can write to only one shard, so it appends its events to that shard's outbox atomically with its
-other changes. They are then relayed to the log in the home shard, which numbers them without gaps. The
-committing process relays them immediately. Events left by a crash are found when the outbox is next read.
+other changes. The committing process then immediately relays the events to the log in the first (home) shard,
+where they are numbered without gaps. If that process crashes first, the events are found when the outbox is
+next read.
 
-A process's events reach the log in its commit order, across all shards. The only exception is events on an
-unreachable server, which are relayed later.
+A process's events reach the log in the order in which it committed them, across all shards. The only
+exception is events on an unreachable server, which are relayed later.
 """
 
 from __future__ import annotations
@@ -115,7 +116,10 @@ class EventRelay:
         await settled
 
     def _end_settling(self, number: int | None, error: BaseException | None = None) -> None:
-        """Wake the ``settle`` callers that wait for a relay round up to ``number``, or all if it is None."""
+        """Wake the callers of ``settle`` that are waiting for relay round ``number`` or an earlier round.
+
+        If ``number`` is None, wake all of them.
+        """
         waiting, self._settling = self._settling, []
         for wanted, settled in waiting:
             if number is not None and number < wanted:
@@ -140,8 +144,8 @@ class EventRelay:
     async def _relay_round(self) -> None:
         """Relay the events scheduled so far, reading at most one page from each outbox.
 
-        Commits left over after an error or at the end of a page stay scheduled. An unreachable outbox does
-        not delay the others.
+        Events that could not be relayed, because of an error or because they did not fit in the page, stay
+        scheduled for the next round. An unreachable outbox does not delay the other outboxes.
         """
         self._rounds += 1
         number = self._rounds
@@ -195,8 +199,8 @@ class EventRelay:
         for start in range(0, len(entries), RELAYED_AT_ONCE):
             part = entries[start : start + RELAYED_AT_ONCE]
             call = log_call(home, part, settings, self._notice)
-            # Wait for replicas: an entry must be as durable in the log as it was in the outbox before it is
-            # trimmed.
+            # Wait for the replicas to confirm the append. An entry may be removed from its outbox only once
+            # it is equally durable in the log.
             [numbers, *confirmed] = await self._client.invoke(
                 home.slot, "log", *call, *wait_commands(settings)
             )

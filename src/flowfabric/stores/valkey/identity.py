@@ -1,4 +1,4 @@
-"""Parsing a server's ``INFO``, and checking its kind and version against the URL."""
+"""Parsing of a server's ``INFO`` reply, and checks that its type and version suit the store URL."""
 
 from __future__ import annotations
 
@@ -34,8 +34,8 @@ def require_kind(label: str, fields: Mapping[str, str], settings: Settings) -> N
     if settings.primary is not None:
         if not is_sentinel:
             raise errors.StoreUnusable(
-                f"{label} is a data server, not a Sentinel. Name the Sentinels' addresses (their usual port "
-                "is 26379), or use a URL that begins with valkey:// or valkeys://."
+                f"{label} is a data server, not a Sentinel. Put the Sentinels' addresses in the URL (their "
+                "usual port is 26379), or use a URL that begins with valkey:// or valkeys://."
             )
         return
     if is_sentinel:

@@ -1,6 +1,7 @@
 """The naming of Valkey keys and the encoding of sorted set members.
 
-Each index is one sorted set for all its scopes, and each row starts with its scope.
+Each index is a single sorted set. Each row starts with the name of its scope, which is the group of rows that
+it belongs to, such as one queue.
 
 Every key starts with a hash tag, so that in a cluster all keys of a shard share a slot and one function can
 access them. All members of a sorted set have the same score, so they sort bytewise. Scores are floating-point
@@ -23,11 +24,10 @@ if TYPE_CHECKING:
 SLOTS: Final = 16_384
 _PARTITION: Final = re.compile(r"\{[a-z]+:(\d+)\}")
 SCOPE_END: Final = b"\x00"
-"""The byte that ends the scope name at the start of an encoded index row.
+"""The byte that terminates the scope name, which is the first part of an encoded index row.
 
 This byte is lower than every character allowed in a scope name, including the separator, which is the only
-control character allowed. A scope's rows therefore sort before the rows of any scope whose name starts with
-the same characters and is longer.
+control character allowed. The rows of scope ``a`` therefore all sort before the rows of scope ``ab``.
 """
 AFTER_SCOPE: Final = b"\x01"
 """The byte to append to a scope name to get an upper bound for all index rows in that scope."""
@@ -74,7 +74,7 @@ class Keys:
         return self._record + key
 
     def listing(self, kind: str) -> str:
-        """Return the key of the sorted set that lists all record keys of a kind."""
+        """Return the key of the sorted set that lists the keys of all records of one kind."""
         return self._listing + kind
 
     def index(self, index: str) -> str:
@@ -82,7 +82,7 @@ class Keys:
         return self._index + index
 
     def reservations(self, scope: str) -> str:
-        """Return the key of the expiring string that holds a queue's reservations."""
+        """Return the key under which a queue's reservations are stored, as a string that expires."""
         return f"{self.tag}reserved:{scope}"
 
     def frames(self, stream: str) -> str:
@@ -160,7 +160,10 @@ def scope_range(scope: str) -> Range:
 
 
 def row_range(scope: str, after: tuple[int, str] | None, upto: int | None, *, descending: bool) -> Range:
-    """Return the range of a scope's rows after ``after``, up to sort value ``upto``, in either direction."""
+    """Return the range of an index scope's rows that come after the row ``after``.
+
+    The range ends at the sort value ``upto``, and may be ascending or descending.
+    """
     bounds = scope_range(scope)
     cursor = None if after is None else b"(" + row_member(scope, *after)
     if descending:

@@ -40,7 +40,7 @@ class Library(msgspec.Struct, frozen=True):
 
 
 def list_scopes(index: str, bounds: Range, limit: int) -> Command:
-    """Build the command that lists the scopes of an index that have rows within ``bounds``."""
+    """Build the command that lists an index's scopes (groups of rows) that have rows within ``bounds``."""
     return ("FCALL_RO", library().function("list_scopes"), 1, index, bounds.start, bounds.end, limit)
 
 

@@ -27,7 +27,7 @@ MISSED_NOTICES_MAX: Final = 3
 WAKE_MS_MIN: Final = 5
 """The minimum interval between two wake-ups of a process that waits for changes.
 
-A busy process commits far more often than other processes should check the store.
+Without this limit, every commit of a busy process would make the other processes check the store.
 """
 
 
@@ -67,7 +67,7 @@ class ChangeListener:
             self._listener = None
 
     def committed(self) -> None:
-        """Count a commit by this store, so that it is not mistaken for another process's."""
+        """Count a commit by this store, so that it is not mistaken for a commit by another process."""
         self._own_commits += 1
 
     async def wait(self, timeout_ms: int) -> bool:
@@ -91,8 +91,8 @@ class ChangeListener:
     def _note_missed_message(self) -> None:
         """Count a missed notice, and close the subscriber connection if it keeps missing notices.
 
-        The network may have dropped the connection, or its server may be cut off from the cluster. Both are
-        otherwise indistinguishable from an idle store.
+        The network may have dropped the connection, or its server may be cut off from the cluster. Missed
+        notices are the only way to distinguish these failures from an idle store.
         """
         self.notices.mark_lost()
         self.notices.received.clear()

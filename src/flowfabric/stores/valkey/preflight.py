@@ -65,9 +65,9 @@ async def attest(client: Client, required_level: str) -> Durability:
         raise errors.StoreUnusable(
             f"{label} gives durability level {level}, but {required_level} is required "
             f"(appendonly={lowest['appendonly']}, appendfsync={lowest['appendfsync']}, "
-            f"no-appendfsync-on-rewrite={lowest['no-appendfsync-on-rewrite']}). "
-            "D1 needs `appendonly yes`; D2 also `appendfsync always` and `no-appendfsync-on-rewrite no`. "
-            f"Change these settings, or accept the lower level with ?durability={level}."
+            f"no-appendfsync-on-rewrite={lowest['no-appendfsync-on-rewrite']}). D1 needs `appendonly yes`; "
+            "D2 also needs `appendfsync always` and `no-appendfsync-on-rewrite no`. Change these "
+            f"settings, or accept the lower level with ?durability={level}."
         )
     settings = {name: lowest[name] for name in (*_INFO_FIELDS, *_CONFIG_FIELDS)}
     settings |= {"primaries": str(len(servers)), "replicas_awaited": str(client.settings.replicas)}
@@ -127,11 +127,11 @@ def _require_supported(label: str, fields: dict[str, str], settings: Settings) -
             f"{label} is part of a cluster. Use a URL that begins with valkey+cluster:// or valkeys+cluster://."
         )
     if fields["role"] != "master":
-        raise errors.StoreUnreachable(f"{label} accepts no writes: it is a replica. Connect to the primary.")
+        raise errors.StoreUnreachable(f"{label} is read-only: it is a replica. Connect to the primary.")
     if int(fields["connected_slaves"] or 0) < settings.replicas:
         raise errors.StoreUnusable(
             f"{label} has {fields['connected_slaves']} replicas, but commits are to wait for "
-            f"{settings.replicas}. Connect more replicas, or wait for fewer."
+            f"{settings.replicas}. Connect more replicas, or lower ?replicas= in the URL."
         )
     if fields["maxmemory-policy"] not in ("noeviction", HIDDEN):
         raise errors.StoreUnusable(
@@ -140,17 +140,20 @@ def _require_supported(label: str, fields: dict[str, str], settings: Settings) -
         )
     if settings.durability is None and _hides_durability(fields):
         raise errors.StoreUnusable(
-            f"{label} does not allow reading its settings, so its durability is unknown. Allow the user "
-            "CONFIG GET, or state the level that the server gives in the URL, as in ?durability=D1."
+            f"{label} does not allow reading its settings, so its durability is unknown. Allow the Valkey "
+            "user to run CONFIG GET, or state the server's durability level in the URL, as in "
+            "?durability=D1."
         )
 
 
 def _level_of(fields: dict[str, str], stated: str | None) -> str:
     """Return a server's durability level. Replicas do not increase the level, because they may lag.
 
-    If settings are hidden, return the level stated in the URL, capped by the settings that are visible.
+    If the server hides some settings, return the level stated in the URL, unless the visible settings show
+    that the real level is lower.
     """
-    # no-appendfsync-on-rewrite disables fsync while the append-only file is rewritten, which can take long.
+    # no-appendfsync-on-rewrite disables fsync while the append-only file is rewritten, which can take a long
+    # time.
     if fields["appendonly"] == "no":
         highest = "D0"
     elif fields["appendfsync"] in ("always", HIDDEN) and fields["no-appendfsync-on-rewrite"] != "yes":
@@ -183,13 +186,14 @@ async def prepare(client: Client, *, allow_clock_offset: bool) -> Shards:
             with suppress(errors.StoreCorrupt):
                 [before] = await client.read(home.slot, ("HMGET", home.tag + name, "layout", "shards"))
                 if all(before):
-                    # Validate the layout now, because moving the state key locks out older versions.
+                    # Validate the layout before moving the state key, because older FlowFabric versions
+                    # cannot use the store after the move.
                     _require_layout(int(before[0]), int(before[1]), settings)
         await move_state(client, home)
         [[layout, shards, offset_ms]] = await client.read(home.slot, reading)
     if layout is None or shards is None:
-        # Write only for a new store: a server that is out of memory rejects writes, but the store must still
-        # open there so that work can finish.
+        # Write only if the store is new. A server that is out of memory rejects writes, but an existing store
+        # must still open on it so that running work can finish.
         shard_count = settings.shards or (CLUSTER_SHARDS if settings.cluster else 1)
         commands = [("HSETNX", home.state, "shards", shard_count), ("HSETNX", home.state, "layout", LAYOUT)]
         await client.write(home.slot, *commands)
@@ -209,13 +213,13 @@ async def prepare(client: Client, *, allow_clock_offset: bool) -> Shards:
 def _require_layout(layout: int, shards: int, settings: Settings) -> None:
     if not FORMAT_1_LAYOUT <= layout <= LAYOUT:
         raise errors.StoreUnusable(
-            f"{settings.label} has layout {layout}, but this version supports layout {LAYOUT}. "
-            "Use the FlowFabric version that created it, or another prefix."
+            f"{settings.label} has layout {layout}, but this version supports layout {LAYOUT}. Use the "
+            "FlowFabric version that created the store, or choose another prefix."
         )
     if settings.shards not in (None, shards):
         raise errors.StoreUnusable(
-            f"{settings.label} was made with {shards} shards, but {settings.shards} are asked for. "
-            "Leave ?shards= out, or use another prefix: the number cannot be changed."
+            f"{settings.label} was made with {shards} shards, but {settings.shards} are asked for. The "
+            "number of shards cannot be changed, so remove ?shards= from the URL or use another prefix."
         )
 
 

@@ -72,7 +72,7 @@ async def take_from_shards(
 async def _records(
     store: RecordStore, client: Client, shards: Shards, members: list[str]
 ) -> list[tuple[Key, int, Record | None]]:
-    """Load executions and their small inputs. Loading the executions also reads their shards' clocks."""
+    """Load execution records and their small inputs. This also reads the clocks of the records' shards."""
     inputs = {key_for(Payload, member): shards.of(member) for member in members}
     loaded, stored = await asyncio.gather(
         store.load([key_for(Execution, member) for member in members]),

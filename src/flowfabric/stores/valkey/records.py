@@ -34,7 +34,10 @@ if TYPE_CHECKING:
     from flowfabric.stores.valkey.settings import Settings
 
 ENDING_KINDS: Final = frozenset({PastAttempt.KIND, ExecutionResult.KIND, Message.KIND, PendingRelease.KIND})
-"""The kinds of records that are created when work finishes, which eventually frees memory."""
+"""The kinds of record that are created when work finishes.
+
+They may be written even if the server is out of memory, because finishing work eventually frees memory.
+"""
 
 Argument = str | bytes | int
 Entry = tuple[bytes, list[bytes]]
@@ -97,8 +100,8 @@ def commit_call(
     versions.update(commit.relied_on)
     data: list[Argument] = [encode_record(change.record) for change in written]
 
-    # Add before removing, so that a set is never accessed after it may have been emptied. In a migrating
-    # slot, a function that accesses a missing key fails half-way.
+    # Add members before removing members, so that a set is never accessed after it may have been emptied.
+    # While a slot is migrating, a function that accesses a missing key fails half-way.
     sets = []
     # A row that is both removed and added has moved from one record to another, and stays in its index.
     staying = set(commit.rows_removed).intersection(commit.rows_added)

@@ -33,6 +33,6 @@ def require_confirmed(confirmed: Sequence[int], settings: Settings) -> None:
     """
     if confirmed and confirmed[0] < settings.replicas:
         raise errors.StoreTimeout(
-            f"{settings.label} has committed, but only {confirmed[0]} of {settings.replicas} "
-            "replicas have confirmed it in time: repeat with the same request id."
+            f"{settings.label} has committed the change, but only {confirmed[0]} of {settings.replicas} "
+            "replicas have confirmed it in time. Repeat the request with the same request id."
         )

@@ -36,7 +36,7 @@ _logger = logging.getLogger("flowfabric.stores")
 
 
 class Report(NamedTuple):
-    """The primary's address according to one Sentinel, with the epoch, which each failover increases."""
+    """One Sentinel's report of the primary's address and epoch. Each failover increases the epoch."""
 
     epoch: int
     address: Address
@@ -98,7 +98,10 @@ class Sentinels:
             self._polls[sentinel] = asyncio.create_task(self._poll(sentinel), name="flowfabric poll sentinel")
 
     async def _poll(self, sentinel: Server) -> None:
-        """Poll one Sentinel forever. Each has its own task, so a hung Sentinel does not delay the others."""
+        """Poll one Sentinel forever.
+
+        Each Sentinel is polled in its own task, so that a hung Sentinel does not delay the others.
+        """
         loop = asyncio.get_running_loop()
         first_asked_at = loop.time()
         while True:
@@ -122,7 +125,8 @@ class Sentinels:
         epoch, (host, port) = max(
             reports, key=lambda report: (report.epoch, report.address == current_address)
         )
-        # A lower epoch comes from a Sentinel that missed a failover, or from reinstalled Sentinels.
+        # Ignore a report with a lower epoch, which probably comes from a Sentinel that missed a failover.
+        # Accept it only if the current primary has failed, since the Sentinels may have been reinstalled.
         if current is not None and epoch < self._epoch and not current.has_failed:
             return
         self._epoch = epoch
@@ -131,7 +135,8 @@ class Sentinels:
         self._primary = Server(msgspec.structs.replace(self._settings, host=host, port=port, primary=None))
         if current is not None:
             _logger.warning("%s has a new primary: %s:%d", self._settings.label, host, port)
-            # Close the old primary, so that its commands in flight fail now instead of timing out.
+            # Close the connections to the old primary, so that commands in flight fail now instead of timing
+            # out.
             current.close()
 
 
@@ -147,11 +152,13 @@ async def _report_of(sentinel: Server) -> Report:
     )
     if replies[1] is None:
         raise errors.StoreUnusable(
-            f"{label} monitors no primary named {name!r}. Set ?primary= to the name in `sentinel monitor`."
+            f"{label} monitors no primary named {name!r}. Set ?primary= to the name in the Sentinel's "
+            "`sentinel monitor` setting."
         )
     if any(isinstance(reply, ReplyError) and str(reply).startswith("NOPERM") for reply in replies):
         raise errors.StoreUnusable(
-            f"{label} answered NOPERM. Allow its user sentinel|master and sentinel|get-master-addr-by-name."
+            f"{label} answered NOPERM. Allow the Sentinel user to run sentinel|master and "
+            "sentinel|get-master-addr-by-name."
         )
     fields, (host, port) = checked(replies, label)
     details = dict(zip(fields[::2], fields[1::2], strict=True))

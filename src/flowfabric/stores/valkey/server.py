@@ -1,4 +1,4 @@
-"""A single Valkey server and its lazily opened connections."""
+"""The client's connections to a single Valkey server, which are opened on demand."""
 
 from __future__ import annotations
 
@@ -33,7 +33,11 @@ class Use(Enum):
 
 
 class Server:
-    """A server with one connection per ``Use``. The next command reopens a lost connection."""
+    """The client's handle to one Valkey server.
+
+    It keeps separate connections for separate purposes, such as reading and committing. A lost connection is
+    reopened by the next command.
+    """
 
     def __init__(self, settings: Settings) -> None:
         self.settings = settings
@@ -65,8 +69,8 @@ class Server:
             raise
         self.has_failed = any(map(denies_writes, replies))
         if self.has_failed:
-            # The server is now a replica and would return stale data. Its address may lead to the new primary
-            # by now, but only for new connections.
+            # The server is now a replica and would return stale data. Its address may already point to the
+            # new primary, but only a new connection would reach that primary.
             self.close()
         return replies
 
@@ -128,7 +132,7 @@ class _LazyConnection:
         opened = None if task.cancelled() or task.exception() is not None else task.result()
         if task is self._connecting:
             self._connecting, self._connection = None, opened
-        elif opened is not None:  # close() was called while connecting
+        elif opened is not None:  # The connection was closed while it was still being opened.
             opened.close()
 
     def close(self) -> None:

@@ -29,7 +29,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     seeds: tuple[tuple[str, int], ...] = ()
     """The addresses of further cluster nodes or Sentinels, in case ``host`` is down."""
     shards: int | None = None
-    """The number of shards. None uses the existing store's number, or the default for a new store."""
+    """The number of shards. If None, an existing store keeps its number and a new store gets the default."""
     database: int = 0
     username: str | None = None
     password: str | None = None
@@ -43,7 +43,10 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     prefix: str = "ff"
     timeout_ms: int = TIMEOUT_MS
     durability: str | None = None
-    """The minimum durability level, D1 if None. A server that hides its settings is trusted to provide it."""
+    """The minimum durability level, or None for D1.
+
+    If a level is given, a server that hides its settings is trusted to provide that level.
+    """
     replicas: int = 0
     """The number of replicas that must confirm a commit before it is acknowledged."""
 
@@ -58,7 +61,10 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def channel(self) -> str:
-        """The pub/sub channel for commit notices. It includes the database, as channels are server-wide."""
+        """The name of the pub/sub channel on which commits are announced.
+
+        The name includes the database number, because all databases of a server share the same channels.
+        """
         return f"{self.prefix}:{self.database}:changed"
 
     def __repr__(self) -> str:

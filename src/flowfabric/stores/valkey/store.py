@@ -49,11 +49,14 @@ LISTED_PER_READ: Final = 1_000
 """The minimum page size for listing keys when only some of the keys may match the prefix."""
 
 BATCHES_AT_ONCE: Final = 3
-"""The number of batches in flight: one being sent, one executing on the server, and one returning."""
+"""The number of command batches to process concurrently.
+
+One batch can be sent while a second executes on the server and the reply to a third travels back.
+"""
 
 
 class Statistics(msgspec.Struct):
-    """Counters since the store was opened."""
+    """Counts of the store's operations since it was opened."""
 
     commits: int = 0
     conflicts: int = 0
@@ -405,7 +408,9 @@ class ValkeyStore(PackedLog):
             return self._shards.home
         if commit.changes:
             numbers = {self.place_of(change.key) for change in commit.changes}
-            assert len(numbers) == 1, f"a commit changes records of {len(numbers)} shards"
+            assert len(numbers) == 1, (
+                f"a commit must change records in only one shard, but this commit spans {len(numbers)} shards"
+            )
             return self._shards.all[numbers.pop()]
         names = [frame.stream for frame in commit.appends] + [trim.stream for trim in commit.trims]
         names += [event.execution_id for event in commit.events]
@@ -436,7 +441,8 @@ class ValkeyStore(PackedLog):
         try:
             await asyncio.sleep(0)
         finally:
-            # Stop sharing this read before it starts, because a later caller needs a fresh read.
+            # Stop sharing this read before it starts, because a caller that arrives later needs newer data
+            # than it would return.
             del self._comparing[keys]
         return await self.load(keys)
 

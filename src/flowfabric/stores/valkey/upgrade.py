@@ -1,9 +1,9 @@
-"""Upgrade of a Valkey store from format 1 or 2 to format 3. Records are not changed.
+"""Upgrade of a Valkey store from storage format 1 or 2 to format 3. Records are not changed.
 
-First, each shard's state key is moved, so that an older version that is still running fails before it writes.
-Format 2 needs nothing more. Format 1 had one event stream per family and one index per kind of timer; these
-are converted in small atomic steps. The layout number is raised last, so the next process to open the store
-resumes an interrupted upgrade.
+First, each shard's state key is moved, so that an older FlowFabric version that is still running fails before
+it writes. Format 2 needs nothing more. Format 1 had one event stream per family and one index per kind of
+timer; these are converted in small atomic steps. The layout number is updated last, so the next process to
+open the store resumes an interrupted upgrade.
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ FORMAT_2_LAYOUT: Final = 5
 LAYOUT: Final = 6
 """The current version of the key layout. A store with an unknown layout is rejected."""
 EARLIER_STATES: Final = ("state", "counters")
-"""The names that a shard's state key had in layouts 2 and 3.
+"""The names that the key of a shard's state had in versions 2 and 3 of the key layout.
 
-Moving that key is the only way to stop older FlowFabric versions that are still running.
+Renaming that key is the only way to stop older FlowFabric versions that are still running.
 """
 FORMAT_2_STATE: Final = "shard"
-"""The name of a shard's state key in layouts 4 and 5."""
+"""The name that the key of a shard's state had in versions 4 and 5 of the key layout."""
 MOVED_AT_ONCE: Final = 500
 FORMAT_1_TIMERS: Final = ("due_delay", "due_lease", "due_reclaim", "due_attempt", "due_deadline")
 
@@ -50,7 +50,9 @@ async def upgrade(client: Client, shards: Shards, layout: int) -> None:
     for shard in shards.all:
         await move_state(client, shard)
     if layout < FORMAT_2_LAYOUT:
-        log.warning("converting %s; this may take a minute", client.settings.label)
+        log.warning(
+            "converting %s to the current storage format; this may take a minute", client.settings.label
+        )
         for shard in shards.all:
             await _move_rows(client, shard)
         await _move_events(client, shards.home)
