@@ -35,7 +35,10 @@ class Answer(msgspec.Struct, frozen=True):
 
 
 class Decision(msgspec.Struct, frozen=True):
-    """The outcome of an approval, with each person's last answer in order of arrival. Truthy if approved."""
+    """The outcome of an approval, which is truthy if the request was approved.
+
+    It includes each person's last answer, in the order in which the answers arrived.
+    """
 
     approved: bool
     answers: list[Answer]
@@ -45,12 +48,12 @@ class Decision(msgspec.Struct, frozen=True):
 
 
 class ApprovalRequest(msgspec.Struct, frozen=True):
-    """The request to one person that an approval passes to its ``notify`` callback."""
+    """A request for one person's answer, as passed to an approval's ``notify`` callback."""
 
     person: str
     question: str
     link: str
-    """A secret, single-use link that answers in this person's name. Empty unless ``FF_PUBLIC_URL`` is set."""
+    """A secret, single-use link with which this person can answer. Empty unless ``FF_PUBLIC_URL`` is set."""
     reminder: int
     """The number of the reminder: 0 for the first request, then 1, 2 and so on."""
 
@@ -80,7 +83,7 @@ class OpenApproval(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def open_approval(info: QuestionInfo) -> OpenApproval:
-    """Convert a stored question to an ``OpenApproval``, decoding its timestamps and JSON."""
+    """Convert a stored approval request to an ``OpenApproval``, decoding its timestamps and JSON."""
     return OpenApproval(
         execution_id=info.execution_id,
         kind=info.execution_kind,

@@ -1,7 +1,7 @@
-"""A cache of the execution ids of failed ``submit_many`` calls, which makes it safe to repeat them.
+"""A cache of the execution ids used by failed ``submit_many`` calls, so that the calls are safe to repeat.
 
-A repeated call reuses the ids of the failed call. The engine then recognises the executions that were
-already stored, even if their reply was lost, and creates only the missing executions.
+A repeated call reuses the ids of the failed call. The engine then recognises the executions that were already
+stored, even if the confirmation was lost, and creates only the missing executions.
 """
 
 from __future__ import annotations
@@ -20,7 +20,10 @@ if TYPE_CHECKING:
     from flowfabric.contracts.executions import CreateExecutionArgs
 
 REMEMBERED_S: Final = 900.0
-"""How long after a call's latest failure an identical call counts as a retry instead of a new submission."""
+"""How long a failed ``submit_many`` call is remembered after its latest failure.
+
+During this time, an identical call is treated as a retry instead of a new submission.
+"""
 REMEMBERED_MAX: Final = 64
 """The maximum number of failed calls to remember. The oldest are dropped first."""
 
@@ -53,7 +56,7 @@ class FailedBatches:
             self._batches = [*self._batches, batch][-REMEMBERED_MAX:]
 
     def resume(self, commands: list[CreateExecutionArgs]) -> list[CreateExecutionArgs]:
-        """Return the commands, reusing the execution ids of a failed call if they are a retry of that call.
+        """Return the submission commands, with the original execution ids if they retry a failed call.
 
         A retry repeats either all submissions of the failed call, or exactly its unconfirmed submissions.
         """

@@ -105,7 +105,9 @@ class Budget:
     async def change_limits(
         self, *, hard: Amounts | None = None, soft: Amounts | None = None, reason: str = ""
     ) -> None:
-        """Override limits by dimension; 0 means no limit. Other limits stay unchanged. The reason is logged.
+        """Override the budget's limits for the given dimensions, and log the reason.
+
+        A limit of 0 means no limit. Limits that are not given stay unchanged.
 
         Raises:
             BudgetNotFound: the budget does not exist.
@@ -204,7 +206,7 @@ class Quota:
         return f"<Quota {self.name!r} in {self._namespace!r}>"
 
     async def limits(self) -> QuotaPolicyLimits:
-        """Return the limits in force, the overrides, and the number of active executions.
+        """Return the policy's current limits, its overrides, and the number of active executions.
 
         Raises:
             QuotaPolicyNotFound: the policy does not exist.
@@ -224,7 +226,9 @@ class Quota:
         max_concurrent: int | None = None,
         reason: str = "",
     ) -> None:
-        """Override the given limits, for the policy and each of its keys. Running executions are not stopped.
+        """Override the given limits of the policy, for all its quota keys.
+
+        Running executions are not stopped.
 
         Args:
             per: the length of the rate limit's sliding window, in seconds or as a timedelta.

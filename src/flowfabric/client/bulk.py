@@ -123,19 +123,27 @@ class Runs:
             bulk = await complete_bulk(sender, request)
             if bulk.refused:
                 log.warning(
-                    "could not %s %d of %r; the first: %s", act, bulk.refused, self, bulk.refusals[0].message
+                    "could not %s %d of the runs in %r; the first error was: %s",
+                    act,
+                    bulk.refused,
+                    self,
+                    bulk.refusals[0].message,
                 )
             if bulk.children_left_out and not bulk.done:
-                log.warning("%r has only %d children: replay their parents", self, bulk.children_left_out)
+                log.warning(
+                    "%r matches only child runs (%d), which were skipped; replay their parents instead",
+                    self,
+                    bulk.children_left_out,
+                )
             return bulk.done
 
         return await journalled(self._sender, (f"runs.{act}",), perform, int, (self._filter,))
 
 
 async def complete_bulk(engine: CommandExecutor, request: StartBulkArgs) -> BulkView:
-    """Start a bulk action, and advance it until it has finished.
+    """Start a bulk replay or cancellation, and drive it to completion from this process.
 
-    The action therefore completes even if no process is running the background duties.
+    The action therefore completes even if no worker or server is running its background duties.
     """
     bulk = await engine.execute(request, namespace=request.namespace)
     while bulk.state is BulkState.RUNNING:

@@ -1,7 +1,7 @@
 """Opening an app's engine, for a store or a server, and creating its background duties.
 
-This module is imported only when an app starts, because it imports all rules, which code that only declares
-handlers does not need.
+This module is imported only when an app starts. It imports all of the engine's rules, and code that only
+declares handlers does not need them.
 """
 
 from __future__ import annotations
@@ -84,7 +84,7 @@ def server_engine(
 
 
 async def seed_signing_key(engine: AnyEngine) -> None:
-    """Install the first signing key, unless a key exists. If two processes race, the first wins."""
+    """Store the first signing key, unless a key already exists. If two processes race, the first wins."""
     kids = await engine.execute(ListWaitpointHmacKidsArgs())
     if kids.current_kid is None:
         secret = variable("FF_WAITPOINT_HMAC_SECRET") or secrets.token_hex(32)
@@ -94,7 +94,10 @@ async def seed_signing_key(engine: AnyEngine) -> None:
 def duties_of(
     engine: AnyEngine, *, reclaim_grace_ms: int, retention_ms: int | None, failed_retention_ms: int
 ) -> DutyRunner | None:
-    """Return an engine's unstarted background duties, or None for a server, which runs its own duties."""
+    """Create an engine's background duties without starting them.
+
+    Return None if the engine is a client of a server, because the server runs the duties itself.
+    """
     if not isinstance(engine, Engine):
         return None
     configured = duties(

@@ -42,7 +42,9 @@ class When:
         return hash(self.timing)
 
     def upcoming(self, count: int, *, after: datetime) -> list[datetime]:
-        """Return the next ``count`` times after ``after``, in the schedule's time zone and without jitter.
+        """Return the next ``count`` scheduled times after ``after``.
+
+        The times are in the schedule's time zone, and do not include jitter.
 
         Raises:
             InvalidInput: ``after`` is a naive datetime.

@@ -37,12 +37,12 @@ class Declaration(msgspec.Struct, frozen=True, kw_only=True):
     """The handler's retries, timeouts, budgets, quota and limits."""
     published_at: datetime
     is_served: bool
-    """Whether any worker currently has this version of the handler.
+    """Whether any running worker has this version of the handler.
 
-    After a worker is killed, the value stays True until another worker detects that the worker is gone.
+    If the last such worker is killed, the value stays True until another worker detects that it is gone.
     """
     is_current: bool
-    """Whether this declaration supplies the lane, priority and policy when the kind is submitted by name."""
+    """Whether submissions that name this kind take their lane, priority and policy from this declaration."""
 
 
 async def read_declarations(sender: Sender, kind: str | None) -> list[DeclarationInfo]:

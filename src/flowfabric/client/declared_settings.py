@@ -36,7 +36,7 @@ _starting: Final[ContextVar[Sequence[object]]] = ContextVar("flowfabric_declarin
 
 @contextmanager
 def inside_on_start() -> Iterator[None]:
-    """Treat the ``create_*`` calls in the block as declarations."""
+    """Make the ``create_*`` calls in the block declare budgets, quotas and schedules, as in ``on_start``."""
     mark = [True]
     token = _starting.set(mark)
     try:
@@ -63,8 +63,8 @@ class StartDeclarations:
     async def create(self, engine: AnyEngine, creation: Creation) -> None:
         """Create a budget, quota or schedule, or declare it if called from an ``on_start`` function.
 
-        Declaring applies changed values. Creating raises a conflict if the object exists with different
-        values.
+        The two differ if the object already exists with other values: declaring it applies the new values,
+        whereas creating it raises a conflict error.
         """
         if not _starting.get():
             await engine.execute(creation)
@@ -76,9 +76,10 @@ class StartDeclarations:
 
 
 class Renewals:
-    """The sender of the declarations that one worker renews with each heartbeat.
+    """An object that resends a worker's declarations to the engine with each heartbeat.
 
-    These are the app's budgets, quotas and schedules from ``on_start``, and the schedules of its handlers.
+    The declarations are the budgets, quotas and schedules from the app's ``on_start`` functions, and the
+    schedules of its handlers.
     """
 
     def __init__(
@@ -100,9 +101,9 @@ class Renewals:
         self._invalid: set[str] = set()
 
     async def send(self, timeout_s: float) -> None:
-        """Send all declarations in one call, and never raise.
+        """Send all declarations to the engine in one call, without ever raising an error.
 
-        Declarations already in force cause no write.
+        A declaration that is already in effect does not cause a write to the store.
         """
         engine, namespace = self._engine, self._namespace
         try:
@@ -170,8 +171,8 @@ def _explain(logger: logging.Logger, declaration: Declaration, result: Declared 
     subject = _subject(declaration)
     if not result.is_accepted:
         logger.warning(
-            "%s keeps the values of another release: that release is newer or its workers still run, "
-            "or this token may only submit",
+            "%s keeps the values of another release, because that release is newer, its workers are still "
+            "running, or this app's token only permits submitting",
             subject,
         )
     elif differing := [str(override) for override in result.overrides if override.value != override.declared]:

@@ -76,7 +76,10 @@ class Engines:
         self._started: dict[asyncio.AbstractEventLoop, LoopState] = {}
 
     def find(self) -> AnyEngine | None:
-        """Return the running event loop's engine, or else another loop's engine, or else None."""
+        """Return the engine of the running event loop, or else the engine of another loop.
+
+        Return None if no engine is running.
+        """
         if self.simulated is not None:
             return self.simulated
         loop = running_loop()
@@ -153,7 +156,7 @@ class Engines:
         return self.simulated is not None or self in _starting.get()
 
     async def stop(self) -> None:
-        """Stop the engine once ``stop`` has been called as often as ``start``.
+        """Stop the engine if ``stop`` has now been called as many times as ``start``.
 
         Do nothing if no engine is running.
         """
@@ -180,7 +183,8 @@ class Engines:
     def _current_state(self) -> LoopState:
         """Return the running event loop's state, creating it if necessary, and forget closed loops."""
         for loop, started in list(self._started.items()):
-            # Keep state inherited through a fork: releasing it would affect the parent process.
+            # Do not discard state that was inherited through a fork, because releasing it would affect the
+            # parent process.
             if loop.is_closed() and not started.owner.is_of_another_process:
                 self._started.pop(loop, None)
         return self._started.setdefault(asyncio.get_running_loop(), LoopState())

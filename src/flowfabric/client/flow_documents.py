@@ -28,7 +28,10 @@ if TYPE_CHECKING:
 
 
 class JoinDocument(msgspec.Struct, forbid_unknown_fields=True):
-    """A join in a flow document: ``{"any_of": ["a", "b"]}`` or ``{"quorum": 2, "of": ["a", "b", "c"]}``."""
+    """A dependency on some of several members, as written in a flow document.
+
+    It has the form ``{"any_of": ["a", "b"]}`` or ``{"quorum": 2, "of": ["a", "b", "c"]}``.
+    """
 
     any_of: list[str] = msgspec.field(default_factory=list)
     quorum: int = 0
@@ -119,7 +122,10 @@ def _in_order(members: dict[str, MemberDocument]) -> Iterator[str]:
         order.done(*ready)
         unmet.difference_update(ready)
     if unmet:
-        raise ValueError(f"member {min(unmet)!r} comes after itself, or after an unknown member")
+        raise ValueError(
+            f"member {min(unmet)!r} comes after itself (in a cycle) or after an unknown member; check its "
+            "'after' field"
+        )
 
 
 def _join(member: MemberDocument, members: dict[str, Member[Any]]) -> Join:

@@ -77,7 +77,7 @@ ENDED: Final = frozenset({"completed", "failed", "cancelled"})
 """The terminal states of a flow."""
 
 PAGE: Final = 200
-"""The number of members to read per page."""
+"""The number of flow members to read per page."""
 FAILURES_SHOWN: Final = 3
 """The maximum number of failed members to name in an error message."""
 
@@ -107,16 +107,19 @@ class Join(msgspec.Struct, frozen=True):
 
 
 After: TypeAlias = "Member[Any] | Iterable[Member[Any]] | Join"
-"""A member's dependencies: one member, several members that must all succeed, or a join."""
+"""The dependencies of a flow member.
+
+The value is one member, several members that must all succeed, or a join such as ``any_of(...)``.
+"""
 
 
 def all_of(*upstreams: Member[Any] | Iterable[Member[Any]]) -> Join:
-    """Return a join that requires all of these members to succeed. A plain list of members is equivalent."""
+    """Return a join that requires all the given members to succeed, as a plain list of members does."""
     return Join(_members_in(upstreams), AllOfEdges())
 
 
 def any_of(*upstreams: Member[Any] | Iterable[Member[Any]], cancel_remaining: bool = True) -> Join:
-    """Return a join that requires one of these members to succeed.
+    """Return a join that requires at least one of the given members to succeed.
 
     Args:
         upstreams: the members, as separate arguments or in a list.
@@ -131,7 +134,7 @@ def any_of(*upstreams: Member[Any] | Iterable[Member[Any]], cancel_remaining: bo
 
 
 def quorum(k: int, upstreams: Iterable[Member[Any]] | Member[Any], *, cancel_remaining: bool = True) -> Join:
-    """Return a join that requires ``k`` of these members to succeed; see ``any_of``."""
+    """Return a join that requires at least ``k`` of the given members to succeed; see ``any_of``."""
     members = _members_in((upstreams,))
     if type(k) is not int or k < 1:
         raise refusal("k", k, "the number of members that must succeed, 1 or more")
@@ -282,8 +285,8 @@ class Flow:
             command, _ = await self.command(sender, submissions, idempotency_key, flow_id=own_id)
             if own_id is None:
                 return await sender.execute(command)
-            # A conflict means that this call already submitted the flow before a crash, with different
-            # inputs.
+            # A conflict can be ignored: it means that this same call submitted the flow before a crash,
+            # although with different inputs.
             with suppress(IdempotencyConflict):
                 await sender.execute(command)
             return FlowSubmitted(flow_id=own_id, execution_ids=())
@@ -351,7 +354,7 @@ class Flow:
         outcome: SubmitFlowResult,
         ids: dict[str, str],
     ) -> FlowRun:
-        """Return the handle to the flow that a submission created or found."""
+        """Return a handle to the submitted flow, whether it was newly created or already existed."""
         return FlowRun(
             engine,
             submissions.namespace,
@@ -464,7 +467,10 @@ class FlowRun:
         name = member.name if isinstance(member, Member) else member
         runs = self._members or {}
         if name not in runs:
-            known = ", ".join(sorted(runs)) or "none here; use members()"
+            known = (
+                ", ".join(sorted(runs))
+                or "none, because this handle did not come from submit_flow; use members()"
+            )
             raise LookupError(f"flow {self.flow_id} has no member named {name!r}; known: {known}")
         return runs[name]
 
@@ -521,7 +527,10 @@ class FlowRun:
         return await journalled(self._sender, ("flow.state", self.flow_id), read, str)
 
     async def wait(self) -> FlowSnapshot:
-        """Wait for the flow to end with any outcome. Members of a cancelled flow may still be running."""
+        """Wait for the flow to end, whatever its outcome.
+
+        If the flow was cancelled, some of its members may still be running when this method returns.
+        """
         if (calls := handler_calls()) is None:
             return await self._wait_here()
         awaited = Awaited(f"the flow {self.flow_id}", self._look, FlowSnapshot, self._wait_here)
@@ -531,8 +540,8 @@ class FlowRun:
     async def _look(self, sender: Sender) -> Ended | Open:
         """Return the flow's outcome if it has ended, or else the member that a waiting handler should watch.
 
-        A suspended handler is not woken when a flow ends. It therefore waits for the unfinished member that
-        was added last, because no other unfinished member can depend on that member.
+        The end of a flow does not wake a suspended handler, so the handler waits for a member instead. The
+        unfinished member that was added last is chosen, because no other unfinished member can depend on it.
         """
         view = await self._read_view(sender)
         if view.public_flow_state in ENDED:
@@ -589,7 +598,10 @@ class FlowRun:
         return {name: self.member(name).result_of(views[name]) for name in self._last if name in views}
 
     async def _outcome(self, sender: Sender, view: FlowSnapshot) -> Ended:
-        """Return the views of the completed final members by name, or the error of an unsuccessful flow."""
+        """Return the views of the flow's completed final members, keyed by name.
+
+        If the flow did not succeed, return the error to raise instead.
+        """
         if view.public_flow_state == "cancelled":
             cancelled = FlowRunCancelled(flow_id=self.flow_id, reason=view.cancel_reason)
             return Ended(None, view.cancelled_at, cancelled)
@@ -604,7 +616,10 @@ class FlowRun:
         return Ended(completed, max((member.completed_at or 0 for member in views.values()), default=None))
 
     async def _failures(self, sender: Sender, view: FlowSnapshot) -> str:
-        """Describe a flow's failure by its failed members, or else by its cancelled or skipped members."""
+        """Describe why a flow failed by listing its failed members.
+
+        If no member failed, list the cancelled or skipped members instead.
+        """
         names = {run.execution_id: name for name, run in (self._members or {}).items()}
         states = [state for state in (PublicState.FAILED, PublicState.EXPIRED) if view.outcomes.get(state)]
         states = states or [PublicState.CANCELLED if view.outcomes.get("cancelled") else PublicState.SKIPPED]

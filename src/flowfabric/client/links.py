@@ -1,12 +1,12 @@
-"""Links with which an outside person can answer a waitpoint.
+"""Links that let a person outside the application answer a waitpoint from a browser.
 
-A link is the server's URL with all data in the fragment (after ``#``), which browsers do not send. The
-token therefore appears in no request line, log or ``Referer`` header. Opening the link does not answer: the
-page sends the answer in a request body, and the waitpoint accepts it once.
+A link is the server's URL with all data in the fragment (after ``#``), which browsers do not send. The token
+therefore appears in no request line, log or ``Referer`` header. Merely opening the link does not submit an
+answer: the page sends the answer in a request body, and the waitpoint accepts it once.
 
-The token is the only signature. It is valid for one waitpoint, as long as that waitpoint is open and the
-signing key is valid. The question and the choices are only for display: the link's holder can send any
-payload, so the handler must validate the answer.
+The link has no signature other than the token. The token is valid for one waitpoint, as long as that
+waitpoint is open and the signing key is valid. The question and the choices are only for display: the link's
+holder can send any payload, so the handler must validate the answer.
 """
 
 from __future__ import annotations

@@ -49,15 +49,15 @@ class HandlerOptions(TypedDict, total=False):
     signals: Mapping[str, Any] | Iterable[str] | None
     """The names of the signals that the handler accepts, optionally mapped to their payload types.
 
-    From submission onwards, a payload of another type is rejected. So is a signal with another name,
-    unless the execution is waiting for that name.
+    As soon as an execution is submitted, signals whose payload has the wrong type are rejected. Signals with
+    an unlisted name are also rejected, unless the execution is waiting for that name.
     """
     budgets: Iterable[str]
-    """The names of the budgets that must have headroom before an execution can run."""
+    """The names of the handler's budgets. An execution runs only if none of them is exhausted."""
     limits: Mapping[str, int] | None
-    """The maximum usage of each execution together with its children, by dimension."""
+    """The usage limits, by dimension, that apply to each execution together with its children."""
     quota: str | None
-    """The name of the quota policy that must admit each claim."""
+    """The name of the quota policy that limits the rate and concurrency of the handler's executions."""
     quota_key: Callable[[Any], str | int | UUID | None] | None
     """A function that returns the quota key of an input, such as its customer id.
 
@@ -66,16 +66,16 @@ class HandlerOptions(TypedDict, total=False):
     max_frames: int | None
     """How many of an attempt's most recent stream frames to keep: 10,000 by default, or 0 for all.
 
-    Readers of the stream receive the number of frames that were removed.
+    When older frames are removed, readers of the stream are informed of how many were removed.
     """
     version: int | None
     """The handler's version, which you increase when you change its steps.
 
-    ``task.version`` is the version with which an execution started. An execution whose journal does not
-    match the code is held back.
+    ``task.version`` is the version with which an execution started. If an execution's journal does not match
+    the handler's code, the execution waits, without failing, for a worker whose code does match.
     """
     schedule: Cron | Every | None
-    """A schedule on which executions are submitted, once a worker with this handler has started."""
+    """A schedule on which to submit executions. It takes effect once a worker with this handler starts."""
     process: bool
     """Whether to run the handler in the worker's process pool.
 

@@ -1,8 +1,8 @@
 """Calls on runs, flows and schedules, which are journalled when a handler makes them.
 
-``Run``, ``FlowRun`` and the app each describe a call as a function of a ``Sender``. Outside handlers, inside
-steps, and in handlers without a ``Task``, that function is called directly. Otherwise it is passed to the
-handler's ``RunCalls``; see ``flowfabric.task.run_calls``.
+``Run``, ``FlowRun`` and the app implement each call as a function that takes a ``Sender``. Outside handlers,
+inside steps, and in handlers without a ``Task``, that function is called directly. Otherwise it is passed to
+the handler's ``RunCalls``, which journals it; see ``flowfabric.task.run_calls``.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ These names are stored in journals, so they must never change.
 
 
 class Sender:
-    """An engine and a namespace, through which one call sends its commands."""
+    """The engine and namespace to which a call on a run, flow or schedule sends its commands."""
 
     __slots__ = ("engine", "namespace")
 
@@ -54,9 +54,9 @@ class Sender:
         return await self.engine().now()
 
     def uuid(self, index: int = 0) -> str:
-        """Return an id for an object that the call creates.
+        """Return a UUID for an object that the call creates.
 
-        A journalled call gets the same ids in a re-run.
+        If the call is journalled, it gets the same UUIDs when the handler re-runs.
         """
         return new_uuid4()
 
@@ -166,7 +166,7 @@ def journalled(
     returns: Any,
     arguments: tuple[Any, ...] = (),
 ) -> Awaitable[T]:
-    """Make a call. In a handler, its value or error is journalled, and re-runs get the recorded outcome.
+    """Call ``perform``. In a handler, journal its value or error, so that re-runs get the same outcome.
 
     Args:
         sender: the sender of the call's commands.

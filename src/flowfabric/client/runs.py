@@ -62,7 +62,7 @@ ENDED: Final = frozenset(
     }
 )
 SAFETY_POLL_MS: Final = 1_000
-"""How often a waiter polls the store in case it missed a notification."""
+"""The interval at which a waiting caller polls the store, in case it missed a notification."""
 TAIL_BLOCK_MS: Final = 2_000
 """How long one stream read waits for a frame before the reader checks the execution's state.
 
@@ -114,7 +114,11 @@ class Run(Generic[T]):
 
     @property
     def execution_id(self) -> str:
-        """The execution's id. For a run obtained by idempotency key, it is available after the first call."""
+        """The execution's id.
+
+        If the run was obtained by its idempotency key, the id is available only after one of the run's
+        methods, such as ``view``, has been called.
+        """
         if self._execution_id is None:
             raise RuntimeError(f"{self!r} has not been looked up yet; call its view() first")
         return self._execution_id
@@ -157,7 +161,7 @@ class Run(Generic[T]):
         return await send(self._sender, ("run.view", execution_id), ReadRunArgs(execution_id=execution_id))
 
     async def state(self) -> PublicState:
-        """Return the execution's public state."""
+        """Return the execution's current state, such as ``completed`` or ``failed``."""
         execution_id = await self._id()
 
         async def read(sender: Sender) -> PublicState:
@@ -186,9 +190,9 @@ class Run(Generic[T]):
         return self.result_of(view)
 
     async def wait(self) -> RunView:
-        """Wait for the execution to end with any outcome, and return its final state.
+        """Wait for the execution to end, whatever its outcome, and return a snapshot of its final state.
 
-        A handler that waits here does not occupy a slot of its worker.
+        If a handler calls this method, the handler does not occupy a worker slot while it waits.
         """
         if (calls := handler_calls()) is None:
             return await self._wait_here()
@@ -265,8 +269,9 @@ class Run(Generic[T]):
             if await count_replays(sender) <= before:
                 await sender.execute(replay)
 
-        # Journal how often the execution has been replayed so far. That count is the only way to tell a retry
-        # after a crash from a new call, because a busy execution does not retain old request ids.
+        # Journal the number of times that the execution has been replayed so far. That count is the only way
+        # to distinguish a retry after a crash from a new call, because a busy execution does not retain old
+        # request ids.
         before = await journalled(self._sender, ("run.replays", replay.execution_id), count_replays, int)
         await journalled(self._sender, ("run.replay", replay.execution_id), replay_once, None)
 
@@ -335,7 +340,9 @@ class Run(Generic[T]):
         return await journalled(self._sender, call, deliver, DeliverSignalResult, (payload,))
 
     async def approve(self, name: str = "approval", /, *, by: str, **fields: Any) -> DeliverSignalResult:
-        """Approve on a person's behalf, replacing their earlier answer. The answer is durable on return.
+        """Approve on a person's behalf, replacing any earlier answer of theirs.
+
+        The answer has been stored durably when this method returns.
 
         Args:
             name: the approval's name, or the ``waitpoint_id`` of its ``OpenApproval``.
@@ -350,7 +357,7 @@ class Run(Generic[T]):
         return await self._answer(name, by, fields, approved=True)
 
     async def refuse(self, name: str = "approval", /, *, by: str, **fields: Any) -> DeliverSignalResult:
-        """Refuse on a person's behalf. A single refusal decides the approval. See ``approve``."""
+        """Refuse on a person's behalf. A single refusal rejects the whole approval. See ``approve``."""
         return await self._answer(name, by, fields, approved=False)
 
     async def _answer(
@@ -365,7 +372,9 @@ class Run(Generic[T]):
         return await send(self._sender, (method, answer.execution_id, name), answer)
 
     async def revoke(self, name: str, person: str) -> None:
-        """Remove a person from an open approval, invalidating their answer, their link and any later answer.
+        """Remove a person from an open approval.
+
+        Their answer is discarded, their link stops working, and any later answer from them is rejected.
 
         Raises:
             InvalidInput: the approval does not name this person.
@@ -383,7 +392,7 @@ class Run(Generic[T]):
         public_url: str | None = None,
         person: str | None = None,
     ) -> str:
-        """Return a single-use link with which an outside person can send this signal from a browser.
+        """Return a single-use link that lets a person send the named signal from a browser.
 
         The link is a secret, because anyone who has it can answer. See ``Task.waitpoint_link``.
 

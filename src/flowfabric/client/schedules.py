@@ -64,7 +64,7 @@ class ScheduleView(msgspec.Struct, Generic[R], frozen=True, kw_only=True):
     jitter: float
     """The maximum delay added to the start of each run, in seconds."""
     declared: bool
-    """Whether the schedule is declared in code, by a handler."""
+    """Whether the schedule is declared in code, with a handler's ``schedule`` option."""
     paused: bool
     pause_reason: str
     next_at: datetime | None
@@ -73,7 +73,7 @@ class ScheduleView(msgspec.Struct, Generic[R], frozen=True, kw_only=True):
     missed: int
     skipped: int
     queued: int
-    """The number of scheduled times, including backfilled times, that wait for an earlier run to end."""
+    """The number of scheduled or backfilled runs that are waiting for an earlier run to end."""
     last_run: R | None
     omissions: tuple[Omission, ...]
     """The ten most recent series of missed or skipped times, newest first."""
@@ -108,11 +108,14 @@ class Schedule:
         )
 
     async def pause(self, reason: str = "") -> None:
-        """Stop submitting until ``resume`` is called, even across deployments. Queued times are skipped."""
+        """Stop submitting runs until ``resume`` is called.
+
+        The schedule stays paused across deployments. Runs that are queued behind an earlier run are skipped.
+        """
         await self._execute(PauseScheduleArgs(**self._named, reason=reason))
 
     async def resume(self, reason: str = "") -> None:
-        """Resume at the next scheduled time. Times that passed during the pause are not run."""
+        """Resume the schedule from its next scheduled time. Runs missed during the pause are not made up."""
         await self._execute(ResumeScheduleArgs(**self._named, reason=reason))
 
     async def trigger(self, reason: str = "") -> Run[Any]:
@@ -122,15 +125,15 @@ class Schedule:
         return self._submissions.run_of(self._engine, info.execution_kind, run.execution_id)
 
     async def backfill(self, start: datetime, end: datetime, reason: str = "") -> int:
-        """Run the schedule for past times between ``start`` and ``end`` (exclusive) that have not been run.
+        """Submit the past runs that were due between ``start`` and ``end`` (exclusive) but never ran.
 
-        The times are queued, and run one after another.
+        The runs are queued, and execute one after another.
 
         Returns:
-            The number of times that were queued.
+            The number of runs that were queued.
 
         Raises:
-            InvalidInput: a datetime is naive, or more than 10,000 times would be queued.
+            InvalidInput: a datetime is naive, or more than 10,000 runs would be queued.
         """
         start_ms, end_ms = required_instant_ms(start, "start"), required_instant_ms(end, "end")
         command = BackfillScheduleArgs(**self._named, start=start_ms, end=end_ms, reason=reason)
@@ -157,7 +160,10 @@ class Schedule:
         return (await self._execute(command)).removed
 
     async def delete(self, reason: str = "") -> None:
-        """Delete the schedule if it exists. A schedule declared in code is recreated at the next start."""
+        """Delete the schedule if it exists.
+
+        A schedule that is declared in code is created again the next time that code starts.
+        """
         await self._execute(DeleteScheduleArgs(**self._named, reason=reason))
 
     async def _execute(self, command: Command[R]) -> R:

@@ -1,4 +1,4 @@
-"""Building submission commands from a submitter's arguments, and ``Run`` objects from their results."""
+"""Functions that turn a submitter's arguments into commands, and the results into ``Run`` objects."""
 
 from __future__ import annotations
 
@@ -62,9 +62,9 @@ class SubmitOptions(TypedDict, total=False):
     priority: int | None
     """The priority, from 0 to 9000; higher is claimed first. Defaults to the handler's priority."""
     idempotency_key: str | None
-    """A key that makes a repeated submission return the existing run; see ``key_window``.
+    """A key that deduplicates submissions: a repeated submission with this key returns the existing run.
 
-    Ignored if empty.
+    An empty key is ignored. ``key_window`` sets how long the key stays in effect.
     """
     delay: timedelta | float | None
     """How long to wait before a worker may claim the execution, in seconds or as a timedelta."""
@@ -81,7 +81,10 @@ class SubmitOptions(TypedDict, total=False):
     quota: str | None
     """The name of a quota policy, replacing the handler's quota."""
     quota_key: str | None
-    """The quota key; limits apply per key. Defaults to the result of the handler's ``quota_key`` function."""
+    """The key, such as a customer id, to which the quota's limits apply separately.
+
+    Defaults to the result of the handler's ``quota_key`` function.
+    """
     key_window: timedelta | float | None
     """How long the idempotency key stays in effect after the run ends, in seconds or as a timedelta.
 
@@ -142,7 +145,7 @@ class Submissions:
     async def creations(
         self, clock: Clock, handler: Handler[..., Any] | str, inputs: Sequence[Any], options: SubmitOptions
     ) -> list[CreateExecutionArgs]:
-        """Return a creation command for each input, all of the same kind.
+        """Return one ``CreateExecutionArgs`` command per input, all for the same handler.
 
         Raises:
             InvalidInput: an input does not match the handler's input type, or an option is invalid.
@@ -201,7 +204,7 @@ class Submissions:
         inputs: Sequence[Any],
         options: SubmitOptions,
     ) -> list[Run[Any]]:
-        """Submit from outside a handler; see ``FlowFabric.submit_many``."""
+        """Submit one execution per input, outside a handler; see ``FlowFabric.submit_many``."""
         creations = with_own_keys(await self.creations(engine(), handler, inputs, options))
         commands = self._failed_batches.resume(creations)
         try:
@@ -220,7 +223,8 @@ class Submissions:
         refusals = {
             index: outcome for index, outcome in enumerate(outcomes) if isinstance(outcome, Exception)
         }
-        # An invalid input would fail every retry, so treat a repeated call as a new submission.
+        # Do not remember the call if only invalid inputs failed. They would fail every retry, so a repeated
+        # call is treated as a new submission.
         if any(may_pass(refusal) or not isinstance(refusal, InvalidInput) for refusal in refusals.values()):
             self._failed_batches.remember(commands, [commands[index] for index in refusals])
         raise _with_runs(refusals[min(refusals)], runs, list(refusals))
@@ -235,7 +239,7 @@ class Submissions:
         *,
         is_many: bool = False,
     ) -> list[Run[Any]]:
-        """Submit from a handler, as one journalled call.
+        """Submit executions from inside a handler, and record the outcome as a single journal entry.
 
         Raises:
             FlowFabricError: the first error. Its ``runs`` attribute lists the runs that were stored.
@@ -294,7 +298,7 @@ class Submissions:
         handler: Handler[..., Any] | str,
         outcome: CreateExecutionResult,
     ) -> Run[Any]:
-        """Return the handle to the execution that a submission created or found."""
+        """Return a handle to the submitted execution, whether it was newly created or already existed."""
         return self.run_of(
             engine, handler, outcome.execution_id, duplicate=isinstance(outcome, ExecutionDuplicate)
         )
@@ -307,7 +311,7 @@ class Submissions:
         *,
         duplicate: bool = False,
     ) -> Run[Any]:
-        """Return a handle to an execution, which decodes its result as the handler's result type."""
+        """Return a ``Run`` for an execution. The run decodes the result using the handler's result type."""
         return Run(
             engine,
             execution_id,
@@ -317,7 +321,10 @@ class Submissions:
         )
 
     def require_child(self, handler: Handler[..., Any] | str, options: SubmitOptions) -> None:
-        """Validate a child's handler and options, rejecting the options that would set its identity."""
+        """Validate a child's handler and options.
+
+        A child cannot have an ``idempotency_key``, a ``key_window`` or an ``execution_id``.
+        """
         require_handler(handler)
         require_options(options)
         for name in ("idempotency_key", "execution_id", "key_window"):
@@ -337,7 +344,7 @@ class Submissions:
 
 
 def parts_left_open(lane: str | None, priority: int | None) -> tuple[DeclaredPart, ...]:
-    """Return the settings that must come from the published handler declaration when submitting by name.
+    """Return the settings that a submission by kind name takes from the published handler declaration.
 
     These are the input schema and the policy, and also the lane and the priority if they were not given.
     """
@@ -375,8 +382,8 @@ def _with_runs(refusal: Exception, runs: list[Run[Any]], unconfirmed: list[int])
     vars(error).update(vars(refusal), __notes__=[])
     error.__cause__, error.runs, error.unconfirmed = refusal.__cause__, runs, unconfirmed
     error.add_note(
-        f"submit_many has stored {len(runs)} of {len(runs) + len(unconfirmed)} runs; see error.runs. "
-        f"This error belongs to input {unconfirmed[0]}."
+        f"submit_many has stored {len(runs)} of {len(runs) + len(unconfirmed)} runs; see error.runs. This "
+        f"error was raised for input {unconfirmed[0]}."
     )
     return error
 

@@ -105,7 +105,9 @@ Inside = TransactionCore
 
 
 class Transaction:
-    """Submissions and signals inside your own transaction, as returned by ``FlowFabric.within``.
+    """An object that submits work and sends signals inside your own database transaction.
+
+    It is returned by ``FlowFabric.within``.
 
     A rejected call leaves the transaction unchanged and usable. With a PostgreSQL store, no other commit to
     the store can happen between the first submission or signal and the end of the transaction. Make these
@@ -274,4 +276,4 @@ def _finish(coroutine: Coroutine[Any, Any, R]) -> R:
         result: R = end.value
         return result
     coroutine.close()
-    raise AssertionError("a coroutine tried to suspend over a sync connection")
+    raise AssertionError("a coroutine that uses a sync connection must never suspend, but this coroutine did")

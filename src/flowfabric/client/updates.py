@@ -35,7 +35,7 @@ R = TypeVar("R")
 FRAME_ROWS: Final = 16
 """The number of frames per page. It is small, because frames may be large and a page is held in memory."""
 POLL_MS: Final = 2_000
-"""How often a reader polls the store in case it missed a notification."""
+"""The interval at which a reader polls the store, in case it missed a notification."""
 HEARTBEAT_S: Final = 15
 """The interval between heartbeats on an idle stream, since proxies close connections that stay silent."""
 
@@ -44,7 +44,7 @@ class Update(msgspec.Struct, frozen=True):
     """One change to a run: a new state, progress, note or stream frame."""
 
     name: str
-    """The type of update: ``state``, ``progress``, ``note``, ``frame``, or finally ``ended``."""
+    """The type of update: ``state``, ``progress``, ``note``, ``frame`` or (for the last) ``ended``."""
     content: dict[str, Any]
     cursor: str
     """The cursor to pass to ``follow(after=...)`` to resume after this update."""
@@ -101,13 +101,14 @@ class Updates:
                     yield Update(message.name, _content_of(message), message.cursor)
 
     async def _read_messages(self) -> AsyncGenerator[Message | None, None]:
-        """Yield every message, and None whenever the reader has caught up."""
+        """Yield each update message, and yield None whenever no further message is available yet."""
         if self._after == END:
             return
         execution_id = await self._find()
         source = RunSource(self._execute, execution_id, self._position)
-        # Until it has caught up, a reader that began without a cursor starts each attempt at its oldest
-        # retained frame. In all other cases, frames that were removed before they were read cause an error.
+        # Frames that were removed before they could be read cause an error. The exception is a reader that
+        # began without a cursor and has not caught up yet: it starts each attempt at the oldest frame that is
+        # still stored.
         is_new_reader, current_attempt = self._after == FROM_START, None
         with self._engine().notifier.subscribe(execution_topic(execution_id)) as changes:
             while not source.is_finished:
@@ -119,8 +120,8 @@ class Updates:
                             if is_new_reader and attempt != current_attempt:
                                 continue
                             raise errors.EventsTrimmed(
-                                "Frames were removed before they were read. Follow without a cursor, "
-                                "or keep more of them with @ff.handler(max_frames=...)."
+                                "Frames were removed before they were read. Follow the run without a "
+                                "cursor, or keep more frames with @ff.handler(max_frames=...)."
                             )
                         current_attempt = attempt
                     yield message
@@ -135,7 +136,10 @@ class Updates:
 
 
 def _content_of(message: Message) -> dict[str, Any]:
-    """Convert a live route message to an ``Update``'s content, renaming fields and decoding the payload."""
+    """Convert a message from the server's live route to the content of an ``Update``.
+
+    The fields are renamed, and the payload is decoded.
+    """
     content: dict[str, Any] = message.content
     match message.name:
         case "progress":
@@ -310,7 +314,7 @@ def _progress_of(view: RunView) -> dict[str, Any] | None:
 
 
 def frame_message(frame: StreamFrame, attempt_index: int, cursor: str) -> Message:
-    """Convert a stream frame to the message that the live routes send."""
+    """Convert a stream frame to the message that the server sends to clients that follow a run."""
     from flowfabric.contracts.wire import to_wire  # noqa: PLC0415 - imports most contracts
 
     return Message("frame", {**to_wire(frame), "attempt_index": attempt_index}, cursor)

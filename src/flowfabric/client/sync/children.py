@@ -27,7 +27,10 @@ async def blocking_run(
 
 
 class _WorkerPortal(Portal):
-    """A portal to the worker's event loop. It must be created in that loop."""
+    """A bridge through which a sync handler's thread runs coroutines in the worker's event loop.
+
+    It must be created in that loop.
+    """
 
     def __init__(self, wait: Callable[[Coroutine[Any, Any, Any]], Any]) -> None:
         super().__init__()

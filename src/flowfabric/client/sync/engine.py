@@ -92,6 +92,9 @@ class Engine:
     def subscribe(
         self, *families: Family | str, namespace: str | None = None, **options: Unpack[FeedOptions]
     ) -> Feed[AnyEvent]:
-        """Follow the events of the given families, or of all: ``for event in engine.subscribe("lease")``."""
+        """Follow the events of the given families, or all events if no family is given.
+
+        For example: ``for event in engine.subscribe("lease")``.
+        """
         feed: AsyncFeed[Any] = self._engine().subscribe(*families, namespace=namespace, **options)
         return Feed(self._portal, feed)

@@ -32,7 +32,7 @@ INSIDE: Final = "a blocking call would deadlock here; in an async function use f
 
 
 class Portal:
-    """An event loop that runs in its own thread for as long as the portal has a user.
+    """An event loop in a dedicated thread, which runs from the first ``open`` until the last ``close``.
 
     Args:
         start_again: a function that reopens the portal and restarts the code in its loop, in a process that
@@ -70,7 +70,7 @@ class Portal:
                 running.wait()
 
     def close(self) -> None:
-        """Stop the event loop once ``close`` has been called as often as ``open``."""
+        """Stop the event loop if ``close`` has now been called as many times as ``open``."""
         with self._lock:
             self._users = max(0, self._users - 1)
             if self._users or self._owner is None:
@@ -152,7 +152,7 @@ class Portal:
             raise RuntimeError(INSIDE)
 
     def tell(self, callback: Callable[[], object]) -> None:
-        """Schedule a callback in the loop without waiting for it. Does nothing once the loop has stopped."""
+        """Schedule a callback in the loop without waiting for it. Do nothing if the loop has stopped."""
         if self._thread is not None and self._owner is not None:
             self._owner.loop.call_soon_threadsafe(callback)
 

@@ -49,7 +49,11 @@ class Run(Twin[AsyncRun[T]]):
 
     @property
     def execution_id(self) -> str:
-        """The execution's id. For a run obtained by idempotency key, it is available after the first call."""
+        """The execution's id.
+
+        If the run was obtained by its idempotency key, the id is available only after one of the run's
+        methods, such as ``view``, has been called.
+        """
         return self._inner.execution_id
 
     def result(self, timeout: timedelta | float | None = None) -> T:
