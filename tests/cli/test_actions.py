@@ -5,7 +5,8 @@ import re
 import pytest
 
 from flowfabric.cli import main, render_cli_reference
-from flowfabric.cli.parser import ActionParser, build_parser, parse_arguments
+from flowfabric.cli.base_parser import ActionParser
+from flowfabric.cli.parser import build_parser, parse_arguments
 from flowfabric.cli.reference import verb_parsers
 
 VERBS = {name: verb for name, verb in verb_parsers(build_parser()).items() if isinstance(verb, ActionParser)}

@@ -6,17 +6,16 @@ This module imports nothing heavy, so that ``--help`` stays fast.
 from __future__ import annotations
 
 import argparse
-import copy
-import sys
 from typing import TYPE_CHECKING, Any, Final, NoReturn, cast
 
 from flowfabric.cli import values
-from flowfabric.cli.exits import EXIT_CODES, USAGE
-from flowfabric.cli.options import ActionSpec, CheckedOption, misplaced_option
+from flowfabric.cli.base_parser import ActionParser, Parser, as_sentence, common_options
+from flowfabric.cli.exits import EXIT_CODES
+from flowfabric.cli.options import misplaced_option
 from flowfabric.util import constants
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Sequence
 
 PROGRAM: Final = "flowfabric"
 
@@ -46,128 +45,6 @@ _KIND: Final = "execution kind, which is the handler's name"
 _PAGE: Final = ("--limit", "--cursor")
 _PRIORITY: Final = f"priority from 0 to {constants.PRIORITY_MAX}; higher is claimed first"
 _REASON: Final = "reason to record in the operator log"
-
-
-class Parser(argparse.ArgumentParser):
-    """An argument parser that reports errors in one line and rejects empty values."""
-
-    def __init__(self, **options: Any) -> None:
-        super().__init__(**options)
-        self.register("type", None, values.filled)
-
-    def add(
-        self, usage: str, text: str, convert: Any = None, *, shown: object = None, **options: Any
-    ) -> argparse.Action:
-        """Add an argument, spelled as in a usage line.
-
-        Args:
-            usage: ``--flag``, ``--option VALUE`` or ``--repeated VALUE...`` for an option; ``NAME``,
-                ``[OPTIONAL]``, ``SEVERAL...`` or ``[ANY...]`` for a positional argument.
-            text: the argument's help text.
-            convert: the function that parses the argument's value.
-            shown: the default value as the help text should show it.
-            options: further keyword arguments for ``add_argument``.
-        """
-        if shown is not None:
-            text = f"{text} (default: {shown})"
-        flag, _, value = usage.rpartition(" ")
-        if value.startswith("--"):
-            if "action" not in options:
-                options = {"action": CheckedOption, "nargs": 0, "const": True, "default": False, **options}
-            return self.add_argument(value, help=text, **options)
-        if flag:
-            options.setdefault("action", CheckedOption)
-        if value.startswith("["):
-            options["nargs"] = "*" if "..." in value else "?"
-        elif "..." in value and flag:
-            options["default"] = []
-        elif "..." in value:
-            options["nargs"] = "+"
-        value = value.strip("[].")
-        name = flag or options.pop("dest", value.lower())
-        return self.add_argument(name, metavar=value, type=convert, help=text, **options)
-
-    def error(self, message: str) -> NoReturn:
-        """Print a one-line usage error that points to ``--help``, and exit."""
-        from flowfabric.util.escapes import escape_line
-
-        print(f"error: {escape_line(message)}. See '{self.prog} --help'. [usage]", file=sys.stderr)
-        raise SystemExit(USAGE)
-
-
-class ActionParser(Parser):
-    """The parser of a subcommand that has actions, such as ``schedule create`` and ``schedule list``.
-
-    A single parser reads the arguments of all actions, because an option may precede the action, which
-    argparse's subparsers do not allow. Help is rendered by separate parsers, which ``help_parser`` builds.
-    """
-
-    def __init__(self, **options: Any) -> None:
-        super().__init__(add_help=False, **options)
-        self.specs: dict[str, ActionSpec] = {}
-        self.set_defaults(action_specs=self.specs)
-        self.add_argument("-h", "--help", action=_ActionHelp, nargs=0, default=argparse.SUPPRESS)
-        self.add_argument("action", metavar="ACTION", choices=self.specs)
-
-    def add_action(
-        self,
-        name: str,
-        summary: str,
-        *options: str,
-        takes: Mapping[str, str] | None = None,
-        strict: bool = True,
-    ) -> None:
-        """Declare an action, and which of this parser's arguments it uses.
-
-        Args:
-            name: the action's name.
-            summary: the action's one-line help text.
-            options: the flags that the action accepts. They must have been added with ``add``.
-            takes: further arguments that the action accepts, each mapped to its help text for this action. A
-                key is either a positional argument as spelled in the usage line, or a flag whose general help
-                text does not fit this action.
-            strict: whether to reject the options of other actions.
-        """
-        texts = takes or {}
-        flags = {flag: text for flag, text in texts.items() if flag.startswith("--")}
-        positionals = {usage: text for usage, text in texts.items() if usage not in flags}
-        self.specs[name] = ActionSpec(summary, positionals, {**flags, **dict.fromkeys(options)}, strict)
-
-    def help_parser(self, action: str | None = None) -> Parser:
-        """Build a parser that only renders help: for one action, or for the subcommand as a whole."""
-        if action is None:
-            epilog = f"Run '{self.prog} ACTION --help' for the arguments of an action."
-            parser = Parser(
-                prog=self.prog, description=self.description, epilog=epilog, parents=[_common_options()]
-            )
-            actions = parser.add_subparsers(title="actions", metavar="ACTION", required=True)
-            for name, spec in self.specs.items():
-                actions.add_parser(name, help=spec.summary)
-            return parser
-        spec = self.specs[action]
-        parser = Parser(
-            prog=f"{self.prog} {action}", description=_sentence(spec.summary), parents=[_common_options()]
-        )
-        for usage, text in spec.positionals.items():
-            parser.add(usage, text)
-        for flag, own_text in spec.options.items():
-            option = copy.copy(self._option_string_actions[flag])
-            option.help = own_text or option.help
-            parser._add_action(option)  # noqa: SLF001 - argparse has no public way to add a built argument
-        return parser
-
-
-class _ActionHelp(argparse.Action):
-    """The ``--help`` option of an ``ActionParser``.
-
-    It prints the help of the action named before it on the command line, or the list of actions if there is
-    none.
-    """
-
-    def __call__(self, parser: argparse.ArgumentParser, namespace: argparse.Namespace, *_: Any) -> NoReturn:
-        assert isinstance(parser, ActionParser)
-        parser.help_parser(namespace.action).print_help()
-        raise SystemExit(0)
 
 
 def parse_arguments(argv: Sequence[str] | None) -> argparse.Namespace:
@@ -203,7 +80,7 @@ def build_parser() -> Parser:
         description="Durable execution: run workers, and submit, inspect and manage executions.",
         epilog=_epilog(),
         formatter_class=argparse.RawDescriptionHelpFormatter,
-        parents=[_common_options()],
+        parents=[common_options()],
         allow_abbrev=False,
     )
     parser.add_argument("--version", action=_Version, help="show the version and exit")
@@ -248,24 +125,6 @@ def _epilog() -> str:
     lines = ["environment:", *(f"  {name}: {text}" for name, text in ENVIRONMENT.items())]
     lines += ["", "exit codes:", *(f"  {code}: {text}" for code, text in EXIT_CODES.items())]
     return "\n".join(lines)
-
-
-def _common_options() -> argparse.ArgumentParser:
-    """Build the global options, which may precede or follow the subcommand."""
-    common = argparse.ArgumentParser(add_help=False, argument_default=argparse.SUPPRESS)
-    group = common.add_argument_group("global options")
-    group.add_argument(
-        "--url", metavar="URL", help=f"store or server URL (default: FF_URL, else {constants.DEFAULT_URL})"
-    )
-    group.add_argument(
-        "--namespace",
-        metavar="NAME",
-        help=f"namespace to work in (default: FF_NAMESPACE, else {constants.DEFAULT_NAMESPACE})",
-    )
-    group.add_argument(
-        "--json", action="store_true", help="print JSON: one document, or one per line for multiple results"
-    )
-    return common
 
 
 def _running_verbs(verbs: Any) -> None:
@@ -719,9 +578,9 @@ def _verb(
     parser: Parser = verbs.add_parser(
         name,
         help=summary,
-        description=_sentence(summary),
+        description=as_sentence(summary),
         parser_class=parser_class,
-        parents=[_common_options()],
+        parents=[common_options()],
         allow_abbrev=False,
     )
     parser.set_defaults(implementation=f"flowfabric.cli.verbs.{implementation}")
@@ -745,10 +604,6 @@ def _verb_parser(parser_class: type[Parser], **options: Any) -> Parser:
 
 def _either(choices: Sequence[str]) -> str:
     return f"{', '.join(choices[:-1])} or {choices[-1]}"
-
-
-def _sentence(summary: str) -> str:
-    return f"{summary[:1].upper()}{summary[1:]}."
 
 
 def _id(verb: Parser) -> None:

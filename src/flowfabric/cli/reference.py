@@ -6,8 +6,9 @@ import argparse
 from collections.abc import Iterable, Mapping
 from typing import Any, cast
 
+from flowfabric.cli.base_parser import ActionParser
 from flowfabric.cli.exits import EXIT_CODES
-from flowfabric.cli.parser import ENVIRONMENT, ActionParser, build_parser
+from flowfabric.cli.parser import ENVIRONMENT, build_parser
 
 INTRODUCTION = """\
 # Command line

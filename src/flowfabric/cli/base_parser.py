@@ -1,0 +1,160 @@
+"""The argparse subclasses on which the command line is built, and the options that every command takes."""
+
+from __future__ import annotations
+
+import argparse
+import copy
+import sys
+from typing import TYPE_CHECKING, Any, NoReturn
+
+from flowfabric.cli import values
+from flowfabric.cli.exits import USAGE
+from flowfabric.cli.options import ActionSpec, CheckedOption
+from flowfabric.util import constants
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+
+class Parser(argparse.ArgumentParser):
+    """An argument parser that reports errors in one line and rejects empty values."""
+
+    def __init__(self, **options: Any) -> None:
+        super().__init__(**options)
+        self.register("type", None, values.filled)
+
+    def add(
+        self, usage: str, text: str, convert: Any = None, *, shown: object = None, **options: Any
+    ) -> argparse.Action:
+        """Add an argument, spelled as in a usage line.
+
+        Args:
+            usage: ``--flag``, ``--option VALUE`` or ``--repeated VALUE...`` for an option; ``NAME``,
+                ``[OPTIONAL]``, ``SEVERAL...`` or ``[ANY...]`` for a positional argument.
+            text: the argument's help text.
+            convert: the function that parses the argument's value.
+            shown: the default value as the help text should show it.
+            options: further keyword arguments for ``add_argument``.
+        """
+        if shown is not None:
+            text = f"{text} (default: {shown})"
+        flag, _, value = usage.rpartition(" ")
+        if value.startswith("--"):
+            if "action" not in options:
+                options = {"action": CheckedOption, "nargs": 0, "const": True, "default": False, **options}
+            return self.add_argument(value, help=text, **options)
+        if flag:
+            options.setdefault("action", CheckedOption)
+        if value.startswith("["):
+            options["nargs"] = "*" if "..." in value else "?"
+        elif "..." in value and flag:
+            options["default"] = []
+        elif "..." in value:
+            options["nargs"] = "+"
+        value = value.strip("[].")
+        name = flag or options.pop("dest", value.lower())
+        return self.add_argument(name, metavar=value, type=convert, help=text, **options)
+
+    def error(self, message: str) -> NoReturn:
+        """Print a one-line usage error that points to ``--help``, and exit."""
+        from flowfabric.util.escapes import escape_line
+
+        print(f"error: {escape_line(message)}. See '{self.prog} --help'. [usage]", file=sys.stderr)
+        raise SystemExit(USAGE)
+
+
+class ActionParser(Parser):
+    """The parser of a subcommand that has actions, such as ``schedule create`` and ``schedule list``.
+
+    A single parser reads the arguments of all actions, because an option may precede the action, which
+    argparse's subparsers do not allow. Help is rendered by separate parsers, which ``help_parser`` builds.
+    """
+
+    def __init__(self, **options: Any) -> None:
+        super().__init__(add_help=False, **options)
+        self.specs: dict[str, ActionSpec] = {}
+        self.set_defaults(action_specs=self.specs)
+        self.add_argument("-h", "--help", action=_ActionHelp, nargs=0, default=argparse.SUPPRESS)
+        self.add_argument("action", metavar="ACTION", choices=self.specs)
+
+    def add_action(
+        self,
+        name: str,
+        summary: str,
+        *options: str,
+        takes: Mapping[str, str] | None = None,
+        strict: bool = True,
+    ) -> None:
+        """Declare an action, and which of this parser's arguments it uses.
+
+        Args:
+            name: the action's name.
+            summary: the action's one-line help text.
+            options: the flags that the action accepts. They must have been added with ``add``.
+            takes: further arguments that the action accepts, each mapped to its help text for this action. A
+                key is either a positional argument as spelled in the usage line, or a flag whose general help
+                text does not fit this action.
+            strict: whether to reject the options of other actions.
+        """
+        texts = takes or {}
+        flags = {flag: text for flag, text in texts.items() if flag.startswith("--")}
+        positionals = {usage: text for usage, text in texts.items() if usage not in flags}
+        self.specs[name] = ActionSpec(summary, positionals, {**flags, **dict.fromkeys(options)}, strict)
+
+    def help_parser(self, action: str | None = None) -> Parser:
+        """Build a parser that only renders help: for one action, or for the subcommand as a whole."""
+        if action is None:
+            epilog = f"Run '{self.prog} ACTION --help' for the arguments of an action."
+            parser = Parser(
+                prog=self.prog, description=self.description, epilog=epilog, parents=[common_options()]
+            )
+            actions = parser.add_subparsers(title="actions", metavar="ACTION", required=True)
+            for name, spec in self.specs.items():
+                actions.add_parser(name, help=spec.summary)
+            return parser
+        spec = self.specs[action]
+        parser = Parser(
+            prog=f"{self.prog} {action}", description=as_sentence(spec.summary), parents=[common_options()]
+        )
+        for usage, text in spec.positionals.items():
+            parser.add(usage, text)
+        for flag, own_text in spec.options.items():
+            option = copy.copy(self._option_string_actions[flag])
+            option.help = own_text or option.help
+            parser._add_action(option)  # noqa: SLF001 - argparse has no public way to add a built argument
+        return parser
+
+
+class _ActionHelp(argparse.Action):
+    """The ``--help`` option of an ``ActionParser``.
+
+    It prints the help of the action named before it on the command line, or the list of actions if there is
+    none.
+    """
+
+    def __call__(self, parser: argparse.ArgumentParser, namespace: argparse.Namespace, *_: Any) -> NoReturn:
+        assert isinstance(parser, ActionParser)
+        parser.help_parser(namespace.action).print_help()
+        raise SystemExit(0)
+
+
+def common_options() -> argparse.ArgumentParser:
+    """Build the global options, which may precede or follow the subcommand."""
+    common = argparse.ArgumentParser(add_help=False, argument_default=argparse.SUPPRESS)
+    group = common.add_argument_group("global options")
+    group.add_argument(
+        "--url", metavar="URL", help=f"store or server URL (default: FF_URL, else {constants.DEFAULT_URL})"
+    )
+    group.add_argument(
+        "--namespace",
+        metavar="NAME",
+        help=f"namespace to work in (default: FF_NAMESPACE, else {constants.DEFAULT_NAMESPACE})",
+    )
+    group.add_argument(
+        "--json", action="store_true", help="print JSON: one document, or one per line for multiple results"
+    )
+    return common
+
+
+def as_sentence(summary: str) -> str:
+    return f"{summary[:1].upper()}{summary[1:]}."
