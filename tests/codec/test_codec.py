@@ -284,7 +284,7 @@ def test_a_type_whose_parts_are_not_defined_yet_is_let_through() -> None:
     ],
 )
 def test_a_type_that_can_never_be_read_is_refused(kind: Any) -> None:
-    with pytest.raises(TypeError, match=r"the input of 'f' cannot be .*Values travel as JSON"):
+    with pytest.raises(TypeError, match=r"the input of 'f' cannot be .*Values are stored as JSON"):
         require_type(kind, "the input of 'f'")
 
 

@@ -463,7 +463,7 @@ def require_result_type(kind: Any, label: str) -> None:
 
 def _unusable_type_error(kind: Any, label: str, reason: object) -> Unencodable:
     return Unencodable(
-        f"{label} cannot be {name_of(kind)}: {reason}. Values travel as JSON: use plain types, "
+        f"{label} cannot be {name_of(kind)}: {reason}. Values are stored as JSON: use plain types, "
         "dataclasses, msgspec structs or pydantic models, and give the classes of a union different fields "
         "or tags"
     )

@@ -550,7 +550,7 @@ class Gate:
             problem = (
                 "was cancelled in an earlier run, but not in this run"
                 if call
-                else "came next before, and is not asked for now"
+                else "came next in an earlier run, but this run does not ask for it"
             )
             self._require_tolerance(event, f"{event.key!r} {problem}")
             # A deployment may have added calls before the missing event, so let those start first.

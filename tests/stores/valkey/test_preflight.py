@@ -85,7 +85,7 @@ class TestDurability:
 
     async def test_fewer_replicas_than_are_waited_for_are_refused(self, tmp_path: Path) -> None:
         store = server().store(tmp_path, replicas=1)
-        await refused(store, errors.StoreUnusable, "has 0 replicas, but commits are to wait for 1")
+        await refused(store, errors.StoreUnusable, "has 0 replicas, but commits must wait for 1")
 
 
 class TestHiddenConfig:

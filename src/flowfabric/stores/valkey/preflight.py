@@ -130,7 +130,7 @@ def _require_supported(label: str, fields: dict[str, str], settings: Settings) -
         raise errors.StoreUnreachable(f"{label} is read-only: it is a replica. Connect to the primary.")
     if int(fields["connected_slaves"] or 0) < settings.replicas:
         raise errors.StoreUnusable(
-            f"{label} has {fields['connected_slaves']} replicas, but commits are to wait for "
+            f"{label} has {fields['connected_slaves']} replicas, but commits must wait for "
             f"{settings.replicas}. Connect more replicas, or lower ?replicas= in the URL."
         )
     if fields["maxmemory-policy"] not in ("noeviction", HIDDEN):
