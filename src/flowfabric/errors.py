@@ -559,7 +559,7 @@ class FlowAlreadyTerminal(StateRefusal):
 
 
 class LaneClosed(StateRefusal):
-    """The lane is not accepting new work. Submit to another lane, or reactivate this lane."""
+    """The lane is not accepting new work. Submit to another lane, or resume this lane."""
 
 
 class FlowSealed(StateRefusal):
