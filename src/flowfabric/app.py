@@ -509,7 +509,7 @@ class FlowFabric(HandlerRegistry):
         return self.budget(name)
 
     def budget(self, name: str) -> Budget:
-        """Return a handle to the named budget, to read its status, report usage or change its limits."""
+        """Return a handle to the named budget, to read, report, release or reset usage and change limits."""
         _ = self.engine
         return Budget(self._engines, self.namespace, name)
 

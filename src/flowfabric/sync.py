@@ -241,7 +241,7 @@ class FlowFabric(HandlerRegistry):
         return Runs(self._portal, selection)
 
     def budget(self, name: str) -> Budget:
-        """Return a handle to the named budget, to read its status, report usage or change its limits."""
+        """Return a handle to the named budget, to read, report, release or reset usage and change limits."""
         return Budget(self._portal, self._app.budget(name))
 
     def quota(self, name: str) -> Quota:

@@ -774,7 +774,7 @@ def _filter_options(verb: Parser, *, by_reason: bool) -> None:
     verb.add("--lane NAME", "only executions in this lane")
     verb.set_defaults(failure_reason=None)
     if by_reason:
-        text = "only executions whose failure or cancellation reason contains this text"
+        text = "only executions whose failure, retry or cancellation reason contains this text"
         verb.add("--reason TEXT", text, dest="failure_reason")
     verb.add("--tag KEY=VALUE...", "only executions with this tag; repeatable", values.tag)
     verb.add(

@@ -109,7 +109,7 @@ class RegisterWorkerArgs(Command[RegisterWorkerResult]):
     now: TimestampMs | None = None
 
     def validate(self) -> None:
-        """Validate the capabilities, and check that the namespace and instance id are not too long."""
+        """Validate the capabilities, and check that the namespace and instance id fit into an index row."""
         check_capabilities(self.capabilities, "worker")
         if len(f"{self.namespace * 2}{self.worker_instance_id}".encode()) > REGISTERED_NAMES_BYTES_MAX:
             raise InvalidInput(

@@ -219,7 +219,7 @@ class HandlerRun:
         self.notify()
 
     def notify(self) -> None:
-        """Wake the coroutine that is waiting for a branch or a step to finish."""
+        """Wake the coroutine that is waiting for a change in the busy branches, steps or threads."""
         if self.changed is not None:
             self.changed.set()
 
