@@ -32,6 +32,7 @@ def test_an_old_path_offers_the_objects_of_the_current_module(old):
 def test_an_old_path_works_as_the_first_import_and_as_an_attribute():
     program = (
         "from flowfabric.engine.feeds import Feed\n"
+        "from flowfabric.testing.simulation import Stuck, simulate\n"
         "import flowfabric\n"
         "assert flowfabric.outcomes.Fatal is flowfabric.Fatal\n"
     )
