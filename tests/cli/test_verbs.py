@@ -272,7 +272,7 @@ def test_a_backup_is_a_store_of_its_own(shell: Shell) -> None:
     [
         ("postgresql://me:secret@db/work?schema=x", 1, "--schema=x --file='a copy' postgresql://me@db/work"),
         ("valkey://me:secret@db:6379/0", 1, "valkey-cli -h db -p 6379 --rdb 'a copy'"),
-        ("valkey+cluster://db:6379", 1, "for each primary"),
+        ("valkey+cluster://db:6379", 1, "each primary"),
         ("memory://", 1, "nothing to copy"),
         ("sqlite:///nowhere.db", 3, "there is no file"),
         ("https://server", 2, "the scheme must be"),

@@ -168,7 +168,7 @@ async def test_a_time_that_its_lane_refuses_is_skipped_with_the_reason(ff, sim, 
     await sim.advance(HOUR)
     [omission] = (await schedule.view()).omissions
     assert (begun, omission.count) == ([(3, 3)], 2)
-    assert "takes no new work" in omission.reason
+    assert "is not accepting new work" in omission.reason
 
 
 @on("memory", "http")

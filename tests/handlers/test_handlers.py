@@ -195,7 +195,7 @@ async def gives_unreadable() -> list[Callables]: ...  # type: ignore[empty-body]
     [
         (yielding, "cannot yield"),
         (yielding_plain, "cannot yield"),
-        (too_many, "got first, second; join them"),
+        (too_many, "got first, second. Combine"),
         (by_keyword, "one positional input, got value"),
         (holds_sync, "an async handler takes a Task, not a SyncTask"),
         (holds_async, "a sync handler takes a SyncTask, not a Task"),

@@ -137,7 +137,7 @@ async def test_a_parameter_that_is_there_twice_is_refused(client: httpx.AsyncCli
 async def test_that_is_said_in_json_on_every_route(client: httpx.AsyncClient) -> None:
     path = f"/v1/flows/{ID.rpartition(':')[2]}/cancel?wait=1&wait=0"
     assert (await client.post(path, json={})).json() == {
-        "error": "invalid query: each parameter at most once"
+        "error": "invalid query: send each parameter at most once"
     }
 
 

@@ -209,7 +209,7 @@ class TestPools:
     def test_a_namespace_never_has_all_places(self) -> None:
         pool = ConcurrencyLimit("tails", total=4)
         with pool.taking(A), pool.taking(A):
-            with pytest.raises(Refused, match=r"of one namespace \(max: 2\)"):
+            with pytest.raises(Refused, match=r"for one namespace \(max: 2\)"):
                 pool.require(A)
             pool.require(B)
         pool.require(A)

@@ -60,7 +60,7 @@ async def test_a_child_is_replayed_in_bulk_if_its_parent_is_named_or_gone(ff, si
     shop.is_broken = False
     failed = ff.runs(kind="charge", state="failed")
     assert await failed.replay() == 0
-    assert "2 children" in caplog.text
+    assert "only child runs (2)" in caplog.text
     of_one = Runs(lambda: ff.engine, ff.namespace, ExecutionFilter(parent_id=named.execution_id), ff.run)
     assert await of_one.replay() == 1
     await sim.advance(48 * HOUR)
