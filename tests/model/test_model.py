@@ -8,9 +8,11 @@ from typing import Any
 import pytest
 
 from flowfabric import errors
+from flowfabric.contracts.events import FROM_START, Family, TailEventsArgs
 from flowfabric.contracts.executions import CompleteExecutionArgs, ExpireExecutionArgs, ExpireReason
 from flowfabric.contracts.ids import LeaseFence
 from flowfabric.contracts.keyring import WaitpointToken
+from flowfabric.contracts.workers import RegisterWorkerArgs
 from flowfabric.core.indexes import DUE_EXECUTION
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing import StoreAround
@@ -32,6 +34,7 @@ from flowfabric.testing.model.coverage import NEVER_HERE, command_kinds
 from flowfabric.testing.model.draw import GENERATORS
 from flowfabric.testing.model.run import Case
 from flowfabric.testing.model.steps import write_program
+from tests.valkey import cluster
 
 EXECUTION_ID = "{fp:7}:00000000-0000-4000-8000-000000000001"
 UUID = "00000000-0000-4000-8000-000000000002"
@@ -151,6 +154,25 @@ def test_the_same_seed_draws_the_same_program():
 
 async def test_a_program_that_does_no_harm_passes(tmp_path):
     await replay(lambda path: MemoryStore(), tmp_path, [Pass(milliseconds=1, duties=True), Restart()])
+
+
+async def test_a_cluster_may_log_the_events_of_different_shards_in_any_order(tmp_path):
+    workers = [
+        RegisterWorkerArgs(
+            worker_id="worker", worker_instance_id=f"w{number}", namespace="n", lanes=("lane",), ttl_ms=1_000
+        )
+        for number in range(8)
+    ]
+    program = [
+        *(Send(command=args, request_id=args.worker_instance_id, namespace="n") for args in workers),
+        Pass(milliseconds=60_000, duties=True),
+        Send(
+            command=TailEventsArgs(families=frozenset(Family), after=FROM_START),
+            request_id="t",
+            namespace="n",
+        ),
+    ]
+    await replay(lambda path: cluster().store(path, shards=4), tmp_path, program)
 
 
 def test_a_run_says_what_it_has_not_seen():

@@ -19,6 +19,7 @@ import msgspec
 
 from flowfabric import errors
 from flowfabric.contracts.backend import BackendCapabilities
+from flowfabric.contracts.events import EventHistory, EventsPage
 from flowfabric.core.records import Record
 from flowfabric.core.records.workers import worker_identity
 from flowfabric.core.registry import RULES
@@ -117,7 +118,7 @@ class Side:
                 stream: _to_builtins(await self.store.read_frames(stream, limit=PAGE))
                 for stream in sorted(touched.streams)
             },
-            "events": _grouped(_to_builtins(await self.store.read_events(after_event, limit=PAGE))),
+            "events": _to_builtins(await self.store.read_events(after_event, limit=PAGE)),
             "log": {"trimmed": await self.store.trimmed_events(), "last": await self.store.last_event()},
         }
 
@@ -149,6 +150,12 @@ class Lockstep:
         self.subject = Side(open_store)
         self.taken = 0
         self._events = 0
+        self._is_log_reordered = False
+        """Whether a step wrote to several shards, and the two stores logged its events in different orders.
+
+        That is allowed. Pages of the log then differ in order and cursors, so they are no longer compared.
+        The events themselves are still compared after every step.
+        """
 
     async def __aenter__(self) -> Self:
         await self.model.bed.__aenter__()
@@ -170,7 +177,7 @@ class Lockstep:
             self._take_together(step) if isinstance(step, Together) else self._take_one(step)
         )
         commits = self.model.take_commits()
-        _require_same(step, expected, actual)
+        _require_same(step, expected, actual, compares_log_pages=not self._is_log_reordered)
         _require_no_commit_on_error(step, expected, commits)
         await self._compare_touched(Touched(commits + self.subject.take_commits()))
         if self.taken % AUDIT_EVERY_STEPS == 0:
@@ -226,6 +233,11 @@ class Lockstep:
 
     async def _compare_touched(self, touched: Touched) -> None:
         actual, expected = [await side.view(touched, self._events) for side in (self.subject, self.model)]
+        if actual["events"] != expected["events"]:
+            shards = {self.subject.store.place_of(key) for key in touched.keys}
+            self._is_log_reordered |= len(shards) > 1
+        for contents in (actual, expected):
+            contents["events"] = _grouped(contents["events"])
         changed = differences(actual, expected)
         if changed:
             raise Divergence("the store differs from the model:\n" + "\n".join(changed))
@@ -238,12 +250,15 @@ class Lockstep:
             raise Divergence(f"an invariant was violated:\n{broken}") from broken
 
 
-def _require_same(step: Step, expected: list[Any], actual: list[Any]) -> None:
+def _require_same(step: Step, expected: list[Any], actual: list[Any], *, compares_log_pages: bool) -> None:
     for send, model_result, store_result in zip(sends_of(step), expected, actual, strict=True):
         if isinstance(model_result, Exception) and not isinstance(model_result, errors.FlowFabricError):
             raise Divergence(
                 f"{send.command} broke the engine: it raised an unexpected exception"
             ) from model_result
+        is_log_page = isinstance(model_result, EventsPage | EventHistory)
+        if is_log_page and not compares_log_pages and type(store_result) is type(model_result):
+            continue
         if _comparable(model_result) != _comparable(store_result):
             raise Divergence(
                 f"{send.command}\nreturned {store_result!r}\nbut the model returned {model_result!r}"
