@@ -293,8 +293,10 @@ async def held_back(store: ValkeyStore, cluster: Cluster, count: int) -> Stale:
 
 def granted_twice(execution_id: str, epoch: int) -> list[str]:
     """What the audit finds in a log that tells of two leases with one epoch."""
-    how = (f"after {epoch}", f"while {epoch} was held")
-    return [f"one_lease: {key_for(Execution, execution_id)}: epoch {epoch} was granted {one}" for one in how]
+    how = (f"after epoch {epoch}", f"while epoch {epoch} was still held")
+    return [
+        f"one_lease: {key_for(Execution, execution_id)}: lease epoch {epoch} was granted {one}" for one in how
+    ]
 
 
 def budget() -> CreateBudgetArgs:
