@@ -34,9 +34,10 @@ import re
 import shlex
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Literal, cast
-from urllib.parse import SplitResult, parse_qsl, quote, unquote, urlencode, urlsplit
+from urllib.parse import SplitResult, parse_qsl, quote, unquote, urlencode
 
 from flowfabric.errors import InvalidInput, StoreUnreachable, StoreUnusable, Unavailable, UnusableConnection
+from flowfabric.util.addresses import split_url
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -147,7 +148,7 @@ def address_of(url: str) -> str:
     >>> address_of("postgresql://ana:secret@db.internal/work?schema=team&sslmode=require")
     'postgresql://db.internal/work?schema=team'
     """
-    parts = urlsplit(url)
+    parts = split_url(url)
     query = urlencode([pair for pair in parse_qsl(parts.query) if pair[0] in _IDENTIFYING_OPTIONS], safe="/")
     address = f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}{parts.path}"
     return f"{address}?{query}" if query else address
@@ -219,7 +220,7 @@ def back_up_store(url: str, file: str, progress: Callable[[int, int], None]) -> 
     """
     store = store_for(url)
     target = shlex.quote(file)
-    parts = urlsplit(url)
+    parts = split_url(url)
     host = parts.netloc.rpartition("@")[2]
     if parts.scheme in POSTGRES_SCHEMES:
         user = f"{parts.username}@" if parts.username else ""
@@ -363,7 +364,7 @@ def _server_url(url: str) -> SplitResult:
     Part of such a password would be parsed as the host or path, and would then appear in error messages.
     """
     try:
-        parts = urlsplit(url)
+        parts = split_url(url)
     except ValueError:
         parts = None
     if parts is not None and not parts.fragment:
@@ -400,7 +401,7 @@ def _seeds(url: str, text: str | None) -> Iterator[tuple[str, int]]:
 
 def _port(url: str, default: int) -> int:
     try:
-        return urlsplit(url).port or default
+        return split_url(url).port or default
     except ValueError:
         raise _invalid_url(url, "the port must be a number up to 65535") from None
 
@@ -422,6 +423,6 @@ def _on_or_off(url: str, options: dict[str, str], name: str, default: str) -> bo
 
 
 def _invalid_url(url: str, rule: str) -> InvalidInput:
-    parts = urlsplit(url)
+    parts = split_url(url)
     host = parts.netloc.rpartition("@")[2]
     return InvalidInput(field="url", value=repr(f"{parts.scheme}://{host}{parts.path}"), rule=rule)

@@ -1,8 +1,10 @@
-"""Distinguishing loopback addresses from those whose traffic leaves this machine and can be intercepted."""
+"""Splitting database URLs, and recognising loopback addresses, whose traffic cannot be intercepted."""
 
 from __future__ import annotations
 
 import ipaddress
+import re
+from urllib.parse import SplitResult, urlsplit
 
 
 def is_loopback(host: str) -> bool:
@@ -19,3 +21,18 @@ def is_loopback(host: str) -> bool:
         return ipaddress.ip_address(host).is_loopback
     except ValueError:
         return False
+
+
+def split_url(url: str) -> SplitResult:
+    """Split a URL like ``urlsplit``, but accept IPv6 addresses in a comma-separated list of hosts.
+
+    PostgreSQL URLs may have such a list, and recent versions of Python reject it.
+
+    >>> split_url("postgresql://me@db:5432,[::1]/work").netloc
+    'me@db:5432,[::1]'
+    """
+    match = re.fullmatch(r"([^/?#]+//)((?:[^/?#]*@)?)([^/?#@]*,[^/?#@]*)([/?#].*)?", url)
+    if match is None or "[" not in match[3]:
+        return urlsplit(url)
+    scheme, login, hosts, rest = match.groups("")
+    return urlsplit(f"{scheme}{login}hosts{rest}")._replace(netloc=login + hosts)

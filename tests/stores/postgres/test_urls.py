@@ -143,3 +143,9 @@ class TestLinksInClear:
         with pytest.raises(StoreUnreachable):
             await store_for("postgresql://0.0.0.0:1/work").open()
         assert "traffic to PostgreSQL at 0.0.0.0" in caplog.text
+
+
+@pytest.mark.parametrize("hosts", ["db.example:6000,[::1]", "[::1]:6000,[::2]:6001", "[::1],db.example"])
+def test_a_list_of_hosts_may_have_ipv6_addresses(hosts: str) -> None:
+    settings = settings_of(f"postgresql://me:secret@{hosts}/work")
+    assert settings.label.startswith(f"postgresql://{hosts}/work")

@@ -11,11 +11,12 @@ from __future__ import annotations
 
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
-from urllib.parse import parse_qsl, unquote, urlsplit
+from urllib.parse import parse_qsl, unquote
 
 import msgspec
 
 from flowfabric.stores.keepalive import Keepalive
+from flowfabric.util.addresses import split_url
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -119,7 +120,7 @@ def link_of(url: str, environment: Mapping[str, str]) -> Link:
     Raises:
         ValueError: a parameter is invalid or unsupported. The message never includes its value.
     """
-    parts = urlsplit(url)
+    parts = split_url(url)
     if parts.scheme not in ("postgresql", "postgres"):
         raise ValueError("the scheme must be postgresql")
     login, _, hosts = parts.netloc.rpartition("@")

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import os
 from typing import Final
-from urllib.parse import urlsplit
 
 import msgspec
 
 from flowfabric import errors
 from flowfabric.stores.postgres.parameters import Link, link_of
+from flowfabric.util.addresses import split_url
 
 CONNECTIONS_MAX: Final = 8
 TIMEOUT_MS: Final = 30_000
@@ -31,7 +31,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def label(self) -> str:
         """The database and schema as shown in error messages, without user, password or options."""
-        parts = urlsplit(self.url)
+        parts = split_url(self.url)
         return f"postgresql://{parts.netloc.rpartition('@')[2]}{parts.path} (schema {self.schema})"
 
     @property
