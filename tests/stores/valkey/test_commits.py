@@ -1,6 +1,7 @@
 """Many processes on one server: what they commit at once, what is refused, how they hear of each other."""
 
 import asyncio
+import signal
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack
@@ -193,7 +194,7 @@ class TestReplicas:
             impatient = await open_store(spare, replicas=1, timeout_ms=1_000)
             await store.commit(creation(counter(1)))
             assert replica.ask("EXISTS", store._shards.home.record(counter(1).key)) == b":1"
-            replica.stop()
+            replica.stop(signal.SIGKILL)  # a replica may refuse to shut down while it writes its first AOF
             with pytest.raises(errors.StoreTimeout, match="only 0 of 1 replicas"):
                 await impatient.commit(creation(counter(2)))
             assert await version_of(store, counter(2).key) == 2
