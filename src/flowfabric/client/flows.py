@@ -527,7 +527,7 @@ class FlowRun:
         return await journalled(self._sender, ("flow.state", self.flow_id), read, str)
 
     async def wait(self) -> FlowSnapshot:
-        """Wait for the flow to end, whatever its outcome.
+        """Wait for the flow to end, successfully or not.
 
         If the flow was cancelled, some of its members may still be running when this method returns.
         """

@@ -190,7 +190,7 @@ class Run(Generic[T]):
         return self.result_of(view)
 
     async def wait(self) -> RunView:
-        """Wait for the execution to end, whatever its outcome, and return a snapshot of its final state.
+        """Wait for the execution to end, successfully or not, and return a snapshot of its final state.
 
         If a handler calls this method, the handler does not occupy a worker slot while it waits.
         """

@@ -137,7 +137,7 @@ _ALWAYS: Final = (
     Duty("worker_registry_ttl_sweep", indexes.DUE_WORKER, 30_000, _each(commands.ExpireWorkerArgs)),
     Duty("worker_death", indexes.DUE_WORKER_DEATH, 5_000, _each(commands.SettleWorkerDeathArgs)),
 )
-"""The background duties that every engine has, whatever arguments are passed to ``duties()``."""
+"""The background duties that do not depend on the arguments of ``duties()``."""
 
 
 def duties(
