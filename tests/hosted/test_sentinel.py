@@ -2,7 +2,7 @@
 
 import asyncio
 import signal
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 
 import pytest
 
@@ -49,7 +49,16 @@ class Group:
         )
 
     async def until_promoted(self):
-        await until(lambda: any(replica.is_primary for replica in self.replicas))
+        await until(lambda: any(b"role:master" in ask(one, "INFO", "replication") for one in self.replicas))
+
+
+def ask(server, *words):
+    """Send a command until its whole answer arrives: a change of role disconnects all clients."""
+    for _ in range(10):
+        with suppress(ConnectionError):
+            if (answer := server.ask_all(*words)).endswith(b"+OK\r\n"):  # the answer to the final QUIT
+                return answer
+    raise AssertionError("the server keeps closing its connections")
 
 
 @pytest.fixture
@@ -82,8 +91,8 @@ async def test_a_primary_that_still_takes_writes_is_left_when_the_sentinels_repl
     async def change(load):
         await until(lambda: group.sentinels[1].call("SENTINEL", "FAILOVER", "main") == b"OK")
         await group.until_promoted()
-        await until(lambda: b"name=flowfabric" not in group.primary.ask_all("CLIENT", "LIST"))
-        assert group.primary.is_primary
+        await until(lambda: b"name=flowfabric" not in ask(group.primary, "CLIENT", "LIST"))
+        assert b"role:master" in ask(group.primary, "INFO", "replication")
 
     await under_load(group.url(), change)
 
