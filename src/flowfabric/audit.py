@@ -40,6 +40,7 @@ from flowfabric.core.records import (
     FlowProgress,
     Key,
     Keyring,
+    MailboxPage,
     Message,
     PastAttempt,
     Payload,
@@ -50,11 +51,13 @@ from flowfabric.core.records import (
     Signal,
     StreamMeta,
     Suspension,
+    Waitpoint,
     WorkerRegistration,
     flow_identity,
     key_for,
     kind_of,
 )
+from flowfabric.core.rules.shared.mailbox import MAILBOX
 from flowfabric.core.streams import PARTS, stream_key
 from flowfabric.stores import scan
 
@@ -272,6 +275,8 @@ class _Auditor:
                 )
             case WorkerRegistration():
                 findings += checks.check_worker(record)
+            case Waitpoint() if record.close_reason == MAILBOX and owner and owner.removing_since is None:
+                findings += checks.check_mailbox(record, await self._all(MailboxPage, record.identity))
             case StreamMeta() if owner is not None:
                 findings += await self._check_stream(record, owner)
         unseen = sorted(row for row in _rows_or_none(record) if row not in self._rows_seen)

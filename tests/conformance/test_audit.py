@@ -10,6 +10,7 @@ from flowfabric.contracts.executions import CancelExecutionArgs, FailExecutionAr
 from flowfabric.contracts.flows import AddEdgesArgs, AddExecutionToFlowArgs, NewEdge, SubmitFlowArgs
 from flowfabric.contracts.journal import CompensationState, RecordStepArgs
 from flowfabric.contracts.policy import ExecutionPolicy
+from flowfabric.contracts.signals import SendSignalArgs
 from flowfabric.contracts.states import AttemptLifecycle, LifecyclePhase, TerminalOutcome, WaitpointState
 from flowfabric.contracts.suspensions import ResumeExecutionArgs, ResumeTrigger
 from flowfabric.core import indexes
@@ -23,6 +24,7 @@ from flowfabric.core.records import (
     ExecutionResult,
     JournalRecord,
     Keyring,
+    MailboxPage,
     PastAttempt,
     Payload,
     Reservation,
@@ -36,6 +38,8 @@ from flowfabric.core.records import (
     worker_identity,
 )
 from flowfabric.core.rules.rollback.compensations import CHILDREN_FIRST
+from flowfabric.core.rules.shared.mailbox import mailbox_identity
+from flowfabric.core.rules.shared.mailbox_pages import PAGE_SIGNALS
 from flowfabric.core.vocabulary import GrantKind
 from flowfabric.engine.ids import new_execution_id, new_flow_id
 from flowfabric.stores.memory import MemoryStore
@@ -408,6 +412,17 @@ async def a_key_in_the_wrong_place(bed):
     put(bed, replace(reservation, partition_tag="{fp:9999}"))
 
 
+@damage("mailbox_matches")
+async def a_page_of_signals_that_is_gone(bed):
+    execution_id = await bed.create()
+    for _ in range(PAGE_SIGNALS + 1):
+        await bed.execute(
+            SendSignalArgs(execution_id=execution_id, signal_id=bed.new_id(), signal_name="item")
+        )
+    assert (await audit(bed.engine)).violations == ()
+    drop(bed, MailboxPage, f"{mailbox_identity(execution_id, 0)}/1")
+
+
 @damage("kid_ring")
 async def a_current_key_with_an_expiry(bed):
     ring = await bed.get(Keyring, KEYRING_ID)
@@ -564,7 +579,7 @@ async def test_the_damage_is_found(bed, name):
 
 def test_every_invariant_is_damaged_by_some_test():
     others = {"readable", "create_once", "kid_ring", "no_orphans", "one_primary_index", "timers_match"}
-    others |= {"worker_leases", "rows_match", "frames_match", "worker_is_sound"}
+    others |= {"worker_leases", "rows_match", "frames_match", "worker_is_sound", "mailbox_matches"}
     assert {invariant for invariant, _ in DAMAGE.values()} == INVARIANTS.keys() | others
 
 

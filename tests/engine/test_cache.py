@@ -10,12 +10,20 @@ from flowfabric.contracts.executions import CancelExecutionArgs, CompleteExecuti
 from flowfabric.contracts.journal import ReadJournalArgs, RecordStepArgs
 from flowfabric.contracts.reads import ReadExecutionInfoArgs
 from flowfabric.contracts.signals import SignalDuplicate
-from flowfabric.core.records import Execution, JournalRecord, Payload, journal_identity, key_for
+from flowfabric.core.records import (
+    KEYRING_ID,
+    Execution,
+    JournalRecord,
+    Keyring,
+    Payload,
+    journal_identity,
+    key_for,
+)
 from flowfabric.engine import cache
 from flowfabric.engine.cache import SMALL_BYTES_MAX, RecordCache
 from flowfabric.stores.base import Change, Commit, Conflict
 from flowfabric.testing.conformance.budgets import new_budget, reporting, status
-from flowfabric.testing.conformance.situations import bring, seed_key, signal
+from flowfabric.testing.conformance.situations import bring, seed_key, signal, suspension
 from flowfabric.testing.harness import NAMESPACE
 from tests.core.harness import new_execution_id
 
@@ -263,3 +271,13 @@ def test_what_a_store_does_not_number_is_not_remembered():
     recent.keep(commit_of(one), 1)
     recent.keep(commit_of(one), None)
     assert recent.recall(one.key) is None
+
+
+async def test_a_key_ring_that_another_engine_created_is_loaded_once(beds):
+    bed, other = beds
+    await seed_key(other)
+    await bring(bed, "suspended", 1)
+    [place] = await bring(bed, "running", 1)
+    bed.store.loaded.clear()
+    await bed.execute(suspension(bed, place))
+    assert key_for(Keyring, KEYRING_ID) not in bed.store.loaded

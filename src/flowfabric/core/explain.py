@@ -38,7 +38,8 @@ from flowfabric.core.records import (
 from flowfabric.core.rules.flows.graph import cancels
 from flowfabric.core.rules.lanes import GIVES_NO_WORK
 from flowfabric.core.rules.replays import replay_cap
-from flowfabric.core.rules.shared.mailbox import names_of
+from flowfabric.core.rules.shared.mailbox import unread_names
+from flowfabric.core.rules.shared.mailbox_pages import count_by_name
 from flowfabric.core.rules.shared.transitions import SUSPECT_LOSSES
 from flowfabric.core.rules.suspensions.resume import resume_condition
 from flowfabric.core.state import first_blocker, public_state
@@ -167,7 +168,7 @@ def _ended(facts: Facts) -> Reason:
         upstream = f"{cause.execution_kind!r} ({cause.execution_id})"
         why = f"it depends on {upstream}, which is {public_state(cause)}: {reason}"
         change = "Replay the execution that it depends on."
-    unread = () if facts.mailbox is None else names_of(facts.mailbox.buffered)
+    unread = unread_names(facts.mailbox)
     left_over = (
         f" Signals that it accepted were never read: {', '.join(map(repr, unread))}." if unread else ""
     )
@@ -275,7 +276,7 @@ def _suspended(facts: Facts) -> Reason:
     if awaited := facts.execution.awaited_executions:
         awaited_text += f", or for the end of {_first_ids(awaited)}"
         details["executions"] = awaited[:NAMES_SHOWN_MAX]
-    buffered = () if facts.mailbox is None else tuple(signal.signal_name for signal in facts.mailbox.buffered)
+    buffered = tuple(count_by_name(facts.mailbox).elements())
     others = ", ".join(map(repr, dict.fromkeys(buffered[:NAMES_SHOWN_MAX])))
     unawaited = f" Signals received that it is not waiting for: {others}." if others else ""
     deadline = suspension.timeout_at

@@ -36,6 +36,7 @@ from flowfabric.core.records import (
     JournalRecord,
     KindDeclarations,
     Lane,
+    MailboxPage,
     Message,
     PastAttempt,
     Payload,
@@ -66,6 +67,7 @@ from flowfabric.core.rules.flows.joins import (
 )
 from flowfabric.core.rules.replays import replay_cap
 from flowfabric.core.rules.rollback.compensations import CHILDREN_FIRST
+from flowfabric.core.rules.shared.mailbox_pages import summary_of
 from flowfabric.core.rules.submissions import reservation_identity
 from flowfabric.core.state import situation_of
 from flowfabric.core.vocabulary import BlockerKind, GrantKind, LeaseState
@@ -667,6 +669,13 @@ def check_reservation(reservation: Reservation, execution: Execution | None, now
     # taken by another namespace.
     if reservation.confirmed and execution is not None and execution.namespace != reservation.namespace:
         yield "namespaces_agree", f"its execution is in another namespace, {execution.namespace!r}"
+
+
+def check_mailbox(mailbox: Waitpoint, pages: Iterable[MailboxPage]) -> Iterator[Finding]:
+    """Check that a mailbox's summaries describe exactly its stored pages."""
+    if differing := set(mailbox.pages) ^ set(map(summary_of, pages)):
+        numbers = sorted({summary.number for summary in differing})
+        yield "mailbox_matches", f"its pages {numbers} differ from their summaries"
 
 
 def check_keyring(ring: Keyring) -> Iterator[Finding]:

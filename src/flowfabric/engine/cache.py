@@ -24,6 +24,7 @@ from flowfabric.core.records import (
     Execution,
     ExecutionResult,
     Flow,
+    Keyring,
     KindDeclarations,
     Lane,
     Payload,
@@ -43,8 +44,8 @@ RECORDS_MAX: Final = 8_192
 SHARED_S: Final = 5.0
 """How long a record bypasses the cache after another process has changed it."""
 
-_ALWAYS_KEPT: Final = (key_for(Lane, ""), key_for(KindDeclarations, ""))
-"""The key prefixes of lanes and handler declarations, which submissions and claims depend on.
+_ALWAYS_KEPT: Final = (key_for(Lane, ""), key_for(KindDeclarations, ""), key_for(Keyring, ""))
+"""The key prefixes of the lanes, handler declarations and key ring that submissions, claims and waits read.
 
 These records are cached whenever they are loaded. If such a record does not exist, that fact is cached too.
 """
@@ -146,8 +147,8 @@ class RecordCache:
     def learn(self, rows: Iterable[tuple[Key, int, Record | None]]) -> None:
         """Update the cache with records that were just loaded from the store.
 
-        Lanes, handler declarations and sealed flows are added to the cache. For any other record, an outdated
-        cache entry is removed.
+        Lanes, handler declarations, the key ring and sealed flows are added to the cache. For any other
+        record, an outdated cache entry is removed.
         """
         records = self._records
         for key, version, record in rows:

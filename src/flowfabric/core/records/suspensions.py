@@ -70,6 +70,13 @@ class BufferedSignal(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """
 
 
+class PageSummary(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The number of a ``MailboxPage``, and how many signals of each name it holds."""
+
+    number: int
+    names: tuple[tuple[str, int], ...]
+
+
 class Vote(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A person's latest answer to an approval request.
 
@@ -134,10 +141,28 @@ class Waitpoint(Record):
 
     The waitpoint is closed when any of these groups ends.
     """
+    pages: tuple[PageSummary, ...] = ()
+    """The pages that hold the rest of a mailbox's signals, oldest first. Only a mailbox has pages."""
 
     @property
     def identity(self) -> str:
         return f"{self.execution_id}/{self.waitpoint_id}"
+
+
+class MailboxPage(Record):
+    """Some of the unread signals of a mailbox that is too full for one record."""
+
+    KIND = "mailbox_page"
+
+    execution_id: str
+    waitpoint_id: str
+    """The id of the waitpoint record that stores the mailbox."""
+    number: int
+    buffered: tuple[BufferedSignal, ...] = ()
+
+    @property
+    def identity(self) -> str:
+        return f"{self.execution_id}/{self.waitpoint_id}/{self.number}"
 
 
 class Signal(Record):

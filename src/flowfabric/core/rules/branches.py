@@ -12,7 +12,6 @@ Invariants:
 
 from __future__ import annotations
 
-from collections import Counter
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -69,6 +68,7 @@ from flowfabric.core.rules.executions.delay import WAITING_CHILDREN, yield_lease
 from flowfabric.core.rules.journal import GIVEN_UP, journal_entry, journal_wait
 from flowfabric.core.rules.shared.fencing import fenced
 from flowfabric.core.rules.shared.mailbox import find_mailbox
+from flowfabric.core.rules.shared.mailbox_pages import count_by_name
 from flowfabric.core.rules.shared.transitions import (
     clear_wake_conditions,
     close_waitpoints,
@@ -284,10 +284,7 @@ def _ready_waits(work: Work, execution: Execution, queued: tuple[QueuedWait, ...
 
     A wait is queued if the handler has more concurrent waits than one command can open.
     """
-    mailbox = find_mailbox(work, execution)
-    kept = Counter(
-        signal.signal_name for signal in (mailbox.buffered if mailbox else ()) if not signal.only_for
-    )
+    kept = count_by_name(find_mailbox(work, execution), reserved=False)
     opened = open_waitpoints(work, execution.execution_id, execution.open_waitpoint_ids)
     received = {
         (waitpoint.waitpoint_id, signal.signal_name) for waitpoint in opened for signal in waitpoint.buffered

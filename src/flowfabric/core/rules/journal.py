@@ -39,6 +39,7 @@ from flowfabric.core.registry import no_subject, rule
 from flowfabric.core.rules.rollback.children import report_compensations
 from flowfabric.core.rules.shared.fencing import check_lease, fenced, is_stopping
 from flowfabric.core.rules.shared.mailbox import buffered_signal, find_mailbox, move_to_mailbox, pin_answer
+from flowfabric.core.rules.shared.mailbox_pages import has_signal
 from flowfabric.core.rules.shared.transitions import close_waitpoints, reset_lost_leases
 
 if TYPE_CHECKING:
@@ -162,9 +163,13 @@ def _end_waits(work: Work, execution: Execution, args: RecordStepArgs) -> None:
         close_waitpoints(work, work.edit(execution), cancelled_ids, GIVEN_UP)
     if args.unused_signals:
         mailbox = find_mailbox(work, execution)
-        kept = set() if mailbox is None else {signal.sequence for signal in mailbox.buffered}
         signals = work.read_all(
-            Signal, [f"{execution_id}/{sequence}" for sequence in sorted({*args.unused_signals} - kept)]
+            Signal,
+            [
+                f"{execution_id}/{sequence}"
+                for sequence in sorted(set(args.unused_signals))
+                if mailbox is None or not has_signal(work, mailbox, sequence)
+            ],
         )
         move_to_mailbox(work, execution, "", [buffered_signal(signal) for signal in signals if signal])
 

@@ -27,7 +27,7 @@ from flowfabric.core.records import Execution, ExecutionResult, Traceback
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.rollback.compensations import fail_without_retry, finish_rollback
 from flowfabric.core.rules.shared.fencing import fenced, store_release_result, stored_release_result
-from flowfabric.core.rules.shared.mailbox import names_of, unread_signals
+from flowfabric.core.rules.shared.mailbox import find_mailbox, unread_names
 from flowfabric.core.rules.shared.transitions import (
     delay_blocker,
     end_attempt,
@@ -76,7 +76,7 @@ def complete_execution(work: Work, args: CompleteExecutionArgs) -> CompleteExecu
         )
     outcome = ExecutionCompleted(execution_id=args.execution_id, public_state=public_state(execution))
     if execution.signal_count and execution.rollback is None:
-        outcome = replace(outcome, unread_signals=names_of(unread_signals(work, execution)) or None)
+        outcome = replace(outcome, unread_signals=unread_names(find_mailbox(work, execution)) or None)
     store_release_result(execution, lease, attempt, args, outcome)
     return outcome
 

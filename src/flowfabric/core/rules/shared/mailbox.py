@@ -24,6 +24,7 @@ from flowfabric.contracts.states import WaitpointState
 from flowfabric.core.conditions import Arrival, awaits
 from flowfabric.core.questions import is_approval
 from flowfabric.core.records import BufferedSignal, Signal, Waitpoint
+from flowfabric.core.rules.shared.mailbox_pages import count_by_name, remove_signal, signals_in
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -53,15 +54,9 @@ def find_mailbox(work: Work, execution: Execution) -> Waitpoint | None:
     return work.read_new(Waitpoint, identity)
 
 
-def unread_signals(work: Work, execution: Execution) -> tuple[BufferedSignal, ...]:
-    """Return the signals in the execution's mailbox, which no wait has consumed yet."""
-    mailbox = find_mailbox(work, execution)
-    return () if mailbox is None else mailbox.buffered
-
-
-def names_of(signals: Iterable[BufferedSignal]) -> tuple[str, ...]:
-    """Return up to ``NAMES_REPORTED_MAX`` distinct signal names, for display."""
-    return tuple(dict.fromkeys(signal.signal_name for signal in signals))[:NAMES_REPORTED_MAX]
+def unread_names(mailbox: Waitpoint | None) -> tuple[str, ...]:
+    """Return up to ``NAMES_REPORTED_MAX`` distinct names of the signals in a mailbox, for display."""
+    return tuple(count_by_name(mailbox))[:NAMES_REPORTED_MAX]
 
 
 def open_mailbox(work: Work, execution: Execution) -> Waitpoint:
@@ -92,8 +87,7 @@ def open_mailbox(work: Work, execution: Execution) -> Waitpoint:
 
 def take_from_mailbox(work: Work, execution: Execution, signal: BufferedSignal, waitpoint: Waitpoint) -> None:
     """Remove a signal from the mailbox, and record on the signal which waitpoint consumed it."""
-    mailbox = open_mailbox(work, execution)
-    mailbox.buffered = tuple(kept for kept in mailbox.buffered if kept.sequence != signal.sequence)
+    remove_signal(work, open_mailbox(work, execution), signal)
     record = work.read(Signal, f"{execution.execution_id}/{signal.sequence}")
     assert record is not None
     record = work.edit(record)
@@ -116,13 +110,15 @@ def pin_answer(work: Work, execution: Execution, waitpoint: Waitpoint, *, was_op
     Otherwise the answer could be delivered to the next question with the same name.
     """
     name = None if waitpoint.question is None or is_approval(waitpoint) else waitpoint.question.name
-    for signal in unread_signals(work, execution):
+    mailbox = find_mailbox(work, execution)
+    if name is None or mailbox is None:
+        return
+    for signal in signals_in(work, mailbox, (name,)):
         is_for_question = was_open or signal.waitpoint_key == waitpoint.waitpoint_key
         if signal.signal_name == name and is_for_question and not signal.only_for:
-            mailbox, pinned = open_mailbox(work, execution), replace(signal, only_for=waitpoint.waitpoint_id)
-            mailbox.buffered = tuple(
-                pinned if buffered == signal else buffered for buffered in mailbox.buffered
-            )
+            remove_signal(work, work.edit(mailbox), signal)
+            pinned = replace(signal, only_for=waitpoint.waitpoint_id)
+            move_to_mailbox(work, execution, signal.waitpoint_key, (pinned,))
             return
 
 

@@ -35,7 +35,8 @@ from flowfabric.core.records import (
     in_order,
     schedule_identity,
 )
-from flowfabric.core.rules.shared.mailbox import move_to_mailbox, names_of, unread_signals
+from flowfabric.core.rules.shared.mailbox import find_mailbox, move_to_mailbox, unread_names
+from flowfabric.core.rules.shared.mailbox_pages import count_by_name
 from flowfabric.core.vocabulary import BlockerKind, Continuation, LeaseState
 
 if TYPE_CHECKING:
@@ -509,9 +510,10 @@ def end_execution(
         window_ms = idempotency_window_ms(execution.policy)
         execution.keyed_until = min(work.now + window_ms, SAFE_INTEGER_MAX)
     mark_transition(work, execution)
-    if execution.signal_count and (unread := unread_signals(work, execution)):
-        names = ", ".join(names_of(unread))
-        publish(work, execution, Family.EXECUTION, "signals_unread", count=len(unread), names=names)
+    mailbox = find_mailbox(work, execution) if execution.signal_count else None
+    if mailbox is not None and (unread := count_by_name(mailbox).total()):
+        names = ", ".join(unread_names(mailbox))
+        publish(work, execution, Family.EXECUTION, "signals_unread", count=unread, names=names)
     publish(
         work,
         execution,

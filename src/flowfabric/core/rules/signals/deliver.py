@@ -64,7 +64,8 @@ from flowfabric.core.rules.declarations import declarations_in_force
 from flowfabric.core.rules.journal import satisfying_signals
 from flowfabric.core.rules.shared.fencing import check_lease, not_active
 from flowfabric.core.rules.shared.idempotency import content_digest, recall, remember
-from flowfabric.core.rules.shared.mailbox import mailbox_identity, open_mailbox, waitpoint_for
+from flowfabric.core.rules.shared.mailbox import MAILBOX, mailbox_identity, open_mailbox, waitpoint_for
+from flowfabric.core.rules.shared.mailbox_pages import append_signal, count_by_name
 from flowfabric.core.rules.shared.operator_log import log_action
 from flowfabric.core.rules.shared.transitions import publish
 from flowfabric.core.rules.signals.approvals import count_vote, record_decision, require_valid_answer
@@ -484,7 +485,7 @@ def _check_signal_limits(execution: Execution, waitpoint: Waitpoint, incoming: I
     cap = _signal_cap(execution, incoming.max_signals_per_execution)
     if cap and execution.signal_count >= cap:
         raise errors.SignalLimitExceeded(received=execution.signal_count, max_signals_per_execution=cap)
-    kept, kept_max = len(waitpoint.buffered), incoming.signal_maxlen or SIGNAL_STREAM_LENGTH
+    kept, kept_max = count_by_name(waitpoint).total(), incoming.signal_maxlen or SIGNAL_STREAM_LENGTH
     if kept >= kept_max:
         raise errors.SignalLimitExceeded(
             f"{kept} unread signals are already buffered, and the limit is {kept_max}. "
@@ -524,6 +525,9 @@ def _evaluate_or_buffer(
     work: Work, execution: Execution, waitpoint: Waitpoint, signal: BufferedSignal
 ) -> SignalEffect:
     """Evaluate the signal against the current suspension, or buffer it if the waitpoint is not active."""
+    if waitpoint.close_reason == MAILBOX:
+        append_signal(work, waitpoint, signal)
+        return SignalEffect.BUFFERED_FOR_PENDING_WAITPOINT
     if waitpoint.state != WaitpointState.ACTIVE:
         waitpoint.buffered = (*waitpoint.buffered, signal)
         waitpoint.expires_at = None

@@ -5,6 +5,7 @@ Signals that arrived before the suspension count too, and are evaluated in the s
 
 from __future__ import annotations
 
+import heapq
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -58,6 +59,7 @@ from flowfabric.core.rules.shared.fencing import (
 )
 from flowfabric.core.rules.shared.idempotency import content_digest, recall, remember
 from flowfabric.core.rules.shared.mailbox import find_mailbox, take_from_mailbox, waitpoint_for
+from flowfabric.core.rules.shared.mailbox_pages import signals_in
 from flowfabric.core.rules.shared.transitions import publish, suspend_attempt
 from flowfabric.core.rules.suspensions.payloads import fits, put_aside
 from flowfabric.core.rules.suspensions.resume import (
@@ -80,6 +82,8 @@ from flowfabric.core.rules.suspensions.waitpoints import (
 )
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from flowfabric.core.work import Work
 
 BLOCKING_REASON_OF: Final[dict[str, BlockingReason]] = {
@@ -446,13 +450,15 @@ def apply_early_signals(
     mailbox if this suspension does not wait for it.
     """
     condition = resume_condition(suspension)
-    early: list[tuple[BufferedSignal, Waitpoint | None]] = [
-        (signal, waitpoint) for waitpoint in waitpoints for signal in waitpoint.buffered
-    ]
+    early: Iterable[tuple[BufferedSignal, Waitpoint | None]] = sorted(
+        ((signal, waitpoint) for waitpoint in waitpoints for signal in waitpoint.buffered), key=_arrival_order
+    )
     mailbox = find_mailbox(work, execution)
     if mailbox is not None:
-        early += [(signal, None) for signal in mailbox.buffered]
-    early.sort(key=lambda pair: pair[0].sequence)
+        required = [waitpoint.required_signal_names for waitpoint in waitpoints]
+        names = set().union(*required) if all(required) else ()
+        by_name = ((signal, None) for signal in signals_in(work, mailbox, names))
+        early = heapq.merge(early, by_name, key=_arrival_order)
     if not keeps_signals(suspension):
         for waitpoint in waitpoints:
             waitpoint.buffered = ()
@@ -473,3 +479,7 @@ def apply_early_signals(
         if effect is SignalEffect.RESUME_CONDITION_SATISFIED:
             return signal.signal_id
     return None
+
+
+def _arrival_order(pair: tuple[BufferedSignal, Waitpoint | None]) -> int:
+    return pair[0].sequence

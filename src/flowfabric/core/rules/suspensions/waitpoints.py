@@ -11,6 +11,7 @@ Invariants:
 
 from __future__ import annotations
 
+from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -51,6 +52,7 @@ from flowfabric.core.registry import no_subject, rule
 from flowfabric.core.rules.journal import journal_waitpoint, journalled_waitpoint
 from flowfabric.core.rules.shared.fencing import fenced
 from flowfabric.core.rules.shared.mailbox import find_mailbox
+from flowfabric.core.rules.shared.mailbox_pages import signals_in
 from flowfabric.core.rules.shared.operator_log import log_action
 from flowfabric.core.rules.shared.transitions import close_waitpoints
 from flowfabric.core.tokens import find_key, sign_waitpoint, token_of, verifies
@@ -303,12 +305,11 @@ def list_pending_waitpoints(work: Work, args: ListPendingWaitpointsArgs) -> List
     limit = PENDING_WAITPOINTS_PAGE if args.limit is None else args.limit
     page = shown[:limit]
     mailbox = None if after else find_mailbox(work, execution)
+    unread = [] if mailbox is None else list(islice(signals_in(work, mailbox), limit))
     return ListPendingWaitpointsResult(
         entries=tuple(_info(waitpoint) for waitpoint in page),
         next_cursor=page[-1].waitpoint_id if page and len(shown) > len(page) else None,
-        mailbox=()
-        if mailbox is None
-        else tuple(msgspec.convert(mailbox.buffered[:limit], tuple[KeptSignal, ...], from_attributes=True)),
+        mailbox=msgspec.convert(unread, tuple[KeptSignal, ...], from_attributes=True),
     )
 
 
