@@ -1,5 +1,6 @@
 """What a signal and the run that it resumes ask of the store, and that the short cuts lose nothing."""
 
+import asyncio
 import gc
 import weakref
 
@@ -141,6 +142,21 @@ async def test_a_task_that_was_not_used_is_freed_without_the_garbage_collector(a
     @apps[0].handler
     async def plain(task: Task):
         tasks.add(task)
+
+    gc.disable()
+    try:
+        assert (await work_once(apps[0], plain)).public_state is PublicState.COMPLETED
+        assert not tasks
+    finally:
+        gc.enable()
+
+
+async def test_the_asyncio_task_of_a_plain_job_is_freed_without_the_garbage_collector(apps):
+    tasks = weakref.WeakSet()
+
+    @apps[0].handler
+    async def plain():
+        tasks.add(asyncio.current_task())
 
     gc.disable()
     try:

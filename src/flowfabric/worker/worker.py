@@ -373,6 +373,8 @@ class Worker:
 
     def _finished(self, task: asyncio.Task[Any]) -> None:
         lease, slot = self._running.pop(task)
+        # The task's context refers to the lease, so this reference would leave both to the garbage collector.
+        lease.run = None
         self._heartbeat.let_go(lease)
         # Release the slot in case the runner did not: the task may have been cancelled before it started, or
         # frozen by a simulation.
