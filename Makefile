@@ -66,7 +66,7 @@ format: $(READY) ## format the code and repair what the linter can
 bench: $(READY) $(if $(ARGS),,peers) ## run the benchmarks; without ARGS, make peers comes first
 	@$(PY) -m bench $(ARGS)
 
-peers: $(READY) .bench-venv/.ready ## measure beside dramatiq, taskiq, pgqueuer and dbos
+peers: $(READY) .bench-venv/.ready ## measure beside dramatiq, taskiq, pgqueuer, dbos and absurd
 	@$(PY) -m bench.peers $(ARGS)
 
 model: $(READY) ## compare the stores with the model for 50,000 random steps each

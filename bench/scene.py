@@ -7,6 +7,7 @@ import contextlib
 import os
 import secrets
 import shutil
+import socket
 import statistics
 import tempfile
 import time
@@ -145,9 +146,9 @@ def fresh_place(url: str) -> Iterator[str]:
 
 
 @contextlib.contextmanager
-def fresh_postgres() -> Iterator[str]:
+def fresh_postgres(**settings: str) -> Iterator[str]:
     """The URL of a PostgreSQL server that was started for this and waits for the disk."""
-    server = postgres.Server({"max_connections": "100"})
+    server = postgres.Server({"max_connections": "200", **settings})
     try:
         yield server.url()
     finally:
@@ -216,6 +217,16 @@ def descendants(pid: int) -> set[int]:
         found.update(new)
         waiting += new
     return found
+
+
+def accepts(address: str) -> bool:
+    """Return whether a server listens at ``host:port``."""
+    host, _, port = address.rpartition(":")
+    try:
+        socket.create_connection((host, int(port)), timeout=1).close()
+    except OSError:
+        return False
+    return True
 
 
 def percentile(values: Sequence[float], part: float) -> float:

@@ -16,7 +16,7 @@ from contextlib import asynccontextmanager
 from itertools import count, repeat
 from typing import Any
 
-from bench.scene import PAYLOAD, Figure, processor_s
+from bench.scene import PAYLOAD, Figure, accepts, processor_s
 from flowfabric.contracts.executions import CreateExecutionArgs
 from flowfabric.contracts.leases import ClaimBatchArgs
 from flowfabric.contracts.packed import MSGPACK, pack
@@ -134,7 +134,7 @@ async def serving(url: str):
         *("-m", "flowfabric", "server", "--url", url, "--listen", address, "--log-level", "warning"),
     )
     try:
-        await _until(lambda: _accepts(address))
+        await _until(lambda: accepts(address))
         yield address, process.pid
     finally:
         process.terminate()
@@ -145,12 +145,3 @@ async def _until(condition: Callable[[], bool]) -> None:
     async with asyncio.timeout(PATIENCE_S):
         while not condition():
             await asyncio.sleep(0.02)
-
-
-def _accepts(address: str) -> bool:
-    host, _, port = address.rpartition(":")
-    try:
-        socket.create_connection((host, int(port)), timeout=1).close()
-    except OSError:
-        return False
-    return True

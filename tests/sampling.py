@@ -27,6 +27,7 @@ HALVED = {
     "test_every_command_answers_as_the_table_says",
 }
 DEFERRED = {
+    "test_a_workload_does_its_work_and_leaves_no_process",
     "test_as_many_processes_as_must_win_each_round_on_a_valkey_cluster",
     "test_as_many_processes_as_must_win_each_round_on_valkey",
     "test_mypy_in_strict_mode_finds_in_users_code_what_is_wrong_and_nothing_else",

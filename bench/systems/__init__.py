@@ -1,33 +1,26 @@
-"""The systems that ``bench.peers`` compares, a module each.
+"""The systems that the benchmarks drive in other processes, a module each.
 
-A module has a class ``System(url)`` whose docstring names its settings, with the coroutines ``prepare()``,
-``submit(payloads)`` and ``work()``. One that can wait for signals has ``suspend()`` and ``signal(payload)``.
-Nothing here imports FlowFabric but its own module: the peers live in an environment of their own.
+The modules of this folder run plain jobs, and those of ``workflows`` run durable workflows. A module has a
+class ``System(url)`` whose docstring names its settings. For plain jobs it has the coroutines ``prepare()``,
+``submit(payloads)`` and ``work()``, and ``suspend()`` and ``signal(payload)`` if it can wait for signals.
+Only FlowFabric's own modules import FlowFabric: the peers live in an environment of their own.
 """
 
 import os
-import struct
-import sys
 import time
-from functools import cache
+
+from bench.systems.marks import mark
 
 HANDLERS = 16
 RESULT = "r" * 200
-SAMPLE = struct.Struct("dd")
-"""When a payload was made, and when its handler began, by the machine's monotonic clock."""
 
 
 def payload() -> str:
-    """4 KiB that begin with the time."""
+    """Return 4 KiB that begin with the time."""
     return f"{time.monotonic():<32}{os.urandom(2_032).hex()}"
 
 
 def handle(text: str) -> str:
-    """What the handler of every system does."""
-    os.write(_samples(), SAMPLE.pack(float(text[:32]), time.monotonic()))
+    """Run a plain job: mark it with the time at which its payload was made."""
+    mark("job", float(text[:32]))
     return RESULT
-
-
-@cache
-def _samples() -> int:
-    return os.open(sys.argv[-1], os.O_WRONLY | os.O_APPEND)

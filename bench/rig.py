@@ -1,0 +1,180 @@
+"""The rig of a measurement across processes: a new store, the processes of one system, and their marks."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import select
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterable, Iterator
+from pathlib import Path
+from typing import Any, NamedTuple
+from urllib.parse import parse_qsl, urlsplit
+
+from bench.scene import accepts, descendants, fresh_postgres, fresh_sqlite, fresh_valkey, processor_s
+from bench.systems.marks import Mark, Marks
+from tests.ports import free_port
+
+ROOT = Path(__file__).parents[1]
+PEERS_PYTHON = ROOT / ".bench-venv/bin/python"
+PATIENCE_S = 120
+
+
+class InvalidRun(RuntimeError):
+    """A measurement did not do the work that its figures would stand for."""
+
+
+def require(condition: bool, problem: str) -> None:
+    if not condition:
+        raise InvalidRun(problem)
+
+
+class StoreSetup(NamedTuple):
+    """The kind and settings of a new store."""
+
+    kind: str
+    is_remote: bool = False
+    """Whether its server is behind the relay."""
+    flush_ms: int = 0
+    """The time that PostgreSQL adds to each flush of its log."""
+    appendfsync: str = "everysec"
+
+    def __str__(self) -> str:
+        durability = {
+            "postgres": "synchronous_commit on" + (f", {self.flush_ms} ms a flush" if self.flush_ms else ""),
+            "sqlite": "synchronous FULL",
+            "valkey": f"appendfsync {self.appendfsync}",
+        }
+        return f"{self.kind}, {durability[self.kind]}" + (", behind the relay" if self.is_remote else "")
+
+    def start(self) -> contextlib.AbstractContextManager[str]:
+        if self.kind == "postgres":
+            # Without siblings the delay applies to every flush, and commits still share flushes.
+            return fresh_postgres(commit_delay=str(self.flush_ms * 1_000), commit_siblings="0")
+        return fresh_valkey(self.appendfsync) if self.kind == "valkey" else fresh_sqlite()
+
+
+class Process:
+    """A process of ``bench.systems``."""
+
+    def __init__(self, popen: subprocess.Popen[str]) -> None:
+        self._popen = popen
+        self.pid = popen.pid
+
+    def order(self, name: str, *arguments: Any) -> Any:
+        """Send an order, and return its reply."""
+        self.send(name, *arguments)
+        return self.receive()
+
+    def send(self, name: str, *arguments: Any) -> None:
+        print(json.dumps([name, *arguments]), file=self._popen.stdin, flush=True)
+
+    def receive(self) -> Any:
+        return json.loads(_read_line(self._popen))
+
+
+class Rig:
+    """The processes of one system on one store. ``open_rig`` makes one, and ends its processes."""
+
+    def __init__(
+        self, stack: contextlib.ExitStack, module: str, store: StoreSetup, source: str | None
+    ) -> None:
+        self._stack = stack
+        self.module = module
+        self._environment = os.environ | ({"PYTHONPATH": source} if source else {})
+        self._children: list[subprocess.Popen[str]] = []
+        self._marks_file = stack.enter_context(tempfile.NamedTemporaryFile(buffering=0))  # noqa: SIM115
+        self.marks = Marks(self._marks_file)
+        self.settings = ""
+        """The system's description of its settings."""
+        others = descendants(os.getpid())
+        self.url = stack.enter_context(store.start())
+        self._servers = descendants(os.getpid()) - others
+        if store.is_remote:
+            self.url = self._start_relay(store.kind)
+
+    def start_processes(self, count: int, url: str | None = None) -> list[Process]:
+        """Start processes of the system on the store, or on another URL, and wait until they take orders."""
+        python = sys.executable if self.module.endswith("flowfabric") else str(PEERS_PYTHON)
+        arguments = ("bench.systems", self.module, url or self.url, self._marks_file.name)
+        processes = [Process(self._spawn(python, *arguments)) for _ in range(count)]
+        for process in processes:
+            self.settings = process.receive()
+        return processes
+
+    def start_server(self) -> str:
+        """Start a FlowFabric server on the store, and return its address."""
+        address = f"127.0.0.1:{free_port()}"
+        options = ("--url", self.url, "--listen", address, "--log-level", "warning")
+        self._servers.add(self._spawn(sys.executable, "flowfabric", "server", *options).pid)
+        self.wait_until(lambda: accepts(address), "the server to listen")
+        return address
+
+    def wait_for(self, name: str, count: int) -> list[Mark]:
+        """Wait for at least so many marks with this name, and return all of them."""
+        self.wait_until(lambda: len(self.marks.read(name)) >= count, f"{count} marks named {name!r}")
+        return self.marks.read(name)
+
+    def wait_until(self, condition: Callable[[], bool], goal: str, pause_s: float = 0.01) -> None:
+        end = time.monotonic() + PATIENCE_S
+        while not condition():
+            for child in self._children:
+                require(child.poll() is None, f"a process ended with {child.returncode}")
+            require(time.monotonic() < end, f"waited {PATIENCE_S} s for {goal}")
+            time.sleep(pause_s)
+
+    def servers_s(self) -> float:
+        """Return the processor time of the store's server and of FlowFabric's server so far."""
+        return sum(map(processor_s, self._servers.union(*map(descendants, self._servers))))
+
+    def _start_relay(self, kind: str) -> str:
+        options = dict(parse_qsl(urlsplit(self.url).query))
+        target = options["socket"] if kind == "valkey" else f"{options['host']}/.s.PGSQL.{options['port']}"
+        address = f"127.0.0.1:{int(_read_line(self._spawn(sys.executable, 'bench.relay', target)))}"
+        return f"valkey://{address}/0" if kind == "valkey" else f"postgresql://postgres@{address}/postgres"
+
+    def _spawn(self, python: str, module: str, *arguments: str) -> subprocess.Popen[str]:
+        child = subprocess.Popen(
+            [python, "-m", module, *arguments],
+            cwd=ROOT,
+            env=self._environment,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            text=True,
+        )
+        self._children.append(self._stack.enter_context(child))
+        self._stack.callback(child.kill)
+        return child
+
+
+@contextlib.contextmanager
+def open_rig(module: str, store: StoreSetup, source: str | None = None) -> Iterator[Rig]:
+    """Start a new store for a module of ``bench.systems``, which imports FlowFabric from ``source``."""
+    with contextlib.ExitStack() as stack:
+        yield Rig(stack, module, store, source)
+
+
+def order_all(processes: Iterable[Process], name: str, *arguments: Any) -> list[Any]:
+    """Have processes carry out an order at the same time, and return their replies."""
+    ordered = list(processes)
+    for process in ordered:
+        process.send(name, *arguments)
+    return [process.receive() for process in ordered]
+
+
+def processes_s(processes: Iterable[Process]) -> float:
+    """Return the processor time of processes so far."""
+    return sum(processor_s(process.pid) for process in processes)
+
+
+def _read_line(child: subprocess.Popen[str]) -> str:
+    assert child.stdout is not None
+    readable, _, _ = select.select([child.stdout], [], [], PATIENCE_S)
+    require(bool(readable), f"waited {PATIENCE_S} s for a reply")
+    if not (line := child.stdout.readline()):
+        raise InvalidRun(f"a process ended with {child.wait()}")
+    return str(line)
