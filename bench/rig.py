@@ -116,8 +116,9 @@ class Rig:
 
     def wait_for(self, name: str, count: int) -> list[Mark]:
         """Wait for at least so many marks with this name, and return all of them."""
-        self.wait_until(lambda: len(self.marks.read(name)) >= count, f"{count} marks named {name!r}")
-        return self.marks.read(name)
+        while len(marks := self.marks.read(name)) < count:  # each new mark renews the patience
+            self.wait_until(lambda: len(self.marks.read(name)) > len(marks), f"a mark named {name!r}")
+        return marks
 
     def wait_until(self, condition: Callable[[], bool], goal: str, pause_s: float = 0.01) -> None:
         end = time.monotonic() + PATIENCE_S

@@ -17,14 +17,12 @@ from bench.rig import PATIENCE_S, Process, Rig, StoreSetup, order_all, require
 from bench.rounds import Row, Variant, Workload, compare, first
 from bench.scene import Figure
 from bench.workflows import (
-    QUICK_POLL_S,
-    SLOTS,
     WARM_UP_S,
     conflict_share,
     naps,
     require_completed,
     require_each_once,
-    start_system,
+    start_working,
 )
 
 MODULE = "workflows.flowfabric"
@@ -32,12 +30,12 @@ REMOTE_FLUSH_MS = 2
 SHARING_SLOTS, IDLE_SLOTS = 4, 16
 IDLE_JOBS_PER_S, FOLLOWER_JOBS_PER_S = 50, 20
 LONG_JOURNAL_STEPS = 100
-LONG_JOURNAL_SHARE = 0.15
+LONG_JOURNAL_SHARE = 0.1
 
 
 def idle_workers(rig: Rig, count: int, seconds: float) -> Row:
     """Measure the time of a submission while jobs arrive singly at workers that keep up with them."""
-    client, _ = _start_workers(rig, count, IDLE_SLOTS)
+    client, _ = start_working(rig, count, IDLE_SLOTS)
     warm = int(IDLE_JOBS_PER_S * WARM_UP_S)
     total = warm + int(IDLE_JOBS_PER_S * seconds)
     client.order("submit_naps", list(range(warm)), WARM_UP_S)
@@ -53,10 +51,10 @@ def idle_workers(rig: Rig, count: int, seconds: float) -> Row:
 
 def followers(rig: Rig, count: int, seconds: float) -> Row:
     """Measure the CPU time of a server and its store while other jobs pass the followers of quiet runs."""
-    client, _ = _start_workers(rig, 1)
+    client, _ = start_working(rig, 1)
     address = rig.start_server()
     [remote] = rig.start_processes(1, f"http://{address}")
-    remote.order("prepare")
+    remote.order("prepare_client")
     quiet = _start_waiting(rig, client, [0] * count)
     warm = int(FOLLOWER_JOBS_PER_S * WARM_UP_S)
     total = warm + int(FOLLOWER_JOBS_PER_S * seconds)
@@ -90,7 +88,7 @@ def open_transaction(rig: Rig, count: int, seconds: float) -> Row:
     Two processes have a worker each, and run jobs of the same kind and lane as the transactions' jobs. The
     first process also holds the transactions.
     """
-    client, workers = _start_workers(rig, 2)
+    client, workers = start_working(rig, 2)
     order_all(workers, "probe", WARM_UP_S)
     for number in range(count):
         workers[0].order("background", "hold_transaction", f"order {number}", seconds)
@@ -114,7 +112,7 @@ def waiting_runs(rig: Rig, count: int, seconds: float) -> Row:
 
     The runs with long journals come last, so that a cache of waiting handlers has not yet expired them.
     """
-    client, [worker] = _start_workers(rig, 1)
+    client, [worker] = start_working(rig, 1)
     long = int(count * LONG_JOURNAL_SHARE)
     journals = [0] * (count - long) + [LONG_JOURNAL_STEPS] * long
     run_ids = _start_waiting(rig, client, journals)
@@ -125,14 +123,6 @@ def waiting_runs(rig: Rig, count: int, seconds: float) -> Row:
     require(rig.wait_for("resumed", 1)[0].value == journals[-1], "a resumed run has lost steps")
     require_completed(rig, client, "steps_then_wait", 1)
     return {"resident MB": resident_mb, "peak MB": peak_mb}
-
-
-def _start_workers(rig: Rig, count: int, slots: int = SLOTS) -> tuple[Process, list[Process]]:
-    """Start a client and workers, and wait until the workers' apps have started."""
-    client, workers = start_system(rig, count)
-    order_all(workers, "background", "work", slots, QUICK_POLL_S)
-    rig.wait_for("started", count)
-    return client, workers
 
 
 def _start_waiting(rig: Rig, client: Process, journals: list[int]) -> list[str]:

@@ -27,8 +27,7 @@ def ten_steps(rig: Rig, count: int, seconds: float) -> Row:
 
     Two lots of ``count`` workflows warm the system up and estimate its speed; the third lasts ``seconds``.
     """
-    client, workers = start_system(rig, WORKERS)
-    order_all(workers, "background", "work", SLOTS, QUICK_POLL_S)
+    client, workers = start_working(rig, WORKERS)
     started = 0
 
     def run_lot(size: int) -> Row:
@@ -52,8 +51,7 @@ def ten_steps(rig: Rig, count: int, seconds: float) -> Row:
 
 def signal_loop(rig: Rig, turn: int, seconds: float) -> Row:
     """Measure the time from a signal to the next step, in a run that has taken so many turns."""
-    client, workers = start_system(rig, WORKERS)
-    order_all(workers, "background", "work", SLOTS, SLOW_POLL_S)
+    client, workers = start_working(rig, WORKERS, poll_s=SLOW_POLL_S)
     [run_id] = client.order("start", "signal_loop", [turn + SAMPLES])
     for sent in range(1, turn + 1):
         client.order("send", run_id)
@@ -77,8 +75,7 @@ def signal_loop(rig: Rig, turn: int, seconds: float) -> Row:
 
 def polling_loop(rig: Rig, number: int, seconds: float) -> Row:
     """Measure a round of a step and a sleep, less the sleep, after so many rounds without a pause."""
-    client, workers = start_system(rig, WORKERS)
-    order_all(workers, "background", "work", SLOTS, SLOW_POLL_S)
+    client, workers = start_working(rig, WORKERS, poll_s=SLOW_POLL_S)
     total = number + SAMPLES + 1
     client.order("start", "polling_loop", [{"hurried": number, "total": total}])
     measured = max(total - len(rig.wait_for("round", number + 1)), 1)
@@ -99,13 +96,16 @@ def naps(rig: Rig, processes: int, seconds: float, *, kind: str, slots: int) -> 
     Naps leave the processors idle, so the rate grows with the processes unless they wait for each other.
     The kind ``parent`` is one run whose children nap.
     """
-    client, workers = start_system(rig, processes)
+    client, workers = _prepare(rig, processes, slots, QUICK_POLL_S)
     run_kind = "nap" if kind == "parent" else kind
     per_run, all_slots = NAPS_PER_RUN[run_kind], processes * slots
     # The queue outlasts the measurement even if no slot is ever idle.
     runs = int(all_slots / NAP_S * (WARM_UP_S + seconds + 1) / per_run) + all_slots
-    client.order("start", kind, [runs] if kind == "parent" else list(range(runs)))
-    order_all(workers, "background", "work", slots, QUICK_POLL_S)
+    if kind == "parent":
+        client.order("start_parent", runs)
+    else:
+        client.order("start", kind, list(range(runs)))
+    order_all(workers, "background", "work")
     begun = rig.wait_for("nap", all_slots)[all_slots - 1].at + WARM_UP_S
     time.sleep(max(begun - time.monotonic(), 0))
     before, workers_s, servers_s = len(rig.marks.read("nap")), processes_s(workers), rig.servers_s()
@@ -132,11 +132,20 @@ def naps(rig: Rig, processes: int, seconds: float, *, kind: str, slots: int) -> 
     }
 
 
-def start_system(rig: Rig, workers: int) -> tuple[Process, list[Process]]:
-    """Start a client that has prepared the store, and processes that are ready for the order ``work``."""
-    client, *others = rig.start_processes(1 + workers)
-    client.order("prepare")
-    return client, others
+def start_working(
+    rig: Rig, count: int, slots: int = SLOTS, poll_s: float = QUICK_POLL_S
+) -> tuple[Process, list[Process]]:
+    """Start a client and so many workers, which take work at once."""
+    client, workers = _prepare(rig, count, slots, poll_s)
+    order_all(workers, "background", "work")
+    return client, workers
+
+
+def _prepare(rig: Rig, count: int, slots: int, poll_s: float) -> tuple[Process, list[Process]]:
+    client, *workers = rig.start_processes(1 + count)
+    client.order("prepare_client")
+    order_all(workers, "prepare_worker", slots, poll_s)
+    return client, workers
 
 
 def conflict_share(rig: Rig, begun: float, ended: float) -> Row:

@@ -81,7 +81,7 @@ def test_a_process_ends_in_the_middle_of_an_order_when_its_parent_has_gone() -> 
     with fresh_sqlite() as url:
         command = [sys.executable, "-m", "bench.systems", "workflows.flowfabric", url, os.devnull]
         with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, cwd=ROOT) as process:
-            process.stdin.write(b'["prepare"]\n["work", 1, 1]\n')
+            process.stdin.write(b'["prepare_worker", 1, 1]\n["work"]\n')
             process.stdin.flush()
             assert [process.stdout.readline() for _ in range(2)] == [b'"Defaults."\n', b"null\n"]
             process.stdin.close()  # as the kernel does for a parent that was killed

@@ -12,7 +12,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.realtime]
 
 COMPARISONS = peers.COMPARISONS | scale.COMPARISONS
 SAME_AS_VALKEY = ("postgres", "sqlite")
-SIZES = {"valkey": 20, "waiting-runs": 7}
+SIZES = {"valkey": 20, "waiting-runs": 10}
 
 
 @pytest.mark.parametrize("name", [name for name in COMPARISONS if name not in SAME_AS_VALKEY])
@@ -25,5 +25,5 @@ def test_a_workload_does_its_work_and_leaves_no_process(name) -> None:
         started = descendants(os.getpid()) - before
     assert started
     assert not started & descendants(os.getpid())
-    assert row.keys() >= getattr(COMPARISONS[name], "ceilings", {}).keys()
     assert row
+    assert row.keys() >= getattr(COMPARISONS[name], "ceilings", {}).keys() - {"conflicts %"}

@@ -2,8 +2,9 @@
 
 A ``System`` here has these coroutines:
 
-- ``prepare()`` connects, and creates the system's tables if they are missing.
-- ``work(slots, poll_s)`` runs a worker. A system that polls its queue does so at that interval.
+- ``prepare_client()`` connects, and creates the system's tables.
+- ``prepare_worker(slots, poll_s)`` connects a worker. A system that polls its queue does so at that interval.
+- ``work()`` runs that worker. It is a separate order so that all workers begin at once.
 - ``start(kind, inputs)`` starts one workflow for each input, and returns their ids.
 - ``count(kind, state)`` returns the number of workflows that are ``completed`` or ``failed``.
 - ``send(run_id)`` signals a ``signal_loop``, and returns the time at which the call began.

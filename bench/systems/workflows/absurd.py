@@ -31,13 +31,15 @@ class System:
         self.app = Absurd(self.connection, queue_name="default")
         self.app.register_task("nap_steps")(nap_steps)
 
-    async def prepare(self) -> None:
-        if self.connection.execute("SELECT to_regnamespace('absurd')").fetchone() == (None,):
-            self.connection.execute(BUNDLED_SCHEMA_SQL)
-            self.app.create_queue("default")
+    async def prepare_client(self) -> None:
+        self.connection.execute(BUNDLED_SCHEMA_SQL)
+        self.app.create_queue("default")
 
-    async def work(self, slots: int, poll_s: float) -> None:
-        await asyncio.to_thread(self.app.start_worker, concurrency=slots, poll_interval=poll_s)
+    async def prepare_worker(self, slots: int, poll_s: float) -> None:
+        self.run_worker = partial(self.app.start_worker, concurrency=slots, poll_interval=poll_s)
+
+    async def work(self) -> None:
+        await asyncio.to_thread(self.run_worker)
 
     async def start(self, kind: str, inputs: list[Any]) -> list[str]:
         with self.connection.transaction():

@@ -3,6 +3,7 @@
 import asyncio
 import os
 import time
+from functools import partial
 from typing import Any
 
 from dbos import DBOS, DBOSClient, run_dbos_database_migrations
@@ -44,25 +45,27 @@ class System:
     def __init__(self, url: str) -> None:
         self.url = url.replace("@/", "@localhost/")  # it demands a host; the socket in the query wins
 
-    async def prepare(self) -> None:
+    async def prepare_client(self) -> None:
         run_dbos_database_migrations(self.url)
         self.client = DBOSClient(system_database_url=self.url, system_database_pool_size=2 * SUBMITTERS)
 
-    async def work(self, slots: int, poll_s: float) -> None:
-        def launch() -> None:
-            DBOS(
-                config={
-                    "name": "bench",
-                    "system_database_url": self.url,
-                    "application_version": VERSION,
-                    "executor_id": f"worker {os.getpid()}",
-                    "log_level": "ERROR",
-                }
-            )
-            DBOS.launch()
-            DBOS.register_queue(QUEUE, worker_concurrency=slots, polling_interval_sec=poll_s)
+    async def prepare_worker(self, slots: int, poll_s: float) -> None:
+        DBOS(
+            config={
+                "name": "bench",
+                "system_database_url": self.url,
+                "application_version": VERSION,
+                "executor_id": f"worker {os.getpid()}",
+                "log_level": "ERROR",
+            }
+        )
+        await asyncio.to_thread(DBOS.launch)
+        self.register_queue = partial(
+            DBOS.register_queue, QUEUE, worker_concurrency=slots, polling_interval_sec=poll_s
+        )
 
-        await asyncio.to_thread(launch)
+    async def work(self) -> None:
+        await asyncio.to_thread(self.register_queue)
 
     async def start(self, kind: str, inputs: list[Any]) -> list[str]:
         submitters = asyncio.Semaphore(SUBMITTERS)

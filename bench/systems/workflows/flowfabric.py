@@ -96,17 +96,19 @@ class System:
             self.ff.handler(handler)
         self.ff.handler(name="nap_quota", quota=QUOTA)(nap)
 
-    async def prepare(self) -> None:
+    async def prepare_client(self) -> None:
         """Start as a client, and create a budget and a quota whose limits are never reached."""
         await self.ff.start(scanners=False)
         await self.ff.create_budget(BUDGET, hard={"tokens": 10**12})
         await self.ff.create_quota(QUOTA, max_concurrent=10_000)
 
-    async def work(self, slots: int, poll_s: float) -> None:
+    async def prepare_worker(self, slots: int, poll_s: float) -> None:
         await self.ff.start()
         self._mark_commits()
-        mark("started")
-        await self.ff.worker(concurrency=slots).run()
+        self.worker = self.ff.worker(concurrency=slots)
+
+    async def work(self) -> None:
+        await self.worker.run()
 
     def _mark_commits(self) -> None:
         # A wrapper around the whole store would hide its optional methods from the engine.
@@ -134,6 +136,15 @@ class System:
         begun = time.monotonic()
         await self.ff.run(run_id).signal("say", "hello")
         return begun
+
+    async def start_parent(self, children: int) -> None:
+        """Run a parent until it has submitted all its children, on a worker that cannot run them."""
+        app = FlowFabric(self.ff.url)
+        handler = app.handler(parent)
+        async with app, app.worker():
+            run = await app.submit(handler, children)
+            while await run.state() != "waiting_children":
+                await asyncio.sleep(0.05)
 
     async def count_paid_naps(self) -> int:
         return (await self.ff.budget(BUDGET).status()).usage["tokens"] // SPENT_TOKENS
