@@ -557,7 +557,7 @@ class FlowRun:
             if view.public_flow_state not in ENDED:
                 async with waiting_for_others():
                     while view.public_flow_state not in ENDED:
-                        await changes.wait(SAFETY_POLL_MS)
+                        await changes.wait_or_poll(SAFETY_POLL_MS)
                         view = await self.view()
             return view
 

@@ -207,7 +207,7 @@ class Run(Generic[T]):
             if view.public_state not in ENDED:
                 async with waiting_for_others():
                     while view.public_state not in ENDED:
-                        await changes.wait(SAFETY_POLL_MS)
+                        await changes.wait_or_poll(SAFETY_POLL_MS)
                         view = await self.view()
             return view
 

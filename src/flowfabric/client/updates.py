@@ -35,7 +35,7 @@ R = TypeVar("R")
 FRAME_ROWS: Final = 16
 """The number of frames per page. It is small, because frames may be large and a page is held in memory."""
 POLL_MS: Final = 2_000
-"""The interval at which a reader polls the store, in case it missed a notification."""
+"""The shortest interval at which a reader polls the store, in case it missed a notification."""
 HEARTBEAT_S: Final = 15
 """The interval between heartbeats on an idle stream, since proxies close connections that stay silent."""
 
@@ -129,7 +129,7 @@ class Updates:
                     is_new_reader = False
                     yield None
                     async with waiting_for_others():
-                        await changes.wait(POLL_MS)
+                        await changes.wait_or_poll(POLL_MS)
 
     async def _execute(self, command: Command[R]) -> R:
         return await self._engine().execute(command, namespace=self._namespace)

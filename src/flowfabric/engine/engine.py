@@ -24,6 +24,7 @@ from flowfabric.core.work import Envelope
 from flowfabric.engine.batch import Batcher
 from flowfabric.engine.cache import RecordCache
 from flowfabric.engine.claims.planner import ClaimPlanner
+from flowfabric.engine.claims.turns import Turns
 from flowfabric.engine.event_loop import BaseEngine, OwnerLoop
 from flowfabric.engine.notifications.completions import CompletionWaiters
 from flowfabric.engine.notifications.notifier import Notifier
@@ -41,6 +42,7 @@ if TYPE_CHECKING:
     from flowfabric.engine.layers import Layer
     from flowfabric.engine.observer import Observer
     from flowfabric.stores.base import Commit, Durability, Store
+    from flowfabric.stores.notifications import Notice
 
 R = TypeVar("R")
 
@@ -114,6 +116,7 @@ class Engine(Subscribing, BaseEngine):
         self.completions = CompletionWaiters(store, self.notifier, self.fault_log)
         self.cache = RecordCache()
         self.planner = ClaimPlanner(store, self.cache)
+        self.turns = Turns(store, self.notifier, self.planner)
         self.durability: Durability | None = None
         self.replaced = asyncio.Event()
         """An event that is set when the engine detects that its store has been replaced by a different one.
@@ -121,8 +124,14 @@ class Engine(Subscribing, BaseEngine):
         The engine cannot recover from this without a restart.
         """
         self._backend = BackendTag.MEMORY
-        self.commit_listeners: list[Callable[[Commit], None]] = [self.planner.note_commit, self.tallies.count]
+        self.commit_listeners: list[Callable[[Commit], None]] = [
+            self.planner.note_commit,
+            self.turns.note_commit,
+            self.tallies.count,
+        ]
         """The callbacks that receive every commit of this engine."""
+        self.notice_listeners: list[Callable[[Notice], None]] = [self.turns.note_foreign]
+        """The callbacks that receive the notices of other processes' commits."""
         self._batcher = Batcher(
             store,
             self.cache,
@@ -148,6 +157,7 @@ class Engine(Subscribing, BaseEngine):
         self._closing = False
         self.cache.clear()
         self.planner.reset()
+        self.turns.reset()
         # Generate the request id prefix at start-up, not in `__init__`. Otherwise an engine created before a
         # fork would use the same request ids in several processes, and one process would get the stored
         # results of another, including its leases.
@@ -156,6 +166,7 @@ class Engine(Subscribing, BaseEngine):
         self.completions.open()
         self._watches = [
             asyncio.create_task(watch_store(self), name="flowfabric watch"),
+            asyncio.create_task(self.turns.run(), name="flowfabric turns"),
             asyncio.create_task(self.completions.watch(), name="flowfabric completions"),
             asyncio.create_task(watch_durability(self), name="flowfabric durability"),
             asyncio.create_task(self.tallies.save_regularly(), name="flowfabric tallies"),

@@ -98,14 +98,21 @@ class Connection:
             if client is not None:
                 await client.aclose()
 
-    async def get(self, path: str, *fields: str, waits: bool = False, **query: str | int) -> dict[str, Any]:
+    async def get(
+        self,
+        path: str,
+        *fields: str,
+        waits: bool = False,
+        query: dict[str, str | int] | None = None,
+        headers: dict[str, str] | None = None,
+    ) -> dict[str, Any]:
         """Fetch a JSON object and check that it has the given fields.
 
         Raises:
             StoreUnusable: the response does not come from a FlowFabric server.
             FlowFabricError: the server returned an error or did not respond.
         """
-        response = await self.request("GET", path, waits=waits, params=query)
+        response = await self.request("GET", path, waits=waits, params=query, headers=headers or {})
         document = _document_of(response)
         if not isinstance(document, dict) or not document.keys() >= set(fields):
             raise errors.StoreUnusable(

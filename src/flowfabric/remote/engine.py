@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import logging
 import secrets
 from typing import TYPE_CHECKING, Any, Final, TypeVar, Unpack
 
@@ -22,6 +21,7 @@ from flowfabric.engine.event_loop import BaseEngine, OwnerLoop
 from flowfabric.engine.layers import BatchOptions, CallOptions
 from flowfabric.engine.notifications.notifier import Notifier
 from flowfabric.engine.operations.events import Subscribing
+from flowfabric.remote.changes import ChangePolls
 from flowfabric.remote.commands import Commands, namespace_header
 from flowfabric.remote.connection import Connection
 from flowfabric.stores.base import Durability
@@ -37,17 +37,8 @@ if TYPE_CHECKING:
 
 R = TypeVar("R")
 
-WATCH_MS: Final = 20_000
-PAUSE_S: Final = 1.0
-PAUSE_S_MAX: Final = 15.0
-"""The maximum pause before polling for changes again after an error.
-
-The pause starts at ``PAUSE_S`` and doubles with each consecutive error.
-"""
 LONG_POLLS: Final = (TailFramesArgs, TailEventsArgs, CancelFlowArgs)
 """The commands that the server may hold open as long polls."""
-
-log = logging.getLogger("flowfabric.remote")
 
 
 class CoreHandler:
@@ -133,7 +124,10 @@ class HttpEngine(Subscribing, BaseEngine):
         self.durability = Durability(level=str(reply["durability"]), store=str(reply["store"]), settings={})
         self._commands.open()
         self.notifier.open()
-        self._watch = asyncio.create_task(self._watch_server(), name="flowfabric watch")
+        polls = ChangePolls(
+            self._connection, self.notifier, self.fault_log, has_notices=bool(reply.get("notices"))
+        )
+        self._watch = asyncio.create_task(polls.run(), name="flowfabric watch")
         return self.durability
 
     async def stop(self) -> None:
@@ -178,31 +172,6 @@ class HttpEngine(Subscribing, BaseEngine):
             self.namespace if namespace is None else namespace,
         )
         return result
-
-    async def _watch_server(self) -> None:
-        """Long-poll the server, and wake this process's subscribers on every change."""
-        loop = asyncio.get_running_loop()
-        mark, pause_s = "", PAUSE_S
-        while True:
-            asked_at = loop.time()
-            try:
-                reply = await self._connection.get(
-                    "/v1/changes", "mark", waits=True, after=mark, wait_ms=WATCH_MS
-                )
-            except errors.FlowFabricError as error:
-                self.fault_log.warn(log, f"cannot poll for changes, trying again in {pause_s:.0f} s", error)
-                await asyncio.sleep(pause_s)
-                pause_s = min(2 * pause_s, PAUSE_S_MAX)
-                self.notifier.publish_foreign_change()
-                continue
-            pause_s = PAUSE_S
-            if reply["mark"] != mark:
-                mark = str(reply["mark"])
-                self.notifier.publish_foreign_change()
-            elif loop.time() - asked_at < PAUSE_S:
-                # The poll returned early without a change, perhaps because of a proxy. Pause to avoid a busy
-                # loop.
-                await asyncio.sleep(PAUSE_S)
 
     def _require_running(self) -> None:
         if not self._connection.is_open or self._closing:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 from flowfabric.engine.notifications.topics import EVENTS
 from flowfabric.server.auth import Grant, Tokens
+from flowfabric.server.notices import RemoteWorkers, TopicHistory
 from flowfabric.server.options import ServerOptions
 from flowfabric.server.problems import access_ended, refused
 from flowfabric.server.readiness import CommitCheck
@@ -90,6 +91,8 @@ class Service:
         self.watched = watched
         self.tracing = tracing
         self.changes = Changes(engine.notifier)
+        self.topics = TopicHistory(engine)
+        self.remote_workers = RemoteWorkers(engine)
         self.waiting = 0
         """The number of requests that are currently long-polling or otherwise waiting."""
         self._requests = ConcurrencyLimit("requests", per_tenant=options.requests_per_namespace_max)
@@ -119,6 +122,8 @@ class Service:
         """Begin shutdown, which interrupts all waiting requests and live streams."""
         self._closing.set()
         self.changes.close()
+        self.topics.close()
+        self.remote_workers.close()
         self.commits.close()
 
     @property

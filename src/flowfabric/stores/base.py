@@ -211,8 +211,9 @@ class Store(RecordStore, Protocol):
       down single reads.
     - ``async skipped_events() -> int`` returns how many sequence numbers after the trimmed part of the log
       have no event, for a store whose counters jump ahead after a failover.
-    - ``pop_new_work() -> NewWork`` returns the claimable executions named in notifications from other
-      processes. It is called after ``wait_for_change``.
+    - ``pop_notice() -> Notice`` returns the queues and topics that other processes have changed, or
+      ``ANY_CHANGE`` if a notice was lost. It is called after ``wait_for_change``. Without it, every commit of
+      another process wakes all waiters.
     """
 
     async def open(self) -> Durability:

@@ -33,7 +33,7 @@ from flowfabric.contracts.suspensions import (
     SuspensionReasonCode,
 )
 from flowfabric.engine.ids import new_suspension_id
-from flowfabric.engine.notifications.topics import execution_topic
+from flowfabric.engine.notifications.topics import FOREIGN, children_topic, ended_topic, execution_topic
 from flowfabric.handlers.awaits import Join, State
 from flowfabric.handlers.branches import Member, Try, current_scopes
 from flowfabric.handlers.calls import ENGINE, SLEEP, Timer, current_call
@@ -41,7 +41,7 @@ from flowfabric.handlers.interrupts import ExecutionSuspendedInterrupt, Interrup
 from flowfabric.task.journal import JournalCall, waits_label
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Iterable, Iterator
 
     from flowfabric.contracts.journal import JournalEntry
     from flowfabric.task.entries import JournalKey
@@ -190,12 +190,12 @@ class Waits:
     async def _attend(self) -> None:
         """Resolve the waits as they end, until no wait is left or the handler is suspended."""
         current_call.set(ENGINE)
-        with self._leased.notifier.subscribe(
-            execution_topic(self._journal.claim.execution_id)
-        ) as subscription:
+        execution_id = self._journal.claim.execution_id
+        with self._leased.notifier.subscribe(execution_topic(execution_id)) as subscription:
             self._run.changed = subscription.event
             while self._waits:
                 await self._run.settle()
+                self._leased.notifier.extend(subscription, _topics_of(self._waits, execution_id))
                 try:
                     pause_s = await self._look()
                 except Interrupt:
@@ -454,6 +454,17 @@ class Waits:
         self._run.leave()
         for gate in list(self._journal.logs):
             gate.close()
+
+
+def _topics_of(waits: Iterable[Wait], execution_id: str) -> Iterator[str]:
+    """Yield the topics of the waits that can end without a change to the handler's own execution."""
+    for wait in waits:
+        if wait.execution_id:
+            yield ended_topic(wait.execution_id)
+        elif wait.group is not None:
+            yield children_topic(execution_id)
+        elif wait.headroom is not None:
+            yield FOREIGN
 
 
 def _store_waits(waits: list[Wait]) -> list[Wait]:

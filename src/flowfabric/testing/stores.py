@@ -24,7 +24,8 @@ class StoreAround:
     def __init__(self, inner: ClockedStore) -> None:
         self.inner = inner
         self.pipelines_reads = getattr(inner, "pipelines_reads", False)
-        self.pop_new_work = getattr(inner, "pop_new_work", lambda: None)
+        if hasattr(inner, "pop_notice"):
+            self.pop_notice = inner.pop_notice
 
     @property
     def clock(self) -> StoreClock:

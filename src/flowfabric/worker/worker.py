@@ -1,8 +1,8 @@
 """The worker's main loop, which claims as many executions as it has free slots.
 
-The worker is woken by any commit that makes work claimable, and polls only as a fallback. On shutdown it
-stops claiming, gives running handlers time to finish, and returns the remaining executions to the queue, so
-that another worker can continue them immediately.
+The worker is woken when it is its turn to try new work, and polls only as a fallback. On shutdown it stops
+claiming, gives running handlers time to finish, and returns the remaining executions to the queue, so that
+another worker can continue them immediately.
 """
 
 from __future__ import annotations
@@ -252,7 +252,9 @@ class Worker:
         try:
             await self._runner.start()
             await self._registration.publish()
-            with self._engine.notifier.subscribe(*topics, worker=self.instance_id, serves=serves) as changes:
+            with self._engine.notifier.subscribe(
+                *topics, worker=self.instance_id, namespace=self._namespace, serves=serves
+            ) as changes:
                 self._wake = changes.event
                 while not self._stopping.is_set():
                     await self._fill_slots()

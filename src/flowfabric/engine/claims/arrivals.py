@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from flowfabric.engine.cache import RecordCache
     from flowfabric.engine.claims.scopes import QueueMatcher
     from flowfabric.stores.base import Store
+    from flowfabric.stores.notifications import Arrival
 
 FOLLOWED_S: Final = 1.5
 """How long the in-memory copy of a queue is trusted after the queue was read.
@@ -141,7 +142,7 @@ class Arrivals:
         rows = map(eligible_row, new) if len(new) <= WAITING_MAX else ()
         return [row for row in rows if any(backlog.is_known for backlog in self._following(row[1]))]
 
-    async def load(self, work: dict[str, str]) -> list[IndexRow] | None:
+    async def load(self, arrivals: Iterable[Arrival]) -> list[IndexRow] | None:
         """Load and cache the executions named in a notification, and return their queue rows.
 
         Returns None if the queues have to be read instead.
@@ -151,11 +152,13 @@ class Arrivals:
                 # Discard the backlog, because another process may have claimed the executions in it.
                 backlog.forget()
         wanted = []
-        for execution_id, queue in work.items():
+        for execution_id, queue, _, is_large in arrivals:
             if followers := self._followers.get(queue, self._backlogs):
                 if not any(backlog.is_known for backlog in followers):
                     return None
-                wanted += [key_for(Execution, execution_id), key_for(Payload, execution_id)]
+                wanted.append(key_for(Execution, execution_id))
+                if not is_large:
+                    wanted.append(key_for(Payload, execution_id))
         try:
             rows = (await self._store.load(wanted)).rows if wanted else []
         except errors.StoreError:

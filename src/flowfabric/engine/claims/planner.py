@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from flowfabric.core.indexes import IndexRow
     from flowfabric.engine.cache import RecordCache
     from flowfabric.stores.base import Commit, Store
-    from flowfabric.stores.notifications import NewWork
+    from flowfabric.stores.notifications import Arrival
 
 READ_AHEAD_MAX: Final = 128
 READ_AHEAD_S: Final = RESERVED_MS / 1_000
@@ -283,20 +283,25 @@ class ClaimPlanner:
             if now >= snapshot.fresh_until and snapshot not in self._reading:
                 del self._snapshots[snapshot]
 
-    async def note_foreign(self, work: NewWork) -> list[IndexRow] | None:
-        """Update the planner after other processes have committed changes.
+    async def note_foreign(self, arrivals: Iterable[Arrival]) -> list[IndexRow] | None:
+        """Update the planner after other processes have committed changes, which queued these executions.
 
         Returns:
-            The queue rows that those commits added, or None if the rows are not known.
+            The queue rows of the executions that are still claimable, or None if the queues have to be read.
         """
         self.is_shared = True
-        rows = None if work is None else await self.arrivals.load(work)
+        rows = await self.arrivals.load(arrivals)
         self._pages = {}
         if rows is None:
             self.arrivals.forget()
         else:
             self.arrivals.note((), rows)
         return rows
+
+    def note_unknown_work(self) -> None:
+        """Update the planner after other processes have committed changes to unknown queues."""
+        self.is_shared, self._pages = True, {}
+        self.arrivals.forget()
 
     def _can_serve(self, snapshot: Snapshot, limit: int, request_number: int) -> bool:
         """Return whether a snapshot is fresh and full enough to answer a claim without reading the queues."""

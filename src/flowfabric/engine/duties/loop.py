@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import random
 import time
 from collections import Counter
 from typing import TYPE_CHECKING, Final
@@ -11,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 from flowfabric import errors
 from flowfabric.core.indexes import ACTIVE, timers_of
 from flowfabric.core.records import Execution, key_for
+from flowfabric.engine.claims.roster import LAST_TURN, delay_ms
 from flowfabric.engine.duties.table import DUTIES, Duty
 from flowfabric.engine.notifications.topics import due_topic
 from flowfabric.engine.operations.lists import LAST, index_pages, scopes_in
@@ -42,6 +44,9 @@ class DutyRunner:
         self.cycles: dict[str, int] = {duty.name: 0 for duty in self.duties}
         """The number of sweeps that each duty has finished."""
         self._swept_at: dict[str, float] = {}
+        self._left_to_others: dict[str, tuple[int, str]] = {}
+        """For each duty, the due entry that the last sweep left to a process with an earlier turn."""
+        self._unranked_delay_ms = random.randint(delay_ms(1), delay_ms(LAST_TURN))  # noqa: S311 - jitter
 
     def start(self) -> None:
         """Start one task per duty. This method is idempotent."""
@@ -92,19 +97,43 @@ class DutyRunner:
             entries[duty.name] = await duty.whole(self._engine)
         elif upcoming := await store.read_index(duty.index, duty.scope, limit=1):
             upto = await store.now() - duty.grace_ms
-            if upcoming[0][0] <= upto:
+            delay = await self._delay_ms(duty, upcoming[0], upto)
+            # The second condition ends the delay even if the store's clock stands still.
+            has_waited = self._left_to_others.pop(duty.name, None) == upcoming[0]
+            if upcoming[0][0] + delay <= upto or has_waited:
                 entries = await _sweep(self._engine, duty, upto)
                 # Find the next entry that is due after this sweep's cutoff. Older entries that the sweep
                 # could not remove are skipped.
                 upcoming = await store.read_index(duty.index, duty.scope, after=(upto, LAST), limit=1)
                 upto = await store.now() - duty.grace_ms
-            pause_ms = max(1, min(pause_ms, upcoming[0][0] - upto)) if upcoming else pause_ms
+                delay = await self._delay_ms(duty, upcoming[0], upto) if upcoming else 0
+            elif upcoming[0][0] <= upto:
+                self._left_to_others[duty.name] = upcoming[0]
+            pause_ms = max(1, min(pause_ms, upcoming[0][0] + delay - upto)) if upcoming else pause_ms
         self.cycles[duty.name] += 1
         self._swept_at[duty.name] = time.monotonic()
         if self._engine.observer is not None:
             for part in duty.parts:
                 self._engine.observer.swept(part.name, entries[part.name], time.perf_counter() - began)
         await changes.wait(pause_ms)
+
+    async def _delay_ms(self, duty: Duty, entry: tuple[int, str], upto: int) -> int:
+        """Return how long this process leaves an entry to other processes once it is due.
+
+        The process that has just added the entry does not wait, because the others may not know the entry
+        yet. Processes without a worker are not in the registry, and follow at a random time.
+        """
+        engine = self._engine
+        if not engine.planner.is_shared or entry[0] > upto + duty.interval_ms:
+            return 0
+        if (duty.index, entry[0]) in engine.notifier.own_due:
+            return 0
+        workers = engine.notifier.workers
+        namespace = next((worker.namespace for worker in workers.values()), None)
+        if namespace is None:
+            return self._unranked_delay_ms
+        ranking = await engine.turns.roster.rank_for_duty(duty.name, namespace)
+        return delay_ms(next((rank for rank, worker in enumerate(ranking) if worker in workers), 0))
 
 
 async def sweep(engine: Engine, duty: Duty, *, upto: int | None = None) -> int:

@@ -1,7 +1,7 @@
-"""Waking the tasks that wait for executions to finish, after another process has changed the store.
+"""Waking the tasks that wait for executions to finish, after an unknown change by another process.
 
-Each woken task reloads the full state of its execution. With many waiters, every commit by another busy
-process would trigger all these reloads. The awaited executions are therefore loaded in bulk, and only the
+Each woken task reloads the full state of its execution. With many waiters, every lost or overfull
+notice would trigger all these reloads. The awaited executions are therefore loaded in bulk, and only the
 waiters of finished executions are woken. With few waiters, it is just as fast to wake them all.
 """
 

@@ -3,34 +3,22 @@
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
+import math
+from collections import Counter, deque
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final, Protocol, Self
 
-from flowfabric.core.events import Family
 from flowfabric.core.indexes import ELIGIBLE, LANES, OUTBOX, SEPARATOR
-from flowfabric.core.records import Execution, Flow, FlowProgress, JournalRecord, key_for
 from flowfabric.engine.event_loop import running_loop
-from flowfabric.engine.notifications.topics import (
-    CLAIMABLE,
-    DUE,
-    EVENTS,
-    claimable_topic,
-    due_topic,
-    ended_topic,
-    execution_topic,
-    feed_topic,
-    flow_topic,
-    journal_topic,
-)
+from flowfabric.engine.notifications.topics import CLAIMABLE, DUE, EVENTS, FOREIGN, claimable_topic, due_topic
+from flowfabric.stores.topics import topic_digest, topics_of_commit
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Iterator
+    from collections.abc import Callable, Collection, Iterable
+    from collections.abc import Set as AbstractSet
 
     from flowfabric.core.indexes import IndexRow
     from flowfabric.stores.base import Commit
-
-_EXECUTION: Final = key_for(Execution, "")
 
 SCOPES_MAX: Final = 4_096
 NEAR_MS: Final = 5_000
@@ -38,75 +26,9 @@ NEAR_MS: Final = 5_000
 
 Entries that are due later are found by the duty's regular sweeps.
 """
-
-
-def _executions_of(commit: Commit) -> Iterator[str]:
-    """Yield the topics of the executions that a commit changed."""
-    for execution_id in {event.execution_id for event in commit.events}:
-        yield execution_topic(execution_id)
-    for change in commit.changes:
-        if (identity := change.key.removeprefix(_EXECUTION)) != change.key:
-            yield execution_topic(identity)
-    for frame in commit.appends:
-        yield execution_topic(frame.stream.partition("/")[0])
-
-
-def _journals_of(commit: Commit) -> Iterator[str]:
-    """Yield the topics of the journals that a commit wrote to."""
-    for change in commit.changes:
-        if isinstance(change.record, JournalRecord):
-            yield journal_topic(change.record.execution_id)
-
-
-def _ended_of(commit: Commit) -> Iterator[str]:
-    """Yield the topics of the executions that a commit ended."""
-    for event in commit.events:
-        if event.family is Family.COMPLETION:
-            yield ended_topic(event.execution_id)
-
-
-def _flows_of(commit: Commit) -> Iterator[str]:
-    """Yield the topics of the flows that a commit changed."""
-    for change in commit.changes:
-        if isinstance(change.record, (Flow, FlowProgress)):
-            yield flow_topic(change.record.flow_id)
-
-
-def _due_of(commit: Commit) -> Iterator[str]:
-    """Yield the topics of the background duties for which a commit added an entry that is due soon.
-
-    Outbox entries that are already due are skipped. The outbox dispatcher handles them right after the
-    commit, and wakes the duty itself if any are left over.
-    """
-    for index, _, sort, _ in commit.rows_added:
-        if (
-            index.startswith("due_")
-            and sort < commit.now + NEAR_MS
-            and (index not in OUTBOX or sort > commit.now)
-        ):
-            yield due_topic(index)
-
-
-def _feeds_of(commit: Commit) -> Iterator[str]:
-    """Yield the topics of the feeds that have new events."""
-    if commit.events:
-        yield EVENTS
-    for family, namespace in {(event.family, event.namespace) for event in commit.events}:
-        yield feed_topic(family, namespace)
-
-
-_TOPICS_OF: Final = {
-    "journal": _journals_of,
-    "execution": _executions_of,
-    "ended": _ended_of,
-    "flow": _flows_of,
-    "due": _due_of,
-    EVENTS: _feeds_of,
-}
-"""A map from each kind of topic to the function that derives topics of that kind from a commit.
-
-A topic's kind is the first part of its name.
-"""
+OWN_DUE_MAX: Final = 1_024
+POLL_MS_MAX: Final = 8_000
+"""The longest interval between the fallback polls of a waiter whose topics stay quiet."""
 
 
 def _kind_of(topic: str) -> str:
@@ -120,6 +42,14 @@ class Notifier:
         self._waiters: dict[str, set[Subscription]] = {}
         self._kinds: Counter[str] = Counter()
         """The number of subscribed topics of each kind. A topic's kind is the first part of its name."""
+        self._by_digest: dict[int, set[str]] = {}
+        """The subscribed topics, by the digest that stands for them in notices."""
+        self.detects_losses = False
+        """Whether the engine finds out about lost notices, so that waiters rarely need to poll."""
+        self.own_due: deque[tuple[str, int]] = deque(maxlen=OWN_DUE_MAX)
+        """The index and time of the latest entries that this engine has added, and that are due soon."""
+        self.subscriptions_changed: asyncio.Event | None = None
+        """An optional event that is set when a subscription starts or ends."""
         self.workers: dict[str, Subscription] = {}
         """The subscriptions of workers, by worker instance id."""
         self._planned: set[str] = set()
@@ -138,10 +68,25 @@ class Notifier:
 
     def publish_commit(self, commit: Commit) -> None:
         """Wake the subscribers of all topics that a commit affects."""
-        for kind, topics_of in _TOPICS_OF.items():
-            if self._kinds[kind]:
-                self.publish(topics_of(commit))
+        if self.has_waiters:
+            self.publish(topics_of_commit(commit))
+        for index, _, sort, _ in commit.rows_added:
+            # Skip outbox entries that are already due. The outbox dispatcher handles them right after the
+            # commit, and wakes the duty itself if any are left over.
+            if (
+                index.startswith("due_")
+                and sort < commit.now + NEAR_MS
+                and (index not in OUTBOX or sort > commit.now)
+            ):
+                self.own_due.append((index, sort))
+                self.publish([due_topic(index)])
         self.publish_work(commit.rows_added)
+
+    def publish_digests(self, digests: AbstractSet[int]) -> None:
+        """Wake the subscribers of the topics that another process has named in a notice."""
+        self.publish([EVENTS, FOREIGN])
+        for digest in self._by_digest.keys() & digests:
+            self.publish(self._by_digest[digest])
 
     def publish_work(self, rows: Iterable[IndexRow]) -> None:
         """Wake the workers that can serve the queues or lanes to which these index rows were added.
@@ -176,6 +121,15 @@ class Notifier:
         """Wake every subscriber."""
         self.publish(list(self._waiters))
 
+    @property
+    def has_waiters(self) -> bool:
+        """Whether there is a subscriber other than a worker or a duty."""
+        return len(self._waiters) > self._kinds[_kind_of(DUE)] + self._kinds[_kind_of(CLAIMABLE)]
+
+    def subscribers(self, topic: str) -> Collection[Subscription]:
+        """Return a live view of the subscriptions to a topic."""
+        return self._waiters.get(topic, ())
+
     def waited_for(self, prefix: str) -> list[str]:
         """Return the subscribed topics of one kind that start with a prefix."""
         if not self._kinds[_kind_of(prefix)]:
@@ -183,7 +137,7 @@ class Notifier:
         return [topic for topic in self._waiters if topic.startswith(prefix)]
 
     def publish_foreign_change(self, *, sparing: Collection[str] = ()) -> None:
-        """Wake all subscribers except the background duties, after a change by another process.
+        """Wake all subscribers except the background duties, after an unknown change by another process.
 
         The duties poll on their own, and the process that made the change runs duties too. Otherwise each
         commit of a busy process would trigger a sweep of every duty in every other process.
@@ -211,11 +165,17 @@ class Notifier:
         self.publish_all()
 
     def subscribe(
-        self, *topics: str, worker: str = "", serves: Callable[[str], bool] | None = None
+        self,
+        *topics: str,
+        worker: str = "",
+        remote_worker: str = "",
+        namespace: str | None = None,
+        serves: Callable[[str], bool] | None = None,
     ) -> Subscription:
         """Subscribe to topics. Every later notification sets the subscription's event."""
         subscription = Subscription(self, topics)
         subscription.worker, subscription.serves = worker, serves
+        subscription.remote_worker, subscription.namespace = remote_worker, namespace
         if subscription.loop is self._loop or self._loop is None:
             self._add(subscription)
         else:
@@ -234,9 +194,21 @@ class Notifier:
             if topic not in self._waiters:
                 self._waiters[topic] = set()
                 self._kinds[_kind_of(topic)] += 1
+                self._by_digest.setdefault(topic_digest(topic), set()).add(topic)
             self._waiters[topic].add(subscription)
         if self._closed:
             subscription.waker.set()
+        if self.subscriptions_changed is not None:
+            self.subscriptions_changed.set()
+
+    def extend(self, subscription: Subscription, topics: Iterable[str]) -> None:
+        """Add topics to a subscription."""
+        if added := set(topics).difference(subscription.topics):
+            subscription.topics += tuple(added)
+            if subscription.waker is subscription.event:
+                self._add(subscription)
+            else:
+                _call_in(self._loop, self._add, subscription)
 
     def unsubscribe(self, subscription: Subscription) -> None:
         if subscription.waker is subscription.event:
@@ -255,6 +227,11 @@ class Notifier:
                 if not waiters:
                     del self._waiters[topic]
                     self._kinds[_kind_of(topic)] -= 1
+                    self._by_digest[digest := topic_digest(topic)].discard(topic)
+                    if not self._by_digest[digest]:
+                        del self._by_digest[digest]
+        if self.subscriptions_changed is not None:
+            self.subscriptions_changed.set()
 
 
 class Waker(Protocol):
@@ -298,6 +275,10 @@ class Subscription:
         """
         self.worker = ""
         """The instance id of the worker that claims work when this subscription wakes, if any."""
+        self.remote_worker = ""
+        """The instance id of the worker in another process on whose behalf the server waits, if any."""
+        self.namespace: str | None = None
+        """The namespace of the local or remote worker."""
         self.is_informed = False
         """Whether the worker's next claim can rely on the in-memory backlog instead of reading its queues.
 
@@ -305,6 +286,7 @@ class Subscription:
         the new work. Any other wake-up, including a timeout, sets it to false.
         """
         self._notifier = notifier
+        self._poll_ms = 0.0
 
     def __enter__(self) -> Self:
         return self
@@ -326,3 +308,12 @@ class Subscription:
             return False
         self.event.clear()
         return True
+
+    async def wait_or_poll(self, interval_ms: float, timeout_ms: float = math.inf) -> None:
+        """Wait for a notification, for the next fallback poll, or for the timeout.
+
+        If the engine detects lost notices, the interval doubles after each poll, up to ``POLL_MS_MAX``.
+        """
+        pause_ms = max(interval_ms, self._poll_ms)
+        is_quiet = not await self.wait(min(pause_ms, timeout_ms))
+        self._poll_ms = min(2 * pause_ms, POLL_MS_MAX) if is_quiet and self._notifier.detects_losses else 0

@@ -1,50 +1,48 @@
-"""The names of the topics that the notifier publishes."""
+"""The names of the topics that the notifier publishes, including those of ``stores.topics``."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-if TYPE_CHECKING:
-    from flowfabric.core.events import Family
+from flowfabric.stores.topics import (
+    ENDED,
+    EVENTS,
+    children_topic,
+    ended_topic,
+    execution_topic,
+    feed_topic,
+    flow_topic,
+    journal_topic,
+)
+
+__all__ = [
+    "CLAIMABLE",
+    "DUE",
+    "ENDED",
+    "EVENTS",
+    "FOREIGN",
+    "REMOTE_WORKERS",
+    "children_topic",
+    "claimable_topic",
+    "due_topic",
+    "ended_topic",
+    "execution_topic",
+    "feed_topic",
+    "flow_topic",
+    "journal_topic",
+]
 
 CLAIMABLE: Final = "claimable/"
 DUE: Final = "due/"
-ENDED: Final = "ended/"
-EVENTS: Final = "events"
-"""The topic published by every commit that has events."""
+FOREIGN: Final = "foreign"
+"""The topic published by every commit of another process."""
+REMOTE_WORKERS: Final = CLAIMABLE + "remote"
+"""The topic that wakes all workers that wait through this process's server."""
 
 
 def claimable_topic(namespace: str, lane_id: str) -> str:
     """Return the topic published when work in a lane becomes claimable, or the lane itself changes."""
     return f"{CLAIMABLE}{len(namespace)}/{namespace}/{lane_id}"
-
-
-def execution_topic(execution_id: str) -> str:
-    """Return the topic published on any change to an execution, including its stream."""
-    return f"execution/{execution_id}"
-
-
-def journal_topic(execution_id: str) -> str:
-    """Return the topic published when an execution writes a journal entry.
-
-    It is a separate topic because such a write does not change the execution itself.
-    """
-    return f"journal/{execution_id}"
-
-
-def flow_topic(flow_id: str) -> str:
-    """Return the topic published when a flow changes or one of its members ends."""
-    return f"flow/{flow_id}"
-
-
-def ended_topic(execution_id: str) -> str:
-    """Return the topic published when an execution ends."""
-    return ENDED + execution_id
-
-
-def feed_topic(family: Family, namespace: str) -> str:
-    """Return the topic published when a namespace has a new event of this family."""
-    return f"{EVENTS}/{family}/{namespace}"
 
 
 def due_topic(index: str) -> str:

@@ -8,13 +8,16 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 from flowfabric import errors
 from flowfabric.engine.notifications.topics import CLAIMABLE
+from flowfabric.stores.notifications import ANY_CHANGE
 
 if TYPE_CHECKING:
-    from flowfabric.engine.claims.planner import ClaimPlanner
+    from collections.abc import Callable
+
     from flowfabric.engine.notifications.completions import CompletionWaiters
     from flowfabric.engine.notifications.notifier import Notifier
     from flowfabric.engine.outages import FaultLog
     from flowfabric.stores.base import Store
+    from flowfabric.stores.notifications import Notice
 
 ATTEST_S: Final = 60
 """The interval between checks of the store's durability."""
@@ -30,7 +33,7 @@ class Watched(Protocol):
     store: Store
     notifier: Notifier
     completions: CompletionWaiters
-    planner: ClaimPlanner
+    notice_listeners: list[Callable[[Notice], None]]
     replaced: asyncio.Event
     fault_log: FaultLog
 
@@ -39,20 +42,25 @@ class Watched(Protocol):
 
 
 async def watch_store(engine: Watched) -> None:
-    """Wake this process's subscribers whenever another process changes the store.
+    """Wake the subscribers in this process that another process's commits concern.
 
     If the store has been replaced by a different store, set ``engine.replaced`` and wake the subscribers so
     that they notice the replacement.
     """
     store, notifier, completions = engine.store, engine.notifier, engine.completions
-    pop_new_work = getattr(store, "pop_new_work", lambda: None)
+    pop_notice = getattr(store, "pop_notice", None)
+    notifier.detects_losses = pop_notice is not None
     while True:
         try:
             if await store.wait_for_change(WATCH_MS):
-                rows = await engine.planner.note_foreign(pop_new_work())
-                notifier.publish_work(rows or ())
-                workers = () if rows is None else notifier.waited_for(CLAIMABLE)
-                notifier.publish_foreign_change(sparing=[*workers, *completions.handle_foreign_change()])
+                notice = ANY_CHANGE if pop_notice is None else pop_notice()
+                for listener in engine.notice_listeners:
+                    listener(notice)
+                if notice.topics is None:
+                    workers = notifier.waited_for(CLAIMABLE)
+                    notifier.publish_foreign_change(sparing=[*workers, *completions.handle_foreign_change()])
+                else:
+                    notifier.publish_digests(notice.topics)
         except errors.StoreReplaced:
             engine.replaced.set()
             notifier.publish_foreign_change()

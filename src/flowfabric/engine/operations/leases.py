@@ -39,7 +39,7 @@ from flowfabric.engine.claims.arrivals import Candidate
 from flowfabric.engine.claims.planner import Plan, Row
 from flowfabric.engine.claims.scopes import kind_in
 from flowfabric.engine.ids import new_attempt_id, new_lease_id
-from flowfabric.engine.notifications.topics import EVENTS, claimable_topic
+from flowfabric.engine.notifications.topics import REMOTE_WORKERS, claimable_topic
 from flowfabric.engine.operations.admission import (
     NO_HEADROOM,
     block_for_headroom,
@@ -128,12 +128,12 @@ async def claim_batch(engine: Context, args: ClaimBatchArgs, envelope: Envelope)
             plan.passed = after
             if any(isinstance(refusal, NO_HEADROOM) for refusal in refusals):
                 # Executions further down the queue may be within their budgets and quotas, so wake the
-                # workers again. The `EVENTS` topic is included because remote workers wait on it.
+                # workers again.
                 lanes = {
                     claimable_topic(candidate.scope.partition(SEPARATOR)[0], candidate.lane_id)
                     for candidate in page
                 }
-                engine.notifier.publish({EVENTS, *lanes})
+                engine.notifier.publish({REMOTE_WORKERS, *lanes})
     except errors.FlowFabricError as error:
         faults.insert(0, error)
     finally:

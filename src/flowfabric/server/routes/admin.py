@@ -76,6 +76,7 @@ async def read_server(request: ApiRequest) -> Response:
             "version": installed_version(),
             "store": durability.store,
             "durability": durability.level,
+            "notices": True,
             "name": request.principal.name,
             "namespace": request.namespace,
             "roles": sorted(request.principal.roles),

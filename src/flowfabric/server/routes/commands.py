@@ -16,15 +16,16 @@ from starlette.responses import Response
 
 import flowfabric.contracts
 from flowfabric import errors
+from flowfabric.client.runs import SAFETY_POLL_MS
 from flowfabric.contracts.base import Command
 from flowfabric.contracts.events import TailEventsArgs
 from flowfabric.contracts.flows import CancelFlowArgs
 from flowfabric.contracts.ids import OPERATOR_OVERRIDE
 from flowfabric.contracts.leases import ClaimBatchArgs, ClaimBatchResult
+from flowfabric.contracts.limits import NAME_CHARS_MAX
 from flowfabric.contracts.packed import JSON, MSGPACK, pack
 from flowfabric.contracts.streams import TailFramesArgs
 from flowfabric.engine.layers import operation_name
-from flowfabric.engine.notifications.topics import EVENTS
 from flowfabric.server.auth import Role
 from flowfabric.server.live.changes import ChangeSource
 from flowfabric.server.live.response import EVENT_STREAM
@@ -32,6 +33,7 @@ from flowfabric.server.permissions import as_principal, roles_for
 from flowfabric.server.problems import Refused, refused
 from flowfabric.server.routes.live import live_response
 from flowfabric.server.routing import DATA_BODY_BYTES, plain_route, route, text, whole_number
+from flowfabric.stores.notifications import format_digests
 
 if TYPE_CHECKING:
     from collections.abc import Coroutine, Iterable
@@ -185,16 +187,27 @@ async def claim_work(request: ApiRequest) -> Response:
     query={
         "after": text("the value of the mark field in the previous response"),
         "wait_ms": whole_number("how long to wait for a change", 0, WAIT_MS_MAX),
+        "topics": whole_number(
+            "1 to receive digests of the changed topics, unless the token has a namespace", 0, 1
+        ),
+        "worker": text("a worker's instance id, to wait for its turn to claim; the mark is empty on timeout"),
     },
 )
 async def wait_for_change(request: ApiRequest) -> Response:
     """Wait until any data changes.
 
-    The response has no details, and is also available as text/event-stream.
+    The response has no records or names, and is also available as text/event-stream.
     """
     if EVENT_STREAM in request.http.headers.get("accept", ""):
         return await live_response(request, lambda mark: ChangeSource(request.service.changes, mark))
     wait_ms = request.query_number("wait_ms", 0, WAIT_MS_MAX)
+    if (worker := request.query("worker")) is not None:
+        turn = request.service.remote_workers.wait(request.own_namespace, worker[:NAME_CHARS_MAX], wait_ms)
+        return request.respond({"mark": "turn" if await request.wait_for(turn) else ""})
+    # Digests cover all namespaces, and would let a tenant test whether another tenant's run is active.
+    if request.query_number("topics", 0, 1) and request.principal.namespace is None:
+        mark, digests = await request.wait_for(request.service.topics.next(request.query("after"), wait_ms))
+        return request.respond({"mark": mark, "topics": format_digests(digests)})
     mark = await request.wait_for(request.service.changes.next(request.query("after"), wait_ms))
     return request.respond({"mark": mark})
 
@@ -213,7 +226,7 @@ async def _await_outcome(request: ApiRequest, work: Coroutine[Any, Any, R], comm
 async def _claim(request: ApiRequest, args: ClaimBatchArgs, wait_ms: int) -> ClaimBatchResult:
     loop = asyncio.get_running_loop()
     deadline = loop.time() + wait_ms / 1_000
-    with request.engine.notifier.subscribe(EVENTS) as subscription:
+    with request.engine.turns.subscribe(request.namespace) as subscription:
         while True:
             # Claim nothing for a client that has disconnected: the claimed executions would sit idle until
             # their leases expired.
@@ -223,7 +236,7 @@ async def _claim(request: ApiRequest, args: ClaimBatchArgs, wait_ms: int) -> Cla
             remaining_ms = (deadline - loop.time()) * 1_000
             if result.claims or remaining_ms <= 0:
                 return result
-            await subscription.wait(remaining_ms)
+            await subscription.wait_or_poll(SAFETY_POLL_MS, remaining_ms)
 
 
 def _form_of(request: ApiRequest) -> str:

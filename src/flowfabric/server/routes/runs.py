@@ -279,7 +279,7 @@ async def _wait_for_run(request: ApiRequest, execution_id: str) -> RunView:
             if view.public_state in ENDED or remaining_ms <= 0 or request.service.closing:
                 return view
             try:
-                await request.wait_for(changes.wait(min(remaining_ms, SAFETY_POLL_MS)))
+                await request.wait_for(changes.wait_or_poll(SAFETY_POLL_MS, remaining_ms))
             except Refused:
                 if request.service.closing or request.route.method == "POST":
                     return view

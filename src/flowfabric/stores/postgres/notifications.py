@@ -4,7 +4,7 @@ LISTEN needs a dedicated connection that bypasses any pooler. The first commit a
 own notification, for the lowest latency. Commits that follow closely share a notification, because each
 notification wakes every listener.
 
-A notification can be lost with its connection, so ``wait`` also checks the commit counter when it times out.
+A notification can be lost with its connection, so ``wait`` also compares the commit counter with the notices.
 Without a listener, it polls the counter every ``POLL_MS``. A lost listener is reconnected in the background.
 If the counter reveals a commit that the listener missed, the listener is pinged, because the network may have
 silently dropped its connection.
@@ -19,7 +19,7 @@ import time
 from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric import errors
-from flowfabric.stores.notifications import NewWork, Notices, merge_work
+from flowfabric.stores.notifications import ANY_CHANGE, NO_CHANGE, Notice, Notices
 from flowfabric.stores.postgres.connections import connect_listener
 from flowfabric.stores.postgres.errors import DRIVER_ERRORS
 
@@ -54,20 +54,18 @@ class ChangeListener:
         self._read_last_commit = last_commit
         self._channel = channel_of(connections.settings.schema)
         self.notices = Notices()
-        self._own_commits = 0
-        self._foreign_commits = 0
         self._listener: Any = None
         self._reconnecting: asyncio.Task[None] | None = None
         self._notifying: asyncio.Task[None] | None = None
         self._is_pending = False
-        self._pending: NewWork = {}
+        self._pending = NO_CHANGE
         self._quiet_until = 0.0
 
     async def open(self) -> None:
         """Start listening, and record the current commit number."""
         await self._listen()
         try:
-            self._foreign_commits = await self._read_last_commit()
+            self.notices.start_count(await self._read_last_commit())
         except BaseException:
             await self.close()
             raise
@@ -87,7 +85,7 @@ class ChangeListener:
 
     # Notifying
 
-    def notification(self, work: NewWork) -> tuple[str, str] | None:
+    def notification(self, notice: Notice) -> tuple[str, str] | None:
         """Return the channel and payload of the NOTIFY that a commit should send.
 
         Return None if notifications are disabled, or if the previous notification was sent too recently.
@@ -95,17 +93,17 @@ class ChangeListener:
         if not self._connections.settings.listen or time.monotonic() < self._quiet_until:
             return None
         self._quiet_until = time.monotonic() + NOTIFY_MS / 1_000
-        return self._channel, self.notices.format(work)
+        return self._channel, self.notices.format(notice)
 
     def withdraw_notification(self) -> None:
         """Allow the next commit to send a NOTIFY, because the last NOTIFY was not sent due to a conflict."""
         self._quiet_until = 0.0
 
-    def committed(self, work: NewWork, *, has_notified: bool) -> None:
+    def committed(self, notice: Notice, *, has_notified: bool) -> None:
         """Record a commit by this store, and schedule a NOTIFY unless the commit itself sent the NOTIFY."""
-        self._own_commits += 1
+        self.notices.count_own_commit()
         if not has_notified and self._connections.settings.listen:
-            self._is_pending, self._pending = True, merge_work(self._pending, work)
+            self._is_pending, self._pending = True, self._pending.merge(notice)
             self._notifying = self._notifying or asyncio.create_task(self._notify(), name="flowfabric notify")
 
     async def _notify(self) -> None:
@@ -113,12 +111,12 @@ class ChangeListener:
             while self._is_pending:
                 await asyncio.sleep(self._quiet_until - time.monotonic())
                 self._is_pending, self._quiet_until = False, time.monotonic() + NOTIFY_MS / 1_000
-                work, self._pending = self._pending, {}
-                await self._connections.fetch(_NOTIFY, self._channel, self.notices.format(work))
+                notice, self._pending = self._pending, NO_CHANGE
+                await self._connections.fetch(_NOTIFY, self._channel, self.notices.format(notice))
         except errors.StoreError:
             # A failed notification is harmless: other processes poll the commit counter, and the next commit
             # sends a new notification.
-            self._pending = None
+            self._pending = self._pending.merge(ANY_CHANGE)
         finally:
             self._notifying = None
 
@@ -131,13 +129,13 @@ class ChangeListener:
             if self._has_lost_listener():
                 self._check_listener()
             await self._pause(remaining_s)
-            notified = self.notices.received.is_set()
-            if notified or await self._counter_changed():
-                if not notified:
-                    self.notices.mark_lost()
+            if (
+                await self.notices.find_loss(self._read_last_commit, timeout_ms)
+                and self._listener is not None
+            ):
+                self._check_listener()
+            if self.notices.received.is_set():
                 self.notices.received.clear()
-                if not notified and self._listener is not None:
-                    self._check_listener()
                 return True
         return False
 
@@ -148,13 +146,6 @@ class ChangeListener:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(remaining_s):
                 await self.notices.received.wait()
-
-    async def _counter_changed(self) -> bool:
-        """Return whether the number of commits by other processes has changed since the last call."""
-        foreign = await self._read_last_commit() - self._own_commits
-        changed = foreign != self._foreign_commits
-        self._foreign_commits = foreign
-        return changed
 
     # The listener
 

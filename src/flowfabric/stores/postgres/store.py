@@ -26,7 +26,7 @@ from flowfabric.stores.base import Conflict, Loaded, Take, Taken, is_owned, take
 from flowfabric.stores.clock import ServerTime, StoreClock
 from flowfabric.stores.keys import owned_bounds, restored_key, stored_key, stored_prefix_bounds
 from flowfabric.stores.log import PackedLog, Rewrite
-from flowfabric.stores.notifications import NewWork, new_work
+from flowfabric.stores.notifications import Notice, notice_of
 from flowfabric.stores.postgres import records
 from flowfabric.stores.postgres.adapters import client_of
 from flowfabric.stores.postgres.connections import Connections, quoted
@@ -303,7 +303,7 @@ class PostgresStore(PackedLog):
     async def wait_for_change(self, timeout_ms: int) -> bool:
         return await self._open_changes().wait(timeout_ms)
 
-    def pop_new_work(self) -> NewWork:
+    def pop_notice(self) -> Notice:
         return self._open_changes().notices.pop()
 
     # Writing
@@ -324,7 +324,7 @@ class PostgresStore(PackedLog):
 
     async def _write(self, commit: Commit) -> int:
         changes = self._open_changes()
-        work = new_work(commit)
+        work = notice_of(commit)
         notify = changes.notification(work)
         values = records.commit_values(commit, self.clock, self.settings.lock_timeout_ms, notify)
         async with self._commit_slots:

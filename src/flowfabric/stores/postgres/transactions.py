@@ -26,6 +26,7 @@ from typing import TYPE_CHECKING, Any, Final
 from flowfabric import errors
 from flowfabric.stores.base import Conflict
 from flowfabric.stores.keys import restored_key
+from flowfabric.stores.notifications import notice_of
 from flowfabric.stores.postgres import records
 from flowfabric.stores.postgres.connections import quoted
 from flowfabric.stores.postgres.errors import server_error
@@ -126,7 +127,7 @@ class BorrowedDatabase:
 
     async def commit(self, commit: Commit) -> None:
         notifies = self._settings.listen and not self._client.will_be_prepared()
-        notify = (channel_of(self._settings.schema), "") if notifies else None
+        notify = (channel_of(self._settings.schema), notice_of(commit).format()) if notifies else None
         values = records.commit_values(commit, self._clock, self._lock_timeout_ms, notify)
         [[conflicts, *_]] = await self._rows(self._statements.write_commit, (TEXT, DATA), _COMMITTED, values)
         if conflicts:

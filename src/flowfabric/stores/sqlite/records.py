@@ -20,6 +20,7 @@ from flowfabric.stores.keys import (
     stored_suffix,
 )
 from flowfabric.stores.log import Rewrite
+from flowfabric.stores.notifications import notice_of
 from flowfabric.stores.tables import (
     COLUMNS,
     EXECUTIONS,
@@ -40,6 +41,8 @@ if TYPE_CHECKING:
 
 END: Final = b""
 """An upper bound for all text values, because SQLite sorts blobs after text."""
+NOTICES_CHARS_MAX: Final = 3_500
+"""The space for notices in the ``state`` row. The row must fit in the one page that every commit writes."""
 
 _ALL_KEYS: Final = "(" + " UNION ALL ".join(f"SELECT key FROM {table}" for table in TABLES) + ")"
 
@@ -90,6 +93,17 @@ def read_state(connection: Connection) -> State:
         "SELECT +last_commit, +last_event, +clock_peak_ms, +clock_offset_ms FROM state"
     )
     return State(last_commit, last_event, mark_ms, offset_ms)
+
+
+def read_notices(connection: Connection, after: int) -> tuple[int, list[str] | None]:
+    """Return the latest commit's number, and the notices of the commits after ``after``, oldest first.
+
+    The notices are None if some have been overwritten.
+    """
+    ((last_commit, text),) = connection.rows("SELECT +last_commit, +notices FROM state")
+    count = last_commit - after
+    *notices, _ = text.split("\n", max(count, 0))
+    return last_commit, notices[::-1] if len(notices) == count else None
 
 
 # Records
@@ -146,14 +160,14 @@ def list_owned(connection: Connection, identity: str, limit: int) -> list[Key]:
 
 
 def apply_commit(
-    connection: Connection, commit: Commit, clock: StoreClock, writes: Writes | None = None
+    connection: Connection, commit: Commit, clock: StoreClock, writes: Writes | None = None, notice: str = ""
 ) -> int:
     """Write a commit inside the open transaction and return the new version of its records.
 
     Raises:
         Conflict: a record no longer has the expected version. The caller must roll back.
     """
-    writes = writes or writes_of(commit)
+    writes, notice = writes or writes_of(commit), notice or notice_of(commit).format()
     state = read_state(connection)
     if changed := connection.rows(_CONFLICTS, list(map(_json, writes.versions.values()))):
         raise Conflict(frozenset(restored_key(name) for (name,) in changed))
@@ -183,8 +197,15 @@ def apply_commit(
         )
     _write_frames(connection, commit)
     connection.run(
-        "UPDATE state SET last_commit = ?, last_event = ?, clock_peak_ms = ?",
-        (number, last_event, clock.read(state.mark_ms, state.clock_offset_ms)),
+        "UPDATE state SET last_commit = ?, last_event = ?, clock_peak_ms = ?, "
+        "notices = substr(? || notices, 1, ?)",
+        (
+            number,
+            last_event,
+            clock.read(state.mark_ms, state.clock_offset_ms),
+            notice + "\n",
+            NOTICES_CHARS_MAX,
+        ),
     )
     return number
 

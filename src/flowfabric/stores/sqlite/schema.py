@@ -13,7 +13,8 @@ Tables:
 - ``ff_log`` and ``ff_log_topic`` are the event log (see ``stores/log.py``), numbered under the write lock.
 - ``ff_reservation`` holds the ranges of queue rows that processes are about to claim.
 - ``frame`` holds stream frames, numbered per stream so that trimming needs no count.
-- ``state`` has a single row: the latest commit, the latest event, the log's trim position and the clock.
+- ``state`` has a single row: the latest commit, the latest event, the log's trim position, the clock, and the
+  notices of the latest commits.
 
 Keys are stored with the partition tag at the end (see ``stores/keys.py``). Execution ids start with a
 timestamp, so new rows are adjacent and a commit changes few pages.
@@ -162,9 +163,12 @@ CREATE INDEX ff_by_due ON ff_execution (due_at, id) WHERE due_at IS NOT NULL;
 CREATE INDEX ff_by_retention ON ff_execution (retention, retention_from, id) WHERE retention IS NOT NULL;
 """.replace("{move}", MOVE_EXECUTIONS.replace("{schema}", "main"))
 
-# This migration changes no data. It renames a column, so that every load and commit fails in an older
-# FlowFabric version that is still running.
-_FORMAT_3: Final = "ALTER TABLE state RENAME COLUMN clock_mark_ms TO clock_peak_ms;"
+# The column is renamed so that every load and commit fails in an older FlowFabric version that is still
+# running.
+_FORMAT_3: Final = """
+ALTER TABLE state RENAME COLUMN clock_mark_ms TO clock_peak_ms;
+ALTER TABLE state ADD COLUMN notices TEXT NOT NULL DEFAULT '';
+"""
 
 MIGRATIONS: Final = (
     Migration(1, "records, indexes, events and frames", _FIRST_TABLES),

@@ -29,6 +29,7 @@ from flowfabric import errors
 from flowfabric.stores.base import Conflict, Loaded, Take, Taken
 from flowfabric.stores.clock import StoreClock
 from flowfabric.stores.log import PackedLog, Rewrite
+from flowfabric.stores.notifications import Notice, Notices, notice_of
 from flowfabric.stores.sqlite import queues, records
 from flowfabric.stores.sqlite.driver import MEMORY, Busy, default_driver
 from flowfabric.stores.sqlite.preflight import OpenFile, Settings
@@ -121,6 +122,9 @@ class SqliteStore(PackedLog):
         self._scan_thread: ThreadPoolExecutor | None = None
         self._committing = False
         self._data_version = 0
+        self._notices = Notices()
+        self._last_seen = 0
+        """The number of the commit up to which all notices have been read."""
         self._changed_at = self._late_s = 0.0
 
     # Opening and closing
@@ -133,6 +137,7 @@ class SqliteStore(PackedLog):
                 )
             self._file = await self._open_in_thread()
             self._data_version = _data_version(self._file.writer)
+            self._notices, self._last_seen = Notices(), records.read_state(self._file.writer).last_commit
             self._statistics = Statistics()
             return self._file.durability
 
@@ -279,8 +284,11 @@ class SqliteStore(PackedLog):
                 return True
         return False
 
+    def pop_notice(self) -> Notice:
+        return self._notices.pop()
+
     async def _changed_elsewhere(self) -> bool:
-        """Return whether another process has committed since the last call.
+        """Return whether another process has committed since the last call, and read its notices.
 
         SQLite's ``data_version`` changes only when another connection commits. It is therefore read on the
         write connection, which excludes this store's own commits.
@@ -288,9 +296,17 @@ class SqliteStore(PackedLog):
         async with self._lock:
             version = await self._retry_if_busy(lambda: _data_version(self._open_file().writer))
             self._open_file().require_same_file()
-        changed = version != self._data_version
+            if version == self._data_version:
+                return False
+            self._last_seen, notices = await self._retry_if_busy(
+                lambda: records.read_notices(self._open_file().writer, self._last_seen)
+            )
         self._data_version = version
-        return changed
+        if notices is None:
+            self._notices.mark_lost()
+        for notice in notices or ():
+            self._notices.receive(notice)
+        return True
 
     async def _read(self, read: Callable[[Connection], R]) -> R:
         """Run a read on the event loop's thread, preferring the write connection for its warm cache."""
@@ -328,10 +344,10 @@ class SqliteStore(PackedLog):
         return 0
 
     async def commit(self, commit: Commit) -> int:
-        writes = writes_of(commit)
+        writes, notice = writes_of(commit), self._notices.format(notice_of(commit))
 
         def write(connection: Connection) -> int:
-            number = records.apply_commit(connection, commit, self.clock, writes)
+            number = records.apply_commit(connection, commit, self.clock, writes, notice)
             commit.taken = [queues.read_rows(connection, take) for take in commit.takes]
             return number
 
@@ -341,6 +357,8 @@ class SqliteStore(PackedLog):
             self._statistics.conflicts += 1
             raise
         self._statistics.commits += 1
+        if number == self._last_seen + 1:
+            self._last_seen = number
         # Prefetch the queued executions' records after the write lock is released. If that fails, the commit
         # is not affected, and the records are loaded later.
         for take, taken in zip(commit.takes, commit.taken, strict=True):

@@ -17,7 +17,10 @@ from collections import deque
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from flowfabric import errors
-from flowfabric.stores.valkey.records import entry_number, log_call
+from flowfabric.stores.log import unpack
+from flowfabric.stores.notifications import Notice, digests_of
+from flowfabric.stores.topics import topics_of_events
+from flowfabric.stores.valkey.records import entry_data, entry_number, log_call
 from flowfabric.stores.valkey.replication import require_confirmed, wait_commands
 
 if TYPE_CHECKING:
@@ -55,13 +58,13 @@ class EventRelay:
     Args:
         client: the Valkey client.
         shards: the store's shards.
-        notice: the notice that announces new log entries to other processes.
+        origin: the prefix of this store's notices.
     """
 
-    def __init__(self, client: Client, shards: Shards, notice: str) -> None:
+    def __init__(self, client: Client, shards: Shards, origin: str) -> None:
         self._client = client
         self._shards = shards
-        self._notice = notice
+        self._origin = origin
         self._pending: list[PendingCommit] = []
         self._unverified: dict[int, Keys] = {}
         """The shards whose outboxes may hold entries written by other processes."""
@@ -161,7 +164,7 @@ class EventRelay:
             postponed = unverified.keys() & {commit.keys.shard for commit in self._pending}
             checked = set[int]() if remaining else unverified.keys() & outboxes.keys() - postponed
             entries += [(shard, entry) for shard in checked for entry in outboxes[shard].entries]
-            await self._log(entries)
+            await self._log(entries, {(commit.keys.shard, commit.last) for commit in pending})
         except BaseException:
             self._pending[:0] = pending
             self._unverified |= unverified
@@ -192,13 +195,18 @@ class EventRelay:
         }
         return outboxes, [answer for answer in answers if isinstance(answer, BaseException)]
 
-    async def _log(self, entries: list[tuple[int, Entry]]) -> None:
-        """Append entries to the log, then trim the relayed entries from their outboxes."""
+    async def _log(self, entries: list[tuple[int, Entry]], own: set[tuple[int, int]]) -> None:
+        """Append entries to the log, then trim the relayed entries from their outboxes.
+
+        ``own`` has the shard and number of the entries that this store has committed.
+        """
         home, settings = self._shards.home, self._client.settings
         taken: dict[int, int] = {}
         for start in range(0, len(entries), RELAYED_AT_ONCE):
             part = entries[start : start + RELAYED_AT_ONCE]
-            call = log_call(home, part, settings, self._notice)
+            # This process's readers also need the notice if it relays the events of another process.
+            is_own = all((shard, entry_number(entry)) in own for shard, entry in part)
+            call = log_call(home, part, settings, _notice_of(part).format(self._origin if is_own else ""))
             # Wait for the replicas to confirm the append. An entry may be removed from its outbox only once
             # it is equally durable in the log.
             [numbers, *confirmed] = await self._client.invoke(
@@ -227,6 +235,15 @@ class EventRelay:
         self._failing = error is not None
         if error is not None and not failed_before:
             _logger.warning("events remain in their outboxes and will be relayed to the log later: %s", error)
+
+
+def _notice_of(entries: list[tuple[int, Entry]]) -> Notice:
+    """Return the notice for relayed entries. Their commits' notices came before the events were readable."""
+    try:
+        events = [event for _, entry in entries for event in unpack(entry_data(entry)) if event]
+    except errors.StoreCorrupt:
+        return Notice(topics=None)
+    return Notice(topics=digests_of(topics_of_events(events)))
 
 
 def _resolve(settled: asyncio.Future[None], error: BaseException | None) -> None:

@@ -1,8 +1,8 @@
 """Detection of other processes' commits through Valkey pub/sub.
 
 The Lua function that applies a commit also publishes a notice. Notices are lost if the dedicated subscriber
-connection drops, so ``wait`` also checks the commit counter when it times out. A subscriber that repeatedly
-misses notices is replaced.
+connection drops, so ``wait`` also compares the commit counter with the notices. A subscriber that
+repeatedly misses notices is replaced.
 """
 
 from __future__ import annotations
@@ -45,8 +45,6 @@ class ChangeListener:
         self._client = client
         self._home = home
         self._read_commits = commits
-        self._own_commits = 0
-        self._foreign_commits = 0
         self._missed = 0
         self._woken_at = 0.0
         self._listener: Connection | None = None
@@ -55,7 +53,7 @@ class ChangeListener:
         """Start listening, and record the current number of commits."""
         await self._listen()
         try:
-            self._foreign_commits = await self._read_commits()
+            self.notices.start_count(await self._read_commits())
         except BaseException:
             self.close()
             raise
@@ -68,7 +66,7 @@ class ChangeListener:
 
     def committed(self) -> None:
         """Count a commit by this store, so that it is not mistaken for a commit by another process."""
-        self._own_commits += 1
+        self.notices.count_own_commit()
 
     async def wait(self, timeout_ms: int) -> bool:
         """Wait for a possible commit by another process. Return False on timeout."""
@@ -80,12 +78,11 @@ class ChangeListener:
                 await self.notices.received.wait()
         self._woken_at = time.monotonic()
         if self.notices.received.is_set():
-            self.notices.received.clear()
             self._missed = 0
-            return True
-        changed = await self._counter_changed()
-        if changed:
+        if await self.notices.find_loss(self._read_commits, timeout_ms):
             self._note_missed_message()
+        changed = self.notices.received.is_set()
+        self.notices.received.clear()
         return changed
 
     def _note_missed_message(self) -> None:
@@ -94,20 +91,10 @@ class ChangeListener:
         The network may have dropped the connection, or its server may be cut off from the cluster. Missed
         notices are the only way to distinguish these failures from an idle store.
         """
-        self.notices.mark_lost()
-        self.notices.received.clear()
         self._missed += 1
         if self._missed >= MISSED_NOTICES_MAX:
             self._missed = 0
             self.close()
-
-    async def _counter_changed(self) -> bool:
-        """Return whether the number of commits by other processes has changed since the last call."""
-        own = self._own_commits
-        foreign = await self._read_commits() - own
-        changed = foreign != self._foreign_commits
-        self._foreign_commits = foreign
-        return changed
 
     async def _listen(self) -> None:
         """Open the subscriber connection, unless it is already open."""

@@ -165,6 +165,12 @@ def frees_memory(commit: Commit) -> bool:
     return new <= ENDING_KINDS and not commit.appends
 
 
+def entry_data(entry: Entry) -> bytes:
+    """Return the packed events of an outbox entry, which come last in storage format 1."""
+    fields = entry[1]
+    return fields[-1] if fields[0] == b"family" else fields[3]
+
+
 def log_call(
     keys: Keys, entries: Sequence[tuple[int, Entry]], settings: Settings, announcement: str
 ) -> tuple[list[str], list[Argument]]:

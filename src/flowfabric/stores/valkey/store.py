@@ -25,7 +25,7 @@ from flowfabric.stores.base import Conflict, Loaded, Take, Taken, is_owned, take
 from flowfabric.stores.clock import ServerTime, StoreClock
 from flowfabric.stores.keys import owned_bounds, restored_key, stored_key, stored_prefix_bounds
 from flowfabric.stores.log import PackedLog, Rewrite
-from flowfabric.stores.notifications import NewWork, new_work
+from flowfabric.stores.notifications import Notice, notice_of
 from flowfabric.stores.valkey import queues, records
 from flowfabric.stores.valkey.client import Client
 from flowfabric.stores.valkey.event_relay import EventRelay
@@ -114,7 +114,7 @@ class ValkeyStore(PackedLog):
         self.statistics = Statistics()
         self._mark_ms = 0
         self._comparing = {}
-        self._relay = EventRelay(self._client, self._shards, changes.notices.format({}))
+        self._relay = EventRelay(self._client, self._shards, changes.notices.origin)
         self._relay.mark_unverified(self._shards.all)
         self._changes = changes
         return durability
@@ -346,7 +346,7 @@ class ValkeyStore(PackedLog):
             self._open_relay().mark_unverified(self._shards.all)
         return changed
 
-    def pop_new_work(self) -> NewWork:
+    def pop_notice(self) -> Notice:
         return self._open_changes().notices.pop()
 
     # Writing
@@ -379,7 +379,7 @@ class ValkeyStore(PackedLog):
             shard,
             self.settings,
             self.clock,
-            changes.notices.format(new_work(commit)),
+            changes.notices.format(notice_of(commit)),
             logs=is_unsharded,
         )
         takes = [queues.take_call(shard, take) for take in commit.takes]

@@ -1,0 +1,111 @@
+"""The order in which live workers try an execution or a duty.
+
+Every process computes the same order from the worker registry by rendezvous hashing, so no process has to
+assign the work. The order is only a hint: if the registry is outdated, a claim is late or conflicts.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+import time
+from typing import TYPE_CHECKING, Final
+
+from flowfabric import errors
+from flowfabric.core.indexes import SEPARATOR, WORKERS
+from flowfabric.core.records import WorkerRegistration, key_for
+from flowfabric.engine.claims.scopes import QueueMatcher
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from flowfabric.stores.base import Store
+
+TURN_MS: Final = 40
+"""The delay between two turns. It is long enough for a claim and its notice on a store in another zone."""
+LAST_TURN: Final = 3
+"""The turn, counted from 0, that all remaining workers share.
+
+It starts well within ``RESERVED_MS``, the time to which the order of claims holds between processes.
+"""
+TRUSTED_S: Final = 30.0
+"""How long a copy of the registry is used, unless a notice reports a change."""
+ABSENT_S: Final = 5.0
+"""How long a worker that has missed its turn is ranked last."""
+WORKERS_MAX: Final = 512
+"""The maximum number of a namespace's workers that take turns. Further workers try all work at once."""
+REMEMBERED_MAX: Final = 4_096
+
+log = logging.getLogger("flowfabric.engine")
+
+
+class Roster:
+    """A cache of the live workers of each namespace. Workers are named by their instance ids."""
+
+    def __init__(self, store: Store) -> None:
+        self._store = store
+        self._namespaces: dict[str, tuple[float, dict[str, QueueMatcher]]] = {}
+        self._absent_until: dict[str, float] = {}
+
+    async def rank_for_execution(self, execution_id: str, scope: str) -> list[str]:
+        """Return the workers that serve a queue, in the order in which they try one of its executions.
+
+        This is the only place that decides which process tries an execution first.
+        """
+        workers = await self.workers(scope.partition(SEPARATOR)[0])
+        serving = [worker for worker, matcher in workers.items() if matcher.may_serve(scope)]
+        now = time.monotonic()
+        return sorted(
+            _rank(execution_id, serving), key=lambda worker: self._absent_until.get(worker, 0) > now
+        )
+
+    async def rank_for_duty(self, name: str, namespace: str) -> list[str]:
+        """Return a namespace's workers, in the order in which their processes run a duty."""
+        return _rank(name, await self.workers(namespace))
+
+    def mark_absent(self, workers: Iterable[str]) -> None:
+        """Rank workers last for a while, so that a full or dead worker does not delay every execution."""
+        if len(self._absent_until) >= REMEMBERED_MAX:
+            self._absent_until.clear()
+        self._absent_until.update(dict.fromkeys(workers, time.monotonic() + ABSENT_S))
+
+    def invalidate(self) -> None:
+        """Discard the copy of the registry."""
+        self._namespaces = {}
+
+    async def workers(self, namespace: str) -> dict[str, QueueMatcher]:
+        """Return the workers that are neither draining nor expired, or none if the registry is unreadable."""
+        # An invalidation during the read replaces the dict, and so discards the outdated result.
+        namespaces = self._namespaces
+        trusted_until, workers = namespaces.get(namespace, (0.0, {}))
+        if time.monotonic() < trusted_until:
+            return workers
+        try:
+            rows = await self._store.read_index(WORKERS, namespace, limit=WORKERS_MAX)
+            loaded = await self._store.load([key_for(WorkerRegistration, member) for _, member in rows])
+        except errors.StoreError as error:
+            log.debug("cannot read the worker registry, so workers do not take turns: %s", error)
+            workers = {}
+        else:
+            workers = {
+                worker.worker_instance_id: QueueMatcher(
+                    namespace, worker.lanes, worker.capabilities, worker.kinds, worker.versions
+                )
+                for _, _, worker in loaded.rows
+                if isinstance(worker, WorkerRegistration)
+                and not worker.draining
+                and worker.expires_at > loaded.now
+            }
+        if len(namespaces) >= REMEMBERED_MAX:
+            namespaces.clear()
+        namespaces[namespace] = time.monotonic() + TRUSTED_S, workers
+        return workers
+
+
+def delay_ms(rank: int) -> int:
+    """Return how long the worker of this rank waits before it tries."""
+    return min(rank, LAST_TURN) * TURN_MS
+
+
+def _rank(key: str, workers: Iterable[str]) -> list[str]:
+    return sorted(workers, key=lambda worker: hashlib.blake2s(f"{key}/{worker}".encode()).digest())
