@@ -56,6 +56,11 @@ def flow_topic(flow_id: str) -> str:
     return f"flow/{flow_id}"
 
 
+def flow_feed_topic(flow_id: str) -> str:
+    """Return the topic published when a flow or one of its members has a new event."""
+    return f"flow_events/{flow_id}"
+
+
 def ended_topic(execution_id: str) -> str:
     """Return the topic published when an execution ends."""
     return ENDED + execution_id
@@ -97,6 +102,7 @@ def topics_of_events(events: Collection[Event]) -> set[str]:
     if not events:
         return set()
     topics = {EVENTS, *map(execution_topic, {event.execution_id for event in events})}
+    topics.update(map(flow_feed_topic, {event.flow_id for event in events if event.flow_id}))
     for family, namespace in {(event.family, event.namespace) for event in events}:
         topics.add(feed_topic(family, namespace))
         if family is Family.COMPLETION:

@@ -69,10 +69,11 @@ async def test_an_idle_worker_claims_in_the_commit_that_submits(start, kind, tmp
     assert store.index_reads == 0
 
 
-@pytest.mark.parametrize("kind", SERVERS)
+@pytest.mark.parametrize("kind", ["sqlite", *SERVERS])
 async def test_work_of_another_process_is_claimed_without_a_read_of_queues(start, kind, tmp_path):
-    store = RecordingStore(SERVERS[kind](str(tmp_path)))
-    ff, client = await start(store), await start(SERVERS[kind](str(tmp_path)), works=False)
+    path = str(tmp_path / "work.db")
+    store = RecordingStore(STORES[kind](path))
+    ff, client = await start(store), await start(STORES[kind](path), works=False)
     store.index_reads = 0
     await client.submit("job", 1)
     assert await ran(ff) == [1]
@@ -160,14 +161,3 @@ async def test_what_several_others_have_reserved_is_left_to_them_and_looked_at_a
     async with ff.worker():
         assert await ran(ff) == [1]
     assert all(store.takers)
-
-
-@pytest.mark.parametrize("notice", ["", "an older program"])
-def test_after_a_notice_without_names_nothing_is_known(notice):
-    heard, work = notifications.Notices(), {"{fp:7}:" + "0" * 36: notifications.queue_digest("queue")}
-    named = notifications.Notices().format(work)
-    for one in (named, notice, named):
-        heard.receive(one)
-    assert heard.pop() is None
-    heard.receive(named)
-    assert heard.pop() == work

@@ -1,78 +1,220 @@
-"""Sharing claims among lanes."""
+"""One idle worker tries a new job or a due duty first, and the others follow if it does not."""
 
-import random
-from itertools import pairwise
+import asyncio
+from collections import Counter
+from unittest.mock import AsyncMock
 
-from flowfabric.engine.cache import RecordCache
-from flowfabric.engine.claims import planner
+import pytest
+
+from flowfabric.contracts.workers import RegisterWorkerArgs
+from flowfabric.core import indexes
+from flowfabric.core.indexes import scope_of
+from flowfabric.engine.claims import roster
+from flowfabric.engine.claims.roster import TURN_MS, Roster
+from flowfabric.engine.duties import DutyRunner
+from flowfabric.engine.duties.table import DUTIES
 from flowfabric.stores.memory import MemoryStore
+from flowfabric.stores.notifications import queue_digest
+from flowfabric.testing import Bed, FaultyStore
+from flowfabric.testing.harness import LANE, NAMESPACE
+from tests.engine.fleet import NEVER, PATIENCE_S, STORES, Fleet, heard_by, until
 
-WORKER = ("tenant", ("a", "b"), ())
+pytestmark = [pytest.mark.realtime, pytest.mark.slow]
 
-
-class Turns(planner.ClaimPlanner):
-    def __init__(self):
-        super().__init__(MemoryStore(), RecordCache())
-
-    def choose(self, worker, heads):
-        return self.choose_lane(self.plan(*worker), heads)
+TIMERS = next(duty for duty in DUTIES if duty.index == indexes.DUE_EXECUTION)
 
 
-def test_the_first_claim_goes_to_the_most_urgent():
-    assert Turns().choose(WORKER, {"a": (2, "x"), "b": (1, "y")}) == "b"
+@pytest.fixture
+def kind():
+    return "sqlite"
 
 
-def test_the_most_urgent_is_never_further_away_than_the_second_claim():
-    shared = Turns()
-    heads = {str(number): (number, "x") for number in range(9)}
-    chosen = [shared.choose(WORKER, heads) for _ in range(20)]
-    assert all("0" in pair for pair in pairwise(chosen))
+@pytest.fixture
+async def fleet(kind, tmp_path, monkeypatch):
+    async with Fleet(kind, tmp_path, monkeypatch) as fleet:
+        fleet.ran, fleet.may_end = [], asyncio.Event()
+        yield fleet
 
 
-def test_each_of_n_lanes_gets_one_of_any_2n_claims():
-    lanes = 7
-    for seed in range(20):
-        chance, shared = random.Random(seed), Turns()
-        chosen = [
-            shared.choose(WORKER, {lane: (chance.randrange(5), "x") for lane in range(lanes)})
-            for _ in range(200)
-        ]
-        for place in range(len(chosen) - 2 * lanes + 1):
-            assert set(chosen[place : place + 2 * lanes]) == set(range(lanes))
+def registration(name, **fields):
+    defaults = {"namespace": NAMESPACE, "lanes": (LANE,), "capabilities": frozenset(), "ttl_ms": 600_000}
+    return RegisterWorkerArgs(worker_id="worker", worker_instance_id=name, **defaults | fields)
 
 
-def test_workers_that_serve_different_lanes_do_not_take_each_others_turns():
-    shared = Turns()
-    other = ("tenant", ("a", "c"), ())
-    chosen = []
-    for _ in range(10):
-        chosen.append(shared.choose(WORKER, {"a": (0, "x"), "b": (9, "y")}))
-        shared.choose(other, {"a": (0, "x"), "c": (9, "y")})
-    assert chosen.count("b") >= 4
+async def hire(fleet, url=None, **options):
+    """Start an app with an idle, registered worker that has seen other workers claim."""
+    ff = await fleet.app(url)
+
+    @ff.handler
+    async def job(number: int) -> None:
+        fleet.ran.append((number, ff))
+        if number < 0:
+            await fleet.may_end.wait()
+
+    ff.hired = await fleet.enter_async_context(ff.worker(**options))
+    fleet.callback(fleet.may_end.set)
+    await until(lambda: ff.hired._registration._is_registered and is_idle(fleet, ff))
+    if url is None:
+        ff.engine.turns._has_rivals = True
+    return ff
 
 
-def test_a_new_lane_does_not_go_before_those_that_already_wait():
-    shared = Turns()
-    for _ in range(2):
-        shared.choose(WORKER, {"a": (0, "x"), "b": (1, "y"), "c": (2, "z")})
-    waiting = {"b": (1, "y"), "c": (2, "z")}
-    chosen = []
-    for number in range(8):
-        heads = {f"new-{number}": (0, "n"), **waiting}
-        chosen.append(shared.choose(WORKER, heads))
-    assert {"b", "c"} <= set(chosen)
+def is_idle(fleet, ff):
+    subscription = ff.engine.notifier.workers.get(ff.hired.instance_id)
+    return subscription in fleet.parked and not subscription.event.is_set()
 
 
-def test_one_lane_alone_uses_up_no_turn():
-    shared = Turns()
-    for _ in range(3):
-        assert shared.choose(WORKER, {"a": (5, "x")}) == "a"
-    assert shared.choose(WORKER, {"a": (5, "x"), "b": (1, "y")}) == "b"
+def rank(monkeypatch, *names):
+    """Make the workers try every job in this order."""
+    monkeypatch.setattr(roster, "_rank", lambda _, workers: sorted(workers, key=names.index))
 
 
-def test_what_is_remembered_is_bounded(monkeypatch):
-    monkeypatch.setattr(planner, "REMEMBERED_MAX", 3)
-    shared = Turns()
-    for number in range(50):
-        shared.choose((str(number), (), ()), {f"a-{number}": (0, "x"), f"b-{number}": (1, "y")})
-    assert len(shared._plans) == len(shared._served) == 3
+async def knows(ff, count):
+    async with asyncio.timeout(PATIENCE_S):
+        while len(await ff.engine.turns.roster.workers(ff.namespace)) != count:
+            await asyncio.sleep(0.002)
+
+
+@pytest.mark.parametrize("kind", STORES)
+async def test_only_the_first_worker_reads_the_store_for_a_new_job(fleet, monkeypatch):
+    monkeypatch.setattr(roster, "TURN_MS", NEVER)
+    client, apps = await fleet.app(), [await hire(fleet) for _ in range(3)]
+    for ff in apps:
+        await knows(ff, len(apps))
+    rank(monkeypatch, *(ff.hired.instance_id for ff in apps))
+    scope = scope_of(client.namespace, "default", " job", "")
+    await until(lambda: all(is_idle(fleet, ff) for ff in apps))
+    reads = []
+    for ff in apps[1:]:
+        ff.engine.turns._scopes[queue_digest(scope)] = scope  # as after the queue's first job
+        for owner, name in ((ff.engine.store, "load"), (ff.hired, "_claim")):
+            reads.append(AsyncMock(wraps=getattr(owner, name)))
+            monkeypatch.setattr(owner, name, reads[-1])
+    for number in range(3):
+        run = await client.submit("job", number)
+        await run.result(PATIENCE_S)
+        async with heard_by(apps[1]), heard_by(apps[2]):
+            await client.submit("job", 0, delay=NEVER)
+        await until(lambda: not any(ff.engine.turns._waiting for ff in apps))
+        assert run.execution_id not in str([read.call_args_list for read in reads])
+    assert fleet.ran == [(number, apps[0]) for number in range(3)]
+    assert not any(claim.called for claim in reads[1::2])
+
+
+@pytest.mark.parametrize("kind", STORES)
+async def test_a_job_passes_from_a_full_and_a_dead_worker_to_an_idle_worker(fleet, monkeypatch):
+    client, full = await fleet.app(), await hire(fleet, concurrency=1)
+    await client.submit("job", -1)
+    await until(lambda: fleet.ran)
+    await client.engine.execute(registration("dead", namespace=client.namespace, lanes=("default",)))
+    idle = await hire(fleet)
+    await knows(idle, 3)
+    rank(monkeypatch, full.hired.instance_id, "dead", idle.hired.instance_id)
+    monkeypatch.setattr(roster, "ABSENT_S", NEVER)
+    await (await client.submit("job", 1)).result(PATIENCE_S)
+    monkeypatch.setattr(roster, "TURN_MS", NEVER)  # The workers that missed their turns delay no further job.
+    await (await client.submit("job", 2)).result(PATIENCE_S)
+    assert fleet.ran[1:] == [(1, idle), (2, idle)]
+
+
+async def test_a_draining_worker_gets_no_turn(fleet, monkeypatch):
+    client, draining = await fleet.app(), await hire(fleet)
+    await client.submit("job", -1)
+    await until(lambda: fleet.ran)
+    monkeypatch.setattr(roster, "TURN_MS", NEVER)
+    idle = await hire(fleet)
+    await knows(idle, 2)
+    rank(monkeypatch, draining.hired.instance_id, idle.hired.instance_id)
+    monkeypatch.setattr(roster, "TRUSTED_S", NEVER)
+    draining.hired.stop()
+    await knows(idle, 1)
+    await (await client.submit("job", 1)).result(PATIENCE_S)
+
+
+async def test_a_worker_in_the_submitting_process_does_not_wait(fleet, monkeypatch):
+    monkeypatch.setattr(roster, "TURN_MS", NEVER)
+    ff = await hire(fleet)
+    await ff.engine.execute(registration("dead", namespace=ff.namespace, lanes=("default",)))
+    rank(monkeypatch, "dead", ff.hired.instance_id)
+    await (await ff.submit("job", 1)).result(PATIENCE_S)
+
+
+async def test_a_worker_takes_more_urgent_work_that_waits_for_another_worker_first(fleet, monkeypatch):
+    monkeypatch.setattr(roster, "TURN_MS", NEVER)
+    client, ff = await fleet.app(), await hire(fleet, concurrency=1)
+    await client.engine.execute(registration("dead", namespace=ff.namespace, lanes=("default",)))
+    await knows(ff, 2)
+    rank(monkeypatch, "dead", ff.hired.instance_id)
+    await client.submit("job", 9, priority=9)
+    await until(lambda: ff.engine.turns._waiting)
+    rank(monkeypatch, ff.hired.instance_id, "dead")
+    await (await client.submit("job", 1)).result(PATIENCE_S)
+    assert fleet.ran == [(9, ff), (1, ff)]
+
+
+@pytest.mark.parametrize("through_server", [True, False])
+async def test_remote_workers_take_turns(fleet, monkeypatch, through_server):
+    monkeypatch.setattr(roster, "TURN_MS", NEVER)
+    server = await fleet.app()
+    url = await fleet.serve(server)
+    client = await fleet.app(url if through_server else None)
+    first, second = [await hire(fleet, url, concurrency=1) for _ in range(2)]
+    await knows(server, 2)
+    rank(monkeypatch, first.hired.instance_id, second.hired.instance_id)
+    await until(lambda: sum(bool(one.remote_worker) for one in fleet.parked) == 2)
+    await until(lambda: is_idle(fleet, first) and is_idle(fleet, second))
+    claim = AsyncMock(wraps=second.hired._claim)
+    monkeypatch.setattr(second.hired, "_claim", claim)
+    for number in (1, 2, -1):
+        await client.submit("job", number)
+        await until(lambda number=number: (number, first) in fleet.ran)
+    assert not claim.called
+    monkeypatch.setattr(roster, "TURN_MS", TURN_MS)
+    await (await client.submit("job", 3)).result(PATIENCE_S)
+    assert fleet.ran[-1] == (3, second)
+
+
+async def test_processes_agree_on_the_order_of_the_live_workers_that_serve_a_queue():
+    async with Bed(FaultyStore(MemoryStore())) as bed:
+        for name, fields in {
+            **{name: {} for name in "abcd"},
+            "draining": {"draining": True},
+            "elsewhere": {"lanes": ("other",)},
+            "unable": {"kinds": frozenset({"other"})},
+            "expired": {"ttl_ms": 30_000},
+        }.items():
+            await bed.execute(registration(name, **fields))
+        bed.clock.advance(30_000)
+        one, other, scope = Roster(bed.store), Roster(bed.store), scope_of(NAMESPACE, LANE, " job", "")
+        orders = [await one.rank_for_execution(str(number), scope) for number in range(400)]
+        assert orders == [await other.rank_for_execution(str(number), scope) for number in range(400)]
+        assert {tuple(sorted(order)) for order in orders} == {tuple("abcd")}
+        assert min(Counter(order[0] for order in orders).values()) > 70
+        bed.store.lost_loads = 1
+        assert await Roster(bed.store).rank_for_execution("0", scope) == []
+
+
+@pytest.mark.parametrize(
+    ("turn", "is_own", "is_shared", "waits"),
+    [(0, False, True, False), (1, False, True, True), (1, True, True, False), (1, False, False, False)],
+)
+async def test_a_due_timer_is_left_to_the_first_process_for_one_turn(
+    monkeypatch, turn, is_own, is_shared, waits
+):
+    async with Bed(MemoryStore()) as bed:
+        names = ["first", "second"]
+        rank(monkeypatch, *names)
+        for name in names:
+            await bed.execute(registration(name))
+        delayed = await bed.create(delay_until=bed.clock.now_ms + 10)
+        if not is_own:
+            bed.engine.notifier.own_due.clear()
+        bed.engine.planner.is_shared = is_shared
+        bed.clock.advance(10)
+        runner, changes = DutyRunner(bed.engine, [TIMERS]), AsyncMock()
+        with bed.engine.notifier.subscribe(worker=names[turn], namespace=NAMESPACE):
+            await runner._sweep_and_wait(TIMERS, changes)
+            assert await bed.state(delayed) == ("delayed" if waits else "waiting")
+            assert changes.wait.call_args.args[0] == (TURN_MS if waits else TIMERS.interval_ms)
+            await runner._sweep_and_wait(TIMERS, changes)  # The clock stands still.
+            assert await bed.state(delayed) == "waiting"

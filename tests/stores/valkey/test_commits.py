@@ -219,9 +219,9 @@ class TestHearing:
         self, open_store: OpenStore
     ) -> None:
         one, two = await open_store(), await open_store()
-        await two.commit(creation(counter()))
         assert one._changes is not None
-        one._changes.notices.received.clear()  # as if the message were lost
+        await one._changes._listener.send([("UNSUBSCRIBE", one.settings.channel)])
+        await two.commit(creation(counter()))
         assert await one.wait_for_change(1)
 
     async def test_a_listener_that_was_cut_off_listens_again(self, open_store: OpenStore) -> None:

@@ -11,6 +11,7 @@ from flowfabric.stores.topics import (
     ended_topic,
     execution_topic,
     feed_topic,
+    flow_feed_topic,
     flow_topic,
     journal_topic,
 )
@@ -28,6 +29,7 @@ __all__ = [
     "ended_topic",
     "execution_topic",
     "feed_topic",
+    "flow_feed_topic",
     "flow_topic",
     "journal_topic",
 ]

@@ -37,7 +37,7 @@ from flowfabric.contracts.limits import TAIL_BLOCK_MS_MAX
 from flowfabric.contracts.signals import SignalEffect
 from flowfabric.core.events import UNTRIMMED_FAMILIES
 from flowfabric.engine.layers import EntryPoint
-from flowfabric.engine.notifications.topics import EVENTS, execution_topic, feed_topic
+from flowfabric.engine.notifications.topics import EVENTS, execution_topic, feed_topic, flow_feed_topic
 from flowfabric.engine.operations.cursors import format_event_cursor, parse_event_cursor
 from flowfabric.engine.operations.lists import require_execution
 from flowfabric.engine.operations.registry import operation
@@ -221,6 +221,8 @@ def _topics(args: TailEventsArgs, namespace: str | None) -> list[str]:
     """Return the narrowest topics that cover the reader's filter, to avoid needless wake-ups."""
     if args.execution_id is not None:
         return [execution_topic(args.execution_id)]
+    if args.flow_id is not None:
+        return [flow_feed_topic(args.flow_id)]
     if namespace is None:
         return [EVENTS]
     return [feed_topic(family, namespace) for family in args.families]

@@ -27,9 +27,8 @@ from flowfabric.contracts.journal import ListStepsArgs, StepInfo
 from flowfabric.contracts.runs import ReadRunArgs, RunView
 from flowfabric.contracts.streams import TailFramesArgs
 from flowfabric.engine.notifications.topics import (
-    EVENTS,
     execution_topic,
-    feed_topic,
+    flow_feed_topic,
     flow_topic,
     journal_topic,
 )
@@ -204,9 +203,8 @@ class FlowSource(EventSource):
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + block_ms / 1_000
-        namespace, families = self._call.namespace, self._command.families
-        feeds = [EVENTS] if namespace is None else [feed_topic(family, namespace) for family in families]
-        with self._call.engine.notifier.subscribe(flow_topic(self._flow_id), *feeds) as changes:
+        topics = flow_topic(self._flow_id), flow_feed_topic(self._flow_id)
+        with self._call.engine.notifier.subscribe(*topics) as changes:
             while True:
                 messages = await self._poll_once()
                 remaining_ms = (deadline - loop.time()) * 1_000

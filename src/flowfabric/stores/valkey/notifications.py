@@ -79,10 +79,11 @@ class ChangeListener:
         self._woken_at = time.monotonic()
         if self.notices.received.is_set():
             self._missed = 0
-        if await self.notices.find_loss(self._read_commits, timeout_ms):
-            self._note_missed_message()
+        has_missed = await self.notices.find_loss(self._read_commits, timeout_ms)
         changed = self.notices.received.is_set()
         self.notices.received.clear()
+        if has_missed:
+            self._note_missed_message()
         return changed
 
     def _note_missed_message(self) -> None:
