@@ -121,7 +121,7 @@ async def test_frames_and_steps_wake_their_readers_although_the_execution_does_n
     @there.handler
     async def talk(task: Task) -> None:
         await go.get()
-        await task.step(lambda: 1, name="one")
+        await task.step("one", lambda: 1)
         await go.get()
         await task.emit("word")
         await go.get()
@@ -165,7 +165,7 @@ async def test_a_handler_with_a_busy_branch_is_woken_by_the_end_of_its_wait(flee
 
     @here.handler
     async def parent(task: Task) -> None:
-        await asyncio.gather(task.step(is_over.wait), wait(task))
+        await asyncio.gather(task.step("busy", is_over.wait), wait(task))
 
     async with here.worker(), there.worker():
         run = await here.submit(parent)
