@@ -101,6 +101,7 @@ class HttpEngine(Subscribing, BaseEngine):
         self._connection = Connection(url, token, transport)
         self._commands = Commands(self._connection, tracing)
         self._closing = False
+        self._has_notices = False
         self._watch: asyncio.Task[None] | None = None
         self._request_prefix = ""
         self._request_numbers = itertools.count()
@@ -124,10 +125,8 @@ class HttpEngine(Subscribing, BaseEngine):
         self.durability = Durability(level=str(reply["durability"]), store=str(reply["store"]), settings={})
         self._commands.open()
         self.notifier.open()
-        polls = ChangePolls(
-            self._connection, self.notifier, self.fault_log, has_notices=bool(reply.get("notices"))
-        )
-        self._watch = asyncio.create_task(polls.run(), name="flowfabric watch")
+        self._has_notices = bool(reply.get("notices"))
+        self._watch = asyncio.create_task(self._watch_server(), name="flowfabric watch")
         return self.durability
 
     async def stop(self) -> None:
@@ -172,6 +171,11 @@ class HttpEngine(Subscribing, BaseEngine):
             self.namespace if namespace is None else namespace,
         )
         return result
+
+    async def _watch_server(self) -> None:
+        """Long-poll the server, and wake the subscribers in this process that a change concerns."""
+        polls = ChangePolls(self._connection, self.notifier, self.fault_log, has_notices=self._has_notices)
+        await polls.run()
 
     def _require_running(self) -> None:
         if not self._connection.is_open or self._closing:

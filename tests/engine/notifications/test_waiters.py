@@ -8,7 +8,7 @@ import httpx
 import psycopg
 import pytest
 
-from flowfabric import RunCancelled, Task
+from flowfabric import FlowFabric, RunCancelled, Task
 from flowfabric.engine.notifications.notifier import POLL_MS_MAX, Notifier, Subscription
 from flowfabric.engine.notifications.topics import (
     CLAIMABLE,
@@ -180,7 +180,9 @@ async def test_a_handler_with_a_busy_branch_is_woken_by_the_end_of_its_wait(flee
 
 @pytest.mark.parametrize("kind", ["sqlite", "postgres"])
 async def test_a_users_transaction_wakes_only_the_waiters_of_its_runs(fleet, kind, woken):
-    ff = await fleet.app()
+    ff = FlowFabric(store=fleet.open_store())
+    await ff.start(scanners=False)
+    fleet.push_async_callback(ff.stop)
     signalled, quiet = [await ff.submit("quiet") for _ in range(2)]
     topics = [execution_topic(run.execution_id) for run in (signalled, quiet)]
     with ff.engine.notifier.subscribe(*topics):
