@@ -1,9 +1,9 @@
 """Every kind of waiter is woken by another process's commit that concerns it, and by no other."""
 
 import asyncio
-import sqlite3
 from contextlib import closing
 
+import apsw
 import httpx
 import psycopg
 import pytest
@@ -188,7 +188,7 @@ async def test_a_users_transaction_wakes_only_the_waiters_of_its_runs(fleet, kin
     with ff.engine.notifier.subscribe(*topics):
         async with heard_by(ff):
             if kind == "sqlite":
-                with closing(sqlite3.connect(fleet.path)) as connection, connection:
+                with closing(apsw.Connection(fleet.path)) as connection, connection:
                     ff.within(connection).signal(signalled.execution_id, "go")
             else:
                 async with await psycopg.AsyncConnection.connect(postgres.server().url()) as connection:
