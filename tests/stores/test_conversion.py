@@ -191,6 +191,7 @@ async def format_2(kind, folder, records):
     if kind == "sqlite":
         with closing(apsw.Connection(path)) as connection:
             connection.execute(undo + "ALTER TABLE state RENAME COLUMN clock_peak_ms TO clock_mark_ms")
+            connection.execute("ALTER TABLE state DROP COLUMN notices")
     elif kind == "postgres":
         connection = await connect(store)
         await connection.execute(

@@ -16,11 +16,12 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from flowfabric import errors
 from flowfabric.core.indexes import SEPARATOR, eligible_scope
 from flowfabric.core.records import Execution, key_for
+from flowfabric.core.topics import REGISTRY
 from flowfabric.engine.claims.roster import LAST_TURN, REMEMBERED_MAX, Roster, delay_ms
 from flowfabric.engine.notifications.topics import CLAIMABLE, REMOTE_WORKERS
 from flowfabric.stores.base import RESERVED_MS
 from flowfabric.stores.notifications import NO_CHANGE, Notice, notice_of, queue_digest, taken_by
-from flowfabric.stores.topics import REGISTRY, topic_digest
+from flowfabric.stores.topics import topic_digest
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

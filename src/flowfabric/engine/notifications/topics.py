@@ -1,10 +1,10 @@
-"""The names of the topics that the notifier publishes, including those of ``stores.topics``."""
+"""The names of the topics that the notifier publishes, including those of ``core.topics``."""
 
 from __future__ import annotations
 
 from typing import Final
 
-from flowfabric.stores.topics import (
+from flowfabric.core.topics import (
     ENDED,
     EVENTS,
     children_topic,

@@ -1,0 +1,52 @@
+"""The names of the topics that notices carry between processes."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from flowfabric.core.events import Family
+
+ENDED: Final = "ended/"
+EVENTS: Final = "events"
+"""The topic published by every commit that has events, and by every commit of another process."""
+REGISTRY: Final = "registry"
+"""The topic published when a worker registers, starts to drain or leaves."""
+
+
+def execution_topic(execution_id: str) -> str:
+    """Return the topic published on any change to an execution, including its stream."""
+    return f"execution/{execution_id}"
+
+
+def journal_topic(execution_id: str) -> str:
+    """Return the topic published when an execution writes a journal entry.
+
+    It is a separate topic because such a write does not change the execution itself.
+    """
+    return f"journal/{execution_id}"
+
+
+def children_topic(execution_id: str) -> str:
+    """Return the topic published when a group of an execution's children changes."""
+    return f"children/{execution_id}"
+
+
+def flow_topic(flow_id: str) -> str:
+    """Return the topic published when a flow changes or one of its members ends."""
+    return f"flow/{flow_id}"
+
+
+def flow_feed_topic(flow_id: str) -> str:
+    """Return the topic published when a flow or one of its members has a new event."""
+    return f"flow_events/{flow_id}"
+
+
+def ended_topic(execution_id: str) -> str:
+    """Return the topic published when an execution ends."""
+    return ENDED + execution_id
+
+
+def feed_topic(family: Family, namespace: str) -> str:
+    """Return the topic published when a namespace has a new event of this family."""
+    return f"{EVENTS}/{family}/{namespace}"
