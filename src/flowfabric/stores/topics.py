@@ -1,0 +1,82 @@
+"""The topics that a commit affects. Waiters subscribe to topics, and notices carry their digests."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+from zlib import crc32
+
+from flowfabric.core.events import Family
+from flowfabric.core.indexes import WORKER_LANES
+from flowfabric.core.records import (
+    ChildGroup,
+    Execution,
+    Flow,
+    FlowProgress,
+    JournalRecord,
+    WorkerRegistration,
+    key_for,
+)
+from flowfabric.core.topics import (
+    EVENTS,
+    REGISTRY,
+    children_topic,
+    ended_topic,
+    execution_topic,
+    feed_topic,
+    flow_feed_topic,
+    flow_topic,
+    journal_topic,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Collection
+
+    from flowfabric.core.events import Event
+    from flowfabric.stores.base import Commit
+
+_EXECUTION: Final = key_for(Execution, "")
+_WORKER: Final = key_for(WorkerRegistration, "")
+
+
+def topics_of_commit(commit: Commit) -> set[str]:
+    """Return the topics that a commit affects, except those of queues and duties."""
+    topics = topics_of_events(commit.events)
+    for change in commit.changes:
+        record = change.record
+        if type(record) is Execution:
+            topics.add(execution_topic(record.execution_id))
+        elif type(record) is JournalRecord:
+            topics.add(journal_topic(record.execution_id))
+        elif type(record) is ChildGroup:
+            topics.add(children_topic(record.execution_id))
+        elif type(record) is Flow or type(record) is FlowProgress:
+            topics.add(flow_topic(record.flow_id))
+        elif record is None and change.key.startswith(_EXECUTION):
+            execution_id = change.key.removeprefix(_EXECUTION)
+            topics |= {execution_topic(execution_id), ended_topic(execution_id)}
+        # A heartbeat rewrites the registration too, but leaves its lane rows as they are.
+        elif change.key.startswith(_WORKER) and any(
+            row[0] == WORKER_LANES for row in (*commit.rows_added, *commit.rows_removed)
+        ):
+            topics.add(REGISTRY)
+    for frame in commit.appends:
+        topics.add(execution_topic(frame.stream.partition("/")[0]))
+    return topics
+
+
+def topics_of_events(events: Collection[Event]) -> set[str]:
+    """Return the topics of the executions and feeds that these events belong to."""
+    if not events:
+        return set()
+    topics = {EVENTS, *map(execution_topic, {event.execution_id for event in events})}
+    topics.update(map(flow_feed_topic, {event.flow_id for event in events if event.flow_id}))
+    for family, namespace in {(event.family, event.namespace) for event in events}:
+        topics.add(feed_topic(family, namespace))
+        if family is Family.COMPLETION:
+            topics.update([ended_topic(event.execution_id) for event in events if event.family is family])
+    return topics
+
+
+def topic_digest(topic: str) -> int:
+    """Return the number that stands for a topic in a notice. A collision only causes a needless read."""
+    return crc32(topic.encode(errors="replace"))
