@@ -6,6 +6,7 @@ While one batch is being committed the next one fills, so under load commits get
 - Commands on the same record keep their order.
 - A refused command never fails its batch, and a conflict retries only the commands that it affects.
 - A command that needs many loads is set aside, so that it does not delay the others.
+- A command whose records are locked by an open transaction waits outside the batches (see ``parked``).
 - If a store error may have been caused by one command's data, each command is retried alone. Any other store
   error fails the whole batch, and callers learn the outcome by retrying with the same request id.
 """
@@ -26,8 +27,9 @@ from flowfabric.engine.commits import affected_by, build_commit
 from flowfabric.engine.decisions import Request, decide, load, run_rule, try_to_decide
 from flowfabric.engine.notifications.topics import due_topic
 from flowfabric.engine.operations import outbox
+from flowfabric.engine.parked import ParkedCommands, mark_blocked
 from flowfabric.engine.sizes import BATCH_MAX, batch_size
-from flowfabric.stores.base import Conflict
+from flowfabric.stores.base import Conflict, Held
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -101,6 +103,7 @@ class Batcher:
 
         They return to the front of the queue when that batch ends.
         """
+        self._parked = ParkedCommands(self._requeue)
         self._subjects: set[Key] = set()
         self._deciding: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
         """One lock per shard, held while a batch runs its rules.
@@ -119,11 +122,11 @@ class Batcher:
     @property
     def waiting(self) -> int:
         """The number of commands waiting for the next batch."""
-        return len(self._held) + len(self._queue)
+        return len(self._parked.requests) + len(self._held) + len(self._queue)
 
     async def drain(self) -> None:
         """Wait until every command has its result. Afterwards the batcher can move to another event loop."""
-        while running := [task for task in self.tasks if not task.done()]:
+        while running := [task for task in self.tasks if not task.done()] or self._parked.timers:
             # Unlike awaiting the tasks directly, `asyncio.wait` does not cancel them if this call is
             # cancelled.
             await asyncio.wait(running)
@@ -141,6 +144,10 @@ class Batcher:
         waiter = _enqueue(self._queue, command, envelope, asyncio.Future())
         self._start()
         return waiter
+
+    def _requeue(self, requests: list[Request]) -> None:
+        self._queue, self._held = requests + self._held + self._queue, []
+        self._start()
 
     def _start(self) -> None:
         if self._collecting is not None and not self._collecting.done():
@@ -172,6 +179,8 @@ class Batcher:
             self.tasks.discard(task)
 
     def _next_batch(self) -> list[Request]:
+        if self._parked.requests:
+            self._queue = self._parked.divert(self._queue)
         free: list[Request] = []
         busy = set(self._subjects)
         for request in self._queue[:EXAMINED_MAX]:
@@ -228,7 +237,7 @@ class Batcher:
                     await self._announce(commit, backlog)
                 for request in done:
                     request.finish(request.answer)
-                batch = again
+                batch = self._parked.divert(again, may_park=backlog is None)
                 if batch:
                     await _back_off(max(request.conflicts for request in batch))
         except Exception as error:  # noqa: BLE001 - passed on to the callers
@@ -341,6 +350,8 @@ class Batcher:
                 self._cache.keep(commit, await self._store.commit(commit))
             except Conflict as conflict:
                 changed = conflict.keys
+                if isinstance(conflict, Held):
+                    mark_blocked(batch, conflict)
             else:
                 if self._observer is not None:
                     self._observer.committed(len(batch), time.perf_counter() - began)

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from flowfabric.core.records import Key
     from flowfabric.core.work import Envelope, WorkingSet
     from flowfabric.engine.cache import RecordCache
-    from flowfabric.stores.base import RecordStore
+    from flowfabric.stores.base import Held, RecordStore
 
 LOADS_MAX: Final = 1_100
 """The maximum number of store loads per batch.
@@ -40,6 +40,8 @@ class Request:
 
     Attributes:
         answer: the command's outcome, or the exception that refused it.
+        held: the conflict with an open transaction that the latest try met, until the request is parked.
+        parked_at: when the request was first parked, on the monotonic clock.
         reads: the keys that the command is certain to read.
         prefetch: the keys to load first: ``reads``, plus any that an earlier try discovered.
         waiter: the future for the final result; None once it is resolved, or if no caller is waiting.
@@ -53,6 +55,8 @@ class Request:
         "command",
         "conflicts",
         "envelope",
+        "held",
+        "parked_at",
         "prefetch",
         "reads",
         "rule",
@@ -71,6 +75,8 @@ class Request:
         self.reads = rule.reads(command) if self.subject is None else (self.subject, *rule.reads(command))
         self.prefetch: Collection[Key] = self.reads
         self.conflicts = 0
+        self.held: Held | None = None
+        self.parked_at: float | None = None
         self.answer: Any = None
         self.waiter: asyncio.Future[Any] | None = None
 

@@ -15,6 +15,7 @@ from flowfabric import errors
 from flowfabric.contracts.check import check
 from flowfabric.contracts.executions import CreateExecutionArgs
 from flowfabric.core.work import Envelope, WorkingSet
+from flowfabric.engine.batch import CONFLICTS_MAX
 from flowfabric.engine.commits import build_commit
 from flowfabric.engine.decisions import Request, decide
 from flowfabric.engine.operations.registry import unwrap
@@ -31,8 +32,7 @@ if TYPE_CHECKING:
 R = TypeVar("R")
 
 _OUTDATED: Final = (
-    "the store was changed by a writer that did not hold its lock. Roll the transaction "
-    "back and run it again."
+    "other processes kept changing the same records. Roll the transaction back and run it again."
 )
 
 
@@ -77,17 +77,20 @@ class InlineEngine:
         return results
 
     async def decide(self, requests: Sequence[tuple[Command[Any], Envelope]]) -> list[Any]:
-        """Run the rules, write their changes, and return each command's outcome or refusal."""
+        """Run the rules, write their changes, and return each command's outcome or refusal.
+
+        After a conflict, all the commands are decided again.
+        """
         batch = [Request(command, envelope) for command, envelope in requests]
-        working_set = WorkingSet()
-        await decide(self.store, batch, working_set)
-        commit = build_commit([request.work for request in batch], working_set)
-        if commit is not None:
-            try:
-                await self.store.commit(commit)
-            except Conflict as conflict:
-                raise errors.TransactionOutdated(_OUTDATED) from conflict
-        return [request.answer for request in batch]
+        for _ in range(CONFLICTS_MAX):
+            working_set = WorkingSet()
+            await decide(self.store, batch, working_set)
+            commit = build_commit([request.work for request in batch], working_set)
+            with suppress(Conflict):
+                if commit is not None:
+                    await self.store.commit(commit)
+                return [request.answer for request in batch]
+        raise errors.TransactionOutdated(_OUTDATED)
 
     def _envelope(self) -> Envelope:
         return Envelope(

@@ -42,7 +42,7 @@ class Loaded(msgspec.Struct, gc=False):
 
     Version 0 means that the record does not exist. Each store chooses its other version numbers, under three
     rules: they only increase, a record that is deleted and recreated never reuses a version, and within a
-    partition a later commit writes a higher version.
+    partition a commit that begins after another has returned writes a higher version.
     """
 
     now: int
@@ -97,6 +97,19 @@ class Conflict(Exception):
     def __init__(self, keys: frozenset[Key]) -> None:
         super().__init__(f"{len(keys)} record(s) changed since they were loaded")
         self.keys = keys
+
+
+class Held(Conflict):
+    """A commit was rejected because an application's open transaction has locked the records in ``keys``.
+
+    Nothing was written. The engine commits the other commands of the batch, and retries those that need these
+    records for ``timeout_ms``.
+    """
+
+    def __init__(self, keys: frozenset[Key], timeout_ms: int) -> None:
+        super().__init__(keys)
+        self.args = (f"{len(keys)} record(s) are locked by an open transaction",)
+        self.timeout_ms = timeout_ms
 
 
 class Durability(msgspec.Struct, frozen=True, kw_only=True):
@@ -165,7 +178,7 @@ class RecordStore(Protocol):
             The new version of all written records, or None if the store does not report it.
 
         Raises:
-            Conflict: a record no longer has the expected version.
+            Conflict: a record no longer has the expected version, or is ``Held``.
             StoreError: the store failed. After ``StoreUnreachable`` the outcome is unknown.
         """
 
@@ -173,16 +186,17 @@ class RecordStore(Protocol):
 class Borrowed(RecordStore, Protocol):
     """A store that works inside a database transaction owned by the application.
 
-    Its commits take effect when the application commits that transaction. ``begin`` acquires the store's
-    write lock before any record is read, so commits never conflict. On a blocking connection, the coroutines
-    never suspend.
+    Its commits take effect when the application commits that transaction. A commit waits for other
+    transactions instead of raising ``Held``, and after a ``Conflict`` the next load returns the new records.
+    A load never returns an outdated record: it raises ``TransactionOutdated`` if it cannot see the current one.
+    On a blocking connection, the coroutines never suspend.
     """
 
     is_awaited: bool
     """True for an async connection, False for a blocking connection."""
 
     async def begin(self) -> None:
-        """Set a savepoint and acquire the store's write lock.
+        """Set a savepoint, and acquire the store's write lock if it has only one.
 
         Raises:
             TransactionRequired: the connection has no open transaction, or its transaction has failed.

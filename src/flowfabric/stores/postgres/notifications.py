@@ -98,7 +98,7 @@ class ChangeListener:
         return self._channel, self.notices.format(work)
 
     def withdraw_notification(self) -> None:
-        """Allow the next commit to send a NOTIFY, because the last NOTIFY was not sent due to a conflict."""
+        """Allow a NOTIFY at once, because the commit that was to send the last one did not send it."""
         self._quiet_until = 0.0
 
     def committed(self, work: NewWork, *, has_notified: bool) -> None:

@@ -35,10 +35,11 @@ from flowfabric.stores.keys import (
 )
 from flowfabric.stores.log import Rewrite
 from flowfabric.stores.postgres.json_rows import values_as_text
+from flowfabric.stores.postgres.locks import locks_of, plan_locks
 from flowfabric.stores.tables import TABLES, index_source, table_of, writes_of
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Collection, Iterable, Sequence
 
     from flowfabric.stores.clock import StoreClock
 
@@ -51,10 +52,8 @@ _CLOCK_MS: Final = "floor(extract(epoch FROM clock_timestamp()) * 1000)::bigint"
 
 
 class State(msgspec.Struct, frozen=True):
-    """The store's counters and clock values, with the server's time when they were read."""
+    """The store's clock values, with the server's time when they were read."""
 
-    last_commit: int
-    last_event: int
     mark_ms: int
     clock_offset_ms: int
     clock_ms: int
@@ -88,12 +87,23 @@ class Statements:
         # the scan never has to skip them.
         tick = f"(SELECT number, last_event, mark_ms FROM {schema}.tick ORDER BY number DESC LIMIT 1)"
         now = f"FROM {tick} AS tick, {schema}.state"
-        times = f"mark_ms, clock_shift_ms, {_CLOCK_MS}"
-        # The results of `read_state` and `load` end with a boolean (the last column of the last row). It is
-        # false if the counters must be advanced after a failover, restart or restore.
-        self.read_state: Final = f"SELECT number, last_event, {times}, {_IS_CURRENT} {now}"
+        later_marks = f"SELECT max(mark_ms) FROM {schema}.pending_commit WHERE mark_ms > tick.mark_ms"
+        times = f"greatest(mark_ms, ({later_marks})), clock_skew_ms, {_CLOCK_MS}"
+        pending = f"FROM {schema}.pending_commits()"
+        self._has_pending_events: Final = f"EXISTS (SELECT {pending} WHERE has_events)"
+        # The results of `read_state`, `last_event`, `count_commits` and `load` end with a boolean (the last
+        # column of the last row). It is false if the counters must be advanced after a failover, restart or
+        # restore.
+        self.read_state: Final = f"SELECT {times}, {_IS_CURRENT} {now}"
+        self.last_event: Final = f"SELECT last_event, {self._has_pending_events}, {_IS_CURRENT} {now}"
+        self.count_commits: Final = f"SELECT number, (SELECT count(*) {pending}), {_IS_CURRENT} {now}"
+        self.number_pending: Final = f"SELECT {schema}.number_pending($1)"
+        self.require_current: Final = (
+            f"SELECT true FROM {schema}.require_current($1::text::jsonb, $2::integer)"
+        )
         self.set_clock_offset: Final = (
-            f"WITH moved AS (UPDATE {schema}.state SET clock_shift_ms = $1) "
+            f"WITH moved AS (UPDATE {schema}.state SET clock_skew_ms = $1), "
+            f"pending AS (UPDATE {schema}.pending_commit SET mark_ms = 0) "
             f"UPDATE {schema}.tick SET mark_ms = 0"
         )
         self.skip_lost_numbers: Final = f"SELECT {schema}.skip_lost_numbers()"
@@ -101,7 +111,7 @@ class Statements:
             f"SELECT coalesce(sum(upper(gap) - lower(gap)), 0) FROM {schema}.state, "
             "unnest(skipped_events * int8multirange(int8range(trimmed_event, NULL, '()'))) AS gap"
         )
-        self.write_commit: Final = f"SELECT * FROM {schema}.commit_changes($1::text::jsonb, $2)"
+        self.write_commit: Final = f"SELECT * FROM {schema}.apply_changes($1::text::jsonb, $2)"
         # Use a single statement, so that all rows come from one snapshot. The clock row is last, so that the
         # clock is read after the records.
         clock = f"SELECT NULL, NULL, NULL, {times}, {_IS_CURRENT} {now}"
@@ -213,6 +223,10 @@ class Statements:
             "ORDER BY sequence LIMIT $2)) ORDER BY sequence"
         ), Values([after, limit, topics])
 
+    def flag_pending(self, read_entries: str) -> str:
+        """Extend a query of log entries by a last row without data if events are waiting for numbers."""
+        return f"({read_entries}) UNION ALL SELECT NULL, NULL WHERE {self._has_pending_events}"
+
     def rewrite_entries(self, rewrites: list[Rewrite], trimmed: int, upto: int) -> tuple[str, Values]:
         """Build the statement that rewrites or deletes event log entries when the log is trimmed."""
         kept = [rewrite for rewrite in rewrites if rewrite.data is not None]
@@ -282,22 +296,44 @@ def take_values(takes: list[Take]) -> list[Any]:
 
 
 def commit_values(
-    commit: Commit, clock: StoreClock, lock_timeout_ms: int, notify: tuple[str, str] | None
+    commit: Commit,
+    clock: StoreClock,
+    lock_timeout_ms: int,
+    notify: tuple[str, str] | None,
+    *,
+    suspects: Collection[Key] = (),
+    is_borrowed: bool = False,
 ) -> list[Any]:
-    """Return the parameter values for ``Statements.write_commit``. ``notify`` is ``(channel, payload)``."""
+    """Return the parameter values for ``Statements.write_commit``.
+
+    Args:
+        commit: the commit to encode.
+        clock: the store's clock.
+        lock_timeout_ms: the maximum time to wait for a lock.
+        notify: the channel and payload of a notification.
+        suspects: keys that were held recently. The commit does not wait for their locks.
+        is_borrowed: whether the commit is part of an application's transaction.
+    """
     writes = writes_of(commit)
+    guards = plan_locks(commit, writes)
     with_data: dict[str, Sequence[tuple[Any, ...]]] = {
-        **writes.written,
+        # The log entries come first, because a pending commit stores only that part of the bytes.
         "entries": writes.entries,
+        **writes.written,
         "frames": [(stored_name(frame.stream), frame.data, frame.ms, frame.seq) for frame in commit.appends],
     }
     parts: dict[str, Any] = {
         "versions": writes.versions,
+        "guards": guards,
+        "suspects": locks_of(suspects, writes),
         "removed": any(writes.removed.values()) and writes.removed,
+        "removed_version": max((one.version for one in commit.changes if one.record is None), default=0),
         "rows_removed": writes.rows_removed,
         "rows_added": writes.rows_added,
+        "entry_bytes": sum(len(entry.data) for entry in writes.entries),
         "trims": [(stored_name(trim.stream), trim.keep) for trim in commit.trims],
         "notify": notify,
+        "is_borrowed": is_borrowed,
     }
     data = bytearray()
     for name, rows in with_data.items():

@@ -14,12 +14,14 @@ Tables and functions:
 - ``log`` and ``log_topic`` are the event log (see ``stores/log.py``).
 - ``reservation`` holds the queue rows that processes are about to claim. The function ``take`` skips them.
 - ``frame`` holds stream frames, numbered per stream so that trimming needs no count.
-- ``state`` has a single row, which commits lock but never write. It holds the log's trim position, the
-  server that the counters belong to, and the skipped event numbers.
-- ``tick`` holds the latest commit number, the latest event number and the clock's high-water mark. A commit
-  inserts a new row and deletes the previous row instead of updating it. The newest row is then always at the
-  top of the index, even while a long transaction such as a dump keeps old rows alive.
-- The function ``commit_changes`` applies a whole commit in one statement; see ``functions.sql``.
+- ``state`` has a single row, which commits only read. It holds the log's trim position, the server that the
+  counters belong to, the skipped event numbers, and the base to which the sequence ``version_offset`` is
+  added to give a version.
+- ``tick`` sums up the commits in the log: their count, the latest event number, the clock's high-water mark
+  and the highest version that was removed. Its row is replaced instead of updated. The newest row is then
+  always at the top of the index, even while a long transaction such as a dump keeps old rows alive.
+- ``pending_commit`` holds the commits that are not in the log yet; see ``log.sql``.
+- The function ``apply_changes`` applies a whole commit in one statement; see ``commits.sql``.
 
 Text is compared bytewise (``COLLATE "C"``), as in the other stores. Keys are stored with the partition tag at
 the end (see ``stores/keys.py``).
@@ -166,8 +168,6 @@ CREATE INDEX ON {schema}.ff_execution (due_at, id) WHERE due_at IS NOT NULL;
 CREATE INDEX ON {schema}.ff_execution (retention, retention_from, id) WHERE retention IS NOT NULL;
 """.replace("{move}", MOVE_EXECUTIONS)
 
-_FUNCTIONS: Final = files(__package__).joinpath("functions.sql").read_text(encoding="utf-8")
-
 # This migration drops the SQL functions, so that an older FlowFabric version that is still running cannot
 # commit. It also makes the counters skip ahead on first use: if the server was ever promoted from a standby,
 # commit and event numbers issued under an earlier schema version may have been lost.
@@ -184,6 +184,42 @@ EXCEPTION WHEN OTHERS THEN  -- some services hide their write-ahead log
 END $$;
 DROP FUNCTION IF EXISTS {schema}.write_commit, {schema}.commit_changes, {schema}.take;
 """
+
+# This migration renames a column so that every load and commit by an older FlowFabric version fails, also a
+# commit that is already waiting for the migration. It would write without the locks that others now rely on.
+# Roles keep their rights: the new table gets those of `tick`.
+_KEY_LOCKS: Final = """
+ALTER TABLE {schema}.state RENAME clock_shift_ms TO clock_skew_ms;
+ALTER TABLE {schema}.state ADD version_base bigint NOT NULL DEFAULT 0;
+UPDATE {schema}.state SET version_base = (SELECT max(number) FROM {schema}.tick);
+CREATE SEQUENCE {schema}.version_offset;
+ALTER TABLE {schema}.tick ADD removed_version bigint NOT NULL DEFAULT 0,
+    ADD next_xid xid8 NOT NULL DEFAULT '0', ADD open_xids xid8[] NOT NULL DEFAULT '{}';
+CREATE TABLE {schema}.pending_commit (
+    writer xid8, place bigint, mark_ms bigint NOT NULL, removed_version bigint, entries jsonb, bytes bytea,
+    PRIMARY KEY (writer, place)
+) WITH (toast_tuple_target = 8160, autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 5000);
+ALTER TABLE {schema}.pending_commit ALTER entries SET STORAGE EXTERNAL, ALTER bytes SET STORAGE EXTERNAL;
+CREATE INDEX ON {schema}.pending_commit (mark_ms);
+CREATE INDEX ON {schema}.pending_commit (removed_version) WHERE removed_version IS NOT NULL;
+DO $body$ DECLARE granted record; BEGIN
+    FOR granted IN
+        SELECT privilege_type, CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END AS role
+        FROM pg_catalog.pg_class, aclexplode(coalesce(relacl, acldefault('r', relowner)))
+        WHERE oid = $name${schema}.tick$name$::regclass
+    LOOP
+        EXECUTE format(
+            'GRANT %s ON %s TO %s', granted.privilege_type, $name${schema}.pending_commit$name$, granted.role
+        );
+    END LOOP;
+END $body$;
+DROP FUNCTION IF EXISTS {schema}.commit_changes, {schema}.skip_lost_numbers, {schema}.take;
+"""
+
+_FUNCTIONS: Final = "".join(
+    files(__package__).joinpath(f"{name}.sql").read_text(encoding="utf-8")
+    for name in ("log", "locks", "commits", "queues")
+)
 
 MIGRATIONS: Final = (
     Migration(1, "records, indexes, events and frames", _FIRST_TABLES),
@@ -212,8 +248,31 @@ MIGRATIONS: Final = (
         "SELECT",
         replaced="3097299b3242fdea4c90b838a63d01752898ae2eefa236b16a224b0f02ce530a",
     ),
-    Migration(7, "counters that leap after a failover or a restore", _COUNTER_OWNER + _FUNCTIONS),
+    Migration(
+        7,
+        "counters that leap after a failover or a restore",
+        _COUNTER_OWNER,
+        replaced="c45561f6c08a4fb111dd65914545e74ff87ec60b8b5dc5f432666074536643b4",
+    ),
+    Migration(8, "commits that lock only their own records", _KEY_LOCKS + _FUNCTIONS),
 )
+
+# Running processes lock these two tables in either order. Waiting for one while holding the other could
+# deadlock, so release the first whenever the second is not free in time.
+_LOCK_COUNTERS: Final = """
+DO $body$ BEGIN
+    WHILE to_regclass($name${schema}.tick$name$) IS NOT NULL LOOP
+        BEGIN
+            LOCK TABLE {schema}.state;
+            SET LOCAL lock_timeout = 50;
+            LOCK TABLE {schema}.tick;
+            SET LOCAL lock_timeout = 0;
+            EXIT;
+        EXCEPTION WHEN lock_not_available OR deadlock_detected THEN
+        END;
+    END LOOP;
+END $body$
+"""
 
 _MIGRATION_TABLE: Final = """
 CREATE TABLE IF NOT EXISTS {schema}.migration (
@@ -321,6 +380,7 @@ async def _apply(connection: Any, schema: str, migrations: list[Migration]) -> N
     if not await connection.fetchval("SELECT true FROM pg_catalog.pg_namespace WHERE nspname = $1", schema):
         await connection.execute(f"CREATE SCHEMA {name}")
     await connection.execute(_MIGRATION_TABLE.replace("{schema}", name))
+    await connection.execute(_LOCK_COUNTERS.replace("{schema}", name), timeout=MIGRATION_S)
     for migration in migrations:
         await connection.execute(migration.script.replace("{schema}", name), timeout=MIGRATION_S)
         await connection.execute(

@@ -36,7 +36,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def lock_timeout_ms(self) -> int:
-        """The maximum time that a commit waits for the write lock.
+        """The maximum time that a commit waits for a lock.
 
         It is half of ``timeout_ms``, which leaves the other half for writing to disk.
         """

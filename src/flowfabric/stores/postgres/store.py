@@ -2,11 +2,12 @@
 
 Invariants:
 
-- A commit is one statement, a call of the function ``commit_changes``. It first locks the single row of
-  ``state``, which serialises commits. Version checks are therefore free of races, even for records that
-  were only read or do not exist. Commits cannot deadlock, and events are numbered in the order in which they
-  become visible.
-- Because a commit is one statement, a slow, waiting or stopped client never holds that lock.
+- A commit is one statement, a call of the function ``apply_changes``. It locks the keys that it changes or
+  relies on, including absent keys (see ``locks``), so commits on different records reach the disk together.
+- Because a commit is one statement, a slow, waiting or stopped client never holds a lock.
+- A commit waits only briefly for an application's open transaction, and then raises ``Held``.
+- Events get their numbers under a lock that commits never wait for (see ``log``), so they become visible
+  in the order of their numbers.
 - A load is also one statement, so the records and the clock come from one snapshot.
 - The database itself detects a failover and advances its counters, on the first access by any process.
 - Only the LISTEN connection has session state.
@@ -22,7 +23,7 @@ import msgspec
 
 from flowfabric import errors
 from flowfabric.core.work import Frame
-from flowfabric.stores.base import Conflict, Loaded, Take, Taken, is_owned, take_beside
+from flowfabric.stores.base import Conflict, Held, Loaded, Take, Taken, is_owned, take_beside
 from flowfabric.stores.clock import ServerTime, StoreClock
 from flowfabric.stores.keys import owned_bounds, restored_key, stored_key, stored_prefix_bounds
 from flowfabric.stores.log import PackedLog, Rewrite
@@ -31,6 +32,8 @@ from flowfabric.stores.postgres import records
 from flowfabric.stores.postgres.adapters import client_of
 from flowfabric.stores.postgres.connections import Connections, quoted
 from flowfabric.stores.postgres.errors import is_retryable
+from flowfabric.stores.postgres.locks import Suspects
+from flowfabric.stores.postgres.log import PendingCommits
 from flowfabric.stores.postgres.merged_reads import MergedReads
 from flowfabric.stores.postgres.notifications import ChangeListener
 from flowfabric.stores.postgres.preflight import LEVELS, attest, warn_of_risks
@@ -49,8 +52,11 @@ if TYPE_CHECKING:
 COMMITS_AT_ONCE: Final = 2
 """The number of commits to send concurrently.
 
-While one commit waits for the disk, the next can travel to the server. Further commits would only queue.
+While one commit waits for the disk, the next is decided and written. With more, batches would get smaller.
 """
+
+PENDING_MAX: Final = 256
+"""The number of pending commits above which a poll for changes numbers them, because it must count them."""
 
 SENDS_MAX: Final = 4
 """The maximum number of tries for a commit that hits a serialisation failure or a deadlock."""
@@ -116,6 +122,8 @@ class PostgresStore(PackedLog):
         self._merged_reads: MergedReads | None = None
         self._changes: ChangeListener | None = None
         self._commit_slots = asyncio.Semaphore(COMMITS_AT_ONCE)
+        self._pending = PendingCommits(self._connections, self._statements)
+        self._suspects = Suspects()
         self._opening = False
 
     # Opening and closing
@@ -140,11 +148,12 @@ class PostgresStore(PackedLog):
         durability = await attest(self._connections, self._required_level)
         await migrate_schema(self._connections)
         await self._require_no_clock_offset()
+        # Locks and semaphores are bound to one event loop, and the store may be reopened on another.
+        self._commit_slots = asyncio.Semaphore(COMMITS_AT_ONCE)
+        self._pending = PendingCommits(self._connections, self._statements)
         changes = ChangeListener(self._connections, self._last_commit)
         await changes.open()
         self.statistics = Statistics()
-        # An asyncio semaphore is bound to one event loop, and the store may be reopened on another.
-        self._commit_slots = asyncio.Semaphore(COMMITS_AT_ONCE)
         self._changes = changes
         self._server_time.forget()
         return durability
@@ -251,10 +260,20 @@ class PostgresStore(PackedLog):
         return records.taken(await self._fetch(self._statements.take, records.take_values(takes)))
 
     async def read_entries(self, topics: list[str] | None, after: int, limit: int) -> list[tuple[int, bytes]]:
-        return await self._fetch(*self._statements.read_entries(topics, after, limit))
+        sql, values = self._statements.read_entries(topics, after, limit)
+        rows = await self._fetch(self._statements.flag_pending(sql), values)
+        entries = [row for row in rows if row[0] is not None]
+        if len(entries) in (limit, len(rows)):
+            return entries
+        await self._pending.number()
+        return await self._fetch(sql, values)
 
     async def last_event(self) -> int:
-        return (await self._state()).last_event
+        ((last, has_pending, _),) = await self._fetch_current(self._statements.last_event, [])
+        if has_pending:
+            await self._pending.number()
+            ((last, _, _),) = await self._fetch_current(self._statements.last_event, [])
+        return int(last)
 
     async def trimmed_events(self) -> int:
         ((trimmed,),) = await self._fetch(self._statements.trimmed_events, [])
@@ -265,7 +284,10 @@ class PostgresStore(PackedLog):
         return int(skipped)
 
     async def _last_commit(self) -> int:
-        return (await self._state()).last_commit
+        ((numbered, pending, _),) = await self._fetch_current(self._statements.count_commits, [])
+        if pending > PENDING_MAX:
+            await self._pending.number()
+        return int(numbered + pending)
 
     async def _state(self) -> State:
         (row,) = await self._fetch_current(self._statements.read_state, [])
@@ -319,27 +341,35 @@ class PostgresStore(PackedLog):
         if not commit.takes:
             return await self._write(commit)
         # Read the queues in a separate statement. If they were read inside the commit, the server would hold
-        # the write lock while it tries to send a large reply to a client that has stopped responding.
+        # the commit's locks while it tries to send a large reply to a client that has stopped responding.
         return await take_beside(commit, self._write(commit), self.take(commit.takes))
 
     async def _write(self, commit: Commit) -> int:
         changes = self._open_changes()
         work = new_work(commit)
         notify = changes.notification(work)
-        values = records.commit_values(commit, self.clock, self.settings.lock_timeout_ms, notify)
+        timeout_ms = self.settings.lock_timeout_ms
+        values = records.commit_values(
+            commit, self.clock, timeout_ms, notify, suspects=self._suspects.current()
+        )
         async with self._commit_slots:
-            ((conflicts, mark_ms, offset_ms, clock_ms, number),) = await self._commit_with_retry(values)
-        if conflicts:
+            (row,) = await self._commit_with_retry(values)
+        conflicts, held, mark_ms, offset_ms, clock_ms, version, has_notified = row
+        if notify is not None and not has_notified:
+            changes.withdraw_notification()
+        if conflicts or held:
             self.statistics.conflicts += 1
-            if notify is not None:
-                changes.withdraw_notification()
-            raise Conflict(frozenset(restored_key(name) for name in conflicts))
+            keys = frozenset(map(restored_key, conflicts or held))
+            if conflicts:
+                raise Conflict(keys)
+            self._suspects.add(keys)
+            raise Held(keys, timeout_ms)
         self.statistics.commits += 1
         # Read the store's clock, which as a side effect reports any backward jump of the server's time.
         mark_ms = self.clock.read(mark_ms, offset_ms, server_ms=clock_ms)
         self._server_time.update(mark_ms, offset_ms, clock_ms)
-        changes.committed(work, has_notified=notify is not None)
-        return int(number)
+        changes.committed(work, has_notified=has_notified)
+        return int(version)
 
     async def _commit_with_retry(self, values: list[Any]) -> list[Any]:
         """Send a commit, retrying after a serialisation failure or a deadlock."""

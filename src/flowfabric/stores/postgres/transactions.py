@@ -2,20 +2,20 @@
 
 Invariants:
 
-- The single row of ``state`` is locked before any read, and stays locked until the transaction ends. Commits
-  therefore never conflict, and events stay in commit order.
-- All statements run after a savepoint. Rolling back to it also releases the lock, so a rejected command does
-  not block other processes.
-- The transaction's settings are restored after the command, except for the idle timeout described below.
-- Other processes are notified with NOTIFY, which the server sends when the transaction commits. This adds no
-  waiting, because a committing transaction holds the store's lock anyway. A transaction that has used NOTIFY
-  cannot be prepared, so after ``tpc_begin`` other processes rely on polling, once per second.
-- An abandoned transaction would block all writers forever. The server therefore aborts it after it has been
-  idle with the lock for ``IDLE_MS_MAX``, unless the session has its own idle timeout.
+- The transaction locks only the keys that its commits change or rely on, until it ends. Its events get their
+  numbers after it has committed, so the event log does not wait for it.
+- All statements run after a savepoint. Rolling back to it also releases these locks, so a rejected command
+  does not block other processes.
+- The transaction's settings are unchanged, except for the idle timeout described below.
+- Other processes are notified with NOTIFY, which the server sends when the transaction commits. A transaction
+  that has used NOTIFY cannot be prepared, so after ``tpc_begin`` other processes rely on polling, once per
+  second.
+- An abandoned transaction would hold its keys forever. The server therefore aborts it after it has been idle
+  for ``IDLE_MS_MAX``, unless the session has its own idle timeout.
 
-Isolation levels above READ COMMITTED also work. If the newest ``tick`` row in the transaction's snapshot
-still exists, the snapshot includes all commits. If a commit has replaced that row, the server refuses to lock
-it, and the transaction must be retried.
+Isolation levels above READ COMMITTED also work. Every load is followed by an attempt to lock its keys, which
+the server refuses if one of them was written after the transaction's snapshot. So even a refusal, which
+commits nothing, is never based on an outdated record.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric import errors
 from flowfabric.stores.base import Conflict
-from flowfabric.stores.keys import restored_key
+from flowfabric.stores.keys import restored_key, stored_key
 from flowfabric.stores.postgres import records
 from flowfabric.stores.postgres.connections import quoted
 from flowfabric.stores.postgres.errors import server_error
@@ -40,7 +40,7 @@ from flowfabric.stores.postgres.json_rows import (
 from flowfabric.stores.postgres.notifications import channel_of
 from flowfabric.stores.postgres.records import State, Statements
 from flowfabric.stores.postgres.schema import MIGRATIONS
-from flowfabric.stores.tables import TABLES, by_table
+from flowfabric.stores.tables import TABLES, by_table, table_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -56,8 +56,8 @@ SAVEPOINT: Final = "flowfabric"
 IDLE_MS_MAX: Final = 60_000
 
 _LOADED: Final = ("key", "version", "data", "mark_ms", "offset_ms", "clock_ms", "is_current")
-_STATE: Final = ("last_commit", "last_event", "mark_ms", "offset_ms", "clock_ms", "is_current")
-_COMMITTED: Final = ("conflicts", "mark_ms", "offset_ms", "clock_ms", "number")
+_STATE: Final = ("mark_ms", "offset_ms", "clock_ms", "is_current")
+_COMMITTED: Final = ("conflicts", "held", "mark_ms", "offset_ms", "clock_ms", "version", "has_notified")
 
 _FAILED: Final = ("25P01", "25P02")
 """The SQLSTATEs for "no active transaction" and "transaction has already failed"."""
@@ -83,6 +83,7 @@ class BorrowedDatabase:
         self._statements = Statements(quoted(settings.schema))
         self._lock_timeout_ms = 0
         self._idle_timeout_ms = 0
+        self._has_snapshot = False
 
     async def begin(self) -> None:
         with self._translate_errors():
@@ -95,7 +96,6 @@ class BorrowedDatabase:
             await self._client.run(f"SAVEPOINT {SAVEPOINT}")
         try:
             await self._require_store()
-            await self._lock()
         except BaseException:
             # Ignore a failure of the rollback, because the original error is more informative.
             with suppress(errors.FlowFabricError):
@@ -105,7 +105,6 @@ class BorrowedDatabase:
     async def keep(self) -> None:
         with self._translate_errors():
             await self._client.run(
-                f"SET LOCAL lock_timeout = {self._lock_timeout_ms}",
                 f"SET LOCAL idle_in_transaction_session_timeout = {self._idle_timeout_ms or IDLE_MS_MAX}",
                 f"RELEASE SAVEPOINT {SAVEPOINT}",
             )
@@ -122,12 +121,19 @@ class BorrowedDatabase:
         wanted = dict.fromkeys(keys)
         rows = await self._rows(self._statements.load, [TEXTS] * len(TABLES), _LOADED, by_table(wanted))
         rows.sort(key=lambda row: row[0] is None)  # the clock row has no key and must come last
-        return records.loaded(wanted, rows, self._clock)
+        loaded = records.loaded(wanted, rows, self._clock)
+        if self._has_snapshot and wanted:
+            versions: dict[str, dict[str, int]] = {table: {} for table in TABLES}
+            for key, version, _ in loaded.rows:
+                versions[table_of(key)][stored_key(key)] = version
+            values = [values_as_text(versions), self._lock_timeout_ms]
+            await self._rows(self._statements.require_current, (TEXT, TEXT), ("is_current",), values)
+        return loaded
 
     async def commit(self, commit: Commit) -> None:
         notifies = self._settings.listen and not self._client.will_be_prepared()
         notify = (channel_of(self._settings.schema), "") if notifies else None
-        values = records.commit_values(commit, self._clock, self._lock_timeout_ms, notify)
+        values = records.commit_values(commit, self._clock, self._lock_timeout_ms, notify, is_borrowed=True)
         [[conflicts, *_]] = await self._rows(self._statements.write_commit, (TEXT, DATA), _COMMITTED, values)
         if conflicts:
             raise Conflict(frozenset(restored_key(name) for name in conflicts))
@@ -142,27 +148,19 @@ class BorrowedDatabase:
         with self._translate_errors():
             return await self._client.text(sql, value)
 
-    async def _lock(self) -> None:
-        """Acquire the store's write lock, waiting no longer than the store's own lock timeout."""
-        own_ms = self._lock_timeout_ms
-        wait_ms = min(own_ms or self._settings.lock_timeout_ms, self._settings.lock_timeout_ms)
-        with self._translate_errors():
-            await self._client.run(
-                f"SET LOCAL lock_timeout = {wait_ms}",
-                f"SELECT FROM {self._statements.schema}.state WHERE id = 1 FOR UPDATE",
-                f"SELECT FROM {self._statements.schema}.tick ORDER BY number DESC LIMIT 1 FOR UPDATE",
-            )
-
     async def _require_store(self) -> None:
         """Reject a connection to another database, or to a schema that is not migrated to this version."""
         text = await self._fetch_text(
             "SELECT jsonb_build_array(jsonb_build_array(current_database(), "
             "(SELECT setting::bigint FROM pg_catalog.pg_settings WHERE name = 'lock_timeout'), "
             "(SELECT setting::bigint FROM pg_catalog.pg_settings "
-            "WHERE name = 'idle_in_transaction_session_timeout'), to_regclass(%s) IS NOT NULL))::text",
+            "WHERE name = 'idle_in_transaction_session_timeout'), to_regclass(%s) IS NOT NULL, "
+            "current_setting('transaction_isolation') IN ('repeatable read', 'serializable')))::text",
             f"{self._statements.schema}.migration",
         )
-        [[database, self._lock_timeout_ms, self._idle_timeout_ms, has_tables]] = rows_of_text(text)
+        [[database, own_ms, self._idle_timeout_ms, has_tables, self._has_snapshot]] = rows_of_text(text)
+        # Wait for a lock no longer than the transaction or the store itself would.
+        self._lock_timeout_ms = min(own_ms or self._settings.lock_timeout_ms, self._settings.lock_timeout_ms)
         expected = _database_of(self._settings)
         if expected is not None and expected != database:
             raise errors.UnusableConnection(
@@ -215,7 +213,7 @@ def _transaction_error(error: BaseException, settings: Settings) -> errors.FlowF
         )
     if state == _LOCKED:
         return errors.StoreTimeout(
-            f"{settings.label}: another transaction held the store's lock for too long. Nothing was "
+            f"{settings.label}: another transaction held the lock on a record for too long. Nothing was "
             "submitted: roll back and try again."
         )
     if state is None:

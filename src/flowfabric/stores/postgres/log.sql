@@ -1,0 +1,132 @@
+-- This file is part of a migration, and so of its checksum: a change to it is a new migration.
+
+-- Draws from the sequence with its owner's rights, because a grant on all tables does not include sequences.
+CREATE FUNCTION {schema}.next_number() RETURNS bigint
+LANGUAGE plpgsql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+AS $body$ BEGIN RETURN nextval($name${schema}.version_offset$name$); END $body$;
+
+-- A promoted standby or a restored backup may lack commits whose numbers are known elsewhere, as cached versions
+-- and as cursors. So `state` records which server process and which copy of the table the counters belong to, and
+-- they leap when either is another one. Timelines would not do: two standbys can choose the same one.
+--
+-- They leap to the clock in microseconds, which is ahead of every number that was given out, also of an earlier
+-- leap that was lost. Only if the clock is behind the counters do they leap by a fixed distance.
+--
+-- Every function that uses a counter calls this one first, so none can be running during a leap.
+CREATE FUNCTION {schema}.skip_lost_numbers() RETURNS void
+LANGUAGE plpgsql VOLATILE
+SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off
+AS $body$
+DECLARE
+    base bigint;
+    drawn bigint;
+    latest {schema}.tick;
+    target bigint;
+BEGIN
+    SELECT version_base INTO base FROM {schema}.state
+    WHERE id = 1 AND (server_started_at, table_oid) <> (pg_postmaster_start_time(), tableoid) FOR UPDATE;
+    IF NOT FOUND THEN
+        RETURN;
+    END IF;
+    drawn := {schema}.next_number();
+    SELECT * INTO STRICT latest FROM {schema}.tick ORDER BY number DESC LIMIT 1 FOR UPDATE;
+    target := floor(extract(epoch FROM clock_timestamp()) * 1000000);
+    IF target <= greatest(base + drawn, latest.number, latest.last_event) THEN
+        target := greatest(base + drawn, latest.number, latest.last_event) + 4294967296;
+    END IF;
+    -- Transaction ids mean nothing in another cluster, so the next search for pending commits reads all rows.
+    UPDATE {schema}.tick SET number = target, last_event = target, next_xid = DEFAULT, open_xids = DEFAULT
+    WHERE number = latest.number;
+    UPDATE {schema}.state SET server_started_at = pg_postmaster_start_time(), table_oid = tableoid,
+        version_base = target - drawn,
+        skipped_events = (skipped_events + int8multirange(int8range(latest.last_event, target, '(]')))
+            * int8multirange(int8range(trimmed_event, NULL, '()'))
+    WHERE id = 1;
+END
+$body$;
+
+-- The visible rows of `pending_commit`. They can only be from transactions that had not ended when the log was
+-- last extended. Searching by these ids avoids the deleted rows that a dump or an open transaction keeps alive.
+CREATE FUNCTION {schema}.pending_commits() RETURNS TABLE (address tid, place bigint, has_events boolean)
+LANGUAGE sql STABLE
+AS $body$
+    SELECT found.* FROM (SELECT next_xid, open_xids FROM {schema}.tick ORDER BY number DESC LIMIT 1) AS latest,
+    LATERAL (
+        SELECT ctid, place, entries IS NOT NULL FROM {schema}.pending_commit WHERE writer >= next_xid
+        UNION ALL
+        SELECT ctid, place, entries IS NOT NULL FROM {schema}.pending_commit WHERE writer = ANY(open_xids)
+        OFFSET 0
+    ) AS found
+$body$;
+
+-- Numbers the events of the pending commits, and then those of the caller's commit `own`, if there is one.
+-- The caller holds the log's lock until its transaction ends, so events become visible in the order of their numbers.
+--
+-- Returns false if there were too many pending commits for one call. `own` is then not appended.
+CREATE FUNCTION {schema}.extend_log(own {schema}.pending_commit, step_back_ms_max bigint) RETURNS boolean
+LANGUAGE plpgsql VOLATILE
+AS $body$
+DECLARE
+    commits_max CONSTANT integer := 2000;
+    -- Taken before the search, so that a transaction that ends in between is searched for again next time.
+    ended pg_snapshot := pg_current_snapshot();
+    addresses tid[] := ARRAY(SELECT address FROM {schema}.pending_commits() ORDER BY place LIMIT commits_max);
+    is_complete boolean := cardinality(addresses) < commits_max;
+    commits {schema}.pending_commit[] := '{}';
+    one {schema}.pending_commit;
+    latest {schema}.tick;
+    part jsonb;
+BEGIN
+    IF cardinality(addresses) > 0 THEN
+        WITH taken AS (DELETE FROM {schema}.pending_commit AS p WHERE ctid = ANY(addresses) RETURNING p)
+        SELECT array_agg(p ORDER BY (p).place) INTO commits FROM taken;
+    END IF;
+    IF is_complete AND own.mark_ms IS NOT NULL THEN
+        commits := commits || own;
+    END IF;
+    DELETE FROM {schema}.tick WHERE number = (SELECT max(number) FROM {schema}.tick) RETURNING * INTO STRICT latest;
+    FOREACH one IN ARRAY commits LOOP
+        latest.number := latest.number + 1;
+        latest.mark_ms := greatest(latest.mark_ms, one.mark_ms);
+        latest.removed_version := greatest(latest.removed_version, one.removed_version);
+        FOR at IN 1 .. coalesce(jsonb_array_length(one.entries), 0) LOOP
+            part := one.entries -> (at - 1);
+            latest.last_event := latest.last_event + (part -> 2)::int;
+            INSERT INTO {schema}.log VALUES (latest.last_event, substr(one.bytes, (part -> 0)::int, (part -> 1)::int));
+            INSERT INTO {schema}.log_topic SELECT jsonb_array_elements_text(part -> 3), latest.last_event;
+        END LOOP;
+    END LOOP;
+    IF is_complete THEN
+        latest.next_xid := pg_snapshot_xmax(ended);
+        latest.open_xids := ARRAY(SELECT pg_snapshot_xip(ended));
+    END IF;
+    IF latest.mark_ms - own.mark_ms > step_back_ms_max THEN  -- a forward spike of the clock has ended
+        latest.mark_ms := own.mark_ms;
+    END IF;
+    INSERT INTO {schema}.tick VALUES (latest.*);
+    RETURN is_complete;
+END
+$body$;
+
+-- Numbers the commits that are pending now, for a reader of the log. Returns false if it must be called again.
+-- Under load, the holder of the log's lock has usually numbered them by the time that the lock is free.
+CREATE FUNCTION {schema}.number_pending(timeout_ms integer) RETURNS boolean
+LANGUAGE plpgsql VOLATILE
+SET enable_seqscan = off SET enable_bitmapscan = off SET plan_cache_mode = force_generic_plan SET jit = off
+SET lock_timeout = 0
+AS $body$
+DECLARE
+    newest bigint;
+BEGIN
+    PERFORM set_config('lock_timeout', timeout_ms::text, true);
+    PERFORM {schema}.skip_lost_numbers();
+    SELECT max(place) INTO newest FROM {schema}.pending_commits();
+    PERFORM pg_advisory_xact_lock(1181511496, pg_typeof(NULL::{schema}.tick)::oid::integer) WHERE newest IS NOT NULL;
+    IF NOT EXISTS (SELECT FROM {schema}.pending_commits() WHERE place <= newest) THEN
+        RETURN true;
+    END IF;
+    RETURN {schema}.extend_log(NULL, NULL);
+EXCEPTION WHEN read_only_sql_transaction OR insufficient_privilege THEN
+    RETURN true;  -- a reader that may not write gets the events that have numbers
+END
+$body$;
