@@ -194,8 +194,14 @@ async def format_2(kind, folder, records):
     elif kind == "postgres":
         connection = await connect(store)
         await connection.execute(
-            undo + "ALTER FUNCTION commit_changes RENAME TO write_commit; DROP FUNCTION skip_lost_numbers; "
-            "ALTER TABLE state DROP server_started_at, DROP table_oid, DROP skipped_events"
+            undo + "ALTER FUNCTION apply_changes RENAME TO write_commit; "
+            "DROP FUNCTION skip_lost_numbers, next_number, pending_commits, extend_log, number_pending, "
+            "lock_key, require_current, held_keys, check_versions, write_rows; "
+            "UPDATE tick SET number = nextval('version_offset'); "
+            "DROP TABLE pending_commit; DROP SEQUENCE version_offset; "
+            "ALTER TABLE tick DROP removed_version, DROP next_xid, DROP open_xids; "
+            "ALTER TABLE state RENAME clock_skew_ms TO clock_shift_ms; "
+            "ALTER TABLE state DROP server_started_at, DROP table_oid, DROP skipped_events, DROP version_base"
         )
         await connection.close()
     else:

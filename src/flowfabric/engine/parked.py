@@ -3,8 +3,8 @@
 Such a transaction may stay open for seconds, so these commands wait outside the batches and are retried.
 
 - Later commands on the same record are parked behind them, which keeps their order.
-- Claims, lease renewals and the engine's own commands fail with ``Contention`` instead. They are sent in
-  groups, which one parked command would delay, and their senders try again anyway.
+- A worker's claims, renewals and declarations, and the engine's own commands, fail with ``Contention``
+  instead. They are sent in groups, which one parked command would delay, and are repeated anyway.
 - A command that is still blocked after the store's timeout fails with ``StoreTimeout``.
 """
 
@@ -15,6 +15,7 @@ import time
 from typing import TYPE_CHECKING, Final
 
 from flowfabric import errors
+from flowfabric.contracts.declarations import PublishDeclarationArgs, WithdrawDeclarationArgs
 from flowfabric.contracts.leases import RenewLeaseArgs
 from flowfabric.core.commands import BlockForHeadroomArgs, ClaimCandidateArgs
 from flowfabric.engine.operations import outbox, unblock
@@ -29,7 +30,7 @@ if TYPE_CHECKING:
 RETRY_S: Final = 0.1
 """The interval at which parked commands return to the queue."""
 
-_IMPATIENT_COMMANDS: Final = (ClaimCandidateArgs, BlockForHeadroomArgs, RenewLeaseArgs)
+_IMPATIENT_COMMANDS: Final = (ClaimCandidateArgs, BlockForHeadroomArgs, RenewLeaseArgs, PublishDeclarationArgs, WithdrawDeclarationArgs)
 _IMPATIENT_ACTORS: Final = ("scanner", outbox.ACTOR, unblock.ACTOR)
 
 

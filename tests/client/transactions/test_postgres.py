@@ -138,27 +138,39 @@ class TestTransactions:
         assert await runs[1].state()
 
     @pytest.mark.parametrize("level", ["REPEATABLE READ", "SERIALIZABLE"])
-    async def test_one_with_a_snapshot_is_outdated_by_a_commit_of_the_store(
+    async def test_one_with_a_snapshot_is_outdated_only_by_changes_to_its_own_records(
         self, place: Place, app: FlowFabric, level: str
     ) -> None:
         party = await snapshot(await place.party(app), level)
-        await app.submit("double", 1)
+        await app.submit("double", 1, idempotency_key="order-1")
+        await party.submit("double", 7, idempotency_key="order-7")
         with pytest.raises(errors.TransactionOutdated, match="40001"):
-            await party.submit("double", 7)
+            await party.submit("double", 1, idempotency_key="order-1")
         await party.roll_back()
         await snapshot(party, level)
-        run = await party.submit("double", 7)
+        run = await party.submit("double", 1, idempotency_key="order-1")
         await party.commit()
-        assert await run.state()
+        assert run.duplicate
 
-    async def test_a_refused_act_gives_the_stores_lock_back(self, place: Place, app: FlowFabric) -> None:
+    async def test_a_refusal_is_never_based_on_an_old_snapshot(self, through_asyncpg: Place) -> None:
+        async with through_asyncpg.app() as app:
+            await app.drain_lane("closed")
+            party = await snapshot(await through_asyncpg.party(app), "REPEATABLE READ")
+            run = await app.submit("approval")
+            await app.resume_lane("closed")
+            with pytest.raises(errors.TransactionOutdated):
+                await party.signal(run, "review")
+            with pytest.raises(errors.TransactionOutdated):
+                await party.submit("double", 7, lane="closed")
+            await party.roll_back()
+
+    async def test_a_refused_act_gives_its_locks_back(self, place: Place, app: FlowFabric) -> None:
         party = await place.party(app)
-        run = await app.submit("approval")
-        await run.cancel()
+        await app.drain_lane("closed")
         await party.begin()
-        with pytest.raises(errors.ExecutionNotActive):
-            await party.signal(run, "review")
-        await app.submit("double", 7)  # would wait for the lock otherwise
+        with pytest.raises(errors.LaneClosed):
+            await party.submit("double", 7, idempotency_key="order-7", lane="closed")
+        await app.submit("double", 7, idempotency_key="order-7")  # would wait for the key otherwise
         await party.commit()
 
     async def test_one_in_two_phases_submits(self, tmp_path: Path) -> None:
@@ -170,15 +182,15 @@ class TestTransactions:
             party.connection.tpc_commit()
             assert await run.state() == "waiting"
 
-    async def test_one_that_idles_with_the_stores_lock_is_ended_by_the_server(
+    async def test_one_that_idles_with_locks_is_ended_by_the_server(
         self, through_asyncpg: Place, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         monkeypatch.setattr(transactions, "IDLE_MS_MAX", 10)
         async with through_asyncpg.app() as app:
             forgetful, patient = [await through_asyncpg.party(app) for _ in range(2)]
             await forgetful.begin()
-            await forgetful.submit("double", 7)
-            await app.submit("double", 7)  # would wait for the lock in vain
+            await forgetful.submit("double", 7, idempotency_key="order-7")
+            await app.submit("double", 7, idempotency_key="order-7")  # would wait for the key in vain
             await patient.execute("SET idle_in_transaction_session_timeout = '1h'")
             await patient.begin()
             await patient.submit("double", 7)
@@ -206,13 +218,13 @@ class TestTransactions:
         async with through_asyncpg.app() as app:
             first, second = [await through_asyncpg.party(app) for _ in range(2)]
             await first.begin()
-            await first.submit("double", 7)
+            await first.submit("double", 7, idempotency_key="order-7")
             await second.begin()
             await second.execute("SET LOCAL lock_timeout = '10ms'")
             with pytest.raises(errors.StoreTimeout, match="lock"):
-                await second.submit("double", 7)
+                await second.submit("double", 7, idempotency_key="order-7")
             await first.commit()
-            run = await second.submit("double", 7)
+            run = await second.submit("double", 7, idempotency_key="order-7")
             await second.commit()
             assert await run.state()
 
@@ -224,11 +236,11 @@ class TestTransactions:
                 await party.begin()
                 await party.execute("SET LOCAL deadlock_timeout = '1ms'")
             await second.execute("UPDATE orders SET number = 2")
-            await first.submit("double", 7)
+            await first.submit("double", 7, idempotency_key="order-7")
             blocked = asyncio.create_task(first.execute("UPDATE orders SET number = 3"))
             await until_waiting_for_a_lock()
             with pytest.raises((errors.TransactionOutdated, asyncpg.DeadlockDetectedError)):
-                await asyncio.gather(second.submit("double", 7), blocked)
+                await asyncio.gather(second.submit("double", 7, idempotency_key="order-7"), blocked)
             await second.roll_back()
             await asyncio.gather(blocked, return_exceptions=True)
 

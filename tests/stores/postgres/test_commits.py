@@ -1,9 +1,7 @@
 """Many processes on one database: what they commit at once, and how they hear of each other."""
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import AsyncExitStack
-from pathlib import Path
+from collections.abc import Awaitable, Callable
 from typing import Any
 
 import asyncpg
@@ -32,20 +30,6 @@ from tests.stores.builders import (
 
 ROUNDS = 25
 OpenStore = Callable[..., Awaitable[PostgresStore]]
-
-
-@pytest.fixture
-async def open_store(tmp_path: Path) -> AsyncIterator[OpenStore]:
-    """Opens stores on one schema, each with connections of its own, as processes have."""
-    async with AsyncExitStack() as stack:
-
-        async def open_one(**options: Any) -> PostgresStore:
-            made = server().store(tmp_path, **options)
-            await made.open()
-            stack.push_async_callback(made.close)
-            return made
-
-        yield open_one
 
 
 async def outcomes(*commits: Awaitable[int]) -> list[Conflict | None]:

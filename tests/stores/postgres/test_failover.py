@@ -1,10 +1,13 @@
 """Versions and log positions are never reused after a failover or a restore. More is in ``tests/hosted``."""
 
+import subprocess
+
 import pytest
 
 from flowfabric.stores.base import Change, Conflict
-from tests.postgres import Server, server
+from tests.postgres import Server, binaries, server
 from tests.stores.builders import commit, counter, creation, event, increment, version_of
+from tests.stores.postgres.sessions import transaction
 
 
 @pytest.mark.slow
@@ -51,6 +54,35 @@ async def test_a_commit_notices_tables_that_were_restored_from_a_dump(tmp_path):
     await store.trim_events(second.sequence)
     assert await store.skipped_events() == 0
     await store.close()
+
+
+@pytest.mark.slow
+async def test_a_dump_with_pending_events_continues_in_a_cluster_with_other_transaction_ids(tmp_path):
+    store, other = server().store(tmp_path), Server()
+    restored = other.store(tmp_path)
+    try:
+        await store.open()
+        server().run("DO 'BEGIN FOR i IN 1 .. 500 LOOP PERFORM pg_current_xact_id(); COMMIT; END LOOP; END'")
+        await store.commit(commit(events=[event(1)]))
+        async with transaction(store, commit(events=[event(2)])):
+            pass
+        dumping = [binaries() / "pg_dump", "--no-acl", "-n", store.settings.schema, server().url()]
+        dump = subprocess.run(dumping, check=True, capture_output=True).stdout
+        lost_version = await store.commit(creation(counter()))
+
+        loading = [binaries() / "psql", "-v", "ON_ERROR_STOP=1", other.url()]
+        subprocess.run(loading, input=dump, check=True, capture_output=True)
+        await restored.open()
+        for number in (3, 4):
+            async with transaction(restored, commit(events=[event(number)])):
+                pass
+            events = [found.event for found in await restored.read_events(0)]
+            assert events == [event(earlier) for earlier in range(1, number + 1)]
+        assert await restored.commit(creation(counter())) > lost_version
+    finally:
+        await store.close()
+        await restored.close()
+        other.remove()
 
 
 async def test_counters_that_are_ahead_of_the_clock_still_leap(tmp_path):

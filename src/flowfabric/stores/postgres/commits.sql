@@ -6,47 +6,59 @@
 -- A table that was small when the planner last looked may be large now. So `apply_changes` turns scans off, and no
 -- table is joined, which would let it walk a whole index instead: every row is reached by its key.
 
--- Locks the rows that a commit expects to exist, and returns the keys whose versions differ.
+-- Locks the rows that a commit expects to exist, and returns the keys whose versions differ. Keys that should be
+-- absent are only looked up if `is_thorough`, because inserting them also shows whether they are.
 --
 -- An exclusive lock is not waited for: shared row locks overtake a waiter, so a steady stream of them would starve
 -- it without any timeout expiring.
-CREATE FUNCTION {schema}.check_versions(change jsonb) RETURNS text[]
+CREATE FUNCTION {schema}.check_versions(change jsonb, is_thorough boolean, OUT conflicts text[])
 LANGUAGE plpgsql VOLATILE
 AS $body$
 BEGIN
-    RETURN ARRAY(
-        SELECT guard ->> 2 FROM jsonb_array_elements(change -> 'guards') AS guard
-        WHERE (guard -> 3)::bigint <> coalesce((SELECT version FROM {schema}.record WHERE key = guard ->> 2), 0)
-        UNION ALL
-        SELECT key FROM jsonb_each(change #> '{versions,record}') AS seen
-        WHERE abs(value::bigint) <> coalesce(CASE
-            WHEN value::bigint > 0 THEN (SELECT version FROM {schema}.record
-                WHERE key = seen.key AND version = seen.value::bigint FOR UPDATE NOWAIT)
-            WHEN value::bigint < 0 THEN (SELECT version FROM {schema}.record
-                WHERE key = seen.key AND version = -seen.value::bigint FOR SHARE)
-            ELSE (SELECT version FROM {schema}.record WHERE key = seen.key) END, 0)
-        UNION ALL
-        SELECT key FROM jsonb_each(change #> '{versions,ff_execution}') AS seen
-        WHERE abs(value::bigint) <> coalesce(CASE
-            WHEN value::bigint > 0 THEN (SELECT version FROM {schema}.ff_execution
-                WHERE key = seen.key AND version = seen.value::bigint FOR UPDATE NOWAIT)
-            WHEN value::bigint < 0 THEN (SELECT version FROM {schema}.ff_execution
-                WHERE key = seen.key AND version = -seen.value::bigint FOR SHARE)
-            ELSE (SELECT version FROM {schema}.ff_execution WHERE key = seen.key) END, 0)
-        UNION ALL
-        SELECT key FROM jsonb_each(change #> '{versions,large_record}') AS seen
-        WHERE abs(value::bigint) <> coalesce(CASE
-            WHEN value::bigint > 0 THEN (SELECT version FROM {schema}.large_record
-                WHERE key = seen.key AND version = seen.value::bigint FOR UPDATE NOWAIT)
-            WHEN value::bigint < 0 THEN (SELECT version FROM {schema}.large_record
-                WHERE key = seen.key AND version = -seen.value::bigint FOR SHARE)
-            ELSE (SELECT version FROM {schema}.large_record WHERE key = seen.key) END, 0)
-    );
+    IF change ? 'guards' THEN
+        conflicts := ARRAY(
+            SELECT guard ->> 2 FROM jsonb_array_elements(change -> 'guards') AS guard
+            WHERE (guard -> 3)::bigint <> coalesce((SELECT version FROM {schema}.record WHERE key = guard ->> 2), 0)
+        );
+    END IF;
+    IF is_thorough OR change -> 'locked_tables' ? 'record' THEN
+        conflicts := conflicts || ARRAY(
+            SELECT key FROM jsonb_each(change #> '{versions,record}') AS seen
+            WHERE abs(value::bigint) <> coalesce(CASE
+                WHEN value::bigint > 0 THEN (SELECT version FROM {schema}.record
+                    WHERE key = seen.key AND version = seen.value::bigint FOR UPDATE NOWAIT)
+                WHEN value::bigint < 0 THEN (SELECT version FROM {schema}.record
+                    WHERE key = seen.key AND version = -seen.value::bigint FOR SHARE)
+                WHEN is_thorough THEN (SELECT version FROM {schema}.record WHERE key = seen.key) END, 0)
+        );
+    END IF;
+    IF is_thorough OR change -> 'locked_tables' ? 'ff_execution' THEN
+        conflicts := conflicts || ARRAY(
+            SELECT key FROM jsonb_each(change #> '{versions,ff_execution}') AS seen
+            WHERE abs(value::bigint) <> coalesce(CASE
+                WHEN value::bigint > 0 THEN (SELECT version FROM {schema}.ff_execution
+                    WHERE key = seen.key AND version = seen.value::bigint FOR UPDATE NOWAIT)
+                WHEN value::bigint < 0 THEN (SELECT version FROM {schema}.ff_execution
+                    WHERE key = seen.key AND version = -seen.value::bigint FOR SHARE)
+                WHEN is_thorough THEN (SELECT version FROM {schema}.ff_execution WHERE key = seen.key) END, 0)
+        );
+    END IF;
+    IF is_thorough OR change -> 'locked_tables' ? 'large_record' THEN
+        conflicts := conflicts || ARRAY(
+            SELECT key FROM jsonb_each(change #> '{versions,large_record}') AS seen
+            WHERE abs(value::bigint) <> coalesce(CASE
+                WHEN value::bigint > 0 THEN (SELECT version FROM {schema}.large_record
+                    WHERE key = seen.key AND version = seen.value::bigint FOR UPDATE NOWAIT)
+                WHEN value::bigint < 0 THEN (SELECT version FROM {schema}.large_record
+                    WHERE key = seen.key AND version = -seen.value::bigint FOR SHARE)
+                WHEN is_thorough THEN (SELECT version FROM {schema}.large_record WHERE key = seen.key) END, 0)
+        );
+    END IF;
 END
 $body$;
 
 -- Writes records, index rows and frames. Index rows and frames are protected by the locks of their records.
--- Inserting an absent key is also its lock. Returns false if another transaction has inserted one of them first.
+-- Inserting an absent key is also its lock. Returns false if one of them exists.
 CREATE FUNCTION {schema}.write_rows(change jsonb, bytes bytea, new_version bigint) RETURNS boolean
 LANGUAGE plpgsql VOLATILE
 AS $body$
@@ -177,7 +189,8 @@ DECLARE
     -- A commit that waits in vain learns that nothing was written, before the client gives up not knowing.
     timeout_ms integer := (change -> 'lock_timeout_ms')::integer;
     deadline timestamptz := clock_timestamp() + timeout_ms * interval '1 ms';
-    setting text := set_config('lock_timeout', timeout_ms::text, true);
+    -- An assignment calls a function more cheaply than PERFORM does.
+    ignored text := set_config('lock_timeout', timeout_ms::text, true);
     is_borrowed boolean := change ? 'is_borrowed';
     has_snapshot boolean := current_setting('transaction_isolation') IN ('repeatable read', 'serializable');
     locks_first boolean := has_snapshot;
@@ -187,7 +200,8 @@ DECLARE
     wait_ms integer;
     is_current boolean;
     base bigint;
-    is_overtaken boolean;
+    guard jsonb;
+    marks record;
     is_numbered boolean;
     own {schema}.pending_commit;
 BEGIN
@@ -204,26 +218,28 @@ BEGIN
     WHILE coalesce(cardinality(held), 0) = 0 LOOP
         BEGIN
             IF NOT is_borrowed THEN
-                PERFORM pg_advisory_xact_lock_shared(turnstile, space);
+                ignored := pg_advisory_xact_lock_shared(turnstile, space);
             END IF;
             began := clock_timestamp();
             wait_ms := CASE WHEN is_patient THEN timeout_ms ELSE least(patience_ms, timeout_ms) END;
-            setting := set_config('lock_timeout', wait_ms::text, true);
-            PERFORM CASE WHEN (guard -> 1)::boolean THEN pg_advisory_xact_lock_shared((guard -> 0)::int, space)
-                ELSE pg_advisory_xact_lock((guard -> 0)::int, space) END
-            FROM jsonb_array_elements(change -> 'guards') AS guard;
-            IF has_snapshot THEN  -- a snapshot hides changes to the guards' rows, which are not locked
-                PERFORM {schema}.require_current(
-                    jsonb_build_object('record', jsonb_build_object(guard ->> 2, guard -> 3)), wait_ms
-                ) FROM jsonb_array_elements(change -> 'guards') AS guard;
-            END IF;
+            ignored := set_config('lock_timeout', wait_ms::text, true);
+            FOR at IN 1 .. coalesce(jsonb_array_length(change -> 'guards'), 0) LOOP
+                guard := change -> 'guards' -> (at - 1);
+                ignored := CASE WHEN (guard -> 1)::boolean THEN pg_advisory_xact_lock_shared((guard -> 0)::int, space)
+                    ELSE pg_advisory_xact_lock((guard -> 0)::int, space) END;
+                IF has_snapshot THEN  -- a snapshot hides changes to the guarded row, which is not locked
+                    PERFORM {schema}.require_current(
+                        jsonb_build_object('record', jsonb_build_object(guard ->> 2, guard -> 3)), wait_ms
+                    );
+                END IF;
+            END LOOP;
             IF locks_first THEN
                 PERFORM {schema}.lock_key(t.key, k.key, k.value::bigint)
                 FROM jsonb_each(change -> 'versions') AS t, jsonb_each(t.value) AS k
                 WHERE is_patient OR k.value::bigint = 0;
             END IF;
-            conflicts := {schema}.check_versions(change);
-            IF cardinality(conflicts) > 0 THEN
+            IF cardinality({schema}.check_versions(change, locks_first)) > 0 THEN
+                conflicts := {schema}.check_versions(change, true);
                 RAISE SQLSTATE 'FF001';
             END IF;
 
@@ -231,35 +247,37 @@ BEGIN
             IF NOT {schema}.write_rows(change, bytes, new_version) THEN
                 RAISE SQLSTATE 'FF002';
             END IF;
-            SELECT greatest(mark_ms, (SELECT max(mark_ms) FROM {schema}.pending_commit WHERE mark_ms > tick.mark_ms)),
-                removed_version > new_version
-                    OR EXISTS (SELECT FROM {schema}.pending_commit WHERE removed_version > new_version)
-            INTO STRICT seen_mark_ms, is_overtaken FROM {schema}.tick ORDER BY number DESC LIMIT 1;
-            -- A record with a higher version has been created and removed since the version was drawn. It may
-            -- have had a key that this commit creates, whose version would then decrease.
-            IF is_overtaken AND NOT locks_first THEN
-                RAISE SQLSTATE 'FF002';
-            END IF;
 
             -- Not now(), which is when the transaction began: it may have waited long for a lock.
             clock_ms := coalesce((change ->> 'clock_ms')::bigint, floor(extract(epoch FROM clock_timestamp()) * 1000));
-            own.mark_ms := clock_ms + offset_ms;
-            own.removed_version := (change -> 'removed_version')::bigint;
-            own.entries := change -> 'entries';
-            own.bytes := substr(bytes, 1, (change -> 'entry_bytes')::int);
-            is_numbered := NOT is_borrowed AND NOT has_snapshot;
+            own := ROW(
+                NULL, NULL, clock_ms + offset_ms, (change -> 'removed_version')::bigint,
+                change -> 'entries', substr(bytes, 1, (change -> 'entry_bytes')::int)
+            );
+            is_numbered := CASE WHEN is_borrowed OR has_snapshot THEN false
+                ELSE pg_try_advisory_xact_lock(log_lock, space) END;
             IF is_numbered THEN
-                is_numbered := pg_try_advisory_xact_lock(log_lock, space);
-            END IF;
-            IF is_numbered THEN
-                is_numbered := {schema}.extend_log(own, (change -> 'step_back_ms_max')::bigint);
+                marks := {schema}.extend_log(own, (change -> 'step_back_ms_max')::bigint);
+                is_numbered := marks.is_complete;
             END IF;
             IF NOT is_numbered THEN
+                SELECT false AS is_complete, greatest(
+                    mark_ms, (SELECT max(mark_ms) FROM {schema}.pending_commit WHERE mark_ms > tick.mark_ms)
+                ) AS seen_mark_ms, greatest(
+                    removed_version,
+                    (SELECT max(removed_version) FROM {schema}.pending_commit WHERE removed_version > new_version)
+                ) AS highest_removed INTO STRICT marks FROM {schema}.tick ORDER BY number DESC LIMIT 1;
                 -- The place is drawn under all locks, so it is after that of every commit that this one waited for.
                 own.place := base + {schema}.next_number();
                 own.writer := pg_current_xact_id();
                 INSERT INTO {schema}.pending_commit VALUES (own.*);
             END IF;
+            -- A record with a higher version has been created and removed since the version was drawn. It may
+            -- have had a key that this commit creates, whose version would then decrease.
+            IF marks.highest_removed > new_version AND NOT locks_first THEN
+                RAISE SQLSTATE 'FF002';
+            END IF;
+            seen_mark_ms := marks.seen_mark_ms;
             -- NOTIFY holds a lock of the whole server until the commit is on disk. Commits that hold the log's
             -- lock take turns anyway, and an application's transaction has no later chance.
             has_notified := change ? 'notify' AND (is_numbered OR is_borrowed);
@@ -302,7 +320,7 @@ BEGIN
         END;
     END LOOP;
     IF NOT is_borrowed THEN  -- only locks were written, so the disk need not be waited for
-        setting := set_config('synchronous_commit', 'off', true);
+        ignored := set_config('synchronous_commit', 'off', true);
     END IF;
 END
 $body$;

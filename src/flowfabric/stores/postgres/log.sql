@@ -1,9 +1,10 @@
 -- This file is part of a migration, and so of its checksum: a change to it is a new migration.
 
 -- Draws from the sequence with its owner's rights, because a grant on all tables does not include sequences.
+-- Every name is qualified, so the caller's search path has no influence.
 CREATE FUNCTION {schema}.next_number() RETURNS bigint
-LANGUAGE plpgsql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
-AS $body$ BEGIN RETURN nextval($name${schema}.version_offset$name$); END $body$;
+LANGUAGE plpgsql VOLATILE SECURITY DEFINER
+AS $body$ BEGIN RETURN pg_catalog.nextval($name${schema}.version_offset$name$::pg_catalog.regclass); END $body$;
 
 -- A promoted standby or a restored backup may lack commits whose numbers are known elsewhere, as cached versions
 -- and as cursors. So `state` records which server process and which copy of the table the counters belong to, and
@@ -47,46 +48,50 @@ $body$;
 
 -- The visible rows of `pending_commit`. They can only be from transactions that had not ended when the log was
 -- last extended. Searching by these ids avoids the deleted rows that a dump or an open transaction keeps alive.
-CREATE FUNCTION {schema}.pending_commits() RETURNS TABLE (address tid, place bigint, has_events boolean)
+CREATE FUNCTION {schema}.pending_commits(next_xid xid8, open_xids xid8[])
+RETURNS TABLE (address tid, place bigint, has_events boolean)
 LANGUAGE sql STABLE
 AS $body$
-    SELECT found.* FROM (SELECT next_xid, open_xids FROM {schema}.tick ORDER BY number DESC LIMIT 1) AS latest,
-    LATERAL (
-        SELECT ctid, place, entries IS NOT NULL FROM {schema}.pending_commit WHERE writer >= next_xid
-        UNION ALL
-        SELECT ctid, place, entries IS NOT NULL FROM {schema}.pending_commit WHERE writer = ANY(open_xids)
-        OFFSET 0
-    ) AS found
+    SELECT ctid, place, entries IS NOT NULL FROM {schema}.pending_commit WHERE writer >= next_xid
+    UNION ALL
+    SELECT ctid, place, entries IS NOT NULL FROM {schema}.pending_commit WHERE writer = ANY(open_xids)
 $body$;
 
 -- Numbers the events of the pending commits, and then those of the caller's commit `own`, if there is one.
 -- The caller holds the log's lock until its transaction ends, so events become visible in the order of their numbers.
 --
--- Returns false if there were too many pending commits for one call. `own` is then not appended.
-CREATE FUNCTION {schema}.extend_log(own {schema}.pending_commit, step_back_ms_max bigint) RETURNS boolean
+-- `is_complete` is false if there were too many pending commits for one call. `own` is then not appended.
+-- The other results are the high-water marks of all commits in the log.
+CREATE FUNCTION {schema}.extend_log(
+    own {schema}.pending_commit, step_back_ms_max bigint,
+    OUT is_complete boolean, OUT seen_mark_ms bigint, OUT highest_removed bigint
+)
 LANGUAGE plpgsql VOLATILE
 AS $body$
 DECLARE
     commits_max CONSTANT integer := 2000;
     -- Taken before the search, so that a transaction that ends in between is searched for again next time.
     ended pg_snapshot := pg_current_snapshot();
-    addresses tid[] := ARRAY(SELECT address FROM {schema}.pending_commits() ORDER BY place LIMIT commits_max);
-    is_complete boolean := cardinality(addresses) < commits_max;
-    commits {schema}.pending_commit[] := '{}';
-    one {schema}.pending_commit;
     latest {schema}.tick;
+    addresses tid[];
+    commits {schema}.pending_commit[];
+    one {schema}.pending_commit;
     part jsonb;
 BEGIN
+    DELETE FROM {schema}.tick WHERE number = (SELECT max(number) FROM {schema}.tick) RETURNING * INTO STRICT latest;
+    addresses := ARRAY(
+        SELECT address FROM {schema}.pending_commits(latest.next_xid, latest.open_xids)
+        ORDER BY place LIMIT commits_max
+    );
     IF cardinality(addresses) > 0 THEN
         WITH taken AS (DELETE FROM {schema}.pending_commit AS p WHERE ctid = ANY(addresses) RETURNING p)
         SELECT array_agg(p ORDER BY (p).place) INTO commits FROM taken;
     END IF;
+    is_complete := cardinality(addresses) < commits_max;
     IF is_complete AND own.mark_ms IS NOT NULL THEN
         commits := commits || own;
     END IF;
-    DELETE FROM {schema}.tick WHERE number = (SELECT max(number) FROM {schema}.tick) RETURNING * INTO STRICT latest;
     FOREACH one IN ARRAY commits LOOP
-        latest.number := latest.number + 1;
         latest.mark_ms := greatest(latest.mark_ms, one.mark_ms);
         latest.removed_version := greatest(latest.removed_version, one.removed_version);
         FOR at IN 1 .. coalesce(jsonb_array_length(one.entries), 0) LOOP
@@ -96,15 +101,16 @@ BEGIN
             INSERT INTO {schema}.log_topic SELECT jsonb_array_elements_text(part -> 3), latest.last_event;
         END LOOP;
     END LOOP;
-    IF is_complete THEN
-        latest.next_xid := pg_snapshot_xmax(ended);
-        latest.open_xids := ARRAY(SELECT pg_snapshot_xip(ended));
-    END IF;
-    IF latest.mark_ms - own.mark_ms > step_back_ms_max THEN  -- a forward spike of the clock has ended
-        latest.mark_ms := own.mark_ms;
-    END IF;
-    INSERT INTO {schema}.tick VALUES (latest.*);
-    RETURN is_complete;
+    INSERT INTO {schema}.tick VALUES (
+        latest.number + cardinality(commits), latest.last_event,
+        -- The clock never reads less than the mark, unless a forward spike has left it behind.
+        CASE WHEN latest.mark_ms - own.mark_ms > step_back_ms_max THEN own.mark_ms ELSE latest.mark_ms END,
+        latest.removed_version,
+        CASE WHEN is_complete THEN pg_snapshot_xmax(ended) ELSE latest.next_xid END,
+        CASE WHEN is_complete THEN ARRAY(SELECT pg_snapshot_xip(ended)) ELSE latest.open_xids END
+    );
+    seen_mark_ms := latest.mark_ms;
+    highest_removed := latest.removed_version;
 END
 $body$;
 
@@ -116,16 +122,18 @@ SET enable_seqscan = off SET enable_bitmapscan = off SET plan_cache_mode = force
 SET lock_timeout = 0
 AS $body$
 DECLARE
+    latest {schema}.tick;
     newest bigint;
 BEGIN
     PERFORM set_config('lock_timeout', timeout_ms::text, true);
     PERFORM {schema}.skip_lost_numbers();
-    SELECT max(place) INTO newest FROM {schema}.pending_commits();
-    PERFORM pg_advisory_xact_lock(1181511496, pg_typeof(NULL::{schema}.tick)::oid::integer) WHERE newest IS NOT NULL;
-    IF NOT EXISTS (SELECT FROM {schema}.pending_commits() WHERE place <= newest) THEN
+    SELECT * INTO STRICT latest FROM {schema}.tick ORDER BY number DESC LIMIT 1;
+    SELECT max(place) INTO newest FROM {schema}.pending_commits(latest.next_xid, latest.open_xids);
+    PERFORM pg_advisory_xact_lock(1181511496, pg_typeof(latest)::oid::integer) WHERE newest IS NOT NULL;
+    IF NOT EXISTS (SELECT FROM {schema}.pending_commits(latest.next_xid, latest.open_xids) WHERE place <= newest) THEN
         RETURN true;
     END IF;
-    RETURN {schema}.extend_log(NULL, NULL);
+    RETURN is_complete FROM {schema}.extend_log(NULL, NULL);
 EXCEPTION WHEN read_only_sql_transaction OR insufficient_privilege THEN
     RETURN true;  -- a reader that may not write gets the events that have numbers
 END

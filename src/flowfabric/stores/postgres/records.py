@@ -85,17 +85,18 @@ class Statements:
         self.trimmed_events: Final = f"SELECT trimmed_event FROM {schema}.state"
         # Read the newest `tick` row by scanning the index backwards. Dead row versions have lower numbers, so
         # the scan never has to skip them.
-        tick = f"(SELECT number, last_event, mark_ms FROM {schema}.tick ORDER BY number DESC LIMIT 1)"
+        tick = f"(SELECT * FROM {schema}.tick ORDER BY number DESC LIMIT 1)"
         now = f"FROM {tick} AS tick, {schema}.state"
         later_marks = f"SELECT max(mark_ms) FROM {schema}.pending_commit WHERE mark_ms > tick.mark_ms"
         times = f"greatest(mark_ms, ({later_marks})), clock_skew_ms, {_CLOCK_MS}"
-        pending = f"FROM {schema}.pending_commits()"
-        self._has_pending_events: Final = f"EXISTS (SELECT {pending} WHERE has_events)"
+        pending = f"FROM {schema}.pending_commits(next_xid, open_xids)"
+        has_pending_events = f"EXISTS (SELECT {pending} WHERE has_events OFFSET 0)"
+        self._pending_flag: Final = f"SELECT NULL, NULL FROM {tick} AS tick WHERE {has_pending_events}"
         # The results of `read_state`, `last_event`, `count_commits` and `load` end with a boolean (the last
         # column of the last row). It is false if the counters must be advanced after a failover, restart or
         # restore.
         self.read_state: Final = f"SELECT {times}, {_IS_CURRENT} {now}"
-        self.last_event: Final = f"SELECT last_event, {self._has_pending_events}, {_IS_CURRENT} {now}"
+        self.last_event: Final = f"SELECT last_event, {has_pending_events}, {_IS_CURRENT} {now}"
         self.count_commits: Final = f"SELECT number, (SELECT count(*) {pending}), {_IS_CURRENT} {now}"
         self.number_pending: Final = f"SELECT {schema}.number_pending($1)"
         self.require_current: Final = (
@@ -225,7 +226,7 @@ class Statements:
 
     def flag_pending(self, read_entries: str) -> str:
         """Extend a query of log entries by a last row without data if events are waiting for numbers."""
-        return f"({read_entries}) UNION ALL SELECT NULL, NULL WHERE {self._has_pending_events}"
+        return f"({read_entries}) UNION ALL {self._pending_flag}"
 
     def rewrite_entries(self, rewrites: list[Rewrite], trimmed: int, upto: int) -> tuple[str, Values]:
         """Build the statement that rewrites or deletes event log entries when the log is trimmed."""
@@ -324,6 +325,7 @@ def commit_values(
     }
     parts: dict[str, Any] = {
         "versions": writes.versions,
+        "locked_tables": [table for table, versions in writes.versions.items() if any(versions.values())],
         "guards": guards,
         "suspects": locks_of(suspects, writes),
         "removed": any(writes.removed.values()) and writes.removed,

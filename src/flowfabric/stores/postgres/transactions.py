@@ -130,13 +130,14 @@ class BorrowedDatabase:
             await self._rows(self._statements.require_current, (TEXT, TEXT), ("is_current",), values)
         return loaded
 
-    async def commit(self, commit: Commit) -> None:
+    async def commit(self, commit: Commit) -> int:
         notifies = self._settings.listen and not self._client.will_be_prepared()
         notify = (channel_of(self._settings.schema), "") if notifies else None
         values = records.commit_values(commit, self._clock, self._lock_timeout_ms, notify, is_borrowed=True)
-        [[conflicts, *_]] = await self._rows(self._statements.write_commit, (TEXT, DATA), _COMMITTED, values)
+        [[conflicts, *_, version, _]] = await self._rows(self._statements.write_commit, (TEXT, DATA), _COMMITTED, values)
         if conflicts:
             raise Conflict(frozenset(restored_key(name) for name in conflicts))
+        return int(version)
 
     async def _rows(
         self, sql: str, types: Iterable[str], columns: tuple[str, ...], values: list[Any]
