@@ -196,7 +196,7 @@ async def format_2(kind, folder, records):
         await connection.execute(
             undo + "ALTER FUNCTION apply_changes RENAME TO write_commit; "
             "DROP FUNCTION skip_lost_numbers, next_number, pending_commits, extend_log, number_pending, "
-            "lock_key, require_current, held_keys, check_versions, write_rows; "
+            "lock_key, require_current, held_keys, check_versions, write_rows, shift_clock; "
             "UPDATE tick SET number = nextval('version_offset'); "
             "DROP TABLE pending_commit; DROP SEQUENCE version_offset; "
             "ALTER TABLE tick DROP removed_version, DROP next_xid, DROP open_xids; "

@@ -109,9 +109,9 @@ class Transaction:
 
     It is returned by ``FlowFabric.within``.
 
-    A rejected call leaves the transaction unchanged and usable. With a PostgreSQL store, no other commit to
-    the store can happen between the first submission or signal and the end of the transaction. Make these
-    calls last, and end the transaction promptly.
+    A rejected call leaves the transaction unchanged and usable. With a PostgreSQL store, other commands that
+    need the same records wait until the transaction ends; with SQLite, all commands do. Make these calls
+    last, and end the transaction promptly.
     """
 
     def __init__(self, inside: TransactionCore) -> None:

@@ -41,7 +41,7 @@ class Request:
     Attributes:
         answer: the command's outcome, or the exception that refused it.
         held: the conflict with an open transaction that the latest try met, until the request is parked.
-        parked_at: when the request was first parked, on the monotonic clock.
+        blocked_at: when an open transaction first blocked the request or its batch, on the monotonic clock.
         reads: the keys that the command is certain to read.
         prefetch: the keys to load first: ``reads``, plus any that an earlier try discovered.
         waiter: the future for the final result; None once it is resolved, or if no caller is waiting.
@@ -52,11 +52,11 @@ class Request:
 
     __slots__ = (
         "answer",
+        "blocked_at",
         "command",
         "conflicts",
         "envelope",
         "held",
-        "parked_at",
         "prefetch",
         "reads",
         "rule",
@@ -76,7 +76,7 @@ class Request:
         self.prefetch: Collection[Key] = self.reads
         self.conflicts = 0
         self.held: Held | None = None
-        self.parked_at: float | None = None
+        self.blocked_at: float | None = None
         self.answer: Any = None
         self.waiter: asyncio.Future[Any] | None = None
 

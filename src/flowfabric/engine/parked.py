@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
 from flowfabric import errors
@@ -30,7 +31,13 @@ if TYPE_CHECKING:
 RETRY_S: Final = 0.1
 """The interval at which parked commands return to the queue."""
 
-_IMPATIENT_COMMANDS: Final = (ClaimCandidateArgs, BlockForHeadroomArgs, RenewLeaseArgs, PublishDeclarationArgs, WithdrawDeclarationArgs)
+_IMPATIENT_COMMANDS: Final = (
+    ClaimCandidateArgs,
+    BlockForHeadroomArgs,
+    RenewLeaseArgs,
+    PublishDeclarationArgs,
+    WithdrawDeclarationArgs,
+)
 _IMPATIENT_ACTORS: Final = ("scanner", outbox.ACTOR, unblock.ACTOR)
 
 
@@ -57,10 +64,10 @@ class ParkedCommands:
             if held is None and not (is_patient and request.subject and request.subject in self._subjects):
                 free.append(request)
                 continue
-            request.parked_at = request.parked_at or time.monotonic()
+            request.blocked_at = request.blocked_at or time.monotonic()
             if held is not None and not is_patient:
                 request.finish(errors.Contention(_blocked("Try again later."), record=min(held.keys)))
-            elif held is not None and time.monotonic() - request.parked_at > held.timeout_ms / 1_000:
+            elif held is not None and time.monotonic() - request.blocked_at > held.timeout_ms / 1_000:
                 request.finish(errors.StoreTimeout(_blocked("pg_stat_activity shows its session.")))
             else:
                 self._park(request)
@@ -80,6 +87,7 @@ class ParkedCommands:
             for request in requests:
                 request.finish(errors.Unavailable("The engine was cancelled. The command had no effect."))
         else:
+            requests.sort(key=attrgetter("blocked_at"))
             self._requeue([request for request in requests if request.waiter is not None])
 
 
@@ -91,6 +99,8 @@ def mark_blocked(batch: list[Request], held: Held) -> None:
     """
     only_read = held.keys.difference(*(request.work.writes for request in batch))
     for request in batch:
+        # Note the order of the whole batch, because a reader may be parked after a writer that followed it.
+        request.blocked_at = request.blocked_at or time.monotonic()
         work = request.work
         if work.changed and not (held.keys.isdisjoint(work.writes) and only_read.isdisjoint(work.reads)):
             request.held = held

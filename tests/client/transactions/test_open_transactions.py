@@ -40,7 +40,8 @@ async def test_a_held_idempotency_key_does_not_stall_its_batch(app, party, commi
     await party.begin()
     inside = await party.submit("double", 7, idempotency_key="order-7")
     waiting, *others = (
-        asyncio.create_task(app.submit("double", 7, idempotency_key=f"order-{number}")) for number in (7, 8, 9)
+        asyncio.create_task(app.submit("double", 7, idempotency_key=f"order-{number}"))
+        for number in (7, 8, 9)
     )
     await asyncio.gather(*others)
     assert not waiting.done()

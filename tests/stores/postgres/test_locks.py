@@ -83,7 +83,9 @@ class TestOtherCommits:
         await store.commit(creation(counter()))
         version = await version_of(store, counter().key)
         async with unflushed(store, commit(relied_on=[(counter().key, version)])) as reader:
-            writing = asyncio.create_task(store.commit(commit(changes=[Change(counter().key, version, None)])))
+            writing = asyncio.create_task(
+                store.commit(commit(changes=[Change(counter().key, version, None)]))
+            )
             await until_blocked(reader)
             # The writer is queued, so that later commits, which might share the record, cannot starve it.
             assert not await reader.fetchval(
@@ -153,7 +155,9 @@ class TestOpenTransactions:
         async with transaction(store) as borrowed:
             with pytest.raises(Conflict):
                 await borrowed.commit(
-                    commit(changes=[Change(counter(1).key, version, None), Change(counter(2).key, 0, counter(2))])
+                    commit(
+                        changes=[Change(counter(1).key, version, None), Change(counter(2).key, 0, counter(2))]
+                    )
                 )
             await store.commit(commit(changes=[Change(counter(1).key, version, None)]))
 
@@ -258,7 +262,9 @@ class TestUpgrade:
             f"UPDATE {schema}.state SET table_oid = 0"
         )
         await migrate(settings)
-        store = PostgresStore(settings.url.replace("postgres@", f"{role}@"), schema=schema, required_level="D1")
+        store = PostgresStore(
+            settings.url.replace("postgres@", f"{role}@"), schema=schema, required_level="D1"
+        )
         await store.open()
         await store.commit(commit(changes=creation(counter()).changes, events=[event(1)]))
         await leave_pending(store, commit(events=[event(2)]))

@@ -45,7 +45,9 @@ class History:
             published = msgspec.structs.replace(event(name=name), data={"step": json.dumps([seen, writes])})
             relied_on = [(key, version) for key, version in seen.items() if key not in writes]
             try:
-                return name, await store.commit(commit(changes=changes, relied_on=relied_on, events=[published]))
+                return name, await store.commit(
+                    commit(changes=changes, relied_on=relied_on, events=[published])
+                )
             except Conflict:
                 continue
 

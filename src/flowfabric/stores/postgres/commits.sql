@@ -193,7 +193,9 @@ DECLARE
     ignored text := set_config('lock_timeout', timeout_ms::text, true);
     is_borrowed boolean := change ? 'is_borrowed';
     has_snapshot boolean := current_setting('transaction_isolation') IN ('repeatable read', 'serializable');
+    -- Whether to lock the absent keys before the version is drawn, which costs a second write for each.
     locks_first boolean := has_snapshot;
+    -- Whether to wait for locks until the timeout, which only an application's transaction does.
     is_patient boolean := false;
     waited interval := '0';
     began timestamptz;
@@ -286,13 +288,11 @@ BEGIN
             END IF;
             RETURN;
         EXCEPTION
-            WHEN SQLSTATE 'FF001' THEN
+            WHEN SQLSTATE 'FF001' THEN  -- a conflict; the rollback has released the locks
                 EXIT;
-            WHEN SQLSTATE 'FF002' THEN
-                IF locks_first THEN  -- a row that kept an absent key from being locked has been removed again
-                    RAISE serialization_failure;
-                END IF;
-                locks_first := true;  -- the next try locks the absent keys before it compares and draws versions
+            WHEN SQLSTATE 'FF002' THEN  -- a key that should be absent exists, or may have existed
+                ASSERT NOT locks_first;
+                locks_first := true;
                 CONTINUE;
             WHEN lock_not_available OR deadlock_detected THEN
                 IF is_patient OR clock_timestamp() >= deadline THEN

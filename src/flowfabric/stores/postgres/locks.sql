@@ -5,6 +5,7 @@
 -- an uncontended commit.
 
 -- Waits for the lock on one key. An absent key is locked by a row of version 0, which the caller must not commit.
+-- If the key exists after all, the conflict clause locks its row without changing it.
 CREATE FUNCTION {schema}.lock_key(table_name text, wanted text, seen bigint) RETURNS void
 LANGUAGE plpgsql VOLATILE
 AS $body$
@@ -13,17 +14,17 @@ BEGIN
     WHEN 'record' THEN
         IF seen > 0 THEN PERFORM FROM {schema}.record WHERE key = wanted FOR UPDATE;
         ELSIF seen < 0 THEN PERFORM FROM {schema}.record WHERE key = wanted FOR SHARE;
-        ELSE INSERT INTO {schema}.record VALUES (wanted, 0, '') ON CONFLICT DO NOTHING;
+        ELSE INSERT INTO {schema}.record VALUES (wanted, 0, '') ON CONFLICT (key) DO UPDATE SET version = 0 WHERE false;
         END IF;
     WHEN 'ff_execution' THEN
         IF seen > 0 THEN PERFORM FROM {schema}.ff_execution WHERE key = wanted FOR UPDATE;
         ELSIF seen < 0 THEN PERFORM FROM {schema}.ff_execution WHERE key = wanted FOR SHARE;
-        ELSE INSERT INTO {schema}.ff_execution VALUES (wanted, 0, '') ON CONFLICT DO NOTHING;
+        ELSE INSERT INTO {schema}.ff_execution VALUES (wanted, 0, '') ON CONFLICT (key) DO UPDATE SET version = 0 WHERE false;
         END IF;
     WHEN 'large_record' THEN
         IF seen > 0 THEN PERFORM FROM {schema}.large_record WHERE key = wanted FOR UPDATE;
         ELSIF seen < 0 THEN PERFORM FROM {schema}.large_record WHERE key = wanted FOR SHARE;
-        ELSE INSERT INTO {schema}.large_record VALUES (wanted, 0, '') ON CONFLICT DO NOTHING;
+        ELSE INSERT INTO {schema}.large_record VALUES (wanted, 0, '') ON CONFLICT (key) DO UPDATE SET version = 0 WHERE false;
         END IF;
     END CASE;
 END

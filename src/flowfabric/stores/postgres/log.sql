@@ -138,3 +138,13 @@ EXCEPTION WHEN read_only_sql_transaction OR insufficient_privilege THEN
     RETURN true;  -- a reader that may not write gets the events that have numbers
 END
 $body$;
+
+-- Shifts the clock and forgets its marks, for tests. The log's lock keeps the rows from being moved or replaced.
+CREATE FUNCTION {schema}.shift_clock(offset_ms bigint) RETURNS void
+LANGUAGE sql VOLATILE
+AS $body$
+    UPDATE {schema}.state SET clock_skew_ms = offset_ms;
+    SELECT pg_advisory_xact_lock(1181511496, pg_typeof(NULL::{schema}.tick)::oid::integer);
+    UPDATE {schema}.pending_commit SET mark_ms = 0;
+    UPDATE {schema}.tick SET mark_ms = 0;
+$body$;

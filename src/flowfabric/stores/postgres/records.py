@@ -102,11 +102,7 @@ class Statements:
         self.require_current: Final = (
             f"SELECT true FROM {schema}.require_current($1::text::jsonb, $2::integer)"
         )
-        self.set_clock_offset: Final = (
-            f"WITH moved AS (UPDATE {schema}.state SET clock_skew_ms = $1), "
-            f"pending AS (UPDATE {schema}.pending_commit SET mark_ms = 0) "
-            f"UPDATE {schema}.tick SET mark_ms = 0"
-        )
+        self.set_clock_offset: Final = f"SELECT {schema}.shift_clock($1)"
         self.skip_lost_numbers: Final = f"SELECT {schema}.skip_lost_numbers()"
         self.skipped_events: Final = (
             f"SELECT coalesce(sum(upper(gap) - lower(gap)), 0) FROM {schema}.state, "

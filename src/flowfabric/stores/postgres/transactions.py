@@ -134,7 +134,9 @@ class BorrowedDatabase:
         notifies = self._settings.listen and not self._client.will_be_prepared()
         notify = (channel_of(self._settings.schema), "") if notifies else None
         values = records.commit_values(commit, self._clock, self._lock_timeout_ms, notify, is_borrowed=True)
-        [[conflicts, *_, version, _]] = await self._rows(self._statements.write_commit, (TEXT, DATA), _COMMITTED, values)
+        [[conflicts, *_, version, _]] = await self._rows(
+            self._statements.write_commit, (TEXT, DATA), _COMMITTED, values
+        )
         if conflicts:
             raise Conflict(frozenset(restored_key(name) for name in conflicts))
         return int(version)
