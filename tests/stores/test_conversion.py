@@ -193,8 +193,9 @@ async def format_2(kind, folder, records):
             connection.execute(undo + "ALTER TABLE state RENAME COLUMN clock_peak_ms TO clock_mark_ms")
     elif kind == "postgres":
         connection = await connect(store)
+        await connection.execute(undo)
         await connection.execute(
-            undo + "ALTER FUNCTION apply_changes RENAME TO write_commit; "
+            "ALTER FUNCTION apply_changes RENAME TO write_commit; "
             "DROP FUNCTION skip_lost_numbers, next_number, pending_commits, extend_log, number_pending, "
             "lock_key, require_current, held_keys, check_versions, write_rows, shift_clock; "
             "UPDATE tick SET number = nextval('version_offset'); "

@@ -188,8 +188,8 @@ class Borrowed(RecordStore, Protocol):
 
     Its commits take effect when the application commits that transaction. A commit waits for other
     transactions instead of raising ``Held``, and after a ``Conflict`` the next load returns the new records.
-    A load never returns an outdated record: it raises ``TransactionOutdated`` if it cannot see the current one.
-    On a blocking connection, the coroutines never suspend.
+    A load raises ``TransactionOutdated`` instead of returning a record from an old snapshot. On a blocking
+    connection, the coroutines never suspend.
     """
 
     is_awaited: bool

@@ -1,5 +1,6 @@
 """Versions and log positions are never reused after a failover or a restore. More is in ``tests/hosted``."""
 
+import asyncio
 import subprocess
 
 import pytest
@@ -67,11 +68,11 @@ async def test_a_dump_with_pending_events_continues_in_a_cluster_with_other_tran
         async with transaction(store, commit(events=[event(2)])):
             pass
         dumping = [binaries() / "pg_dump", "--no-acl", "-n", store.settings.schema, server().url()]
-        dump = subprocess.run(dumping, check=True, capture_output=True).stdout
+        dump = await asyncio.to_thread(subprocess.check_output, dumping)
         lost_version = await store.commit(creation(counter()))
 
         loading = [binaries() / "psql", "-v", "ON_ERROR_STOP=1", other.url()]
-        subprocess.run(loading, input=dump, check=True, capture_output=True)
+        await asyncio.to_thread(subprocess.check_output, loading, input=dump)
         await restored.open()
         for number in (3, 4):
             async with transaction(restored, commit(events=[event(number)])):

@@ -89,7 +89,8 @@ class TestOtherCommits:
             await until_blocked(reader)
             # The writer is queued, so that later commits, which might share the record, cannot starve it.
             assert not await reader.fetchval(
-                "SELECT bool_and(granted) FROM pg_locks WHERE locktype = 'advisory' AND objid = 'tick'::regtype"
+                "SELECT bool_and(granted) FROM pg_locks "
+                "WHERE locktype = 'advisory' AND objid = 'tick'::regtype"
             )
         assert await writing > version
 
@@ -257,7 +258,7 @@ class TestUpgrade:
         await migrate(settings, MIGRATIONS[:7])
         role = schema = settings.schema
         server().run(
-            f"CREATE ROLE {role} LOGIN; GRANT USAGE ON SCHEMA {schema} TO {role}; "
+            f"CREATE ROLE {role} LOGIN; GRANT USAGE ON SCHEMA {schema} TO {role}; "  # noqa: S608 - the test's own names
             f"GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA {schema} TO {role}; "
             f"UPDATE {schema}.state SET table_oid = 0"
         )
