@@ -208,7 +208,7 @@ class TestLog:
         await leave_pending(store, commit(events=[event()]))
         assert await store.wait_for_change(60_000)
         monkeypatch.setattr(store_module, "PENDING_MAX", 0)
-        assert [await store.wait_for_change(1) for _ in range(2)] == [False, False]
+        assert [await store._changes._counter_changed() for _ in range(2)] == [False, False]
         async with session(store) as connection:
             assert await connection.fetchval("SELECT count(*) FROM pending_commit") == 0
 
@@ -284,7 +284,7 @@ class TestUpgrade:
         await migrate(store.settings, MIGRATIONS[:7])
         async with session(store) as older:
             async with older.transaction():
-                await older.execute("TABLE tick")
+                await older.execute("SET LOCAL deadlock_timeout = '30s'; TABLE tick")
                 migrating = asyncio.create_task(migrate(store.settings))
                 await until_blocked(older)
                 await older.execute("SELECT clock_shift_ms FROM state FOR UPDATE")

@@ -1,0 +1,85 @@
+"""Commands whose records an open transaction holds wait outside the batches, or fail if they are repeated."""
+
+import asyncio
+
+import pytest
+
+from flowfabric import errors
+from flowfabric.contracts.executions import ChangePriorityArgs
+from flowfabric.core.records import Execution, key_for
+from flowfabric.engine import parked
+from flowfabric.engine.batch import CONFLICTS_MAX
+from flowfabric.stores.base import Held
+from flowfabric.stores.memory import MemoryStore
+from flowfabric.testing import Bed, RecordingStore
+from flowfabric.testing.conformance.scenarios import frame
+
+
+class LockingStore(RecordingStore):
+    """Refuses every commit that uses one of the held keys."""
+
+    def __init__(self):
+        super().__init__(MemoryStore())
+        self.held = set()
+        self.refusals = 0
+        self.timeout_ms = 600_000
+
+    async def commit(self, commit):
+        if held := self.held & {*(change.key for change in commit.changes), *dict(commit.relied_on)}:
+            self.refusals += 1
+            raise Held(frozenset(held), self.timeout_ms)
+        return await super().commit(commit)
+
+    async def until_refused(self, count):
+        async with asyncio.timeout(60):
+            while self.refusals < count:
+                await asyncio.sleep(0)
+
+
+@pytest.fixture
+async def bed(monkeypatch):
+    monkeypatch.setattr(parked, "RETRY_S", 0.001)
+    async with Bed(LockingStore()) as bed:
+        yield bed
+        bed.store.held.clear()
+        await bed.check()
+
+
+async def test_waiting_does_not_use_up_the_tries_after_conflicts(bed):
+    execution_id = await bed.create()
+    bed.store.held.add(key_for(Execution, execution_id))
+    change = ChangePriorityArgs(execution_id=execution_id, new_priority=5)
+    waiting = asyncio.create_task(bed.engine.execute(change))
+    await bed.store.until_refused(CONFLICTS_MAX + 2)
+    bed.store.held.clear()
+    await waiting
+    assert (await bed.execution(execution_id)).priority == 5
+
+
+async def test_a_reader_stays_before_the_writer_that_followed_it(bed, monkeypatch):
+    claim = await bed.start()
+    monkeypatch.setattr(parked, "RETRY_S", 0.05)
+    bed.store.held.add(key_for(Execution, claim.execution_id))
+    appending = asyncio.create_task(bed.engine.execute(frame(claim)))
+    completing = asyncio.create_task(bed.complete(claim))
+    await bed.store.until_refused(2)
+    bed.store.held.clear()
+    assert (await appending).frame_count == 1
+    await completing
+
+
+async def test_a_held_lease_does_not_delay_the_renewal_of_others(bed):
+    held, free = await bed.start(), await bed.start()
+    bed.store.held.add(key_for(Execution, held.execution_id))
+    refused, renewed = await asyncio.gather(bed.renew(held), bed.renew(free), return_exceptions=True)
+    assert type(refused) is errors.Contention
+    assert not isinstance(renewed, Exception)
+
+
+async def test_a_command_fails_after_the_timeout_and_changes_nothing(bed):
+    execution_id = await bed.create()
+    bed.store.held.add(key_for(Execution, execution_id))
+    bed.store.timeout_ms = 5
+    async with bed.nothing_changed():
+        with pytest.raises(errors.StoreTimeout, match="open transaction"):
+            await bed.engine.execute(ChangePriorityArgs(execution_id=execution_id, new_priority=5))
