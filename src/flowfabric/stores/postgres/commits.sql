@@ -23,34 +23,40 @@ BEGIN
     END IF;
     IF is_thorough OR change -> 'locked_tables' ? 'record' THEN
         conflicts := conflicts || ARRAY(
-            SELECT key FROM jsonb_each(change #> '{versions,record}') AS seen
-            WHERE abs(value::bigint) <> coalesce(CASE
-                WHEN value::bigint > 0 THEN (SELECT version FROM {schema}.record
-                    WHERE key = seen.key AND version = seen.value::bigint FOR UPDATE NOWAIT)
-                WHEN value::bigint < 0 THEN (SELECT version FROM {schema}.record
-                    WHERE key = seen.key AND version = -seen.value::bigint FOR SHARE)
+            SELECT key FROM (
+                SELECT key, value::bigint AS expected FROM jsonb_each(change #> '{versions,record}') OFFSET 0
+            ) AS seen
+            WHERE abs(expected) <> coalesce(CASE
+                WHEN expected > 0 THEN (SELECT version FROM {schema}.record
+                    WHERE key = seen.key AND version = expected FOR UPDATE NOWAIT)
+                WHEN expected < 0 THEN (SELECT version FROM {schema}.record
+                    WHERE key = seen.key AND version = -expected FOR SHARE)
                 WHEN is_thorough THEN (SELECT version FROM {schema}.record WHERE key = seen.key) END, 0)
         );
     END IF;
     IF is_thorough OR change -> 'locked_tables' ? 'ff_execution' THEN
         conflicts := conflicts || ARRAY(
-            SELECT key FROM jsonb_each(change #> '{versions,ff_execution}') AS seen
-            WHERE abs(value::bigint) <> coalesce(CASE
-                WHEN value::bigint > 0 THEN (SELECT version FROM {schema}.ff_execution
-                    WHERE key = seen.key AND version = seen.value::bigint FOR UPDATE NOWAIT)
-                WHEN value::bigint < 0 THEN (SELECT version FROM {schema}.ff_execution
-                    WHERE key = seen.key AND version = -seen.value::bigint FOR SHARE)
+            SELECT key FROM (
+                SELECT key, value::bigint AS expected FROM jsonb_each(change #> '{versions,ff_execution}') OFFSET 0
+            ) AS seen
+            WHERE abs(expected) <> coalesce(CASE
+                WHEN expected > 0 THEN (SELECT version FROM {schema}.ff_execution
+                    WHERE key = seen.key AND version = expected FOR UPDATE NOWAIT)
+                WHEN expected < 0 THEN (SELECT version FROM {schema}.ff_execution
+                    WHERE key = seen.key AND version = -expected FOR SHARE)
                 WHEN is_thorough THEN (SELECT version FROM {schema}.ff_execution WHERE key = seen.key) END, 0)
         );
     END IF;
     IF is_thorough OR change -> 'locked_tables' ? 'large_record' THEN
         conflicts := conflicts || ARRAY(
-            SELECT key FROM jsonb_each(change #> '{versions,large_record}') AS seen
-            WHERE abs(value::bigint) <> coalesce(CASE
-                WHEN value::bigint > 0 THEN (SELECT version FROM {schema}.large_record
-                    WHERE key = seen.key AND version = seen.value::bigint FOR UPDATE NOWAIT)
-                WHEN value::bigint < 0 THEN (SELECT version FROM {schema}.large_record
-                    WHERE key = seen.key AND version = -seen.value::bigint FOR SHARE)
+            SELECT key FROM (
+                SELECT key, value::bigint AS expected FROM jsonb_each(change #> '{versions,large_record}') OFFSET 0
+            ) AS seen
+            WHERE abs(expected) <> coalesce(CASE
+                WHEN expected > 0 THEN (SELECT version FROM {schema}.large_record
+                    WHERE key = seen.key AND version = expected FOR UPDATE NOWAIT)
+                WHEN expected < 0 THEN (SELECT version FROM {schema}.large_record
+                    WHERE key = seen.key AND version = -expected FOR SHARE)
                 WHEN is_thorough THEN (SELECT version FROM {schema}.large_record WHERE key = seen.key) END, 0)
         );
     END IF;
