@@ -47,6 +47,7 @@ from flowfabric.core.records import (
     QuotaWindow,
     Record,
     Reservation,
+    Share,
     Signal,
     StreamMeta,
     Suspension,
@@ -54,7 +55,10 @@ from flowfabric.core.records import (
     flow_identity,
     key_for,
     kind_of,
+    share_keys,
 )
+from flowfabric.core.rules.budgets.manage import quiet_room
+from flowfabric.core.rules.shared.shares import AnyOwner, with_shares
 from flowfabric.core.streams import PARTS, stream_key
 from flowfabric.stores import scan
 
@@ -262,9 +266,9 @@ class _Auditor:
             case Keyring():
                 findings += checks.check_keyring(record)
             case Budget():
-                usage = await self._find(BudgetUsage, record.identity)
-                ledgers = await self._all(BudgetLedger, f"{record.identity}/{record.period}")
-                findings += checks.check_budget(record, usage, ledgers)
+                findings += await self._check_budget(record)
+            case Share():
+                findings += await self._check_share(record)
             case QuotaPolicy():
                 admissions = len(await self._keys_of(Admission, record.identity))
                 findings += checks.check_quota(
@@ -277,6 +281,29 @@ class _Auditor:
         unseen = sorted(row for row in _rows_or_none(record) if row not in self._rows_seen)
         findings += [checks.missing_row(row) for row in unseen if not await self._has_row(row)]
         return [Violation(invariant=name, subject=record.key, detail=detail) for name, detail in findings]
+
+    async def _check_budget(self, budget: Budget) -> list[Finding]:
+        stored = await self._find(BudgetUsage, budget.identity)
+        usage = stored and await self._total(stored)
+        ledgers = await self._all(BudgetLedger, f"{budget.identity}/{budget.period}")
+        findings = list(checks.check_budget(budget, usage, ledgers))
+        if stored is not None:
+            findings += checks.check_split(stored.sharing, quiet_room(budget, stored))
+        return findings
+
+    async def _check_share(self, share: Share) -> Iterable[Finding]:
+        records = await self._load([share.key, share.owner])
+        if share.key not in records:
+            return ()
+        return checks.check_share(records[share.key], getattr(records.get(share.owner), "sharing", None))
+
+    async def _total(self, record: AnyOwner) -> AnyOwner | None:
+        """Return a record with its shares added, from one snapshot. Corrupt shares are left out."""
+        if record.sharing is None:
+            return record
+        records = await self._load([record.key, *share_keys(record.key)])
+        latest: AnyOwner | None = records.get(record.key)
+        return latest and with_shares(latest, records.values())
 
     async def _is_being_removed(self, record: Record) -> bool:
         """Return whether the record is a ``FlowMember`` of a flow that is being deleted.

@@ -73,12 +73,13 @@ def copy_of(store):
 class Process:
     """An engine of its own over a store."""
 
-    def __init__(self, store, now_ms):
-        self.side = Side(lambda: store)
+    def __init__(self, store, now_ms, slot=1):
+        self.side, self.slot = Side(lambda: store), slot
         self.side.bed.clock.now_ms = now_ms
 
     async def __aenter__(self):
         await self.side.bed.engine.start()
+        self.side.use_shares(self.slot)
         return self.side
 
     async def __aexit__(self, *_):
@@ -103,7 +104,7 @@ async def play(base, now_ms, send, rival, before_call):
 
     async def act():
         clock, shared = store.clock, side.bed.clock
-        async with Process(store, shared.now_ms) as other:
+        async with Process(store, shared.now_ms, slot=2) as other:
             other.bed.engine._requests = iter(range(10**6, 10**7))
             await other.take(rival)
             if isinstance(rival, Pass):
@@ -162,7 +163,8 @@ async def run(seed, cases):
     for number in range(cases):
         case, base = Case(Random(f"{seed}/{number}"), coverage), MemoryStore()
         async with Process(base, 1_700_000_000_000) as side:
-            for _ in range(STEPS_PER_CASE):
+            for step_number in range(STEPS_PER_CASE):
+                side.use_shares(step_number)
                 step = case.next(side.bed.clock.now_ms)
                 if isinstance(step, Send):
                     goal = case._goal

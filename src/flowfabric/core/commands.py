@@ -384,6 +384,15 @@ class CorrectQuotaCounterArgs(Command[Settled]):
     active: int
 
 
+class FreezeSharesArgs(Command[Settled]):
+    """Stop all changes to the shares of a split record, so that they can be gathered."""
+
+    owner: str
+    """The key of the split record."""
+    since: int
+    """The time of the split. A later split of the same record is left alone."""
+
+
 class LapseReservationsArgs(Command[Settled]):
     """Mark a budget ledger's open reservations as spent if their lease or attempt has ended."""
 

@@ -44,6 +44,8 @@ from flowfabric.core.records import (
     QuotaWindow,
     Reservation,
     Schedule,
+    Share,
+    Sharing,
     StreamMeta,
     Suspension,
     Tally,
@@ -771,6 +773,28 @@ def check_quota(quota: QuotaPolicy, admissions: int, windows: Iterable[QuotaWind
     in_order = [*instants[start:], *instants[:start]]
     if in_order != sorted(in_order):
         yield "quota", "the timestamps in the window are not in order"
+
+
+# Shares
+
+
+def check_split(sharing: Sharing | None, room: Mapping[str, int]) -> Iterator[Finding]:
+    """Check that the allowances of a record's shares together fit into the room that the record has left."""
+    if sharing is None:
+        return
+    for name, amount in room.items():
+        if (allowed := sharing.shares * sharing.allowance.get(name, 0)) > amount:
+            yield "shares", f"the shares may count {allowed} of {name}, but there is room for {amount}"
+
+
+def check_share(share: Share, sharing: Sharing | None) -> Iterator[Finding]:
+    """Check that a share belongs to a split record, and that it is within its allowance."""
+    if sharing is None or share.slot >= sharing.shares:
+        yield "no_orphans", f"{share.owner} is missing or has no such share"
+        return
+    for name, amount in share.counts.items():
+        if amount > (allowed := sharing.allowance.get(name, 0)):
+            yield "shares", f"the share has counted {amount} of {name}, but its allowance is {allowed}"
 
 
 # Index rows

@@ -7,13 +7,13 @@ effect. A rule can therefore be run again safely, and the core needs no ``await`
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Final, Protocol
 
 import msgspec
 
 from flowfabric import errors
 from flowfabric.contracts.handles import BackendTag
-from flowfabric.core.records import AnyRecord, Execution, Key, Record, key_for
+from flowfabric.core.records import SHARES_MAX, AnyRecord, Execution, Key, Record, key_for
 
 if TYPE_CHECKING:
     from collections.abc import Container, Iterable, Sequence
@@ -58,6 +58,27 @@ class Trim(msgspec.Struct, frozen=True, array_like=True, gc=False):
     keep: int
 
 
+class Escrow:
+    """An engine's choices about shares, which affect only speed. See ``core/rules/shared/shares.py``.
+
+    Attributes:
+        contended: the keys of the records that should be split.
+        shares: the number of shares into which a record is split.
+        slot: the number of the share that this engine writes.
+        commands_min: the number of commands that each share must have room for. With less room, gathering
+            would cost more than the split saves.
+    """
+
+    def __init__(self) -> None:
+        self.contended: Container[Key] = ()
+        self.shares = SHARES_MAX
+        self.slot = 0
+        self.commands_min = 4
+
+
+_NEVER_SPLITS: Final = Escrow()
+
+
 class Cache(Protocol):
     """A cache of stored records.
 
@@ -68,6 +89,10 @@ class Cache(Protocol):
     @property
     def in_flight(self) -> Container[Key]:
         """The keys of the records that other batches are currently writing."""
+
+    @property
+    def escrow(self) -> Escrow:
+        """The engine's choices about shares."""
 
     def recall(self, key: Key) -> tuple[int, Record | None] | None:
         """Return a cached record's version and value, or None on a cache miss."""
@@ -95,6 +120,11 @@ class WorkingSet:
         self.current: dict[Key, Record | None] = {}
         self._snapshot: dict[Key, int] = {}
         """The version of each record that the latest load returned. ``now`` is the time of that load."""
+
+    @property
+    def escrow(self) -> Escrow:
+        """The engine's choices about shares."""
+        return _NEVER_SPLITS if self._cache is None else self._cache.escrow
 
     def put_loaded(self, now: int, rows: Sequence[tuple[Key, int, Record | None]]) -> None:
         """Add the rows that a store returned. Version 0 means that the record does not exist."""
@@ -165,6 +195,7 @@ class Work:
         "reads",
         "trims",
         "unchecked",
+        "unfrozen",
         "writes",
     )
 
@@ -186,6 +217,13 @@ class Work:
         self.trims: Sequence[Trim] = ()
         self.unchecked: Sequence[Key] = ()
         """The keys of records that were read but whose versions the commit does not check."""
+        self.unfrozen: Sequence[tuple[Key, int]] = ()
+        """The key and split time of each record whose shares the rule gathers while they can still change."""
+
+    @property
+    def escrow(self) -> Escrow:
+        """The engine's choices about shares."""
+        return self._set.escrow
 
     @property
     def seen(self) -> set[Key]:
@@ -317,7 +355,7 @@ class Work:
         """
         self.writes.clear()
         self.events.clear()
-        self.appends = self.trims = ()
+        self.appends = self.trims = self.unfrozen = ()
 
     @property
     def changed(self) -> bool:

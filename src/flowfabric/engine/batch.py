@@ -26,6 +26,7 @@ from flowfabric.engine.commits import affected_by, build_commit
 from flowfabric.engine.decisions import Request, decide, load, run_rule, try_to_decide
 from flowfabric.engine.notifications.topics import due_topic
 from flowfabric.engine.operations import outbox
+from flowfabric.engine.shares import freezes_for
 from flowfabric.engine.sizes import BATCH_MAX, batch_size
 from flowfabric.stores.base import Conflict
 
@@ -231,6 +232,7 @@ class Batcher:
                 batch = again
                 if batch:
                     await _back_off(max(request.conflicts for request in batch))
+                    await self._run(freezes_for(batch), backlog)
         except Exception as error:  # noqa: BLE001 - passed on to the callers
             if isinstance(error, errors.StoreUnreachable):
                 # Clear the cache, because after a failover the new server may lack the latest commits.

@@ -1,4 +1,4 @@
-"""The record cache, which holds recently written records, lanes, declarations and sealed flows.
+"""The record cache, which holds recently written records, lanes, declarations, sealed flows and split records.
 
 An execution's commands come in quick succession, mostly from one process, so most batches need no load.
 
@@ -6,7 +6,7 @@ An execution's commands come in quick succession, mostly from one process, so mo
 - A record that other processes also write is not cached for a while, or every command on it would conflict.
 - A record that a batch is currently writing is not served. Readers wait for that commit.
 - When an execution is dropped from the cache, so are the records of its current wait. If another process has
-  ended the wait, it has changed those records too.
+  ended the wait, it has changed those records too. The same holds for a split record and its shares.
 """
 
 from __future__ import annotations
@@ -27,14 +27,18 @@ from flowfabric.core.records import (
     KindDeclarations,
     Lane,
     Payload,
+    Share,
     key_for,
+    kind_of,
+    share_keys,
     wait_keys,
 )
+from flowfabric.engine.shares import ConflictTracker
 from flowfabric.engine.sizes import payload_bytes
 from flowfabric.stores.base import SMALL_BYTES_MAX
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Collection, Iterable, Iterator
 
     from flowfabric.core.records import Key, Record
     from flowfabric.stores.base import Commit
@@ -60,6 +64,7 @@ class RecordCache:
         """The keys that other processes have changed, mapped to when they may be cached again."""
         self.in_flight: dict[Key, asyncio.Event] = {}
         """The keys being committed, each with an event that is set when its commit ends."""
+        self.escrow = ConflictTracker()
 
     def recall(self, key: Key) -> tuple[int, Record | None] | None:
         """Return a record's cached version and value, or None if it has to be loaded."""
@@ -72,6 +77,7 @@ class RecordCache:
     def keep(self, commit: Commit, version: int | None) -> None:
         """Cache the records of a commit, if the store returned their new version."""
         records = self._records
+        self.escrow.note_commit(commit)
         for change in commit.changes:
             key, record = change.key, change.record
             records.pop(key, None)
@@ -126,28 +132,34 @@ class RecordCache:
     def _drop(self, key: Key) -> bool:
         """Remove a record from the cache, and return whether it was cached.
 
-        For an execution, the records that describe its current wait are removed too.
+        For an execution, the records that describe its current wait are removed too. So are the shares of a
+        split record.
         """
         entry = self._records.pop(key, None)
         if entry is not None and isinstance(entry[1], Execution):
             for part in wait_keys(entry[1]):
                 self._records.pop(part, None)
+        elif entry is not None and _is_split(entry[1]):
+            for part in share_keys(key):
+                self._records.pop(part, None)
         return entry is not None
 
-    def invalidate(self, keys: Iterable[Key]) -> None:
+    def invalidate(self, keys: Collection[Key]) -> None:
         """Drop records that another process has changed, and stop caching them for a while."""
+        self.escrow.note_conflict(keys)
         now = time.monotonic()
         if len(self._shared) > RECORDS_MAX:
             self._shared = {key: until for key, until in self._shared.items() if until > now}
         for key in keys:
-            if self._drop(key):
+            # A share stays cacheable, because an engine leaves a slot that another process writes.
+            if self._drop(key) and kind_of(key) != Share.KIND:
                 self._shared[key] = now + SHARED_S
 
     def learn(self, rows: Iterable[tuple[Key, int, Record | None]]) -> None:
         """Update the cache with records that were just loaded from the store.
 
-        Lanes, handler declarations and sealed flows are added to the cache. For any other record, an outdated
-        cache entry is removed.
+        Lanes, handler declarations, sealed flows and split records are added to the cache. For any other
+        record, an outdated cache entry is removed.
         """
         records = self._records
         for key, version, record in rows:
@@ -158,6 +170,9 @@ class RecordCache:
             elif type(record) is Flow and record.sealed_at and self._shared.get(key, 0) <= time.monotonic():
                 # Cache the flow, because it is read whenever one of its members is claimed or ends.
                 self.add([(key, version, _detached(record))])
+            elif record is not None and _is_split(record):
+                # A split record rarely changes, and is read whenever one of its shares is written.
+                self.add([(key, version, _detached(record))])
             elif entry is not None and entry[0] < version:
                 # Do not treat this as a change by another process: the newer version may come from a commit
                 # of this engine that has not returned yet.
@@ -166,6 +181,10 @@ class RecordCache:
     def clear(self) -> None:
         self._records.clear()
         self._shared.clear()
+
+
+def _is_split(record: Record | None) -> bool:
+    return getattr(record, "sharing", None) is not None
 
 
 def _detached(record: Record) -> Record:

@@ -22,6 +22,7 @@ from flowfabric.core.records.outbox import *
 from flowfabric.core.records.overrides import *
 from flowfabric.core.records.quotas import *
 from flowfabric.core.records.schedules import *
+from flowfabric.core.records.shares import *
 from flowfabric.core.records.streams import *
 from flowfabric.core.records.suspensions import *
 from flowfabric.core.records.workers import *

@@ -15,6 +15,7 @@ from flowfabric.contracts.partitions import (
 )
 from flowfabric.core.records.base import Record
 from flowfabric.core.records.overrides import Settings
+from flowfabric.core.records.shares import Sharing
 
 
 class Budget(Record):
@@ -112,6 +113,8 @@ class BudgetUsage(Record):
     last_breach_dimension: str = ""
     revision: int = 0
     """A counter incremented on every change to ``usage``."""
+    sharing: Sharing | None = None
+    """Set while shares hold part of ``usage``, ``reserved`` and ``revision``."""
 
     @property
     def identity(self) -> str:
@@ -165,6 +168,8 @@ class ExecutionCost(Record):
     tree: dict[str, int] = {}
     steps: dict[str, dict[str, int]] = {}
     reservations: tuple[UsageReservation, ...] = ()
+    sharing: Sharing | None = None
+    """Set while shares hold part of ``tree``."""
 
     @property
     def identity(self) -> str:

@@ -6,6 +6,7 @@ import uuid
 from typing import TYPE_CHECKING
 
 from flowfabric.core.records.base import Record
+from flowfabric.core.records.shares import Sharing
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -54,6 +55,8 @@ class ChildGroup(Record):
     """
     is_final: bool = False
     """Whether the group's outcome is final, so that the parent never runs these children again."""
+    sharing: Sharing | None = None
+    """Set while shares hold part of ``ended``."""
 
     @property
     def identity(self) -> str:
@@ -80,7 +83,11 @@ class ChildGroup(Record):
 
     def mark(self, position: int, *, has_ended: bool) -> None:
         """Record whether the child at a position has ended."""
-        self.ended = _with_bit(self.ended, position, is_set=has_ended)
+        self.ended = with_bit(self.ended, position, is_set=has_ended)
+
+    def mark_all(self, ended: bytes) -> None:
+        """Record that the children in a bitmap have ended."""
+        self.ended = _bitmap(int.from_bytes(self.ended) | int.from_bytes(ended))
 
     def child_id(self, position: int) -> str:
         """Return the execution id of the child at a position."""
@@ -113,16 +120,20 @@ class CompensatingChildren(Record):
 
         Otherwise remove it from the set.
         """
-        self.bits = _with_bit(self.bits, number, is_set=counts)
+        self.bits = with_bit(self.bits, number, is_set=counts)
 
     def numbers(self) -> Iterator[int]:
         """Yield the numbers of the children in the set, in ascending order."""
         return (number for number, bit in enumerate(reversed(f"{int.from_bytes(self.bits):b}")) if bit == "1")
 
 
-def _with_bit(bits: bytes, position: int, *, is_set: bool) -> bytes:
-    changed = int.from_bytes(bits) & ~(1 << position) | is_set << position
-    return changed.to_bytes((changed.bit_length() + 7) // 8)
+def with_bit(bits: bytes, position: int, *, is_set: bool) -> bytes:
+    """Return a bitmap with one bit set or cleared."""
+    return _bitmap(int.from_bytes(bits) & ~(1 << position) | is_set << position)
+
+
+def _bitmap(bits: int) -> bytes:
+    return bits.to_bytes((bits.bit_length() + 7) // 8)
 
 
 def child_id(parent_id: str, parent_created_at: int, number: int) -> str:

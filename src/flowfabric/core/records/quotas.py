@@ -10,6 +10,7 @@ from flowfabric.contracts.partitions import (
 from flowfabric.core.records.base import Record
 from flowfabric.core.records.executions import Lease
 from flowfabric.core.records.overrides import Settings
+from flowfabric.core.records.shares import Sharing
 
 
 class QuotaPolicy(Record):
@@ -73,6 +74,8 @@ class QuotaPolicy(Record):
     None if no update is pending.
     """
     is_first_key_pass: bool = False
+    sharing: Sharing | None = None
+    """Set while shares hold part of ``active``, ``admitted``, ``revision`` and the ring buffer."""
 
     @property
     def window_position(self) -> int:
@@ -137,6 +140,11 @@ class Admission(Record):
     """Whether the execution received a newer admission while its handler was still stopping.
 
     The flag is set on the older admission.
+    """
+    request_id: str = ""
+    """The request that was granted the admission, if it was counted in a share.
+
+    The policy's record is not written in that case, so it cannot store the result for a repeated request.
     """
 
     @property

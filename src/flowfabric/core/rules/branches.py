@@ -260,6 +260,9 @@ def has_headroom(work: Work, execution: Execution, wanted: HeadroomWait) -> bool
         return True
     if wanted.until_open:
         return budget.closed_at is None
+    # A budget is split only while every amount that it has made an execution wait for fits.
+    if usage.sharing is not None:
+        return True
     is_refused = not fits_once_settled(budget, usage, wanted.dimension, wanted.amount)
     if is_refused and budget.on_hard_limit is OnHardLimit.CANCEL:
         return True

@@ -24,9 +24,12 @@ from flowfabric.core.records import (
     BudgetUsage,
     budget_identity,
     key_for,
+    share_keys,
 )
+from flowfabric.core.rules.shared.shares import with_shares
 from flowfabric.engine.operations.lists import load_all, load_executions, load_records, members
 from flowfabric.engine.operations.registry import operation
+from flowfabric.engine.shares import add_shares
 from flowfabric.stores.scan import rows_of
 
 if TYPE_CHECKING:
@@ -54,7 +57,8 @@ async def list_budgets(engine: Context, args: ListBudgetsArgs, envelope: Envelop
         if len(matching) > args.limit:
             break
     budgets = sorted(matching[: args.limit], key=lambda budget: (budget.namespace, budget.name))
-    usages = await load_records(engine.store, [key_for(BudgetUsage, budget.identity) for budget in budgets])
+    stored = await load_all(engine.store, BudgetUsage, [budget.identity for budget in budgets])
+    usages = {usage.budget_id: usage for usage in await add_shares(engine.store, stored)}
     summaries = [
         project(
             BudgetSummary,
@@ -63,8 +67,8 @@ async def list_budgets(engine: Context, args: ListBudgetsArgs, envelope: Envelop
             reserved=usage.reserved,
             waiting=await _count_waiting(engine, budget),
         )
-        for budget, usage in zip(budgets, usages, strict=True)
-        if isinstance(usage, BudgetUsage)
+        for budget in budgets
+        if (usage := usages.get(budget.budget_id))
     ]
     next_after = matching[args.limit - 1].budget_id if len(matching) > args.limit else None
     return BudgetsPage(budgets=tuple(summaries), next_after=next_after)
@@ -107,6 +111,10 @@ async def require_budget(
     """Load a budget of the namespace and its usage from one snapshot, or raise ``BudgetNotFound``."""
     keys = [key_for(kind, budget_identity(budget_id)) for kind in (Budget, BudgetUsage)]
     budget, usage = await load_records(engine.store, keys)
+    if isinstance(usage, BudgetUsage) and usage.sharing is not None:
+        budget, usage, *shares = await load_records(engine.store, [*keys, *share_keys(usage.key)])
+        if isinstance(usage, BudgetUsage):
+            usage = with_shares(usage, shares)
     if not isinstance(budget, Budget) or namespace not in (None, budget.namespace):
         raise errors.BudgetNotFound(budget_id=budget_id)
     return budget, usage if isinstance(usage, BudgetUsage) else None

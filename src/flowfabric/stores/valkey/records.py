@@ -15,6 +15,7 @@ from flowfabric.core.records import (
     Message,
     PastAttempt,
     PendingRelease,
+    Share,
     decode_record,
     encode_record,
     kind_of,
@@ -33,7 +34,9 @@ if TYPE_CHECKING:
     from flowfabric.stores.valkey.keys import Keys
     from flowfabric.stores.valkey.settings import Settings
 
-ENDING_KINDS: Final = frozenset({PastAttempt.KIND, ExecutionResult.KIND, Message.KIND, PendingRelease.KIND})
+ENDING_KINDS: Final = frozenset(
+    {PastAttempt.KIND, ExecutionResult.KIND, Message.KIND, PendingRelease.KIND, Share.KIND}
+)
 """The kinds of record that are created when work finishes.
 
 They may be written even if the server is out of memory, because finishing work eventually frees memory.

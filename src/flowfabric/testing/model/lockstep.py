@@ -31,6 +31,7 @@ from flowfabric.testing.dump import differences, dump
 from flowfabric.testing.faults import unnumbered
 from flowfabric.testing.harness import NAMESPACE, EngineHarness
 from flowfabric.testing.model.steps import Pass, Restart, Send, Step, Together, sends_of
+from flowfabric.testing.shares import ForcedEscrow
 from flowfabric.testing.stores import RecordingStore
 
 if TYPE_CHECKING:
@@ -43,6 +44,8 @@ OpenStore: TypeAlias = "Callable[[], ClockedStore]"
 
 PAGE: Final = 500
 AUDIT_EVERY_STEPS: Final = 10
+UNSPLIT_EVERY_STEPS: Final = 3
+"""Every step splits the records that can have shares, except one in this many."""
 
 
 class Divergence(AssertionError):
@@ -56,6 +59,16 @@ class Side:
         self._open_store = open_store
         self.store = RecordingStore(open_store())
         self.bed = EngineHarness(self.store, namespace=NAMESPACE)
+
+    def use_shares(self, step_number: int) -> None:
+        """Choose the slot for a step, and whether the step splits records.
+
+        The choice depends only on the step's number, because two stores may need different numbers of commits.
+        """
+        escrow = self.bed.engine.cache.escrow = ForcedEscrow(rotates=False)
+        escrow.slot = step_number
+        if step_number % UNSPLIT_EVERY_STEPS == 0:
+            escrow.contended = ()
 
     async def take(self, step: Step) -> list[Any]:
         """Execute a step and return the results of its commands. An error is returned as a result."""
@@ -173,6 +186,8 @@ class Lockstep:
             Divergence: the engines differ, or an invariant is violated.
         """
         self.taken += 1
+        self.model.use_shares(self.taken)
+        self.subject.use_shares(self.taken)
         expected, actual = await (
             self._take_together(step) if isinstance(step, Together) else self._take_one(step)
         )

@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING
 
 from flowfabric.contracts.ids import LeaseFence
 from flowfabric.core.inline_graphs import derive_all
-from flowfabric.core.records import AnyRecord, Execution, Flow, FlowProgress, Key, Record, key_for
+from flowfabric.core.records import AnyRecord, Execution, Flow, FlowProgress, Key, Record, key_for, share_keys
+from flowfabric.core.rules.shared.shares import AnyOwner, with_shares
 from flowfabric.core.state import situation_of
 
 if TYPE_CHECKING:
@@ -65,6 +66,10 @@ class World:
         """Return all records of a type. Stored records are ordered by their last change."""
         tables = (*self._derived.values(), self.records)
         return [record for table in tables for record in table.values() if isinstance(record, record_type)]
+
+    def total(self, owner: AnyOwner) -> AnyOwner:
+        """Return a record with its shares added."""
+        return with_shares(owner, map(self.records.get, share_keys(owner.key)))
 
     def find(self, record_type: type[AnyRecord], identity: str) -> AnyRecord | None:
         """Return the record with this type and identity, or None."""

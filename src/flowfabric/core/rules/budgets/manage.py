@@ -23,6 +23,7 @@ from flowfabric.core.projection import project
 from flowfabric.core.records import Budget, BudgetUsage, Execution, Key, budget_identity, key_for
 from flowfabric.core.registry import no_subject, rule
 from flowfabric.core.rules.shared.operator_log import format_amounts, log_action
+from flowfabric.core.rules.shared.shares import gather, read_total, should_split, split
 
 if TYPE_CHECKING:
     from flowfabric.core.work import Work
@@ -82,7 +83,12 @@ def budget_of(work: Work, execution: Execution, budget_id: str) -> Budget:
 
 
 def get_usage(work: Work, budget: Budget) -> BudgetUsage:
-    """Return a budget's usage record.
+    """Return a budget's usage record with exact amounts, gathering its shares if it is split."""
+    return gather(work, stored_usage(work, budget))
+
+
+def stored_usage(work: Work, budget: Budget) -> BudgetUsage:
+    """Return a budget's usage record as it is stored, without the amounts in its shares.
 
     Raises:
         StoreCorrupt: the usage record is missing. This must never be treated as zero usage.
@@ -101,6 +107,32 @@ def require_dimensions(amounts: dict[str, int]) -> None:
     if len(amounts) > DIMENSIONS_MAX:
         rule_text = f"at most {DIMENSIONS_MAX} in one budget"
         raise errors.InvalidInput(field="dimensions", value=next(reversed(amounts)), rule=rule_text)
+
+
+# Shares
+
+
+def quiet_room(budget: Budget, usage: BudgetUsage) -> dict[str, int]:
+    """Return how much each dimension can grow before the budget warns, closes or keeps an execution waiting.
+
+    The amount is negative for a dimension that is past that point.
+    """
+    room = {}
+    for name in {**usage.usage, **budget.hard_limits}:
+        ceiling = budget.soft_limits.get(name) or SAFE_INTEGER_MAX
+        if hard := budget.hard_limits.get(name):
+            ceiling = min(ceiling, hard - max(1, budget.largest_wanted.get(name, 0)))
+        room[name] = ceiling - usage.usage.get(name, 0)
+    return room
+
+
+def split_usage(work: Work, budget: Budget, usage: BudgetUsage, typical: dict[str, int]) -> None:
+    """Split an open budget's usage if it is contended and far from every limit. ``usage`` must be editable."""
+    if should_split(work, usage) and budget.closed_at is None:
+        room = quiet_room(budget, usage)
+        if min(room.values(), default=-1) >= 0:
+            # The first use of a dimension gets no allowance, because it must check the number of dimensions.
+            split(work, usage, {name: room[name] for name in usage.usage}, typical)
 
 
 # Opening and closing
@@ -212,7 +244,7 @@ def next_reset_at(budget: Budget, now: int) -> int | None:
 def get_budget_status(work: Work, args: GetBudgetStatusArgs) -> BudgetStatus:
     """Return a budget's settings and current usage."""
     budget = get_budget(work, args.budget_id)
-    usage = get_usage(work, budget)
+    usage = read_total(work, stored_usage(work, budget))
     return project(
         BudgetStatus,
         budget,

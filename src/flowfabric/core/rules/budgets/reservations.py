@@ -35,6 +35,7 @@ from flowfabric.core.records import (
     Execution,
     ExecutionCost,
     Key,
+    Share,
     UsageReservation,
     budget_identity,
     key_for,
@@ -52,20 +53,23 @@ from flowfabric.core.rules.budgets.manage import (
     get_budget,
     get_usage,
     open_or_close,
+    split_usage,
+    stored_usage,
 )
 from flowfabric.core.rules.budgets.usage import (
     Deltas,
     Report,
     added,
+    charge,
     known_amounts,
     ledger_of,
     negated,
     note_refusal,
     record_breaches,
     refuse,
-    without_zeros,
 )
 from flowfabric.core.rules.shared.fencing import check_lease, has_lost_lease, spends_for_rollback
+from flowfabric.core.rules.shared.shares import count_in_share, net
 
 if TYPE_CHECKING:
     from flowfabric.core.work import Work
@@ -133,18 +137,21 @@ def reserve_usage(work: Work, args: ReserveUsageArgs) -> ReserveUsageResult:
     if _find_reservation(_current_ledger(work, budget, args.execution_id), args.reservation_id):
         return UsageCounted()
     amounts = known_amounts(budget, args.amounts) if args.known_dimensions_only else args.amounts
-    usage = work.edit(get_usage(work, budget))
-    exceeded = [
-        name for name in budget.hard_limits if not fits(budget, usage.usage, name, amounts.get(name, 0))
-    ]
-    if exceeded and amounts and not (args.is_forced or spends_for_rollback(execution)):
-        return _refuse(work, Report(budget, args.execution_id, amounts), usage, exceeded, args.own_amounts)
+    usage = _share_or_usage(work, budget, amounts)
+    if isinstance(usage, BudgetUsage) and amounts and not (args.is_forced or spends_for_rollback(execution)):
+        exceeded = [
+            name for name in budget.hard_limits if not fits(budget, usage.usage, name, amounts.get(name, 0))
+        ]
+        if exceeded:
+            report = Report(budget, args.execution_id, amounts)
+            return _refuse(work, report, usage, exceeded, args.own_amounts)
     ledger = ledger_of(work, budget, args.execution_id)
     _mark_spent(usage, ledger, _still_open(work, execution, ledger))
     _add_reservation(ledger, replace(reservation, amounts=amounts))
     ledger.lease_expires_at = lease.expires_at
-    usage.reserved = without_zeros(added(usage.reserved, amounts))
-    _change_usage(work, budget, usage, ledger, amounts)
+    _change_usage(work, budget, usage, amounts, typical=amounts)
+    usage.reserved = net(usage.reserved, amounts)
+    charge(ledger, amounts)
     return UsageCounted()
 
 
@@ -176,13 +183,15 @@ def settle_usage(work: Work, args: SettleUsageArgs) -> SettleUsageResult:
     if reservation is None:
         return UsageSettled()
     spent = known_amounts(budget, args.spent) if reservation.known_dimensions_only else args.spent
-    usage, ledger = work.edit(get_usage(work, budget)), ledger_of(work, budget, args.execution_id)
-    settled_before = added(usage.usage, negated(usage.reserved))
+    deltas = added(spent, negated(reservation.amounts))
+    usage, ledger = _share_or_usage(work, budget, deltas), ledger_of(work, budget, args.execution_id)
+    settled_before = added(usage.usage, negated(usage.reserved)) if isinstance(usage, BudgetUsage) else {}
     if not reservation.has_lapsed:
-        usage.reserved = without_zeros(added(usage.reserved, negated(reservation.amounts)))
+        usage.reserved = net(usage.reserved, negated(reservation.amounts))
     _remove_reservation(ledger, reservation)
-    _change_usage(work, budget, usage, ledger, added(spent, negated(reservation.amounts)))
-    if spent:
+    _change_usage(work, budget, usage, deltas, typical=reservation.amounts)
+    charge(ledger, deltas)
+    if spent and isinstance(usage, BudgetUsage):
         settled = added(usage.usage, negated(usage.reserved))
         record_breaches(work, Report(budget, args.execution_id, spent), usage, settled_before, settled)
         _wake_refused(work, budget, usage)
@@ -209,10 +218,20 @@ def lapse_reservations(work: Work, args: LapseReservationsArgs) -> Settled:
         ledger.lease_expires_at = execution.lease.expires_at if execution.lease else work.now + pause_ms
     if len(kept) == len(ledger.open_reservations):
         return Settled(action="kept")
-    usage = work.edit(get_usage(work, budget))
+    usage = _share_or_usage(work, budget, {})
     _mark_spent(usage, ledger, kept)
-    _wake_refused(work, budget, usage)
+    if isinstance(usage, BudgetUsage):
+        _wake_refused(work, budget, usage)
     return Settled(action="lapsed")
+
+
+def _share_or_usage(work: Work, budget: Budget, deltas: Deltas) -> Share | BudgetUsage:
+    """Return an editable copy of the record that takes ``deltas``.
+
+    If it is a share, ``deltas`` are already counted in it and reach no limit. Otherwise it is the usage record
+    with exact amounts, to which they have not been added yet.
+    """
+    return count_in_share(work, stored_usage(work, budget), deltas) or work.edit(get_usage(work, budget))
 
 
 def _refuse(work: Work, report: Report, usage: BudgetUsage, exceeded: list[str], own: Deltas) -> OverLimit:
@@ -256,21 +275,24 @@ def _wake_refused(work: Work, budget: Budget, usage: BudgetUsage) -> None:
 
 
 def _change_usage(
-    work: Work, budget: Budget, usage: BudgetUsage, ledger: BudgetLedger, deltas: Deltas
+    work: Work, budget: Budget, usage: Share | BudgetUsage, deltas: Deltas, *, typical: Deltas
 ) -> None:
-    """Apply ``deltas`` to the usage and ledger records, which must be editable copies.
+    """Finish applying ``deltas`` to a record from ``_share_or_usage``.
 
     The budget record is written only when necessary, because writing it conflicts with concurrent claims.
     """
+    usage.revision += 1
+    if isinstance(usage, Share):
+        return
     may_be_awaited = budget.closed_at is not None or not all(
         fits(budget, usage.usage, name, amount) for name, amount in budget.largest_wanted.items()
     )
-    usage.usage, ledger.spent = added(usage.usage, deltas), added(ledger.spent, deltas)
-    usage.revision += 1
+    usage.usage = added(usage.usage, deltas)
     if may_be_awaited and any(delta < 0 for delta in deltas.values()):
         open_or_close(work, work.edit(budget), usage)
     elif budget.closed_at is None and (exhausted := exhausted_dimension(budget, usage.usage)):
         close_budget(work, work.edit(budget), exhausted)
+    split_usage(work, budget, usage, typical)
 
 
 def _current_ledger(work: Work, budget: Budget, spender: str) -> BudgetLedger | None:
@@ -320,14 +342,14 @@ def _still_open(work: Work, execution: Execution | None, ledger: BudgetLedger) -
     }
 
 
-def _mark_spent(usage: BudgetUsage, ledger: BudgetLedger, kept: set[str]) -> None:
+def _mark_spent(usage: Share | BudgetUsage, ledger: BudgetLedger, kept: set[str]) -> None:
     """Mark the ledger's open reservations as spent, except those whose ids are in ``kept``.
 
     ``usage`` and ``ledger`` must be editable copies.
     """
     for reservation in ledger.open_reservations:
         if reservation.reservation_id not in kept:
-            usage.reserved = without_zeros(added(usage.reserved, negated(reservation.amounts)))
+            usage.reserved = net(usage.reserved, negated(reservation.amounts))
     ledger.reservations = tuple(
         reservation if reservation.reservation_id in kept else replace(reservation, has_lapsed=True)
         for reservation in ledger.reservations

@@ -65,10 +65,13 @@ from flowfabric.core.rules.budgets.manage import (
     get_usage,
     open_or_close,
     require_dimensions,
+    split_usage,
+    stored_usage,
     usage_subject,
 )
 from flowfabric.core.rules.shared.fencing import check_lease, spends_for_rollback
 from flowfabric.core.rules.shared.idempotency import content_digest, recall, remember
+from flowfabric.core.rules.shared.shares import count_in_share, read_total
 
 if TYPE_CHECKING:
     from flowfabric.core.records import Key
@@ -169,28 +172,42 @@ def count_report(work: Work, report: Report, dedup_key: str | None) -> ReportUsa
     budget, deltas = report.budget, report.deltas
     scope, key = dedup_scope_and_key(budget.budget_id, dedup_key, work.envelope.request_id)
     digest = content_digest((report.spender, sorted(deltas.items())))
-    was_counted = recall(work, scope, key, digest) is not None
-    if was_counted and not report.already_spent:
-        return UsageAlreadyApplied()
-    usage = get_usage(work, budget)
-    after = usage.usage if was_counted else added(usage.usage, deltas)
-    over = _enforced_limit(report, after)
-    if was_counted:
-        # This report is a repeat. The sender may have crashed before it got the first result, so return the
-        # breach again if the budget is over its limit.
-        return _hard_breach(report, after, over) if over else UsageAlreadyApplied()
-    usage = work.edit(usage)
-    if over and not report.already_spent:
+    # A report that is counted in a share does not write the usage record, which would store its result. Its
+    # deduplication record names the request instead.
+    applied_in_share = f"share/{work.envelope.request_id}".encode()
+    if (earlier := recall(work, scope, key, digest)) is not None:
+        return UsageApplied() if earlier == applied_in_share else _repeated(work, report)
+    if share := count_in_share(work, stored_usage(work, budget), deltas):
+        share.revision += 1
+        charge(ledger_of(work, budget, report.spender), deltas)
+        remember(work, scope, key, applied_in_share, USAGE_DEDUP_MS, digest=digest)
+        return UsageApplied()
+    usage = work.edit(get_usage(work, budget))
+    after = added(usage.usage, deltas)
+    if not report.already_spent and (over := _enforced_limit(report, after)):
         return refuse(work, report, usage, over)
     before, usage.usage = usage.usage, after
     usage.revision += 1
-    ledger = ledger_of(work, budget, report.spender)
-    ledger.spent = added(ledger.spent, deltas)
+    charge(ledger_of(work, budget, report.spender), deltas)
     remember(work, scope, key, APPLIED, USAGE_DEDUP_MS, digest=digest)
     exhausted = exhausted_dimension(budget, after)
     if exhausted and budget.closed_at is None:
         close_budget(work, work.edit(budget), exhausted)
+    split_usage(work, budget, usage, deltas)
     return record_breaches(work, report, usage, before, after)
+
+
+def _repeated(work: Work, report: Report) -> ReportUsageResult:
+    """Return the result of a report that has already been counted.
+
+    The sender of an amount already spent may have crashed before it got the first result, so the breach is
+    returned again if the budget is over its limit.
+    """
+    if not report.already_spent:
+        return UsageAlreadyApplied()
+    used = stored_usage(work, report.budget).usage
+    over = _enforced_limit(report, used)
+    return _hard_breach(report, used, over) if over else UsageAlreadyApplied()
 
 
 def _enforced_limit(report: Report, after: Deltas) -> str:
@@ -216,6 +233,11 @@ def ledger_of(work: Work, budget: Budget, spender: str) -> BudgetLedger:
     ledger = work.edit(ledger)
     ledger.is_ranked = True
     return ledger
+
+
+def charge(ledger: BudgetLedger, deltas: Deltas) -> None:
+    """Add amounts to a ledger, which must be an editable copy."""
+    ledger.spent = added(ledger.spent, deltas)
 
 
 def known_amounts(budget: Budget, amounts: Deltas) -> Deltas:
@@ -371,12 +393,12 @@ def release_budget(work: Work, args: ReleaseBudgetArgs) -> ReleaseBudgetResult:
 def correct_budget_usage(work: Work, args: CorrectBudgetUsageArgs) -> Settled:
     """Set a budget's usage to the sum of its ledgers, unless the usage changed after they were summed."""
     budget = get_budget(work, args.budget_id)
-    usage = get_usage(work, budget)
+    usage = read_total(work, stored_usage(work, budget))
     if usage.revision != args.revision or budget.period != args.period:
         return Settled(action="busy")
     if without_zeros(usage.usage) == without_zeros(args.usage):
         return Settled(action="consistent")
-    usage = work.edit(usage)
+    usage = work.edit(get_usage(work, budget))
     usage.usage = args.usage
     usage.revision += 1
     open_or_close(work, work.edit(budget), usage)

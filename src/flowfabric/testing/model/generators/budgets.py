@@ -243,6 +243,7 @@ def correct_budget_usage(draw: Draw) -> CorrectBudgetUsageArgs:
     budget = budget_of(draw)
     usage = draw.world.find(BudgetUsage, budget.identity)
     assert usage is not None
+    usage = draw.world.total(usage)
     return CorrectBudgetUsageArgs(
         budget_id=budget.budget_id,
         period=budget.period,
@@ -440,7 +441,7 @@ def correct_quota_counter(draw: Draw) -> CorrectQuotaCounterArgs:
 
     The correction repeats the counter's current value, and sometimes also has a stale revision.
     """
-    quota = quota_of(draw)
+    quota = draw.world.total(quota_of(draw))
     return CorrectQuotaCounterArgs(
         quota_policy_id=quota.quota_policy_id,
         revision=quota.revision - draw.pick((0, 1)),

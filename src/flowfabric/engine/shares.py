@@ -1,0 +1,81 @@
+"""The engine's part in shares: reacting to conflicts, and loading a split record with its shares.
+
+The rules are in ``core/rules/shared/shares.py``. The state kept here only affects speed: any slot is correct,
+and so is splitting any record or none.
+"""
+
+from __future__ import annotations
+
+import random
+from typing import TYPE_CHECKING, Final, get_args
+
+from flowfabric.core.commands import FreezeSharesArgs
+from flowfabric.core.records import Share, kind_of, share_keys
+from flowfabric.core.rules.shared.shares import AnyOwner, Owner, with_shares
+from flowfabric.core.work import Escrow
+from flowfabric.engine.decisions import Request
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterable
+
+    from flowfabric.core.records import Key, Record
+    from flowfabric.stores.base import Commit, RecordStore
+
+CONTENDED_MAX: Final = 1_024
+"""The maximum number of contended records that an engine remembers. Beyond that it starts again."""
+
+_OWNER_KINDS: Final = frozenset(owner.KIND for owner in get_args(Owner))
+
+
+class ConflictTracker(Escrow):
+    """An ``Escrow`` that follows the conflicts of one engine."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._contended: set[Key] = set()
+        self.contended = self._contended
+
+    def note_conflict(self, keys: Collection[Key]) -> None:
+        """Remember the contended records, and choose a new slot if another process uses the same one."""
+        if len(self._contended) >= CONTENDED_MAX:
+            self._contended.clear()
+        owners = [key for key in keys if kind_of(key) in _OWNER_KINDS]
+        self._contended.update(owners)
+        # If an owner has changed too, its shares were probably gathered, which is no collision.
+        own = f"/{self.slot}"
+        if not owners and any(kind_of(key) == Share.KIND and key.endswith(own) for key in keys):
+            self.slot = random.randrange(self.shares)  # noqa: S311 - not cryptography
+
+    def note_commit(self, commit: Commit) -> None:
+        """Forget the conflicts on the records that a commit wrote, since it had the chance to split them."""
+        if self._contended:
+            self._contended.difference_update(change.key for change in commit.changes)
+
+
+def freezes_for(conflicted: Iterable[Request]) -> list[Request]:
+    """Build the requests that freeze the shares which these requests failed to gather.
+
+    Otherwise a gather could conflict indefinitely with the processes that write the shares.
+    """
+    envelopes = {split: request.envelope for request in conflicted for split in request.work.unfrozen}
+    return [
+        Request(FreezeSharesArgs(owner=owner, since=since), envelope)
+        for (owner, since), envelope in envelopes.items()
+    ]
+
+
+async def add_shares(store: RecordStore, owners: Iterable[AnyOwner]) -> list[AnyOwner]:
+    """Return loaded records with their shares added, omitting any that were deleted meanwhile.
+
+    The split records are loaded again, because a record and its shares must come from one snapshot.
+    """
+    owners = list(owners)
+    keys = [key for owner in owners if owner.sharing for key in (owner.key, *share_keys(owner.key))]
+    if not keys:
+        return owners
+    records: dict[Key, Record | None] = {key: record for key, _, record in (await store.load(keys)).rows}
+    totals: list[AnyOwner] = []
+    for owner in owners:
+        if isinstance(latest := records.get(owner.key, owner), type(owner)):
+            totals.append(with_shares(latest, map(records.get, share_keys(owner.key))))
+    return totals

@@ -1,0 +1,40 @@
+"""Splitting records into shares without a conflict, so that tests with one engine and small limits meet them."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from flowfabric.engine.shares import ConflictTracker
+
+if TYPE_CHECKING:
+    from collections.abc import Collection
+
+    from flowfabric.core.records import Key
+    from flowfabric.stores.base import Commit
+
+SHARES: Final = 2
+"""The number of shares of a split record. It is small, so that small limits still give an allowance."""
+
+
+class _AllKeys:
+    def __contains__(self, key: object) -> bool:
+        return True
+
+
+class ForcedEscrow(ConflictTracker):
+    """A replacement for ``engine.cache.escrow`` that splits every record that has room, however little.
+
+    Args:
+        rotates: whether every commit moves on to the next slot, as if it came from another process.
+    """
+
+    def __init__(self, *, rotates: bool = True) -> None:
+        super().__init__()
+        self.contended, self.shares, self.commands_min = _AllKeys(), SHARES, 0
+        self._rotates = rotates
+
+    def note_conflict(self, keys: Collection[Key]) -> None:
+        """Ignore the conflict, so that the slot never depends on a random choice."""
+
+    def note_commit(self, commit: Commit) -> None:
+        self.slot += self._rotates

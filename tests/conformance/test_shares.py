@@ -1,0 +1,29 @@
+"""The scenarios of budgets, quotas and their retention, with every record split as soon as it has room."""
+
+from flowfabric.stores.memory import MemoryStore
+from flowfabric.testing.conformance import (
+    AdmissionConformance,
+    BudgetConformance,
+    OverrideConformance,
+    RetentionConformance,
+    StoppingConformance,
+)
+from flowfabric.testing.harness import Bed
+from flowfabric.testing.shares import ForcedEscrow
+
+
+class SplitBed(Bed):
+    def make_engine(self, namespace):
+        engine = super().make_engine(namespace)
+        engine.cache.escrow = ForcedEscrow()
+        return engine
+
+
+class TestSplitRecords(
+    BudgetConformance, AdmissionConformance, StoppingConformance, OverrideConformance, RetentionConformance
+):
+    def make_store(self, path):
+        return MemoryStore()
+
+    def make_bed(self, store, **options):
+        return SplitBed(store, **options)
