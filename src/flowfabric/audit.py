@@ -58,7 +58,8 @@ from flowfabric.core.records import (
     share_keys,
 )
 from flowfabric.core.rules.budgets.manage import quiet_room
-from flowfabric.core.rules.shared.shares import AnyOwner, with_shares
+from flowfabric.core.rules.quotas.manage import free_slots
+from flowfabric.core.rules.shared.shares import ACTIVE, AnyOwner, with_shares
 from flowfabric.core.streams import PARTS, stream_key
 from flowfabric.stores import scan
 
@@ -270,10 +271,7 @@ class _Auditor:
             case Share():
                 findings += await self._check_share(record)
             case QuotaPolicy():
-                admissions = len(await self._keys_of(Admission, record.identity))
-                findings += checks.check_quota(
-                    record, admissions, await self._all(QuotaWindow, record.identity)
-                )
+                findings += await self._check_quota(record)
             case WorkerRegistration():
                 findings += checks.check_worker(record)
             case StreamMeta() if owner is not None:
@@ -289,6 +287,18 @@ class _Auditor:
         findings = list(checks.check_budget(budget, usage, ledgers))
         if stored is not None:
             findings += checks.check_split(stored.sharing, quiet_room(budget, stored))
+        return findings
+
+    async def _check_quota(self, stored: QuotaPolicy) -> list[Finding]:
+        findings = list(checks.check_split(stored.sharing, {ACTIVE: free_slots(stored)}))
+        if stored.sharing is not None and stored.waiting:
+            findings.append(("shares", "the quota is split, although executions may be waiting for it"))
+        quota = await self._total(stored)
+        admissions = len(await self._keys_of(Admission, stored.identity))
+        windows = await self._all(QuotaWindow, stored.identity)
+        # The version of a split record does not show that its shares changed while admissions were counted.
+        if quota is not None and quota == await self._total(stored):
+            findings += checks.check_quota(quota, admissions, windows)
         return findings
 
     async def _check_share(self, share: Share) -> Iterable[Finding]:

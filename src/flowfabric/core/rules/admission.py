@@ -54,7 +54,7 @@ from flowfabric.core.rules.branches import HEADROOM, wake
 from flowfabric.core.rules.budgets.manage import applies_to, fits_once_settled
 from flowfabric.core.rules.executions.cancel import cancel
 from flowfabric.core.rules.executions.read import find_execution
-from flowfabric.core.rules.quotas.manage import has_concurrency_room, has_room, window_frees_at
+from flowfabric.core.rules.quotas.manage import gather_quota, has_concurrency_room, has_room, window_frees_at
 from flowfabric.core.rules.shared.transitions import add_blocker, mark_transition, remove_blocker
 from flowfabric.core.rules.suspensions.waitpoints import open_waitpoints
 from flowfabric.core.state import is_eligible, is_terminal
@@ -369,15 +369,17 @@ def read_room(work: Work, args: ReadRoomArgs) -> RoomLeft:
     quota = work.read(QuotaPolicy, args.quota_identity)
     if quota is None:
         return RoomLeft(room=0, turn=0, waiting=False, due=False)
-    capacity = args.page
+    quota, capacity = gather_quota(work, quota), args.page
     if quota.concurrent_max:
         capacity = min(capacity, max(0, quota.concurrent_max - quota.active))
     room_to_resume = capacity if quota.copy_of else None
     if quota.requests_max:
         capacity = min(capacity, quota.requests_max)
     full = (ahead for ahead in range(capacity) if window_frees_at(work, quota, ahead) > work.now)
+    room = next(full, capacity)
+    work.discard()  # The shares were gathered only to be counted.
     return RoomLeft(
-        room=next(full, capacity),
+        room=room,
         room_to_resume=room_to_resume,
         turn=quota.turn,
         waiting=quota.waiting,
@@ -399,7 +401,7 @@ def settle_quota_headroom(work: Work, args: SettleQuotaHeadroomArgs) -> Settled:
     quota = work.read(QuotaPolicy, args.quota_identity)
     if quota is None or quota.turn != args.turn:
         return Settled(action="busy")
-    quota = work.edit(quota)
+    quota = work.edit(gather_quota(work, quota))
     if args.more:
         quota.waiting = True
         quota.waking_at = _next_check_at(work, quota, args.unblocked)

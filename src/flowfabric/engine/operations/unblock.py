@@ -49,6 +49,7 @@ from flowfabric.core.records import (
 from flowfabric.engine.operations.budgets import require_budget
 from flowfabric.engine.operations.lists import Row, load_all, load_one, members
 from flowfabric.engine.operations.registry import decide_one, operation, unwrap
+from flowfabric.engine.shares import add_shares
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Sequence
@@ -268,7 +269,8 @@ async def reconcile_quota_counters(
     """Count a quota's admissions, and correct its counter if it differs."""
     identity = quota_identity(args.quota_policy_id)
     for _ in range(COUNTS_MAX):
-        quota = await load_one(engine.store, QuotaPolicy, identity)
+        stored = await load_all(engine.store, QuotaPolicy, [identity])
+        quota = next(iter(await add_shares(engine.store, stored)), None)
         if quota is None or envelope.namespace not in (None, quota.namespace):
             raise errors.QuotaPolicyNotFound(quota_policy_id=args.quota_policy_id)
         active = sum([len(keys) async for keys in _pages(engine, Admission, identity)])

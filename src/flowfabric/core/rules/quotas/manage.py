@@ -10,6 +10,7 @@ Invariants:
 - A handler that is still stopping keeps its admission, so a concurrent retry needs a second slot.
 - Each quota key is counted in its own copy of the policy, created at its first admission and deleted when
   idle.
+- A policy is split into shares only while no execution waits for it. Per-key copies are never split.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from msgspec.structs import replace
 
 from flowfabric import errors
 from flowfabric.contracts.ids import quota_key_id_of
+from flowfabric.contracts.limits import SAFE_INTEGER_MAX
 from flowfabric.contracts.quotas import (
     AdmissionConcurrencyExceeded,
     AdmissionGranted,
@@ -52,6 +54,16 @@ from flowfabric.core.records import (
     quota_identity,
 )
 from flowfabric.core.registry import execution_subject, no_subject, rule
+from flowfabric.core.rules.shared.shares import (
+    ACTIVE,
+    ADMITTED,
+    count_in_share,
+    gather,
+    read_total,
+    shares_of,
+    should_split,
+    split,
+)
 from flowfabric.core.state import is_eligible
 from flowfabric.core.vocabulary import LeaseState
 
@@ -61,6 +73,9 @@ if TYPE_CHECKING:
 
 INSTANTS_PER_PIECE: Final = 128
 """The number of ring buffer entries stored in one ``QuotaWindow`` record."""
+
+INSTANTS_PER_SHARE_MAX: Final = 128
+"""The maximum number of admission times in one share, which is rewritten at each admission."""
 
 ADMISSION_GRACE_MS: Final = 30_000
 """How long a quota slot stays reserved for an execution that was admitted but has not been claimed."""
@@ -126,7 +141,7 @@ def read_quota_policy_limits(work: Work, args: ReadQuotaPolicyLimitsArgs) -> Quo
         window_seconds=quota.window_ms // 1_000,
         max_requests_per_window=quota.requests_max,
         max_concurrent=quota.concurrent_max,
-        active=quota.active,
+        active=read_total(work, quota).active,
         created_at=quota.created_at,
         namespace=quota.namespace,
         overrides=quota.overrides,
@@ -171,8 +186,8 @@ def has_room(work: Work, quota: QuotaPolicy, execution: Execution) -> bool:
     )
 
 
-def _record_in_window(work: Work, quota: QuotaPolicy) -> None:
-    """Write the current time over the oldest ring buffer entry. ``quota`` must be an editable copy."""
+def _record_in_window(work: Work, quota: QuotaPolicy, instant: int) -> None:
+    """Write an admission's time over the oldest ring buffer entry. ``quota`` must be an editable copy."""
     if quota.requests_max:
         piece, offset = divmod(quota.window_position % quota.requests_max, INSTANTS_PER_PIECE)
         window = work.read(QuotaWindow, f"{quota.identity}/{piece}")
@@ -182,7 +197,7 @@ def _record_in_window(work: Work, quota: QuotaPolicy) -> None:
             )
             work.add(window)
         window = work.edit(window)
-        window.instants = (*window.instants[:offset], work.now, *window.instants[offset + 1 :])
+        window.instants = (*window.instants[:offset], instant, *window.instants[offset + 1 :])
     quota.admitted += 1
     if quota.copy_of:
         quota.forget_at = work.now + KEY_KEPT_MS + (quota.window_ms if quota.requests_max else 0)
@@ -215,6 +230,57 @@ def _windows(work: Work, quota: QuotaPolicy) -> list[QuotaWindow]:
     pieces = -(-min(quota.window_position, quota.requests_max) // INSTANTS_PER_PIECE)
     records = work.read_all(QuotaWindow, [f"{quota.identity}/{piece}" for piece in range(pieces)])
     return [window for window in records if window is not None]
+
+
+# Shares
+
+
+def gather_quota(work: Work, quota: QuotaPolicy) -> QuotaPolicy:
+    """Return a quota policy with exact counters and a complete ring buffer, gathering its shares."""
+    shares = shares_of(work, quota)
+    quota = gather(work, quota)
+    if not quota.requests_max:
+        for share in shares:
+            quota.admitted += share.counts.get(ADMITTED, 0)
+        return quota
+    instants = sorted(instant for share in shares for instant in share.instants)
+    places = range(quota.window_position, quota.window_position + len(instants))
+    pieces = {place % quota.requests_max // INSTANTS_PER_PIECE for place in places}
+    work.read_all(QuotaWindow, [f"{quota.identity}/{piece}" for piece in pieces])
+    for instant in instants:
+        _record_in_window(work, quota, instant)
+    return quota
+
+
+def free_slots(quota: QuotaPolicy) -> int:
+    """Return how many more admissions can be active at once without filling the quota."""
+    return (quota.concurrent_max or SAFE_INTEGER_MAX) - quota.active - 1
+
+
+def _split_quota(work: Work, quota: QuotaPolicy) -> None:
+    """Split a policy if it is contended and far from its limits. ``quota`` must be an editable copy."""
+    has_waiters = quota.waiting or quota.waking_at is not None
+    if should_split(work, quota) and not (has_waiters or quota.copy_of or quota.excess):
+        room = {ACTIVE: free_slots(quota), ADMITTED: _free_in_window(work, quota)}
+        split(work, quota, room, {ACTIVE: 1, ADMITTED: 1})
+
+
+def _free_in_window(work: Work, quota: QuotaPolicy) -> int:
+    """Return a number of admissions that would not fill the rate window, or -1 if it is nearly full.
+
+    The ring buffer is ordered by time, so one expired entry proves that all entries before it have expired.
+    """
+    if not quota.requests_max:
+        return SAFE_INTEGER_MAX
+    free, ahead = -1, work.escrow.shares * max(1, work.escrow.commands_min)
+    limit = min(quota.requests_max - 1, work.escrow.shares * INSTANTS_PER_SHARE_MAX)
+    while ahead <= limit:
+        # An entry from the future counts as free for one admission, but proves nothing about the others.
+        is_unused = quota.window_position + ahead < quota.requests_max
+        if not (is_unused or 0 < window_frees_at(work, quota, ahead) <= work.now):
+            break
+        free, ahead = ahead, 2 * ahead
+    return free
 
 
 # Admitting claims
@@ -250,24 +316,31 @@ def check_admission(work: Work, args: CheckAdmissionArgs) -> CheckAdmissionResul
     identity = admission_identity(quota.quota_policy_id, args.execution_id)
     admission = work.read(Admission, identity)
     if admission is not None and admission.round == claim_round:
-        return AlreadyAdmitted()
+        return AdmissionGranted() if admission.request_id == work.envelope.request_id else AlreadyAdmitted()
     counts = execution.counts_in_window
-    frees_at = window_frees_at(work, quota) if counts else 0
-    if frees_at > work.now:
-        _mark_waiting(work, quota, frees_at)
-        spread_ms = round(work.envelope.random * (args.jitter_ms or 0))
-        return AdmissionRateExceeded(retry_after_ms=frees_at - work.now + spread_ms)
     is_still_in_use = admission is not None and admission.round == execution.stopping_round
     needs_slot = admission is None or is_still_in_use
-    if needs_slot and not has_concurrency_room(quota):
-        _mark_waiting(work, quota, None)
-        return AdmissionConcurrencyExceeded()
-    quota = work.edit(quota)
-    if counts:
-        _record_in_window(work, quota)
-    if needs_slot:
-        quota.active += 1
-        quota.revision += 1
+    if share := count_in_share(work, quota, {ACTIVE: int(needs_slot), ADMITTED: int(counts)}):
+        share.revision += needs_slot
+        if counts and quota.requests_max:
+            share.instants += (work.now,)
+    else:
+        quota = gather_quota(work, quota)
+        frees_at = window_frees_at(work, quota) if counts else 0
+        if frees_at > work.now:
+            _mark_waiting(work, quota, frees_at)
+            spread_ms = round(work.envelope.random * (args.jitter_ms or 0))
+            return AdmissionRateExceeded(retry_after_ms=frees_at - work.now + spread_ms)
+        if needs_slot and not has_concurrency_room(quota):
+            _mark_waiting(work, quota, None)
+            return AdmissionConcurrencyExceeded()
+        quota = work.edit(quota)
+        if counts:
+            _record_in_window(work, quota, work.now)
+        if needs_slot:
+            quota.active += 1
+            quota.revision += 1
+        _split_quota(work, quota)
     if admission is not None and is_still_in_use:
         work.add(replace(admission, is_superseded=True, settle_at=None))
     work.add(
@@ -278,6 +351,7 @@ def check_admission(work: Work, args: CheckAdmissionArgs) -> CheckAdmissionResul
             round=claim_round,
             admitted_at=work.now,
             settle_at=work.now + ADMISSION_GRACE_MS,
+            request_id=work.envelope.request_id if share else "",
         )
     )
     return AdmissionGranted()
@@ -375,7 +449,10 @@ def release_admission(work: Work, args: ReleaseAdmissionArgs) -> ReleaseAdmissio
 
 def _remove_admission(work: Work, quota: QuotaPolicy, admission: Admission) -> None:
     work.remove(admission)
-    quota = work.edit(quota)
+    if share := count_in_share(work, quota, {ACTIVE: -1}):
+        share.revision += 1
+        return
+    quota = work.edit(gather_quota(work, quota))
     quota.active -= 1
     quota.excess = max(0, quota.excess - 1)
     if quota.forget_at is not None:
@@ -384,6 +461,7 @@ def _remove_admission(work: Work, quota: QuotaPolicy, admission: Admission) -> N
     if quota.waiting:
         quota.waking_at = work.now
         quota.turn += 1
+    _split_quota(work, quota)
 
 
 @rule(
@@ -465,11 +543,12 @@ def settle_admission(work: Work, args: SettleAdmissionArgs) -> Settled:
 def correct_quota_counter(work: Work, args: CorrectQuotaCounterArgs) -> Settled:
     """Set a quota's ``active`` counter to a recounted value, unless the quota changed during the count."""
     quota = get_quota(work, args.quota_policy_id)
-    if quota.revision != args.revision:
+    total = read_total(work, quota)
+    if total.revision != args.revision:
         return Settled(action="busy")
-    if quota.active == args.active:
+    if total.active == args.active:
         return Settled(action="consistent")
-    quota = work.edit(quota)
+    quota = work.edit(gather_quota(work, quota))
     quota.active = args.active
     quota.revision += 1
     quota.waking_at = work.now
