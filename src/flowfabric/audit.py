@@ -29,6 +29,7 @@ from flowfabric.core.records import (
     Budget,
     BudgetLedger,
     BudgetUsage,
+    ChildGroup,
     CompensatingChildren,
     Edge,
     EdgeGroup,
@@ -59,7 +60,7 @@ from flowfabric.core.records import (
 )
 from flowfabric.core.rules.budgets.manage import quiet_room
 from flowfabric.core.rules.quotas.manage import free_slots
-from flowfabric.core.rules.shared.shares import ACTIVE, AnyOwner, with_shares
+from flowfabric.core.rules.shared.shares import ACTIVE, ENDED, AnyOwner, with_shares
 from flowfabric.core.streams import PARTS, stream_key
 from flowfabric.stores import scan
 
@@ -268,6 +269,9 @@ class _Auditor:
                 findings += checks.check_keyring(record)
             case Budget():
                 findings += await self._check_budget(record)
+            case ChildGroup():
+                room = record.ends_before_last if record.failed is None else -1
+                findings += checks.check_split(record.sharing, {ENDED: room})
             case Share():
                 findings += await self._check_share(record)
             case QuotaPolicy():

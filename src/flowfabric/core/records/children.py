@@ -68,6 +68,11 @@ class ChildGroup(Record):
         return int.from_bytes(self.ended).bit_count()
 
     @property
+    def ends_before_last(self) -> int:
+        """The number of children that can still end without all children having ended."""
+        return self.size - self.ended_count - 1
+
+    @property
     def running(self) -> int:
         """The number of children that were allowed to start and have not ended."""
         return self.started - (int.from_bytes(self.ended) & ((1 << self.started) - 1)).bit_count()

@@ -5,6 +5,7 @@ Invariants:
 - A child is in its parent's partition, and its id is derived from its number. It can therefore be submitted
   and journalled in one commit, and no record needs to list the children.
 - A child's end updates only its group. The parent is written once, when the group is decided.
+- The shares of a contended group take only ends that change nothing but the bitmap, and never the last end.
 - After a parent is replayed, its children run again only when the handler reaches them: the handler resubmits
   the group, and each child is created, replayed or left unchanged.
 - The parent always sees a child's first success, even if the child is replayed later.
@@ -55,6 +56,7 @@ from flowfabric.core.records import (
     child_id,
     journal_identity,
     key_for,
+    with_bit,
 )
 from flowfabric.core.registry import execution_subject, no_subject, rule
 from flowfabric.core.rules.branches import child_group, wake
@@ -64,6 +66,7 @@ from flowfabric.core.rules.executions.read import read_run
 from flowfabric.core.rules.journal import journal_once
 from flowfabric.core.rules.replays import replay_execution
 from flowfabric.core.rules.shared.fencing import fenced
+from flowfabric.core.rules.shared.shares import ENDED, count_in_share, gather, should_split, split
 from flowfabric.core.rules.shared.transitions import (
     add_blocker,
     cancel_children,
@@ -118,6 +121,7 @@ def submit_children(work: Work, args: SubmitChildrenArgs) -> SubmitChildrenResul
     group = work.edit(group)
     ids = [group.child_id(args.offset + index) for index in range(len(args.children))]
     if _runs_again(parent, group, resumes=args.resumes):
+        gather(work, group)
         group.replays_failures = group.generation != parent.replay_count
         group.generation = parent.replay_count
         group.submitted = group.started = 0
@@ -309,10 +313,15 @@ def follow_child(work: Work, child: Execution) -> None:
         _replay(work, group, child)
         if link.position >= group.started:
             _wait_for_turn(group, child)
+    if _only_ends(group, child) and (share := count_in_share(work, group, {ENDED: 1})):
+        share.ended = with_bit(share.ended, link.position, is_set=True)
+        return
     was_decided = group.is_decided
     group = work.edit(group)
     _count(work, group, child)
     _start_next(work, group)
+    if should_split(work, group) and group.concurrency is None and group.failed is None:
+        split(work, group, {ENDED: group.ends_before_last}, {ENDED: 1})
     if was_decided or not group.is_decided:
         return
     parent = work.read(Execution, link.execution_id)
@@ -328,6 +337,14 @@ def follow_child(work: Work, child: Execution) -> None:
     publish(work, parent, Family.EXECUTION, "children_ended", group=group.first)
     if group.first in parent.awaited_groups:
         wake(work, work.edit(parent), "children")
+
+
+def _only_ends(group: ChildGroup, child: Execution) -> bool:
+    """Return whether ``_count`` would only mark the child as ended, in a group that no failure has ended."""
+    if _has_succeeded(child):
+        return True
+    stops_group = child.cancelled_by == PARENT_CASCADE and not group.is_stopped
+    return is_terminal(child) and group.waits_for_all and group.has_failures and not stops_group
 
 
 def _first_success(child: Execution) -> ChildSuccess | None:
@@ -367,6 +384,7 @@ def _count(work: Work, group: ChildGroup, child: Execution) -> None:
     """
     link = child.parent
     assert link is not None
+    gather(work, group)
     group.mark(link.position, has_ended=_has_ended(child))
     if child.outcome is TerminalOutcome.NONE or _has_succeeded(child):
         if group.failed == link.position:

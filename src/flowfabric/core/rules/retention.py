@@ -37,6 +37,7 @@ from flowfabric.core.records import (
     key_for,
 )
 from flowfabric.core.registry import no_subject, rule
+from flowfabric.core.rules.shared.shares import Owner, gather
 from flowfabric.core.rules.shared.transitions import publish_tags
 from flowfabric.core.state import is_terminal
 from flowfabric.core.streams import PARTS, stream_key
@@ -182,6 +183,8 @@ def _remove_records(work: Work, identity: str, keys: tuple[Key, ...]) -> bool:
         record = work.peek(key)
         if isinstance(record, StreamMeta):
             frames = _remove_frames(work, record, frames)
+        elif isinstance(record, Owner):
+            gather(work, record)  # This also removes the shares that were created after the keys were listed.
         if frames < 0:
             is_complete, frames = False, 0
         elif record is not None:

@@ -40,6 +40,7 @@ from flowfabric.core.vocabulary import BlockerKind, Continuation
 from flowfabric.engine.claims.scopes import QueueMatcher
 from flowfabric.engine.operations.lists import load_all, load_executions, load_one, members
 from flowfabric.engine.operations.registry import operation
+from flowfabric.engine.shares import add_shares
 
 if TYPE_CHECKING:
     from flowfabric.core.work import Envelope
@@ -87,6 +88,7 @@ async def explain_execution(
     child_groups = await load_all(
         store, ChildGroup, [f"{execution_id}/{group}" for group in execution.awaited_groups]
     )
+    child_groups = await add_shares(store, child_groups)
     waits_for_children = CHILDREN_FIRST in execution.blockers
     return explain(
         Facts(
