@@ -34,6 +34,7 @@ from flowfabric.core.records import (
     Edge,
     EdgeGroup,
     Execution,
+    ExecutionCost,
     ExecutionResult,
     Flow,
     FlowMember,
@@ -58,6 +59,7 @@ from flowfabric.core.records import (
     kind_of,
     share_keys,
 )
+from flowfabric.core.rules.budgets.costs import tree_room
 from flowfabric.core.rules.budgets.manage import quiet_room
 from flowfabric.core.rules.quotas.manage import free_slots
 from flowfabric.core.rules.shared.shares import ACTIVE, ENDED, AnyOwner, with_shares
@@ -269,9 +271,8 @@ class _Auditor:
                 findings += checks.check_keyring(record)
             case Budget():
                 findings += await self._check_budget(record)
-            case ChildGroup():
-                room = record.ends_before_last if record.failed is None else -1
-                findings += checks.check_split(record.sharing, {ENDED: room})
+            case ChildGroup() | ExecutionCost():
+                findings += checks.check_split(record.sharing, _room_of(record))
             case Share():
                 findings += await self._check_share(record)
             case QuotaPolicy():
@@ -450,6 +451,12 @@ async def _pages(items: AsyncIterator[T], size: int) -> AsyncIterator[list[T]]:
             yield page
             page = []
     yield page
+
+
+def _room_of(record: ChildGroup | ExecutionCost) -> dict[str, int]:
+    if isinstance(record, ExecutionCost):
+        return tree_room(record)
+    return {ENDED: record.ends_before_last if record.failed is None else -1}
 
 
 def _rows_or_none(record: Record) -> Iterable[IndexRow]:

@@ -1,4 +1,4 @@
-"""The record cache, which holds recently written records, lanes, declarations, sealed flows and split records.
+"""The record cache, which holds recently written records and those that many commands only read.
 
 An execution's commands come in quick succession, mostly from one process, so most batches need no load.
 

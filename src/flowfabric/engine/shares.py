@@ -34,6 +34,10 @@ class ConflictTracker(Escrow):
         super().__init__()
         self._contended: set[Key] = set()
         self.contended = self._contended
+        self._choose_slot()
+
+    def _choose_slot(self) -> None:
+        self.slot = random.randrange(self.shares)  # noqa: S311 - not cryptography
 
     def note_conflict(self, keys: Collection[Key]) -> None:
         """Remember the contended records, and choose a new slot if another process uses the same one."""
@@ -44,7 +48,7 @@ class ConflictTracker(Escrow):
         # If an owner has changed too, its shares were probably gathered, which is no collision.
         own = f"/{self.slot}"
         if not owners and any(kind_of(key) == Share.KIND and key.endswith(own) for key in keys):
-            self.slot = random.randrange(self.shares)  # noqa: S311 - not cryptography
+            self._choose_slot()
 
     def note_commit(self, commit: Commit) -> None:
         """Forget the conflicts on the records that a commit wrote, since it had the chance to split them."""
@@ -74,8 +78,8 @@ async def add_shares(store: RecordStore, owners: Iterable[AnyOwner]) -> list[Any
     if not keys:
         return owners
     records: dict[Key, Record | None] = {key: record for key, _, record in (await store.load(keys)).rows}
-    totals: list[AnyOwner] = []
-    for owner in owners:
-        if isinstance(latest := records.get(owner.key, owner), type(owner)):
-            totals.append(with_shares(latest, map(records.get, share_keys(owner.key))))
-    return totals
+    return [
+        with_shares(latest, map(records.get, share_keys(owner.key)))
+        for owner in owners
+        if isinstance(latest := records.get(owner.key, owner), type(owner))
+    ]

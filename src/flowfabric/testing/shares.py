@@ -1,4 +1,4 @@
-"""Splitting records into shares without a conflict, so that tests with one engine and small limits meet them."""
+"""Forced splits, so that tests with one engine and small limits meet shares."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class ForcedEscrow(ConflictTracker):
     def __init__(self, *, rotates: bool = True) -> None:
         super().__init__()
         self.contended, self.shares, self.commands_min = _AllKeys(), SHARES, 0
-        self._rotates = rotates
+        self.slot, self._rotates = 0, rotates
 
     def note_conflict(self, keys: Collection[Key]) -> None:
         """Ignore the conflict, so that the slot never depends on a random choice."""

@@ -12,6 +12,7 @@ from flowfabric.core.records import ExecutionCost
 from flowfabric.core.state import is_terminal, public_state
 from flowfabric.engine.operations.lists import index_pages, load_all, load_executions, members
 from flowfabric.engine.operations.registry import operation
+from flowfabric.engine.shares import add_shares
 
 if TYPE_CHECKING:
     from flowfabric.core.work import Envelope
@@ -35,7 +36,8 @@ async def list_children(engine: Context, args: ListChildrenArgs, envelope: Envel
     rows = await engine.store.read_index(CHILDREN, args.execution_id, after=after, limit=args.limit + 1)
     ids = [member for _, member in rows[: args.limit]]
     children = await load_executions(engine, ids, executions[0].namespace)
-    spent = {cost.execution_id: cost.tree for cost in await load_all(engine.store, ExecutionCost, ids)}
+    costs = await add_shares(engine.store, await load_all(engine.store, ExecutionCost, ids))
+    spent = {cost.execution_id: cost.tree for cost in costs}
     return ChildrenPage(
         parent_id=executions[0].parent_id,
         total=await engine.store.count_index(CHILDREN, args.execution_id),

@@ -63,7 +63,7 @@ class Side:
     def use_shares(self, step_number: int) -> None:
         """Choose the slot for a step, and whether the step splits records.
 
-        The choice depends only on the step's number, because two stores may need different numbers of commits.
+        Only the step's number counts, because two stores may need different numbers of commits.
         """
         escrow = self.bed.engine.cache.escrow = ForcedEscrow(rotates=False)
         escrow.slot = step_number

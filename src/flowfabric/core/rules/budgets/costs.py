@@ -2,6 +2,8 @@
 
 An amount is added to its execution and to all ancestors in one commit, which is possible because they share a
 partition. A limit therefore bounds a whole tree of executions, wherever they run.
+
+The total of a contended ancestor is split into shares. A split record has not exceeded any limit.
 """
 
 from __future__ import annotations
@@ -10,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
-from flowfabric.contracts.limits import CHILD_DEPTH_MAX, USAGE_DEDUP_MS
+from flowfabric.contracts.limits import CHILD_DEPTH_MAX, SAFE_INTEGER_MAX, USAGE_DEDUP_MS
 from flowfabric.contracts.policy import ExecutionPolicy
 from flowfabric.contracts.spending import (
     Cost,
@@ -26,6 +28,14 @@ from flowfabric.core.rules.budgets.manage import require_dimensions
 from flowfabric.core.rules.budgets.usage import APPLIED, Deltas, added, without_zeros
 from flowfabric.core.rules.shared.fencing import check_lease, spends_for_rollback
 from flowfabric.core.rules.shared.idempotency import content_digest, recall, remember
+from flowfabric.core.rules.shared.shares import (
+    count_in_share,
+    gather,
+    read_total,
+    share_with_room,
+    should_split,
+    split,
+)
 
 if TYPE_CHECKING:
     from flowfabric.core.work import Work
@@ -49,10 +59,10 @@ def record_cost(work: Work, args: RecordCostArgs) -> RecordCostResult:
     execution = work.execution(args.execution_id, unchecked=True)
     check_lease(work, execution, args.fence)
     scope, key = f"{args.execution_id}/cost", content_digest((args.dedup_key, args.amounts)).hex()
-    costs = cost_chain(work, args.execution_id)
+    costs = cost_chain(work, args.execution_id, args.amounts)
     if recall(work, scope, key) is None:
         remember(work, scope, key, APPLIED, USAGE_DEDUP_MS)
-        add_cost(costs, args.amounts, args.step)
+        add_cost(work, costs, args.amounts, args.step)
     else:
         work.discard()
     return exceeded_limit(execution, costs, {}) or UsageCounted()
@@ -63,15 +73,17 @@ def read_cost(work: Work, args: ReadCostArgs) -> Cost:
     """Return an execution's own cost, and its total cost including descendants."""
     limits = work.execution(args.execution_id).limits
     cost = work.read(ExecutionCost, args.execution_id)
-    return (
-        Cost(limits=limits)
-        if cost is None
-        else Cost(own=cost.own, tree=cost.tree, limits=cost.limits, steps=cost.steps)
-    )
+    if cost is None:
+        return Cost(limits=limits)
+    return Cost(own=cost.own, tree=read_total(work, cost).tree, limits=cost.limits, steps=cost.steps)
 
 
-def cost_chain(work: Work, execution_id: str) -> list[ExecutionCost]:
-    """Return editable copies of the cost records of an execution and its ancestors, nearest first."""
+def cost_chain(work: Work, execution_id: str, deltas: Deltas) -> list[ExecutionCost]:
+    """Return the cost records of an execution and its ancestors, nearest first, ready to take ``deltas``.
+
+    A record is still split only if this engine's share has room for ``deltas``. The first record, and every
+    record that is not split, is an editable copy.
+    """
     costs: list[ExecutionCost] = []
     next_id: str | None = execution_id
     while next_id is not None and len(costs) <= CHILD_DEPTH_MAX:
@@ -89,35 +101,55 @@ def cost_chain(work: Work, execution_id: str) -> list[ExecutionCost]:
         # Stop if the parent was deleted and an execution in another namespace has reused its id.
         if costs and cost.namespace != costs[0].namespace:
             break
-        costs.append(work.edit(cost))
+        if share_with_room(work, cost, deltas) is None:
+            cost = gather(work, cost)
+        costs.append(cost if costs and cost.sharing else work.edit(cost))
         next_id = cost.parent_id
     return costs
 
 
-def add_cost(costs: list[ExecutionCost], deltas: Deltas, step: str) -> None:
+def add_cost(work: Work, costs: list[ExecutionCost], deltas: Deltas, step: str) -> None:
     """Add amounts to an execution's own cost, and to the totals that include descendants.
 
-    ``costs`` holds the execution's cost record, followed by the records of its ancestors. The total of every
-    record is increased.
+    ``costs`` is the ``cost_chain`` for the same ``deltas``. The total of every record is increased.
     """
     own = costs[0]
     own.own = without_zeros(added(own.own, deltas))
     if step in own.steps or (step and len(own.steps) < STEPS_MAX):
         own.steps = {**own.steps, step: without_zeros(added(own.steps.get(step, {}), deltas))}
     for cost in costs:
+        if count_in_share(work, cost, deltas):
+            continue
         cost.tree = without_zeros(added(cost.tree, deltas))
+        if (
+            cost is not own
+            and should_split(work, cost)
+            and min((room := tree_room(cost)).values(), default=-1) >= 0
+        ):
+            # The first use of a dimension gets no allowance, because it must check the number of dimensions.
+            typical = {name: abs(amount) for name, amount in deltas.items()}
+            split(work, cost, {name: room[name] for name in cost.tree}, typical)
+
+
+def tree_room(cost: ExecutionCost) -> Deltas:
+    """Return how much each dimension of a total can grow without exceeding a limit."""
+    names = {**cost.tree, **cost.limits}
+    return {name: cost.limits.get(name, SAFE_INTEGER_MAX) - cost.tree.get(name, 0) for name in names}
 
 
 def exceeded_limit(spender: Execution, costs: list[ExecutionCost], more: Deltas) -> OverLimit | None:
     """Return the first cost limit that would be exceeded by adding the amounts in ``more``, or None.
 
     The limits of the spending execution are checked first, then those of its ancestors, nearest first.
+    ``costs`` must be a ``cost_chain`` for ``more``, or one whose amounts have already been added.
     Compensations are exempt from the limits of the execution being rolled back and of its ancestors.
     """
     if spends_for_rollback(spender):
         link = None if spender.rollback else spender.parent
         costs = costs[: 0 if link is None else link.compensation_depth]
     for cost in costs:
+        if cost.sharing is not None:
+            continue
         for dimension, limit in cost.limits.items():
             used = cost.tree.get(dimension, 0)
             if used + more.get(dimension, 0) > limit:
@@ -134,4 +166,4 @@ def change_limits(work: Work, execution: Execution, limits: Deltas) -> None:
     execution.policy = replace(execution.policy or ExecutionPolicy(), limits=limits)
     cost = work.read(ExecutionCost, execution.execution_id)
     if cost is not None:
-        work.edit(cost).limits = limits
+        work.edit(gather(work, cost)).limits = limits

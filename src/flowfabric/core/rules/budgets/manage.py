@@ -127,7 +127,7 @@ def quiet_room(budget: Budget, usage: BudgetUsage) -> dict[str, int]:
 
 
 def split_usage(work: Work, budget: Budget, usage: BudgetUsage, typical: dict[str, int]) -> None:
-    """Split an open budget's usage if it is contended and far from every limit. ``usage`` must be editable."""
+    """Split a budget's usage if it is contended and far from its limits. ``usage`` must be editable."""
     if should_split(work, usage) and budget.closed_at is None:
         room = quiet_room(budget, usage)
         if min(room.values(), default=-1) >= 0:

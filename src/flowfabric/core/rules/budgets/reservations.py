@@ -120,7 +120,7 @@ def reserve_usage(work: Work, args: ReserveUsageArgs) -> ReserveUsageResult:
         attempt_index=attempt.attempt_index if args.is_lasting else None,
     )
     if args.budget_id is None:
-        costs = cost_chain(work, args.execution_id)
+        costs = cost_chain(work, args.execution_id, args.amounts)
         result: ReserveUsageResult | None = None
         if _find_reservation(costs[0], args.reservation_id) is not None:
             result = UsageCounted()
@@ -129,7 +129,7 @@ def reserve_usage(work: Work, args: ReserveUsageArgs) -> ReserveUsageResult:
         if result is not None:
             work.discard()
             return result
-        add_cost(costs, args.amounts, args.step)
+        add_cost(work, costs, args.amounts, args.step)
         _add_reservation(costs[0], reservation)
         return UsageCounted()
 
@@ -167,8 +167,9 @@ def settle_usage(work: Work, args: SettleUsageArgs) -> SettleUsageResult:
         cost = work.read(ExecutionCost, args.execution_id)
         reservation = _find_reservation(cost, args.reservation_id)
         if cost is not None and reservation is not None and work.envelope.namespace in (None, cost.namespace):
-            costs = cost_chain(work, args.execution_id)
-            add_cost(costs, added(args.spent, negated(reservation.amounts)), reservation.step)
+            deltas = added(args.spent, negated(reservation.amounts))
+            costs = cost_chain(work, args.execution_id, deltas)
+            add_cost(work, costs, deltas, reservation.step)
             _remove_reservation(costs[0], reservation)
         return UsageSettled()
 
@@ -228,8 +229,8 @@ def lapse_reservations(work: Work, args: LapseReservationsArgs) -> Settled:
 def _share_or_usage(work: Work, budget: Budget, deltas: Deltas) -> Share | BudgetUsage:
     """Return an editable copy of the record that takes ``deltas``.
 
-    If it is a share, ``deltas`` are already counted in it and reach no limit. Otherwise it is the usage record
-    with exact amounts, to which they have not been added yet.
+    If it is a share, ``deltas`` are already counted in it and reach no limit. Otherwise it is the usage
+    record with exact amounts, to which they have not been added yet.
     """
     return count_in_share(work, stored_usage(work, budget), deltas) or work.edit(get_usage(work, budget))
 

@@ -10,7 +10,7 @@ from flowfabric.testing.model.draw import Draw, generator
 
 @generator(FreezeSharesArgs)
 def freeze_shares(draw: Draw) -> FreezeSharesArgs:
-    """Freeze a record's shares without gathering them, as a process does that dies between the two commits."""
+    """Freeze a record's shares without gathering them, like a process that dies between the two commits."""
     splits = [
         (record.key, record.sharing.since)
         for record in draw.world.records.values()
