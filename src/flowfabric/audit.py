@@ -33,6 +33,7 @@ from flowfabric.core.records import (
     CompensatingChildren,
     Edge,
     EdgeGroup,
+    EscrowShare,
     Execution,
     ExecutionCost,
     ExecutionResult,
@@ -49,7 +50,6 @@ from flowfabric.core.records import (
     QuotaWindow,
     Record,
     Reservation,
-    Share,
     Signal,
     StreamMeta,
     Suspension,
@@ -273,7 +273,7 @@ class _Auditor:
                 findings += await self._check_budget(record)
             case ChildGroup() | ExecutionCost():
                 findings += checks.check_split(record.sharing, _room_of(record))
-            case Share():
+            case EscrowShare():
                 findings += await self._check_share(record)
             case QuotaPolicy():
                 findings += await self._check_quota(record)
@@ -306,7 +306,7 @@ class _Auditor:
             findings += checks.check_quota(quota, admissions, windows)
         return findings
 
-    async def _check_share(self, share: Share) -> Iterable[Finding]:
+    async def _check_share(self, share: EscrowShare) -> Iterable[Finding]:
         records = await self._load([share.key, share.owner])
         if share.key not in records:
             return ()

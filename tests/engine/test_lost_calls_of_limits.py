@@ -42,12 +42,14 @@ from flowfabric.contracts.quotas import (
 )
 from flowfabric.contracts.rollback import ClaimCompensationArgs, CompensationClaimed, CompensationLeft
 from flowfabric.contracts.spending import RecordCostArgs, ReserveUsageArgs, SettleUsageArgs
+from flowfabric.core.records import child_id
 from flowfabric.core.rules.quotas.manage import ADMISSION_GRACE_MS
 from flowfabric.testing.conformance.budgets import budget_creation, reporting
 from flowfabric.testing.conformance.overrides import BUDGET_ID, QUOTA_ID, limiting
 from flowfabric.testing.conformance.quotas import quota_creation
 from flowfabric.testing.conformance.waiters import waiting_for
 from flowfabric.testing.harness import LANE, TTL_MS
+from flowfabric.testing.shares import ForcedEscrow
 from tests.engine.lost_calls import (
     STORES,
     claimed,
@@ -362,6 +364,21 @@ async def a_place_that_outlasts_its_lease(caller):
         )
 
 
+async def children_that_spend_under_a_quota(caller):
+    budget_id, quota_policy_id = await budgeted(caller, hard=20), await metered(caller, rate=8, cap=8)
+    parent = await started(caller, policy=ExecutionPolicy(limits={"tokens": 20}))
+    policy = ExecutionPolicy(quota_policy_id=quota_policy_id)
+    children = tuple(caller.bed.creation(policy=policy) for _ in range(4))
+    await caller.ask(SubmitChildrenArgs(**held(parent), name="map", ordinal=0, size=4, children=children))
+    for number in range(4):
+        child = await taken(caller, child_id(parent.execution_id, caller.bed.clock.now_ms, number))
+        for account in (budget_id, None):
+            named = {"execution_id": child.execution_id, "reservation_id": "r", "budget_id": account}
+            await caller.ask(ReserveUsageArgs(**named, fence=child.fence, amounts={"tokens": 4}))
+        assert await caller.ask(reporting(budget_id, child, 1)) == UsageApplied()
+        await completed(caller, child)
+
+
 async def overriding_a_budget(caller):
     await caller.ask(DeclareBudgetArgs(budget=budget_creation(hard=1)))
     await caller.ask(limiting(5))
@@ -378,7 +395,23 @@ async def overriding_a_quota_with_a_key(caller):
     await caller.pass_time(PERIOD_MS)
 
 
+def with_shares(scenario):
+    """The same scenario on an engine that splits every record that has room."""
+
+    async def run(caller):
+        caller.bed.engine.cache.escrow = ForcedEscrow(rotates=False)
+        await scenario(caller)
+
+    run.__name__ = f"{scenario.__name__}_with_shares"
+    return run
+
+
 SCENARIOS = [
+    with_shares(children_that_spend_under_a_quota),
+    with_shares(a_child_that_reserves_and_one_that_is_cancelled),
+    with_shares(reporting_usage_side_by_side),
+    with_shares(passing_limits),
+    with_shares(spending_and_releasing),
     overriding_a_budget,
     overriding_a_quota_with_a_key,
     a_place_that_outlasts_its_lease,

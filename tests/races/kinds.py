@@ -7,16 +7,19 @@ must be what the answers say.
 
 import asyncio
 import dataclasses
+import functools
 from collections.abc import Awaitable, Callable
 from typing import Any
 
 from flowfabric.contracts.base import Command
+from flowfabric.contracts.branches import SuspendBranchesArgs
 from flowfabric.contracts.budgets import (
     GetBudgetStatusArgs,
     ReportUsageAdminArgs,
     ReportUsageArgs,
     UsageApplied,
 )
+from flowfabric.contracts.children import ListChildrenArgs, SubmitChildrenArgs
 from flowfabric.contracts.conditions import Single
 from flowfabric.contracts.declarations import HandlerDeclaration, ListDeclarationsArgs, PublishDeclarationArgs
 from flowfabric.contracts.executions import (
@@ -34,6 +37,7 @@ from flowfabric.contracts.leases import (
     LeaseWasRevoked,
     RevokeLeaseArgs,
 )
+from flowfabric.contracts.policy import ExecutionPolicy
 from flowfabric.contracts.questions import (
     AnswerQuestionArgs,
     ApprovalTerms,
@@ -49,7 +53,7 @@ from flowfabric.contracts.signals import (
     SignalAccepted,
     SignalEffect,
 )
-from flowfabric.contracts.spending import ReserveUsageArgs, UsageCounted
+from flowfabric.contracts.spending import ReadCostArgs, ReserveUsageArgs, UsageCounted
 from flowfabric.contracts.states import PublicState
 from flowfabric.contracts.suspensions import FreshWaitpoint, SuspendExecutionArgs
 from flowfabric.core.commands import CandidateClaimed, ClaimCandidateArgs, TickScheduleArgs
@@ -67,6 +71,9 @@ TOKENS, TOKENS_MAX = 6, 10
 REPORTS = 5
 DUE_IN_MS = 100
 QUORUM = CONTESTANTS - 1
+TURNS = 4
+ROOM = CONTESTANTS * (TURNS - 1) + 1
+"""A limit that lets all contestants through in every turn but the last, and then one of them."""
 
 Round = dict[str, Any]
 Asked = Command[Any] | tuple[Command[Any], ...]
@@ -87,6 +94,7 @@ class Kind:
         wins: whether the answers to the last step are those of a winner; refusals are not.
         winners: how many there must be.
         check: makes sure that what is stored after the rounds is what the answers said.
+        splits: whether the contestants split records into shares, although the limits are small.
     """
 
     prepare: Callable[[Engine, int], Awaitable[list[Round]]]
@@ -94,6 +102,7 @@ class Kind:
     wins: Callable[[Any], bool] = lambda answer: True
     winners: int = 1
     check: Callable[[Engine, list[Round]], Awaitable[None]] = nothing_to_check
+    splits: bool = False
 
 
 def is_a(outcome: type) -> Callable[[Any], bool]:
@@ -205,6 +214,57 @@ async def new_budget(engine: Engine, **limits: int) -> str:
     name = f"budget {new_uuid4()}"
     await engine.execute(budget_creation(budget_id=budget_id_of(NAMESPACE, name), name=name, **limits))
     return budget_id_of(NAMESPACE, name)
+
+
+async def roomy_budget(engine: Engine, count: int) -> list[Round]:
+    """A budget with ``ROOM`` tokens, and a held execution for each contestant."""
+    return [
+        {"budget_id": await new_budget(engine, hard=ROOM), "held": await claimed(engine, CONTESTANTS)}
+        for _ in range(count)
+    ]
+
+
+async def roomy_quota(engine: Engine, count: int) -> list[Round]:
+    """A quota policy that admits ``ROOM``, at once or in an hour, and an execution for each request."""
+    rounds: list[Round] = []
+    for number in range(count):
+        name, limit = f"quota {new_uuid4()}", {"rate" if number % 2 else "cap": ROOM}
+        policy_id = quota_policy_id_of(NAMESPACE, name)
+        await engine.execute(
+            quota_creation(quota_policy_id=policy_id, name=name, window_seconds=3_600, **limit)
+        )
+        rounds.append({"quota_policy_id": policy_id, "waiting": await created(engine, CONTESTANTS * TURNS)})
+    return rounds
+
+
+async def roomy_tree(engine: Engine, count: int) -> list[Round]:
+    """A parent that may spend ``ROOM`` tokens, and a held child for each contestant."""
+    policy = ExecutionPolicy(limits={"tokens": ROOM})
+    return [await _family(engine, CONTESTANTS, policy=policy) for _ in range(count)]
+
+
+async def waiting_parent(engine: Engine, count: int) -> list[Round]:
+    """A parent that waits for its children, of which each contestant holds one for each turn."""
+    rounds = [await _family(engine, CONTESTANTS * TURNS) for _ in range(count)]
+    waits = [
+        SuspendBranchesArgs(**found["parent"], suspension_id=new_uuid4(), child_groups=(0,))
+        for found in rounds
+    ]
+    await all_of(engine, waits)
+    return rounds
+
+
+async def _family(engine: Engine, size: int, **fields: Any) -> Round:
+    parent: Round = {"execution_id": new_execution_id(), "attempt_index": 0}
+    await engine.execute(creation(parent["execution_id"], **fields))
+    parent["fence"] = (await engine.execute(claim(parent, 0))).work.fence
+    children = tuple(creation(new_execution_id()) for _ in range(size))
+    await engine.execute(SubmitChildrenArgs(**parent, name="map", ordinal=0, size=size, children=children))
+    page = await engine.execute(ListChildrenArgs(execution_id=parent["execution_id"]))
+    held: list[Round] = [{"execution_id": child.execution_id} for child in page.children]
+    for child, answer in zip(held, await all_of(engine, [claim(one, 0) for one in held]), strict=True):
+        child["fence"] = answer.work.fence
+    return {"execution_id": parent["execution_id"], "parent": parent, "held": held}
 
 
 async def joined(engine: Engine, count: int) -> list[Round]:
@@ -385,6 +445,28 @@ def reservation(round_: Round, number: int) -> Asked:
     )
 
 
+def reserve_one(round_: Round, number: int, turn: int) -> Asked:
+    """Each a token for its own execution, from the round's budget or else under its parent's limit."""
+    return ReserveUsageArgs(
+        **round_["held"][number],
+        budget_id=round_.get("budget_id"),
+        reservation_id=f"turn {turn}",
+        amounts={"tokens": 1},
+    )
+
+
+def admit_one(round_: Round, number: int, turn: int) -> Asked:
+    """Each another execution in every turn."""
+    return CheckAdmissionArgs(
+        quota_policy_id=round_["quota_policy_id"], **round_["waiting"][turn * CONTESTANTS + number]
+    )
+
+
+def complete_child(round_: Round, number: int, turn: int) -> Asked:
+    """Each another child in every turn."""
+    return CompleteExecutionArgs(**round_["held"][turn * CONTESTANTS + number], attempt_index=0)
+
+
 def tick(round_: Round, number: int) -> Asked:
     """The schedule of the round."""
     return TickScheduleArgs(schedule_identity=schedule_identity(**round_))
@@ -492,6 +574,32 @@ async def every_version_is_served(engine: Engine, rounds: list[Round]) -> None:
         assert [one.is_served for one in page.declarations] == [True] * CONTESTANTS
 
 
+async def every_unit_is_spent(engine: Engine, rounds: list[Round]) -> None:
+    """And no more than that."""
+    for found in rounds:
+        assert await usage(engine, found["budget_id"]) == ROOM
+
+
+async def every_slot_is_taken(engine: Engine, rounds: list[Round]) -> None:
+    """And no more than that."""
+    for found in rounds:
+        limits = await engine.execute(ReadQuotaPolicyLimitsArgs(quota_policy_id=found["quota_policy_id"]))
+        assert limits is not None
+        assert limits.active == ROOM
+
+
+async def the_tree_has_spent_its_limit(engine: Engine, rounds: list[Round]) -> None:
+    """And no more than that."""
+    for found in rounds:
+        cost = await engine.execute(ReadCostArgs(execution_id=found["execution_id"]))
+        assert cost.tree == {"tokens": ROOM}
+
+
+def in_turns(make: Callable[[Round, int, int], Asked]) -> tuple[Callable[[Round, int], Asked], ...]:
+    """One step for each turn."""
+    return tuple(functools.partial(make, turn=turn) for turn in range(TURNS))
+
+
 KINDS: dict[str, Kind] = {
     "publication": Kind(
         prepare=nothing,
@@ -535,4 +643,31 @@ KINDS: dict[str, Kind] = {
         prepare=scheduled, steps=(tick,), wins=lambda answer: answer.changed, check=one_run_is_submitted
     ),
     "join": Kind(prepare=joined, steps=(complete_parent, claim), wins=is_a(CandidateClaimed)),
+    "last token": Kind(
+        prepare=roomy_budget,
+        steps=in_turns(reserve_one),
+        wins=is_a(UsageCounted),
+        check=every_unit_is_spent,
+        splits=True,
+    ),
+    "last token of a tree": Kind(
+        prepare=roomy_tree,
+        steps=in_turns(reserve_one),
+        wins=is_a(UsageCounted),
+        check=the_tree_has_spent_its_limit,
+        splits=True,
+    ),
+    "last slot": Kind(
+        prepare=roomy_quota,
+        steps=in_turns(admit_one),
+        wins=is_a(AdmissionGranted),
+        check=every_slot_is_taken,
+        splits=True,
+    ),
+    "last children": Kind(
+        prepare=waiting_parent,
+        steps=(*in_turns(complete_child), claim),
+        wins=is_a(CandidateClaimed),
+        splits=True,
+    ),
 }

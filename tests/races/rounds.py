@@ -17,6 +17,7 @@ from flowfabric.engine.ids import new_uuid4
 from flowfabric.stores.base import Store
 from flowfabric.stores.postgres import PostgresStore
 from flowfabric.stores.urls import store_for
+from flowfabric.testing.shares import ForcedEscrow
 from tests.races.kinds import CONTESTANTS, KINDS, NAMESPACE, Asked, Round
 
 PATIENCE_S = 60
@@ -108,8 +109,11 @@ async def contend(
 ) -> list[bool]:
     """One contestant's part in all rounds: whether it has won each."""
     won = []
+    usual, forced = engine.cache.escrow, ForcedEscrow(shares=CONTESTANTS, rotates=False)
+    forced.slot = number
     for name, found in course:
         kind = KINDS[name]
+        engine.cache.escrow = forced if kind.splits else usual
         answer = None
         for make in kind.steps:
             asked = make(found, number)

@@ -7,6 +7,7 @@
 | `returned` | when `task.step` has returned a try's token, which proves that this try is recorded |
 | `finished` | when a handler returns |
 | `error` | when a handler or a step meets an exception that it should never see |
+| `shared` | when a process first writes a share of some kind of record |
 """
 
 import asyncio
@@ -20,6 +21,9 @@ from dataclasses import dataclass
 from typing import Any
 
 from flowfabric import Fatal, FlowFabric, SyncTask, Task, errors
+from flowfabric.core.records import EscrowShare, kind_of
+from flowfabric.engine.engine import Engine
+from flowfabric.testing.shares import ForcedEscrow
 from tests.soak import ledger
 
 RETENTION_S = 15
@@ -38,6 +42,22 @@ ff = FlowFabric()
 @ff.on_start
 async def announce() -> None:
     ledger.write("opened")
+
+
+@ff.on_start
+async def use_shares() -> None:
+    """The features' limits are too small to be split otherwise. The server keeps the usual behaviour."""
+    seen = set()
+
+    def note_shares(commit):
+        shares = [change.record for change in commit.changes if isinstance(change.record, EscrowShare)]
+        for kind in {kind_of(share.owner) for share in shares} - seen:
+            seen.add(kind)
+            ledger.write("shared", kind=kind)
+
+    if isinstance(ff.engine, Engine):
+        ff.engine.cache.escrow = ForcedEscrow()
+        ff.engine.commit_listeners.append(note_shares)
 
 
 @dataclass

@@ -24,6 +24,7 @@ KINDS = {
     "invalid": "a feature or a disturbance never happened",
 }
 ENDED = {"completed", "failed", "cancelled", "expired", "skipped"}
+SPLIT_KINDS = {"budget_usage", "quota", "child_group", "cost"}
 
 
 class Violation(NamedTuple):
@@ -46,7 +47,9 @@ def judge(entries, features, disturbances, workers):
         *_check_ends(of("acknowledged", "outcome", "final", "finished", "still_open")),
         *_check_reports(of("compared", "error", "exited", "audited")),
         *_check_cases(entries, {feature.name: feature for feature in features}),
-        *_check_validity(of("case_began", "case_ended", "disturbed", "ran"), features, disturbances, workers),
+        *_check_validity(
+            of("case_began", "case_ended", "disturbed", "ran", "shared"), features, disturbances, workers
+        ),
     ]
     assert all(violation.kind in KINDS for violation in found)
     return list(dict.fromkeys(found))
@@ -159,3 +162,5 @@ def _check_validity(entries, features, disturbances, workers):
         yield Violation("invalid", "", f"{name} never hit")
     for name in set(workers) - set(entries.where("ran").values("role")):
         yield Violation("invalid", "", f"{name} ran no handler")
+    for kind in SPLIT_KINDS - set(entries.where("shared").values("kind")):
+        yield Violation("invalid", "", f"no {kind} record had shares")

@@ -7,7 +7,7 @@ import pytest
 from tests.soak import ledger
 from tests.soak.cases import FEATURES, Feature
 from tests.soak.features import features_for
-from tests.soak.judge import KINDS, judge
+from tests.soak.judge import KINDS, SPLIT_KINDS, judge
 
 CASE, CLIENT, WORKER = "case", "client-direct", "worker-a"
 
@@ -45,6 +45,7 @@ def sound(*middle):
         entry("disturbed", name="kill_worker", hit=True),
         end("final"),
         entry("audited", violations=[]),
+        *(entry("shared", kind=kind) for kind in SPLIT_KINDS),
     ]
 
 
@@ -102,6 +103,7 @@ PLANTED = {
     "there was no audit": ("invalid", without("audited")),
     "a disturbance missed": ("invalid", changed("disturbed", hit=False)),
     "a client never played a feature": ("invalid", changed("case_began", role="client-http")),
+    "nothing had shares": ("invalid", without("shared")),
     "a worker never worked": ("invalid", changed("ran", role="worker-b")),
 }
 

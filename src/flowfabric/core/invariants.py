@@ -28,6 +28,7 @@ from flowfabric.core.records import (
     Dedup,
     Edge,
     EdgeGroup,
+    EscrowShare,
     Execution,
     Flow,
     FlowMember,
@@ -44,7 +45,6 @@ from flowfabric.core.records import (
     QuotaWindow,
     Reservation,
     Schedule,
-    Share,
     Sharing,
     StreamMeta,
     Suspension,
@@ -787,7 +787,7 @@ def check_split(sharing: Sharing | None, room: Mapping[str, int]) -> Iterator[Fi
             yield "shares", f"the shares may count {allowed} of {name}, but there is room for {amount}"
 
 
-def check_share(share: Share, sharing: Sharing | None) -> Iterator[Finding]:
+def check_share(share: EscrowShare, sharing: Sharing | None) -> Iterator[Finding]:
     """Check that a share belongs to a split record, and that it is within its allowance."""
     if sharing is None or share.slot >= sharing.shares:
         yield "no_orphans", f"{share.owner} is missing or has no such share"

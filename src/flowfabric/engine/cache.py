@@ -21,13 +21,13 @@ from typing import TYPE_CHECKING, Final, get_origin
 import msgspec
 
 from flowfabric.core.records import (
+    EscrowShare,
     Execution,
     ExecutionResult,
     Flow,
     KindDeclarations,
     Lane,
     Payload,
-    Share,
     key_for,
     kind_of,
     share_keys,
@@ -152,7 +152,7 @@ class RecordCache:
             self._shared = {key: until for key, until in self._shared.items() if until > now}
         for key in keys:
             # A share stays cacheable, because an engine leaves a slot that another process writes.
-            if self._drop(key) and kind_of(key) != Share.KIND:
+            if self._drop(key) and kind_of(key) != EscrowShare.KIND:
                 self._shared[key] = now + SHARED_S
 
     def learn(self, rows: Iterable[tuple[Key, int, Record | None]]) -> None:

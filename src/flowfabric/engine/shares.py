@@ -10,7 +10,7 @@ import random
 from typing import TYPE_CHECKING, Final, get_args
 
 from flowfabric.core.commands import FreezeSharesArgs
-from flowfabric.core.records import Share, kind_of, share_keys
+from flowfabric.core.records import EscrowShare, kind_of, share_keys
 from flowfabric.core.rules.shared.shares import AnyOwner, Owner, with_shares
 from flowfabric.core.work import Escrow
 from flowfabric.engine.decisions import Request
@@ -47,7 +47,7 @@ class ConflictTracker(Escrow):
         self._contended.update(owners)
         # If an owner has changed too, its shares were probably gathered, which is no collision.
         own = f"/{self.slot}"
-        if not owners and any(kind_of(key) == Share.KIND and key.endswith(own) for key in keys):
+        if not owners and any(kind_of(key) == EscrowShare.KIND and key.endswith(own) for key in keys):
             self._choose_slot()
 
     def note_commit(self, commit: Commit) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from flowfabric.engine.shares import ConflictTracker
 
@@ -11,9 +11,6 @@ if TYPE_CHECKING:
 
     from flowfabric.core.records import Key
     from flowfabric.stores.base import Commit
-
-SHARES: Final = 2
-"""The number of shares of a split record. It is small, so that small limits still give an allowance."""
 
 
 class _AllKeys:
@@ -25,12 +22,13 @@ class ForcedEscrow(ConflictTracker):
     """A replacement for ``engine.cache.escrow`` that splits every record that has room, however little.
 
     Args:
+        shares: the number of shares of a split record. With few shares, small limits still give an allowance.
         rotates: whether every commit moves on to the next slot, as if it came from another process.
     """
 
-    def __init__(self, *, rotates: bool = True) -> None:
+    def __init__(self, *, shares: int = 2, rotates: bool = True) -> None:
         super().__init__()
-        self.contended, self.shares, self.commands_min = _AllKeys(), SHARES, 0
+        self.contended, self.shares, self.commands_min = _AllKeys(), shares, 0
         self.slot, self._rotates = 0, rotates
 
     def note_conflict(self, keys: Collection[Key]) -> None:

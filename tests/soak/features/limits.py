@@ -11,6 +11,7 @@ from tests.soak.tries import CLOCK_SLACK_S, check_concurrency, check_held
 HARD, RESERVED, PRICE = 100, 30, 29
 """Three calls fit. No sum of them is exactly the limit, at which attached work would not be claimed."""
 AT_ONCE, PER_WINDOW, WINDOW_S = 2, 2, 2
+WIDE = 4
 
 
 @ff.on_start
@@ -102,6 +103,14 @@ def check_places(entries):
 @feature(check=check_places)
 async def concurrency_quotas(case):
     await submit_under_quota(case, "places", 6)
+
+
+@feature(check=lambda entries: check_concurrency(entries, WIDE, step="occupy"))
+async def wide_quotas(case):
+    """Only a quota without keys is split into shares."""
+    await case.call(ff.create_quota, case.name, max_concurrent=WIDE, max_requests=4 * WIDE, per=WINDOW_S)
+    for run in await asyncio.gather(*(case.submit(occupant, n, quota=case.name) for n in range(2 * WIDE))):
+        await case.completes(run)
 
 
 def check_rate(entries):

@@ -24,7 +24,7 @@ class Sharing(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=
     """Whether the shares may no longer change, so that gathering them cannot conflict with their writers."""
 
 
-class Share(Record):
+class EscrowShare(Record):
     """The changes to a split record's counters that were made through one slot.
 
     A share is in the partition of its owner, the split record, and exists only while the owner is split.
@@ -58,4 +58,4 @@ def share_identity(owner: Key, slot: int) -> str:
 
 def share_keys(owner: Key) -> list[Key]:
     """Return the keys of all the shares that a record can have."""
-    return [f"{Share.KIND}/{share_identity(owner, slot)}" for slot in range(SHARES_MAX)]
+    return [f"{EscrowShare.KIND}/{share_identity(owner, slot)}" for slot in range(SHARES_MAX)]

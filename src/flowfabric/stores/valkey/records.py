@@ -9,13 +9,13 @@ import msgspec
 
 from flowfabric import errors
 from flowfabric.core.records import (
+    EscrowShare,
     Execution,
     ExecutionResult,
     Key,
     Message,
     PastAttempt,
     PendingRelease,
-    Share,
     decode_record,
     encode_record,
     kind_of,
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from flowfabric.stores.valkey.settings import Settings
 
 ENDING_KINDS: Final = frozenset(
-    {PastAttempt.KIND, ExecutionResult.KIND, Message.KIND, PendingRelease.KIND, Share.KIND}
+    {PastAttempt.KIND, ExecutionResult.KIND, Message.KIND, PendingRelease.KIND, EscrowShare.KIND}
 )
 """The kinds of record that are created when work finishes.
 

@@ -32,10 +32,10 @@ from flowfabric.core.records import (
     Budget,
     BudgetLedger,
     BudgetUsage,
+    EscrowShare,
     Execution,
     ExecutionCost,
     Key,
-    Share,
     UsageReservation,
     budget_identity,
     key_for,
@@ -226,7 +226,7 @@ def lapse_reservations(work: Work, args: LapseReservationsArgs) -> Settled:
     return Settled(action="lapsed")
 
 
-def _share_or_usage(work: Work, budget: Budget, deltas: Deltas) -> Share | BudgetUsage:
+def _share_or_usage(work: Work, budget: Budget, deltas: Deltas) -> EscrowShare | BudgetUsage:
     """Return an editable copy of the record that takes ``deltas``.
 
     If it is a share, ``deltas`` are already counted in it and reach no limit. Otherwise it is the usage
@@ -276,14 +276,14 @@ def _wake_refused(work: Work, budget: Budget, usage: BudgetUsage) -> None:
 
 
 def _change_usage(
-    work: Work, budget: Budget, usage: Share | BudgetUsage, deltas: Deltas, *, typical: Deltas
+    work: Work, budget: Budget, usage: EscrowShare | BudgetUsage, deltas: Deltas, *, typical: Deltas
 ) -> None:
     """Finish applying ``deltas`` to a record from ``_share_or_usage``.
 
     The budget record is written only when necessary, because writing it conflicts with concurrent claims.
     """
     usage.revision += 1
-    if isinstance(usage, Share):
+    if isinstance(usage, EscrowShare):
         return
     may_be_awaited = budget.closed_at is not None or not all(
         fits(budget, usage.usage, name, amount) for name, amount in budget.largest_wanted.items()
@@ -343,7 +343,7 @@ def _still_open(work: Work, execution: Execution | None, ledger: BudgetLedger) -
     }
 
 
-def _mark_spent(usage: Share | BudgetUsage, ledger: BudgetLedger, kept: set[str]) -> None:
+def _mark_spent(usage: EscrowShare | BudgetUsage, ledger: BudgetLedger, kept: set[str]) -> None:
     """Mark the ledger's open reservations as spent, except those whose ids are in ``kept``.
 
     ``usage`` and ``ledger`` must be editable copies.

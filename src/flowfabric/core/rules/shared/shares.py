@@ -22,9 +22,9 @@ from flowfabric.core.commands import FreezeSharesArgs, Settled
 from flowfabric.core.records import (
     BudgetUsage,
     ChildGroup,
+    EscrowShare,
     ExecutionCost,
     QuotaPolicy,
-    Share,
     Sharing,
     share_identity,
 )
@@ -67,18 +67,18 @@ def split(work: Work, owner: Owner, room: Counts, typical: Counts) -> None:
         owner.sharing = Sharing(since=work.now, shares=escrow.shares, allowance=allowance)
 
 
-def share_with_room(work: Work, owner: Owner, deltas: Counts) -> Share | None:
+def share_with_room(work: Work, owner: Owner, deltas: Counts) -> EscrowShare | None:
     """Return this engine's share if its allowance covers ``deltas``. Otherwise the caller must gather."""
     sharing = owner.sharing
     if sharing is None or sharing.is_frozen or not deltas.keys() <= sharing.allowance.keys():
         return None
     slot = work.escrow.slot % sharing.shares
-    share = work.read(Share, share_identity(owner.key, slot)) or Share(owner=owner.key, slot=slot)
+    share = work.read(EscrowShare, share_identity(owner.key, slot)) or EscrowShare(owner=owner.key, slot=slot)
     fits = all(share.counts.get(name, 0) + delta <= sharing.allowance[name] for name, delta in deltas.items())
     return share if fits else None
 
 
-def count_in_share(work: Work, owner: Owner, deltas: Counts) -> Share | None:
+def count_in_share(work: Work, owner: Owner, deltas: Counts) -> EscrowShare | None:
     """Add ``deltas`` to this engine's share and return an editable copy, or None if they do not fit."""
     share = share_with_room(work, owner, deltas)
     if share is not None:
@@ -87,11 +87,13 @@ def count_in_share(work: Work, owner: Owner, deltas: Counts) -> Share | None:
     return share
 
 
-def shares_of(work: Work, owner: Owner) -> list[Share]:
+def shares_of(work: Work, owner: Owner) -> list[EscrowShare]:
     """Return the existing shares of a record."""
     if owner.sharing is None:
         return []
-    shares = work.read_all(Share, [share_identity(owner.key, slot) for slot in range(owner.sharing.shares)])
+    shares = work.read_all(
+        EscrowShare, [share_identity(owner.key, slot) for slot in range(owner.sharing.shares)]
+    )
     return [share for share in shares if share is not None]
 
 
@@ -121,11 +123,11 @@ def with_shares(owner: AnyOwner, shares: Iterable[Record | None]) -> AnyOwner:
     """Return a record with its shares added, for reading only. All must come from one snapshot."""
     if owner.sharing is not None:
         owner = replace(owner)
-        _add_shares(owner, [share for share in shares if isinstance(share, Share)])
+        _add_shares(owner, [share for share in shares if isinstance(share, EscrowShare)])
     return owner
 
 
-def _add_shares(owner: Owner, shares: Iterable[Share]) -> None:
+def _add_shares(owner: Owner, shares: Iterable[EscrowShare]) -> None:
     owner.sharing = None
     for share in shares:
         match owner:
