@@ -19,6 +19,7 @@ from flowfabric.contracts.budgets import (
     ReconcileBudgetCountersArgs,
     ReleaseBudgetArgs,
     RemoveBudgetOverridesArgs,
+    ReportUsageAdminArgs,
     ResetBudgetArgs,
     UsageApplied,
     UsageHardBreach,
@@ -67,13 +68,14 @@ from flowfabric.core.records import (
     key_for,
     kind_of,
 )
+from flowfabric.engine.transactions import InlineEngine
 from flowfabric.stores.base import Change, Commit, Conflict
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing import Bed, ManualClock, RecordingStore, StoreAround
 from flowfabric.testing.conformance.budgets import budget_creation, new_budget, reporting, spend, tokens_used
 from flowfabric.testing.conformance.overrides import BUDGET_ID, QUOTA_ID, limiting
 from flowfabric.testing.conformance.quotas import new_quota, quota_creation
-from flowfabric.testing.harness import TTL_MS
+from flowfabric.testing.harness import NAMESPACE, TTL_MS
 from flowfabric.testing.shares import ForcedEscrow
 from tests.engine.lost_calls import held
 
@@ -105,7 +107,7 @@ USERS = {
     "engine/operations/children.py": "adds shares up",
     "engine/operations/explain.py": "adds shares up",
     "engine/operations/quotas.py": "reads counters only of quota keys, which are never split",
-    "engine/operations/unblock.py": "adds shares up, or asks for room that every waiter has in a split budget",
+    "engine/operations/unblock.py": "adds shares up; in a split budget every waiter has room",
 }
 
 
@@ -478,6 +480,18 @@ async def test_a_share_that_was_decided_before_a_limit_was_lowered_is_not_commit
 
     spender.store.before_commit = lower_the_limit
     assert isinstance(await spend(spender, BUDGET_ID, 2), UsageHardBreach)
+
+
+async def test_a_users_transaction_spends_a_split_budget_to_the_last_unit(fleet):
+    await split_budget(fleet, 1_000)
+    inline = InlineEngine(fleet[0].store, NAMESPACE)
+    results = [
+        await inline.execute(
+            ReportUsageAdminArgs(budget_id=BUDGET_ID, dimensions=("tokens",), deltas=(tokens,))
+        )
+        for tokens in (1, 992, 991)
+    ]
+    assert list(map(type, results)) == [UsageApplied, UsageHardBreach, UsageApplied]
 
 
 async def test_a_late_freeze_leaves_a_newer_split_alone(fleet):

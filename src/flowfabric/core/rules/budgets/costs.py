@@ -121,14 +121,8 @@ def add_cost(work: Work, costs: list[ExecutionCost], deltas: Deltas, step: str) 
         if count_in_share(work, cost, deltas):
             continue
         cost.tree = without_zeros(added(cost.tree, deltas))
-        if (
-            cost is not own
-            and should_split(work, cost)
-            and min((room := tree_room(cost)).values(), default=-1) >= 0
-        ):
-            # The first use of a dimension gets no allowance, because it must check the number of dimensions.
-            typical = {name: abs(amount) for name, amount in deltas.items()}
-            split(work, cost, {name: room[name] for name in cost.tree}, typical)
+        if cost is not own and should_split(work, cost):
+            split(work, cost, tree_room(cost), deltas, in_use=cost.tree)
 
 
 def tree_room(cost: ExecutionCost) -> Deltas:

@@ -129,10 +129,7 @@ def quiet_room(budget: Budget, usage: BudgetUsage) -> dict[str, int]:
 def split_usage(work: Work, budget: Budget, usage: BudgetUsage, typical: dict[str, int]) -> None:
     """Split a budget's usage if it is contended and far from its limits. ``usage`` must be editable."""
     if should_split(work, usage) and budget.closed_at is None:
-        room = quiet_room(budget, usage)
-        if min(room.values(), default=-1) >= 0:
-            # The first use of a dimension gets no allowance, because it must check the number of dimensions.
-            split(work, usage, {name: room[name] for name in usage.usage}, typical)
+        split(work, usage, quiet_room(budget, usage), typical, in_use=usage.usage)
 
 
 # Opening and closing

@@ -201,7 +201,7 @@ def _repeated(work: Work, report: Report) -> ReportUsageResult:
     """Return the result of a report that has already been counted.
 
     The sender of an amount already spent may have crashed before it got the first result, so the breach is
-    returned again if the budget is over its limit.
+    returned again if the budget is over its limit. A split budget never is, so its shares are not read.
     """
     if not report.already_spent:
         return UsageAlreadyApplied()

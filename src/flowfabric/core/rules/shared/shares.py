@@ -43,7 +43,7 @@ Counts: TypeAlias = dict[str, int]
 ACTIVE: Final = "active"
 ADMITTED: Final = "admitted"
 ENDED: Final = "ended"
-"""The counter of a child group. A quota policy has ``ACTIVE`` and ``ADMITTED``, and the others dimensions."""
+"""The names of the counters of a quota policy and a child group. Budgets and costs count by dimension."""
 
 
 def should_split(work: Work, owner: Owner) -> bool:
@@ -51,7 +51,9 @@ def should_split(work: Work, owner: Owner) -> bool:
     return owner.sharing is None and owner.key in work.escrow.contended
 
 
-def split(work: Work, owner: Owner, room: Counts, typical: Counts) -> None:
+def split(
+    work: Work, owner: Owner, room: Counts, typical: Counts, *, in_use: Iterable[str] | None = None
+) -> None:
     """Divide ``room`` equally among the shares, unless they would soon have to be gathered again.
 
     Args:
@@ -60,10 +62,14 @@ def split(work: Work, owner: Owner, room: Counts, typical: Counts) -> None:
         room: the amount by which each counter can grow without any effect besides the growth. If one amount
             is negative, the record is not split.
         typical: the amounts of one command.
+        in_use: the counters that get an allowance; by default all. The first use of any other counter gathers
+            the shares, so that its rule can check the number of dimensions.
     """
     escrow = work.escrow
     allowance = {name: amount // escrow.shares for name, amount in room.items()}
-    if all(amount >= escrow.commands_min * typical.get(name, 0) for name, amount in allowance.items()):
+    if all(amount >= escrow.commands_min * abs(typical.get(name, 0)) for name, amount in allowance.items()):
+        if in_use is not None:
+            allowance = {name: allowance[name] for name in in_use}
         owner.sharing = Sharing(since=work.now, shares=escrow.shares, allowance=allowance)
 
 
