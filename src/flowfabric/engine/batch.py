@@ -23,10 +23,9 @@ from flowfabric.core.commands import ClaimCandidateArgs
 from flowfabric.core.records import Execution, key_for
 from flowfabric.core.work import WorkingSet
 from flowfabric.engine.commits import affected_by, build_commit
-from flowfabric.engine.decisions import Request, decide, load, run_rule, try_to_decide
+from flowfabric.engine.decisions import Request, decide, freezes_for, load, run_rule, try_to_decide
 from flowfabric.engine.notifications.topics import due_topic
 from flowfabric.engine.operations import outbox
-from flowfabric.engine.shares import freezes_for
 from flowfabric.engine.sizes import BATCH_MAX, batch_size
 from flowfabric.stores.base import Conflict
 

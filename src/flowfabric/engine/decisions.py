@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric import errors
 from flowfabric.contracts.check import check
+from flowfabric.core.commands import FreezeSharesArgs
 from flowfabric.core.registry import RULES
 from flowfabric.core.work import Missing, Work
 from flowfabric.engine.commits import apply_rule
@@ -169,6 +170,18 @@ def run_rule(request: Request, working_set: WorkingSet) -> Collection[Key]:
         request.answer = refusal
     working_set.absorb(work)
     return ()
+
+
+def freezes_for(conflicted: Sequence[Request]) -> list[Request]:
+    """Build the requests that freeze the shares which these requests failed to gather.
+
+    Otherwise a gather could conflict indefinitely with the processes that write the shares.
+    """
+    envelopes = {split: request.envelope for request in conflicted for split in request.work.unfrozen}
+    return [
+        Request(FreezeSharesArgs(owner=owner, since=since), envelope)
+        for (owner, since), envelope in envelopes.items()
+    ]
 
 
 def endless_loads(request: Request, loads: int) -> errors.Contention:

@@ -1,4 +1,4 @@
-"""The engine's part in shares: reacting to conflicts, and loading a split record with its shares.
+"""The engine's part in shares: tracking conflicts, and loading a split record with its shares.
 
 The rules are in ``core/rules/shared/shares.py``. The state kept here only affects speed: any slot is correct,
 and so is splitting any record or none.
@@ -9,11 +9,9 @@ from __future__ import annotations
 import random
 from typing import TYPE_CHECKING, Final, get_args
 
-from flowfabric.core.commands import FreezeSharesArgs
 from flowfabric.core.records import EscrowShare, kind_of, share_keys
 from flowfabric.core.rules.shared.shares import AnyOwner, Owner, with_shares
 from flowfabric.core.work import Escrow
-from flowfabric.engine.decisions import Request
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable
@@ -54,18 +52,6 @@ class ConflictTracker(Escrow):
         """Forget the conflicts on the records that a commit wrote, since it had the chance to split them."""
         if self._contended:
             self._contended.difference_update(change.key for change in commit.changes)
-
-
-def freezes_for(conflicted: Iterable[Request]) -> list[Request]:
-    """Build the requests that freeze the shares which these requests failed to gather.
-
-    Otherwise a gather could conflict indefinitely with the processes that write the shares.
-    """
-    envelopes = {split: request.envelope for request in conflicted for split in request.work.unfrozen}
-    return [
-        Request(FreezeSharesArgs(owner=owner, since=since), envelope)
-        for (owner, since), envelope in envelopes.items()
-    ]
 
 
 async def add_shares(store: RecordStore, owners: Iterable[AnyOwner]) -> list[AnyOwner]:
