@@ -34,6 +34,7 @@ DEFERRED = {
     "test_as_many_processes_as_must_win_each_round_on_valkey",
     "test_mypy_in_strict_mode_finds_in_users_code_what_is_wrong_and_nothing_else",
     "test_nothing_is_lost_when_a_server_and_a_worker_are_killed",
+    "test_processes_use_up_a_split_record_exactly_on_sql_stores",
     "test_random_requests_find_nothing",
     "test_the_document_keeps_the_rules_of_openapi",
 }

@@ -307,6 +307,43 @@ async def test_a_split_cost_gives_the_results_of_a_whole_one(twins, seed):
             await twins.ask(ReadCostArgs(execution_id=ancestor.execution_id))
 
 
+@pytest.mark.parametrize("is_refused_first", [True, False])
+async def test_a_settlement_makes_room_for_a_waiter_although_the_budget_is_contended(twins, is_refused_first):
+    await twins.ask(budget_creation(hard=100, on_hard_limit=OnHardLimit.PAUSE))
+    spender, waiter = [await twins.claim(await twins.create()) for _ in range(2)]
+    account = {"execution_id": spender.execution_id, "budget_id": BUDGET_ID}
+    wait = HeadroomWait(budget_id=BUDGET_ID, dimension="tokens", amount=50)
+    waiting = SuspendBranchesArgs(**held(waiter), suspension_id=twins.whole.new_id(), headroom=(wait,))
+    for tokens in (60, 1, 50, 2) if is_refused_first else (60, 1):
+        reservation = {"reservation_id": str(tokens), "amounts": {"tokens": tokens}}
+        await twins.ask(ReserveUsageArgs(**account, **reservation, fence=spender.fence))
+    settling = SettleUsageArgs(**account, reservation_id="60", spent={})
+    for command in (waiting, settling) if is_refused_first else (settling, waiting):
+        await twins.ask(command)
+    assert await twins.split.state(waiter.execution_id) == ("waiting" if is_refused_first else "active")
+
+
+async def test_failures_in_shares_are_forgotten_when_a_replayed_parent_resubmits_its_group(twins):
+    parent = await twins.claim(await twins.create())
+    for child in (await twins.submit(parent, 12, waits_for_all=True))[:4]:
+        claim = await twins.claim(child)
+        await twins.ask(
+            FailExecutionArgs(**held(claim), failure_reason="broke", failure_category="permanent")
+        )
+    # Otherwise the cancellation of the remaining children would gather the shares.
+    with twins.whole.nothing_delivered(), twins.split.nothing_delivered():
+        await twins.ask(CancelExecutionArgs(execution_id=parent.execution_id, reason="unwanted"))
+    await twins.ask(ReplayExecutionArgs(execution_id=parent.execution_id, keep_journal=True))
+    parent = await twins.claim(parent.execution_id)
+    await twins.submit(parent, 12, waits_for_all=True)
+    await twins.ask(
+        SuspendBranchesArgs(**held(parent), suspension_id=twins.whole.new_id(), child_groups=(0,))
+    )
+    explanation = await twins.ask(ExplainExecutionArgs(execution_id=parent.execution_id))
+    assert explanation.details["children"][0] == child_id(parent.execution_id, twins.whole.clock.now_ms, 0)
+    await twins.advance(TTL_MS)
+
+
 @pytest.mark.parametrize("lists_shares", [True, False])
 async def test_shares_are_deleted_with_their_execution(twins, lists_shares):
     parent, bed = await twins.claim(await twins.create()), twins.split

@@ -10,6 +10,8 @@ from tests.races.rounds import expected_winners, race, race_in_one_process
 
 ROUNDS = 12
 """Of each kind: some two hundred on each store."""
+SPLIT = [name for name, kind in KINDS.items() if kind.splits]
+WHOLE = [name for name in KINDS if name not in SPLIT]
 
 
 class Shared(MemoryStore):
@@ -29,13 +31,20 @@ async def test_as_many_engines_as_must_win_each_round_on_one_store_in_memory(kin
 @pytest.mark.slow
 async def test_as_many_processes_as_must_win_each_round_on_sqlite(tmp_path):
     url = f"sqlite:///{tmp_path}/work.db?synchronous=NORMAL"
-    assert await race(url, KINDS, ROUNDS) == expected_winners(KINDS, ROUNDS)
+    assert await race(url, WHOLE, ROUNDS) == expected_winners(WHOLE, ROUNDS)
 
 
 @pytest.mark.slow
 async def test_as_many_processes_as_must_win_each_round_on_postgres(tmp_path):
     place = f"{server().url()}#{schema_of(tmp_path)}"
-    assert await race(place, KINDS, ROUNDS) == expected_winners(KINDS, ROUNDS)
+    assert await race(place, WHOLE, ROUNDS) == expected_winners(WHOLE, ROUNDS)
+
+
+@pytest.mark.slow
+async def test_processes_use_up_a_split_record_exactly_on_sql_stores(tmp_path):
+    sqlite = f"sqlite:///{tmp_path}/work.db?synchronous=NORMAL"
+    for place in (sqlite, f"{server().url()}#{schema_of(tmp_path)}"):
+        assert await race(place, SPLIT, ROUNDS) == expected_winners(SPLIT, ROUNDS)
 
 
 @pytest.mark.slow
