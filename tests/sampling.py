@@ -21,6 +21,9 @@ HALVED = {
     "test_a_lost_call_around_limits_leaves_what_no_lost_call_leaves",
     "test_a_lost_call_around_operators_leaves_what_no_lost_call_leaves",
     "test_a_lost_call_leaves_what_no_lost_call_leaves",
+    "test_a_split_budget_gives_the_results_of_a_whole_one",
+    "test_a_split_group_gives_the_results_of_a_whole_one",
+    "test_a_split_quota_gives_the_results_of_a_whole_one",
     "test_a_feature_withstands_the_disturbances",
     "test_an_operation_says_the_same_of_what_others_have_as_of_nothing",
     "test_an_example_prints_what_it_promises",
@@ -32,6 +35,7 @@ DEFERRED = {
     "test_as_many_processes_as_must_win_each_round_on_valkey",
     "test_mypy_in_strict_mode_finds_in_users_code_what_is_wrong_and_nothing_else",
     "test_nothing_is_lost_when_a_server_and_a_worker_are_killed",
+    "test_processes_use_up_a_split_record_exactly_on_sql_stores",
     "test_random_requests_find_nothing",
     "test_the_document_keeps_the_rules_of_openapi",
 }

@@ -29,10 +29,13 @@ from flowfabric.core.records import (
     Budget,
     BudgetLedger,
     BudgetUsage,
+    ChildGroup,
     CompensatingChildren,
     Edge,
     EdgeGroup,
+    EscrowShare,
     Execution,
+    ExecutionCost,
     ExecutionResult,
     Flow,
     FlowMember,
@@ -56,8 +59,13 @@ from flowfabric.core.records import (
     flow_identity,
     key_for,
     kind_of,
+    share_keys,
 )
+from flowfabric.core.rules.budgets.costs import tree_room
+from flowfabric.core.rules.budgets.manage import quiet_room
+from flowfabric.core.rules.quotas.manage import free_slots
 from flowfabric.core.rules.shared.mailbox import MAILBOX
+from flowfabric.core.rules.shared.shares import ACTIVE, ENDED, AnyOwner, with_shares
 from flowfabric.core.streams import PARTS, stream_key
 from flowfabric.stores import scan
 
@@ -265,14 +273,13 @@ class _Auditor:
             case Keyring():
                 findings += checks.check_keyring(record)
             case Budget():
-                usage = await self._find(BudgetUsage, record.identity)
-                ledgers = await self._all(BudgetLedger, f"{record.identity}/{record.period}")
-                findings += checks.check_budget(record, usage, ledgers)
+                findings += await self._check_budget(record)
+            case ChildGroup() | ExecutionCost():
+                findings += checks.check_split(record.sharing, _room_of(record))
+            case EscrowShare():
+                findings += await self._check_share(record)
             case QuotaPolicy():
-                admissions = len(await self._keys_of(Admission, record.identity))
-                findings += checks.check_quota(
-                    record, admissions, await self._all(QuotaWindow, record.identity)
-                )
+                findings += await self._check_quota(record)
             case WorkerRegistration():
                 findings += checks.check_worker(record)
             case Waitpoint() if record.close_reason == MAILBOX and owner and owner.removing_since is None:
@@ -282,6 +289,41 @@ class _Auditor:
         unseen = sorted(row for row in _rows_or_none(record) if row not in self._rows_seen)
         findings += [checks.missing_row(row) for row in unseen if not await self._has_row(row)]
         return [Violation(invariant=name, subject=record.key, detail=detail) for name, detail in findings]
+
+    async def _check_budget(self, budget: Budget) -> list[Finding]:
+        stored = await self._find(BudgetUsage, budget.identity)
+        usage = stored and await self._total(stored)
+        ledgers = await self._all(BudgetLedger, f"{budget.identity}/{budget.period}")
+        findings = list(checks.check_budget(budget, usage, ledgers))
+        if stored is not None:
+            findings += checks.check_split(stored.sharing, quiet_room(budget, stored))
+        return findings
+
+    async def _check_quota(self, stored: QuotaPolicy) -> list[Finding]:
+        findings = list(checks.check_split(stored.sharing, {ACTIVE: free_slots(stored)}))
+        if stored.sharing is not None and stored.waiting:
+            findings.append(("shares", "the quota is split, although executions may be waiting for it"))
+        quota = await self._total(stored)
+        admissions = len(await self._keys_of(Admission, stored.identity))
+        windows = await self._all(QuotaWindow, stored.identity)
+        # The version of a split record does not show that its shares changed while admissions were counted.
+        if quota is not None and quota == await self._total(stored):
+            findings += checks.check_quota(quota, admissions, windows)
+        return findings
+
+    async def _check_share(self, share: EscrowShare) -> Iterable[Finding]:
+        records = await self._load([share.key, share.owner])
+        if share.key not in records:
+            return ()
+        return checks.check_share(records[share.key], getattr(records.get(share.owner), "sharing", None))
+
+    async def _total(self, record: AnyOwner) -> AnyOwner | None:
+        """Return a record with its shares added, from one snapshot. Corrupt shares are left out."""
+        if record.sharing is None:
+            return record
+        records = await self._load([record.key, *share_keys(record.key)])
+        latest: AnyOwner | None = records.get(record.key)
+        return latest and with_shares(latest, records.values())
 
     async def _is_being_removed(self, record: Record) -> bool:
         """Return whether the record is a ``FlowMember`` of a flow that is being deleted.
@@ -414,6 +456,12 @@ async def _pages(items: AsyncIterator[T], size: int) -> AsyncIterator[list[T]]:
             yield page
             page = []
     yield page
+
+
+def _room_of(record: ChildGroup | ExecutionCost) -> dict[str, int]:
+    if isinstance(record, ExecutionCost):
+        return tree_room(record)
+    return {ENDED: record.ends_before_last if record.failed is None else -1}
 
 
 def _rows_or_none(record: Record) -> Iterable[IndexRow]:

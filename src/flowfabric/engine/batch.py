@@ -24,7 +24,7 @@ from flowfabric.core.commands import ClaimCandidateArgs
 from flowfabric.core.records import Execution, key_for
 from flowfabric.core.work import WorkingSet
 from flowfabric.engine.commits import affected_by, build_commit
-from flowfabric.engine.decisions import Request, decide, load, run_rule, try_to_decide
+from flowfabric.engine.decisions import Request, decide, freezes_for, load, run_rule, try_to_decide
 from flowfabric.engine.notifications.topics import due_topic
 from flowfabric.engine.operations import outbox
 from flowfabric.engine.parked import ParkedCommands, mark_blocked
@@ -240,6 +240,7 @@ class Batcher:
                 batch = self._parked.divert(again, may_park=backlog is None)
                 if batch:
                     await _back_off(max(request.conflicts for request in batch))
+                    await self._run(freezes_for(batch), backlog)
         except Exception as error:  # noqa: BLE001 - passed on to the callers
             if isinstance(error, errors.StoreUnreachable):
                 # Clear the cache, because after a failover the new server may lack the latest commits.

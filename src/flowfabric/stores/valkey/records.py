@@ -9,6 +9,7 @@ import msgspec
 
 from flowfabric import errors
 from flowfabric.core.records import (
+    EscrowShare,
     Execution,
     ExecutionResult,
     Key,
@@ -33,7 +34,9 @@ if TYPE_CHECKING:
     from flowfabric.stores.valkey.keys import Keys
     from flowfabric.stores.valkey.settings import Settings
 
-ENDING_KINDS: Final = frozenset({PastAttempt.KIND, ExecutionResult.KIND, Message.KIND, PendingRelease.KIND})
+ENDING_KINDS: Final = frozenset(
+    {PastAttempt.KIND, ExecutionResult.KIND, Message.KIND, PendingRelease.KIND, EscrowShare.KIND}
+)
 """The kinds of record that are created when work finishes.
 
 They may be written even if the server is out of memory, because finishing work eventually frees memory.
