@@ -262,6 +262,14 @@ class _Auditor:
         findings: list[Finding] = []
         if owner is None and checks.owner_id(record) is not None and not await self._is_being_removed(record):
             findings.append(("no_orphans", "its execution is missing"))
+        findings += await self._check_invariants(record, owner)
+        unseen = sorted(row for row in _rows_or_none(record) if row not in self._rows_seen)
+        findings += [checks.missing_row(row) for row in unseen if not await self._has_row(row)]
+        return [Violation(invariant=name, subject=record.key, detail=detail) for name, detail in findings]
+
+    async def _check_invariants(self, record: Record, owner: Execution | None) -> list[Finding]:
+        """Check the invariants that are specific to the record's kind."""
+        findings: list[Finding] = []
         # Executions and flows that are being deleted are skipped, since most of their data is already gone.
         match record:
             case Execution(removing_since=None):
@@ -286,9 +294,7 @@ class _Auditor:
                 findings += checks.check_mailbox(record, await self._all(MailboxPage, record.identity))
             case StreamMeta() if owner is not None:
                 findings += await self._check_stream(record, owner)
-        unseen = sorted(row for row in _rows_or_none(record) if row not in self._rows_seen)
-        findings += [checks.missing_row(row) for row in unseen if not await self._has_row(row)]
-        return [Violation(invariant=name, subject=record.key, detail=detail) for name, detail in findings]
+        return findings
 
     async def _check_budget(self, budget: Budget) -> list[Finding]:
         stored = await self._find(BudgetUsage, budget.identity)
