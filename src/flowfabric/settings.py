@@ -76,6 +76,13 @@ def whole_number(text: str) -> int:
     return int(text)
 
 
+def count(text: str) -> int:
+    """Parse an integer that may be 0."""
+    if not (text.isascii() and text.isdigit()) or len(text) > DIGITS_MAX:
+        raise ValueError("a whole number, 0 or more")
+    return int(text)
+
+
 def switch(text: str) -> bool:
     """Parse a boolean: on, true or 1; off, false or 0."""
     words = {"1": True, "true": True, "on": True, "0": False, "false": False, "off": False}
@@ -444,6 +451,34 @@ WORKER: Final = (
         default_shown=f"{constants.DEFAULT_DRAIN_TIMEOUT_S}s",
         summary="how long running handlers may take to finish when the worker shuts down",
         has_flag=True,
+    ),
+    Setting(
+        name="journal_cache_mb",
+        variable="FF_JOURNAL_CACHE_MB",
+        read=count,
+        default_shown=str(constants.DEFAULT_JOURNAL_CACHE_MB),
+        summary="memory in MiB for the journals of long runs; 0 turns off this cache and resident handlers",
+    ),
+    Setting(
+        name="journal_cache_min_entries",
+        variable="FF_JOURNAL_CACHE_MIN_ENTRIES",
+        read=count,
+        default_shown=str(constants.DEFAULT_JOURNAL_CACHE_MIN_ENTRIES),
+        summary="number of journal entries from which a run counts as long",
+    ),
+    Setting(
+        name="resident_runs",
+        variable="FF_RESIDENT_RUNS",
+        read=count,
+        default_shown=str(constants.DEFAULT_RESIDENT_RUNS),
+        summary="maximum number of long runs whose handlers stay in memory while they wait; 0 for none",
+    ),
+    Setting(
+        name="resident_idle",
+        variable="FF_RESIDENT_IDLE",
+        read=duration_ms,
+        default_shown=f"{constants.DEFAULT_RESIDENT_IDLE_S // 60}m",
+        summary="how long a waiting handler stays in memory",
     ),
 )
 """The settings that apply only to workers."""

@@ -9,6 +9,7 @@ import tempfile
 import warnings
 from pathlib import Path
 
+from tests.caches import CACHE_MODES
 from tests.generated.programs import generate
 from tests.generated.trial import Trial
 from tests.simulations import store_url
@@ -16,10 +17,10 @@ from tests.simulations import store_url
 STUCK_S = 60
 
 
-async def play(program, url):
+async def play(program, url, cache):
     try:
         async with asyncio.timeout(STUCK_S):
-            return await Trial(program).play(url)
+            return await Trial(program, cache).play(url)
     except TimeoutError:
         return [f"nothing has come of it in {STUCK_S} s"]
 
@@ -32,6 +33,9 @@ def main():
     parser.add_argument(
         "--store", default="memory", choices=["memory", "sqlite", "postgres", "valkey", "cluster"]
     )
+    parser.add_argument(
+        "--cache", nargs="+", default=CACHE_MODES, choices=CACHE_MODES, help="programs take the modes in turn"
+    )
     parser.add_argument("--uvloop", action="store_true")
     given = parser.parse_args()
     logging.disable()
@@ -41,10 +45,10 @@ def main():
     with tempfile.TemporaryDirectory() as folder:
         url = store_url(given.store, lambda: Path(folder))
         for number in numbers:
-            program = generate(given.seed, number)
-            if faults := run(play(program, url)):
+            program, cache = generate(given.seed, number), given.cache[number % len(given.cache)]
+            if faults := run(play(program, url, cache)):
                 faulty.append(number)
-                print(f"{program}=> {faults[0]}\n", flush=True)
+                print(f"{program}=> with the cache {cache}: {faults[0]}\n", flush=True)
     outcome = f"these have faults: {faulty}" if faulty else "no faults"
     print(f"seed {given.seed} on {given.store}: {len(numbers)} programs, {outcome}")
     return int(bool(faulty))

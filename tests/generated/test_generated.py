@@ -2,6 +2,7 @@
 
 import pytest
 
+from tests.caches import CACHE_MODES
 from tests.generated.programs import generate
 from tests.generated.trial import Trial
 from tests.simulations import on
@@ -20,8 +21,14 @@ async def test_a_handler_sees_the_same_in_every_run(number):
     assert await Trial(program).play() == [], str(program)
 
 
+@pytest.mark.parametrize("number", range(40))
+async def test_so_it_does_if_it_stays_in_memory_or_is_evicted(number):
+    program = generate(2, number)
+    assert await Trial(program, ("on", "on", "evicting")[number % 3]).play() == [], str(program)
+
+
 @on("sqlite", "postgres", "valkey", "cluster")
 @pytest.mark.parametrize("number", range(4))
 async def test_so_it_does_on_every_store(sim_backend, sim_url, number):
     program = generate(sim_backend, number)
-    assert await Trial(program).play(sim_url) == [], str(program)
+    assert await Trial(program, CACHE_MODES[number % 3]).play(sim_url) == [], str(program)

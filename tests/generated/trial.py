@@ -23,6 +23,7 @@ from decimal import Decimal
 from flowfabric import FlowFabric, SyncTask, Task, errors
 from flowfabric.contracts import ExplainExecutionArgs
 from flowfabric.testing import simulate
+from tests.caches import cache_options
 
 HOUR = 3_600
 
@@ -57,8 +58,8 @@ class Trial:
         faults: each way in which a run has differed from an earlier one.
     """
 
-    def __init__(self, program):
-        self.program = program
+    def __init__(self, program, cache="off"):
+        self.program, self.cache = program, cache
         self.faults = []
         self.binding = {}
         """The values that were seen and built on."""
@@ -73,9 +74,13 @@ class Trial:
 
     async def play(self, url="memory://"):
         """Returns the faults."""
+        with cache_options(self.cache, self.program.seed) as options:
+            return await self.play_with(url, options)
+
+    async def play_with(self, url, options):
         ff = self.app()
         self.loop = asyncio.get_running_loop()
-        async with simulate(ff, url=url) as self.sim:
+        async with simulate(ff, url=url, **options) as self.sim:
             run = await ff.submit("handler")
             await self.disturb(run)
             if "end" in await self.sim.waits(run):
@@ -104,7 +109,17 @@ class Trial:
                     await (run.approve(name, by=name) if is_approval else run.signal(name, name))
                 self.moves += 1
             span = HOUR if asked else 3 * HOUR
-            await (sim.outage(span) if self.program.disturbance == "late workers" else sim.advance(span))
+            await (self.be_late(span) if self.program.disturbance == "late workers" else sim.advance(span))
+
+    async def be_late(self, span):
+        """Let time pass without claims. With a cache the worker lives on, so that its handlers catch up."""
+        if self.cache == "off":
+            await self.sim.outage(span)
+        else:
+            await self.sim._app.pause_lane("default")
+            await self.sim.advance(span)
+            await self.sim._app.resume_lane("default")
+            await self.sim.settle()
 
     async def run_last_time(self, run):
         self.is_last_run, runs = True, self.runs
@@ -141,9 +156,9 @@ class Trial:
             task.wait_for_signal("end")
 
         retries = int(program.disturbance == "retry")
-        ff.handler(
-            plain if program.is_plain else handler, name="handler", version=program.version, retries=retries
-        )
+        # The programs wait inside `with` and `try`/`finally`, so they stay in memory only if they opt in.
+        options = {"version": program.version, "retries": retries, "resident": True}
+        ff.handler(plain if program.is_plain else handler, name="handler", **options)
         return ff
 
     @contextmanager

@@ -11,6 +11,7 @@ import tempfile
 from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 
+from tests.caches import CACHE_MODES
 from tests.pairs.cases import ROWS, play_batch
 from tests.pairs.disturbances import DISTURBANCES
 from tests.pairs.features import FEATURES
@@ -34,6 +35,7 @@ def main():
     parser.add_argument("--style", nargs="+", choices=["async", "plain"], default=["async", "plain"])
     parser.add_argument("--every-moment", action="store_true", help="for every pair on every store")
     parser.add_argument("--combinations", type=int, default=500, help="in memory; a tenth on other stores")
+    parser.add_argument("--cache", choices=CACHE_MODES, default="off", help="the cache of waiting handlers")
     parser.add_argument("--jobs", type=int, default=2)
     given = parser.parse_args()
     rows = [(name, style) for name, style in ROWS if name in given.feature and style in given.style]

@@ -41,9 +41,9 @@ class Series:
         unreached: the cases in which the moment of a disturbance never came, since the order has varied.
     """
 
-    def __init__(self, store="memory", url="memory://"):
+    def __init__(self, store="memory", url="memory://", cache="off"):
         self.played, self.faults, self.unreached = 0, [], []
-        self._store, self._url = store, url
+        self._store, self._url, self._cache = store, url, cache
         self._undisturbed = {}
 
     async def pair(self, feature, style, disturbance, choose):
@@ -80,7 +80,9 @@ class Series:
         trial = Trial(case)
         try:
             async with asyncio.timeout(STUCK_S):
-                await trial.play(self._url, HttpSimulation if self._store == "http" else Simulation)
+                await trial.play(
+                    self._url, HttpSimulation if self._store == "http" else Simulation, self._cache
+                )
             usual = self._undisturbed.get(replace(case, disturbances=()), trial)
             faults = judge(trial.ledger, usual.ledger)
         except Exception:  # noqa: BLE001 - it is reported with its case
@@ -95,7 +97,7 @@ class Series:
 def play_batch(given, store, url, rows, numbers):
     """Each batch has a process of its own, for crashed handlers stay in memory with their threads."""
     logging.disable()
-    series = Series(store, url)
+    series = Series(store, url, given.cache)
     for feature, style in rows:
         for disturbance in given.disturbance:
             dice = random.Random(f"{given.seed} {store} {feature} {style} {disturbance}")

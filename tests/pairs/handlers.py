@@ -87,7 +87,8 @@ def deployment(trial, version=1, fits=True):
             own = PlainTask(task)
             return finish(code(own, World(trial, own, Awaitable(ff), job, connection), job))
 
-        ff.handler(name=kind, version=version, **options)(in_thread if is_plain else in_loop)
+        # With a dependency, a handler stays in memory only if it opts in. Most trials have no cache.
+        ff.handler(name=kind, version=version, resident=True, **options)(in_thread if is_plain else in_loop)
 
     is_plain = trial.case.style == "plain"
     ff = sync.FlowFabric("memory://") if is_plain else FlowFabric("memory://")

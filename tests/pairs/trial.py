@@ -15,6 +15,7 @@ from flowfabric.core.registry import RULES
 from flowfabric.task.entries import FAILED, companion_key
 from flowfabric.testing import Simulation, Stuck
 from flowfabric.testing.simulation.answers import open_waits
+from tests.caches import cache_options
 from tests.pairs.handlers import BUDGET, GATE, deployment
 from tests.pairs.ledger import Ledger, Life
 from tests.pairs.world import HOUR, LEFT_RUNNING, NEVER
@@ -69,11 +70,12 @@ class Trial:
         self._is_cutting_off = self._has_frames = False
         self.begin(Life("the run"))
 
-    async def play(self, url="memory://", simulation=Simulation):
+    async def play(self, url="memory://", simulation=Simulation, cache="off"):
         """Drive all runs to their ends, and fill the ledger."""
         with ExitStack() as self._deployments:
             self.ff = self._deployments.enter_context(deployment(self))
-            async with simulation(self.ff, url=url, now=START) as self.sim:
+            options = self._deployments.enter_context(cache_options(cache, str(self.case)))
+            async with simulation(self.ff, url=url, now=START, **options) as self.sim:
                 budget = await self.ff.create_budget(BUDGET, hard=LIMITS, on_hard_limit="pause")
                 self.sim._activity.on_worker_command = self._on_command
                 self.run = await self.ff.submit("main", {"name": "main", "part": 0})

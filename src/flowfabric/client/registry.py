@@ -81,6 +81,13 @@ class HandlerOptions(TypedDict, total=False):
 
     Such a handler must be importable, and cannot take a ``Task``.
     """
+    resident: bool | None
+    """Whether a long run of an async handler may stay in its worker's memory while it waits.
+
+    By default it may, unless it has a dependency of scope ``run`` or waits inside ``with`` or
+    ``try``/``finally``. True allows those too: they then stay open during the wait. False always re-runs the
+    handler.
+    """
 
 
 _DEFAULTS: Final[Mapping[str, Any]] = {
@@ -165,6 +172,8 @@ class HandlerRegistry(Registering):
         )
         require(lane, LaneId, "lane", f"a name of 1 to {LANE_BYTES_MAX} printable ASCII characters")
         require(process, bool, "process", "True or False")
+        if (resident := values.pop("resident")) is not None:
+            require(resident, bool, "resident", "True, False or None")
         require(priority, int, "priority", "a whole number")
         if version is not None:
             require(version, Version, "version", "a whole number of at least 1")
@@ -198,6 +207,7 @@ class HandlerRegistry(Registering):
                 quota_key=quota_key,
                 schedule=timing,
                 process=process,
+                resident=resident,
                 retry_on=retry_on,
             )
             self.handlers[kind] = handler

@@ -141,6 +141,8 @@ class SuspendBranchesArgs(Command[SuspendBranchesResult]):
 
     The command still opens the waitpoints and reports the waits that have finished.
     """
+    is_cached: bool = False
+    """Whether the worker keeps the execution's journal in memory, and so should get its next claim."""
 
     @property
     def is_single_wait(self) -> bool:

@@ -236,6 +236,8 @@ class DelayExecutionArgs(Command[DelayExecutionResult]):
     delay_until: TimestampMs
     source: CancelSource = OPERATOR_OVERRIDE
     now: TimestampMs | None = None
+    is_cached: bool = False
+    """Whether the worker keeps the execution's journal in memory, and so should get its next claim."""
 
 
 class ExecutionHeldBack(Outcome, tag="HeldBack"):

@@ -103,10 +103,12 @@ class JournalEntry(Value):
 
 
 class JournalPage(Value):
-    """All entries in an execution's current journal, in the order in which they were recorded."""
+    """The entries in an execution's current journal, in the order in which they were recorded."""
 
     entries: tuple[JournalEntry, ...] = ()
     generation: Amount = 0
+    total: Amount | None = None
+    """The number of entries in the whole journal, including internal entries, if it was requested."""
 
 
 class StepRecorded(Outcome, tag="Recorded"):
@@ -181,6 +183,10 @@ class ReadJournalArgs(Command[JournalPage]):
     execution_id: ExecutionId
     with_order: bool = False
     """Whether to include the internal entries that record the order of concurrent calls."""
+    since: TimestampMs = 0
+    """Leave out the entries that were recorded before this time."""
+    with_total: bool = False
+    """Whether to count the entries of the whole journal."""
 
 
 class StepInfo(Value):

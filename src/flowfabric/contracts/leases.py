@@ -309,6 +309,8 @@ class ClaimedWork(Value):
 
     This field is filled in only if ``closed_budget_ids`` is not empty.
     """
+    cached_by: str = ""
+    """The instance id of the worker that released the previous lease, if that worker caches the journal."""
 
     @property
     def fence(self) -> LeaseFence:

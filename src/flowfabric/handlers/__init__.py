@@ -79,6 +79,7 @@ class Handler(Generic[P, R]):
         quota_key: Callable[[Any], str | int | UUID | None] | None = None,
         schedule: ScheduleTiming | None = None,
         process: bool = False,
+        resident: bool | None = None,
         retry_on: tuple[str | type[Exception], ...] = (),
     ) -> None:
         self.function = function
@@ -90,6 +91,7 @@ class Handler(Generic[P, R]):
         self.quota_key = quota_key
         self.schedule = schedule
         self.process = process
+        self.resident = resident
         self.retried_classes = tuple(condition for condition in retry_on if not isinstance(condition, str))
         self.dependencies = dependencies_of(function)
         self.is_async = _is_async(function)

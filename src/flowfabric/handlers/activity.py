@@ -24,7 +24,7 @@ from flowfabric.handlers.awaits import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine, Iterable, Iterator
+    from collections.abc import Callable, Container, Coroutine, Iterable, Iterator
 
 
 STILL_TURNS: Final = 2
@@ -274,6 +274,23 @@ class HandlerRun:
         if not self.is_over and not self.waiting[self.caller]:
             self.has_left = True
             self.task.cancel()
+
+    def tasks_in(self, states: Container[State]) -> list[asyncio.Task[Any]] | None:
+        """Return the handler's asyncio tasks if all are in one of these states, and no other code is running.
+
+        Otherwise return None. Threads, and tasks that a step has left running, count as other code.
+        """
+        tasks = self._tasks()
+        has_others = self.running_threads or self.has_pool_threads or len(tasks) <= len(self._branches)
+        if has_others or self.awaiting_others or self.has_busy_steps() or self.task.cancelling():
+            return None
+        return tasks if all(self.state_of(task) in states for task in tasks) else None
+
+    def move_to(self, slot: WorkerSlot, running_threads: set[object] | None) -> None:
+        """Continue a run that was paused while its execution was suspended. See the class's arguments."""
+        self._slot = slot
+        self.running_threads = set() if running_threads is None else running_threads
+        self.is_over = self.has_lent = False
 
     async def end(self, *, threads_s: float = 0.0) -> None:
         """Prevent new calls, and wait until the running steps are recorded.

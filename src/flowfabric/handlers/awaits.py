@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
+    from contextvars import Context
     from types import FrameType
 
 # ruff: noqa: SLF001 - see the module's docstring
@@ -27,7 +28,7 @@ THREAD_BUSY_S: Final = 1.0
 
 _JOINS: Final = frozenset({"_wait", "_wait_for_one", "__aexit__", "_aexit"})
 """The asyncio functions in which ``wait``, ``as_completed`` and task groups block on other tasks."""
-_GENERATOR_STEPS: Final = frozenset({"async_generator_asend", "async_generator_athrow", "coroutine_wrapper"})
+GENERATOR_STEPS: Final = frozenset({"async_generator_asend", "async_generator_athrow", "coroutine_wrapper"})
 _HANDOVERS: Final = ("Event.wait", "Queue.get", "MemoryObject", "UnreliableObjectReceiveStream.__anext__")
 """The name prefixes of the asyncio and AnyIO functions in which one task waits for another's message."""
 
@@ -154,6 +155,13 @@ def held_locks(tasks: Iterable[asyncio.Task[Any]]) -> set[int]:
     return held
 
 
+def context_of(task: asyncio.Task[Any]) -> Context | None:
+    """Return the ``contextvars`` context of a task that awaits a future, or None if it cannot be found."""
+    # `Task.get_context` exists only since Python 3.12.
+    callbacks = getattr(getattr(task, "_fut_waiter", None), "_callbacks", None) or ()
+    return next((context for wake, context in callbacks if getattr(wake, "__self__", None) is task), None)
+
+
 def has_other_work(loop: asyncio.AbstractEventLoop) -> bool:
     """Return whether the running event loop has a pending timer or a task besides the current one."""
     timers = getattr(loop, "_scheduled", None)
@@ -185,7 +193,7 @@ def _stack(task: asyncio.Task[Any]) -> Iterator[tuple[Any, FrameType]]:
     while inner is not None:
         if (wrapped := getattr(inner, "wrapped", None)) is not None:
             inner = wrapped
-        elif type(inner).__name__ in _GENERATOR_STEPS:
+        elif type(inner).__name__ in GENERATOR_STEPS:
             inner = next(iter(gc.get_referents(inner)), None)
         elif frame := getattr(inner, "cr_frame", None) or getattr(inner, "ag_frame", None):
             yield inner, frame

@@ -149,6 +149,32 @@ class Gate:
         for future in (*(blocked.released for blocked in parked), *self._starting):
             future.wake()
 
+    def can_pause(self, waiting: set[Call]) -> bool:
+        """Return whether no event can occur except the end of these calls, or a recorded deadline."""
+        is_at_rest = self.is_ordering and not (self.is_busy or self.order.ahead or self.has_missed_timer)
+        has_deadlines = all(timer.due_at is not None for timer in self.timers.values())
+        return is_at_rest and has_deadlines and waiting == set(self._calls.values())
+
+    def pause(self) -> None:
+        """Stop the timers, because the handler stays in memory while its execution is suspended."""
+        for handle in (self._poll, *(timer.handle for timer in self.timers.values())):
+            if handle is not None:
+                handle.cancel()
+
+    def resume(self) -> None:
+        """Catch up with the events that occurred since ``pause``, in the same way as a re-run."""
+        self._is_catching_up = True
+        self._dormant = list(self.timers.values())
+        for timer in self._dormant:
+            timer.is_dormant = True
+        if self._dormant:
+            self.wake()
+
+    @property
+    def is_closed(self) -> bool:
+        """Whether the gate has stopped ordering events for good."""
+        return self._is_closed
+
     @property
     def is_ordering(self) -> bool:
         """Whether the gate currently controls the order of events.

@@ -153,6 +153,19 @@ class Tracing:
         ) as span:
             yield lambda category: span.set_status(Status(StatusCode.ERROR, category))
 
+    def for_resident(self) -> Callable[[], None]:
+        """Return a function that makes the current span current in a handler that has stayed in memory.
+
+        The function replaces the ended span of the handler's previous run, but not a span that is still open.
+        """
+        span = trace.get_current_span()
+
+        def enter() -> None:
+            if not trace.get_current_span().is_recording():
+                context.attach(trace.set_span_in_context(span))
+
+        return enter
+
     # Steps
 
     @contextmanager

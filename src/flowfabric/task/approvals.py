@@ -194,7 +194,7 @@ class ApprovalWait:
             entry = self._question.find(journal_key)
             if entry is None:
                 await task._begin(is_wait=True)
-                requested = await task._leased.execute(self._request)
+                requested = await task._leased.execute(replace(self._request, fence=task._fence))
                 if due := self._due_requests(requested):
                     return due
                 entry = await task._waits.until_over(self._wait(requested))
@@ -258,6 +258,7 @@ class ApprovalWait:
                 timeout_at=None if terms.timeout_ms is None else asked_at + terms.timeout_ms,
             ),
             reason=SuspensionReasonCode.WAITING_FOR_APPROVAL,
+            may_end_early=True,
         )
 
     def _read(self, call: JournalCall, entry: JournalEntry) -> Decision | None:

@@ -34,6 +34,7 @@ from flowfabric.task.waits import Wait, Waits
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
+    from flowfabric.contracts.ids import LeaseFence
     from flowfabric.contracts.journal import JournalEntry
     from flowfabric.contracts.leases import ClaimedWork
 
@@ -97,11 +98,9 @@ class TaskBase(TaskParameter):
         self.kind = claim.execution_kind
         self.lane = claim.lane_id
         self.version = claim.version
-        self._claim = claim
         self._leased = leased
         self._run = run or BranchingRun(NoSlot())
         self._journal = Journal(leased, journal, self._run, code or Deployment())
-        self._fence = claim.fence
         self._submissions = submissions or Submissions({}, leased.namespace)
         self._processes = processes or ProcessPool()
         self._options = NO_OPTIONS
@@ -119,7 +118,8 @@ class TaskBase(TaskParameter):
 
         A retry or a worker crash starts a new attempt. Resuming after a wait does not.
         """
-        self._note_run_state(differs=self._claim.attempt_index > 0)
+        if self._claim.attempt_index and not is_inside_step():
+            self._journal.guard.has_read_run_state = True
         return self._claim.attempt_index
 
     @property
@@ -179,15 +179,26 @@ class TaskBase(TaskParameter):
     @property
     def fence(self) -> tuple[str, int, str]:
         """The lease id, lease epoch and attempt id, for use as a fencing token in external stores."""
+        self._journal.has_read_lease |= not is_inside_step()
         return self._fence.lease_id, self._fence.lease_epoch, self._fence.attempt_id
 
-    def _note_run_state(self, *, differs: bool = True) -> None:
-        """Record that the handler has read a value that differs between runs, such as ``task.attempt``.
+    @property
+    def _claim(self) -> ClaimedWork:
+        """The current claim, which changes if the handler stays in memory during a wait."""
+        return self._journal.claim
+
+    @property
+    def _fence(self) -> LeaseFence:
+        fence: LeaseFence = self._journal.work["fence"]
+        return fence
+
+    def _note_run_state(self) -> None:
+        """Record that the handler has read a value that any wait may change, such as ``task.resumed``.
 
         The handler may then take a different code path than in earlier runs.
         """
-        if differs and not is_inside_step():
-            self._journal.guard.has_read_run_state = True
+        if not is_inside_step():
+            self._journal.guard.has_read_run_state = self._journal.has_read_lease = True
 
     def _with(self, options: StepOptions) -> Self:
         """Return a shallow copy of this task with different step options.

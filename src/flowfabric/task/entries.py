@@ -47,21 +47,28 @@ class Entries:
             that entry up again.
         work: the fields that identify this run in every command.
         now_ms: the latest reading of the store's clock.
+        written: the name, ordinal and time of each entry that the handler has written or received under its
+            current lease. None unless the handler may stay in memory while it waits.
         repeats_failures: whether a stored failure is raised again even if it was marked for a retry. A
             rollback needs this in order to follow the same code path as the failed attempt.
     """
 
+    written: list[tuple[str, int, int]] | None = None
+
     def __init__(self, leased: LeasedEngine, entries: Iterable[JournalEntry]) -> None:
-        claim = leased.lease.claim
         self.leased = leased
         self.recorded = {(entry.name, entry.ordinal): entry for entry in entries}
+        self.repeats_failures = False
+        self._adopt_claim()
+
+    def _adopt_claim(self) -> None:
+        self.claim = claim = self.leased.lease.claim
         self.work: dict[str, Any] = {
             "execution_id": claim.execution_id,
             "fence": claim.fence,
             "attempt_index": claim.attempt_index,
         }
         self.now_ms = claim.lease_expires_at - claim.lease_ttl_ms
-        self.repeats_failures = False
 
     def get(self, journal_key: JournalKey, kind: JournalKind) -> JournalEntry | None:
         """Return the journal entry with this key, or None if there is none.
@@ -92,7 +99,12 @@ class Entries:
     def keep(self, entry: JournalEntry) -> JournalEntry:
         """Add a newly written entry to ``recorded``, so that later lookups in this run find it."""
         self.recorded[entry.name, entry.ordinal] = entry
+        return self._note(entry)
+
+    def _note(self, entry: JournalEntry) -> JournalEntry:
         self.now_ms = max(self.now_ms, entry.recorded_at)
+        if self.written is not None:
+            self.written.append((entry.name, entry.ordinal, entry.recorded_at))
         return entry
 
     async def now(self) -> int:
@@ -120,8 +132,7 @@ class Entries:
         with recording():
             recorded = await self.leased.execute(command)
         self.leased.lease.must_stop |= recorded.must_stop
-        self.now_ms = max(self.now_ms, recorded.entry.recorded_at)
-        return recorded.entry
+        return self._note(recorded.entry)
 
     async def record_note(self, journal_key: JournalKey, value: Any = None, **fields: Any) -> None:
         """Record a marker entry about another call, unless the marker already exists."""

@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from flowfabric.contracts.journal import JournalEntry
     from flowfabric.handlers.branches import BranchingRun
     from flowfabric.task.deployment import Deployment
-    from flowfabric.task.lease import LeasedEngine
+    from flowfabric.task.lease import Lease, LeasedEngine
 
 
 class Journal(Entries):
@@ -63,13 +63,17 @@ class Journal(Entries):
         logs: ``root_log``, and the stored event order of each running step that has made calls of its own.
         leaving: a lock that is held while the lease is being released, since a call that started during the
             release would not be recorded.
+        has_read_lease: whether code outside steps has read a value that the next lease changes, such as
+            ``task.fence``.
     """
+
+    has_read_lease = False
 
     def __init__(
         self, leased: LeasedEngine, entries: Sequence[JournalEntry], run: BranchingRun, code: Deployment
     ) -> None:
         super().__init__(leased, entries)
-        self.claim = claim = leased.lease.claim
+        claim = self.claim
         self.run, self.root = run, run.root
         self.tracing = code.tracing
         self.own_names: dict[str, str] = {}
@@ -99,6 +103,13 @@ class Journal(Entries):
         """
         self.root.gate = Gate(run, run.task if claim.rollback is None else None)
         self.root_log = self.log_of(self.root)
+
+    def move_to(self, lease: Lease, new_entries: Sequence[JournalEntry]) -> None:
+        """Continue under the execution's next lease, with the entries that were recorded meanwhile."""
+        self.leased.lease, self.leased.gone = lease, False
+        self._adopt_claim()
+        self.claimed_at, self.written = self.now_ms, []
+        self.recorded.update(((entry.name, entry.ordinal), entry) for entry in new_entries)
 
     def branch(self) -> Branch:
         """Return the branch that the calling code runs in.

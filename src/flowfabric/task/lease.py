@@ -63,13 +63,15 @@ class Lease:
             ``Worker.abandon``.
         has_compensations: whether the execution may need a rollback.
         is_given_up: whether the handler has released the lease in order to wait.
+        has_ended: whether the handler has ended, leaving nothing to stop.
+        is_cached: whether the worker keeps the execution's journal after the lease is released.
         must_stop: whether the store has forbidden new work under this lease.
     """
 
     def __init__(self, claim: ClaimedWork, asked_at: float) -> None:
         self.claim = claim
         self.is_abandoned = False
-        self.alone = self.is_given_up = self.must_stop = False
+        self.alone = self.is_given_up = self.must_stop = self.has_ended = self.is_cached = False
         self.has_compensations = claim.has_compensations
         self._ttl_s = claim.lease_ttl_ms / 1_000
         self.keep(asked_at)

@@ -86,6 +86,7 @@ class Wait:
         execution_id: an execution, other than a child, whose end to wait for.
         command: a command with which to release the lease, once the handler can leave its worker.
         reason: the suspension reason shown to operators.
+        may_end_early: whether the caller checks the condition itself after the wait, and waits again if needed.
     """
 
     def __init__(
@@ -100,6 +101,7 @@ class Wait:
         execution_id: str | None = None,
         command: SuspendExecutionArgs | DelayExecutionArgs | None = None,
         reason: SuspensionReasonCode = SuspensionReasonCode.WAITING_FOR_SIGNAL,
+        may_end_early: bool = False,
     ) -> None:
         self.wake_at = wake_at
         self.signals = signals and replace(signals, groups=(*signals.groups, *enclosing_groups()))
@@ -120,6 +122,7 @@ class Wait:
                 )
         self.command = command
         self.reason = reason
+        self.may_end_early = may_end_early or group is not None
         call = current_call.get()
         assert isinstance(call, JournalCall)
         self.call = call.gated
@@ -155,7 +158,12 @@ class Waits:
     Attributes:
         asking: a lock that is held from the moment the store is asked about the waits until the answers are
             in the journal.
+        keep: a function that is called when the lease has been released, and returns whether the handler stays
+            in memory. If so, ``resume`` or ``leave`` is called later. None if the handler never stays.
     """
+
+    keep: Callable[[], bool] | None = None
+    _is_kept = False
 
     def __init__(self, journal: Journal) -> None:
         self.asking = asyncio.Lock()
@@ -174,8 +182,7 @@ class Waits:
         self._run.notify()
         if not wait.needs_store:
             wait.mark_pending()
-        if self._attending is None or self._attending.done():
-            self._attending = asyncio.create_task(self._attend(), name="flowfabric waits")
+        self._start_attending()
         try:
             outcome = await wait.over
         finally:
@@ -186,6 +193,27 @@ class Waits:
         if self._run.has_lent:
             await self._run.keep_slot()
         return outcome
+
+    def resume(self) -> None:
+        """Look at the waits as a re-run would, because the handler continues under a new lease."""
+        journal = self._journal
+        self._is_kept, self._patient_since, self._stayed_at = False, None, -math.inf
+        for wait in self.pending():
+            entry = wait.signals and journal.recorded.get((wait.signals.name, wait.signals.ordinal))
+            is_due = wait.wake_at is not None and wait.wake_at <= journal.claimed_at
+            wait.is_new, wait.call.is_waiting = True, False
+            if entry or is_due or wait.may_end_early:
+                self._end([(wait, entry)])
+            elif wait.needs_store:
+                journal.root_log.gate.start_looking(wait.call)
+            else:
+                wait.mark_pending()
+        if self.pending():
+            self._start_attending()
+
+    def _start_attending(self) -> None:
+        if self._attending is None or self._attending.done():
+            self._attending = asyncio.create_task(self._attend(), name="flowfabric waits")
 
     async def _attend(self) -> None:
         """Resolve the waits as they end, until no wait is left or the handler is suspended."""
@@ -199,13 +227,15 @@ class Waits:
                 try:
                     pause_s = await self._look()
                 except Interrupt:
-                    self._leave()
+                    if not self._is_kept:
+                        self.leave()
                     return
                 except Exception as error:  # noqa: BLE001 - the error is re-raised in the waiting calls
                     pause_s = self._refuse(error)
                 await (subscription.wait(pause_s * 1_000) if pause_s else asyncio.sleep(0))
 
-    def _pending(self) -> list[Wait]:
+    def pending(self) -> list[Wait]:
+        """Return the waits that are not over."""
         return [wait for wait in self._waits if not wait.over.done()]
 
     async def _look(self) -> float:
@@ -219,7 +249,7 @@ class Waits:
         """
         self._leased.require()
         waits = list(self._waits)
-        if not waits or waits != self._pending():
+        if not waits or waits != self.pending():
             return 0.0
         instants = [wait.wake_at for wait in waits if wait.wake_at is not None]
         for gate in self._journal.logs:
@@ -235,7 +265,7 @@ class Waits:
             return await self._stay(waits, POLL_S_MIN)
         async with self._journal.leaving:
             is_saved = all(gate_log.is_saved for gate_log in self._journal.logs.values())
-            if waits != self._pending() or not is_saved or self._patience_s() > 0:
+            if waits != self.pending() or not is_saved or self._patience_s() > 0:
                 return 0.0
             if interrupted := self._run.busy_branch_names():
                 instants.append(await self._come_back(interrupted, await self._journal.now()))
@@ -248,10 +278,15 @@ class Waits:
                 if ended := await self._ask(store_waits, wake_at=min(instants, default=None)):
                     return self._end(ended)
             else:
-                work = self._journal.work
                 await self._leased.execute(
-                    DelayExecutionArgs(**work, delay_until=min(instants), source="lease_holder")
+                    DelayExecutionArgs(
+                        **self._journal.work,
+                        delay_until=min(instants),
+                        source="lease_holder",
+                        is_cached=self._leased.lease.is_cached,
+                    )
                 )
+            self._is_kept = self.keep is not None and self.keep()
             self._leased.gone = self._leased.lease.is_given_up = True
             raise ExecutionSuspendedInterrupt
 
@@ -298,7 +333,7 @@ class Waits:
         """
         headrooms = {wait.headroom for wait in waits if wait.headroom is not None}
         store_waits = set(waits)
-        queued = {wait: wait.queued for wait in self._pending() if wait.queued and wait not in store_waits}
+        queued = {wait: wait.queued for wait in self.pending() if wait.queued and wait not in store_waits}
         command = SuspendBranchesArgs(
             **self._journal.work,
             suspension_id=new_suspension_id(),
@@ -312,6 +347,7 @@ class Waits:
             wake_at=wake_at,
             reason_code=waits[0].reason,
             keep_lease=keep_lease,
+            is_cached=self._leased.lease.is_cached,
         )
         async with self.asking:
             # A single wait needs no journal entry for its deadline, which is stored in the suspension.
@@ -441,7 +477,7 @@ class Waits:
                 wait.over.set_exception(error)
         return 0.0
 
-    def _leave(self) -> None:
+    def leave(self) -> None:
         """Stop the handler, because its execution is now suspended or owned by another worker."""
         self._leased.gone = True
         for wait in self._waits:

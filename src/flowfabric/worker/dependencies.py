@@ -40,6 +40,8 @@ class Providers:
 
         It is the worker's context, not that of the handler that first requests the dependency.
         """
+        self.closed = 0
+        """The number of times that a worker-scoped dependency has been closed or has failed."""
         self._values: dict[Provider, asyncio.Future[Any]] = {}
         self._keepers: dict[asyncio.Task[None], asyncio.Event | None] = {}
         """The asyncio tasks that own the worker-scoped dependencies, in the order of opening.
@@ -107,6 +109,7 @@ class Providers:
                 value.set_exception(error)
         finally:
             value.cancel()
+            self.closed += 1
             del self._values[dependency.provider]
             self._keepers.pop(keeper, None)
 

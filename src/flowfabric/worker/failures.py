@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import sys
 import traceback
 from typing import TYPE_CHECKING, Any, Final
@@ -18,8 +19,11 @@ from flowfabric.task.processes import RemoteTraceback
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+    from flowfabric.contracts.leases import ClaimedWork
     from flowfabric.contracts.policy import ExecutionPolicy
     from flowfabric.handlers import Handler
+
+log = logging.getLogger("flowfabric.worker")
 
 CAUSES_MAX: Final = 10
 """The maximum number of exceptions that are included in the description of an exception chain or group."""
@@ -93,6 +97,20 @@ def describe(error: BaseException) -> str:
         parts.append(_format_exception(cause))
         cause = cause.__cause__ or (None if cause.__suppress_context__ else cause.__context__)
     return printable(": ".join(parts))
+
+
+def warn_of_swallowed_interrupt(claim: ClaimedWork, error: BaseException | None) -> None:
+    """Log a warning if a handler that has no lease any more has failed, or has returned (``error`` is None)."""
+    if isinstance(error, Exception):
+        log.warning(
+            "the handler of %s was interrupted, and its cleanup failed", claim.execution_id, exc_info=error
+        )
+    if error is None:
+        log.warning(
+            "the handler of %s kept running after its lease was given up or lost, so its result is "
+            "not used. Catch Exception rather than BaseException, so that interrupts can propagate",
+            claim.execution_id,
+        )
 
 
 def traceback_of(error: BaseException) -> str:

@@ -52,7 +52,6 @@ class HeldLease(Lease):
 
     Attributes:
         run: the handler's asyncio task, once started.
-        has_ended: whether the handler has ended, leaving nothing to stop.
         stopped: the reason why the handler was stopped, or None.
         error: the exception that the handler raised, if it failed.
         timer: the timer that stops the handler at its attempt timeout or deadline, whichever is earlier.
@@ -62,7 +61,6 @@ class HeldLease(Lease):
     def __init__(self, claim: ClaimedWork, asked_at: float) -> None:
         super().__init__(claim, asked_at)
         self.run: asyncio.Task[Any] | None = None
-        self.has_ended = False
         self.stopped: Stop | None = None
         self.error: BaseException | None = None
         self.timer: asyncio.TimerHandle | None = None

@@ -11,6 +11,7 @@ import inspect
 import logging
 import zlib
 from contextlib import nullcontext, suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
 
 from flowfabric import errors
@@ -26,8 +27,7 @@ from flowfabric.contracts.executions import (
     HoldBackExecutionArgs,
     TerminalFailed,
 )
-from flowfabric.contracts.forks import FORKED_FROM_TAG
-from flowfabric.contracts.journal import JOURNAL_FORMAT, JournalEntry, ReadJournalArgs
+from flowfabric.contracts.journal import JOURNAL_FORMAT, JournalEntry
 from flowfabric.contracts.limits import RESULT_BYTES_MAX
 from flowfabric.contracts.rollback import BeginRollbackArgs
 from flowfabric.core.rules.shared.transitions import SUSPECT_LOSSES
@@ -47,6 +47,7 @@ from flowfabric.task.processes import ProcessPool
 from flowfabric.task.rollback import roll_back
 from flowfabric.task.run_calls import JournalledCalls
 from flowfabric.task.steps import call_in_process
+from flowfabric.worker.cache import CacheLimits, RunCache
 from flowfabric.worker.dependencies import Providers
 from flowfabric.worker.failures import (
     category_of,
@@ -55,12 +56,14 @@ from flowfabric.worker.failures import (
     printable,
     printable_name,
     traceback_of,
+    warn_of_swallowed_interrupt,
 )
 from flowfabric.worker.heartbeat import HeldLease, Stop
 from flowfabric.worker.isolation import GIVEN_BACK_MS, isolation_here
+from flowfabric.worker.residents import Resident, may_reside
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine, Mapping
+    from collections.abc import Callable, Coroutine, Mapping, Sequence
     from contextlib import AbstractContextManager
 
     from flowfabric.contracts.base import Command
@@ -86,6 +89,9 @@ class RunTracing(StepTracing, Protocol):
         It yields a callback to call with the failure category if the attempt fails.
         """
 
+    def for_resident(self) -> Callable[[], None]:
+        """Return a function that makes the current span current in a handler that has stayed in memory."""
+
     def carried(self) -> dict[str, str]:
         """Return the tags that propagate the current trace context to executions submitted now."""
 
@@ -105,6 +111,7 @@ class Runner:
         tracing: RunTracing | None = None,
         processes: int | None = None,
         dependency_overrides: Mapping[Any, Any] | None = None,
+        cache_limits: CacheLimits | None = None,
     ) -> None:
         self.loop: asyncio.AbstractEventLoop | None = None
         """The event loop.
@@ -113,6 +120,7 @@ class Runner:
         """
         self.processes = ProcessPool(processes)
         self.providers = Providers({} if dependency_overrides is None else dependency_overrides)
+        self.cache = RunCache(cache_limits or CacheLimits())
         self._hooks: hooks.LoopHooks | None = None
         self._broken_hooks: tuple[str, ...] = ()
         self._engine = engine
@@ -138,7 +146,8 @@ class Runner:
             )
 
     def stop(self) -> None:
-        """Shut down the process pool and remove the asyncio hooks."""
+        """Empty the cache, shut down the process pool and remove the asyncio hooks."""
+        self.cache.close()
         self.processes.close()
         if self._hooks is not None and self.loop is not None:
             self._hooks = None
@@ -207,6 +216,8 @@ class Runner:
                     claim.execution_id,
                 )
             else:
+                if lease.is_cached and isinstance(result, (ExecutionCompleted, TerminalFailed)):
+                    self.cache.discard(claim.execution_id)
                 if lease.error is not None:
                     _log_failure(claim, lease.error, is_final=isinstance(result, TerminalFailed))
                 elif type(result) is ExecutionCompleted and result.unread_signals:
@@ -247,7 +258,7 @@ class Runner:
     async def _call(self, lease: HeldLease, leased: LeasedEngine, slot: Slot) -> Command[Any]:
         """Call the handler, and return the command that reports its outcome.
 
-        The journal, the input and the dependencies are loaded first.
+        A handler that has stayed in memory is continued instead, if possible.
         """
         claim = lease.claim
         if claim.lost_leases >= SUSPECT_LOSSES and not await isolation_here().begin(lease):
@@ -262,12 +273,52 @@ class Runner:
         if handler is None:
             known = ", ".join(sorted(self._handlers)) or "none"
             leased.hold_back(f"no handler for kind {claim.execution_kind!r}; there are: {known}")
-        journal = claim.journal or ()
-        if claim.journal is None and (claim.resumed or claim.attempt_index or FORKED_FROM_TAG in claim.tags):
-            read = ReadJournalArgs(execution_id=claim.execution_id, with_order=True)
-            journal = (await leased.execute(read)).entries
         if self._hooks is not None:
             self._hooks.keep_factory()
+        resident = self.cache.take_resident(claim.execution_id)
+        if resident is not None and await self._resume(resident, lease, leased, slot):
+            return await resident.follow(leased)
+        journal, copy = await self.cache.read_journal(leased)
+        lease.is_cached = copy is not None
+        if (
+            copy is None
+            or not self.cache.limits.residents
+            or self._broken_hooks
+            or not may_reside(handler, claim)
+        ):
+            return await self._start(handler, lease, leased, slot, journal)
+        own = LeasedEngine(self._engine, self._namespace, lease, self._outage)
+        resident = Resident(handler, self.providers, lease, own, copy, self.cache.admit)
+        resident.start(partial(self._start, handler, lease, own, slot, journal, resident))
+        return await resident.follow(leased)
+
+    async def _resume(self, resident: Resident, lease: HeldLease, leased: LeasedEngine, slot: Slot) -> bool:
+        """Continue a paused handler under a new lease, or else evict it. Return whether it continues."""
+        claim, has_resumed = lease.claim, False
+        try:
+            is_same_code = resident.handler is self._handlers[claim.execution_kind]
+            if is_same_code and resident.is_continued_by(claim, self._instance_id):
+                enter_span = None if self._tracing is None else self._tracing.for_resident()
+                has_resumed = await resident.resume(lease, leased, slot, enter_span)
+        finally:
+            if not has_resumed:
+                self.cache.evict(resident)
+        return has_resumed
+
+    async def _start(
+        self,
+        handler: Handler[..., Any],
+        lease: HeldLease,
+        leased: LeasedEngine,
+        slot: Slot,
+        journal: Sequence[JournalEntry],
+        resident: Resident | None = None,
+    ) -> Command[Any]:
+        """Decode the input, open the dependencies, and run the handler from the top.
+
+        A resident handler may end under a later lease than ``lease``. ``leased`` always has the current one.
+        """
+        claim = lease.claim
         try:
             arguments = handler.decode_input(
                 claim.input_payload, claim.payload_encoding, has_begun=bool(journal)
@@ -282,30 +333,33 @@ class Runner:
                 value = handler.function(*arguments)
                 value = await value if inspect.isawaitable(value) else value
         elif not handler.dependencies:
-            value = await self._call_with(lease, leased, slot, journal, arguments, provided={})
+            value = await self._call_with(
+                lease, leased, slot, journal, arguments, provided={}, resident=resident
+            )
         else:
             name = f"flowfabric-handler {claim.execution_id}"
             with nullcontext() if handler.is_async else HandlerThread(name) as thread:
                 async with self.providers.opened(handler.dependencies, thread) as provided:
                     try:
                         value = await self._call_with(
-                            lease, leased, slot, journal, arguments, provided=provided
+                            lease, leased, slot, journal, arguments, provided=provided, resident=resident
                         )
                     finally:
                         # If the handler has given up its lease, mark it as ended, so that the worker does not
                         # cancel this task while the dependencies are being closed.
-                        lease.has_ended = leased.gone
-        return _completed(claim, value, handler.result_type, leased.unreached_steps)
+                        leased.lease.has_ended = leased.gone
+        return _completed(leased.lease.claim, value, handler.result_type, leased.unreached_steps)
 
     async def _call_with(
         self,
         lease: HeldLease,
         leased: LeasedEngine,
         slot: Slot,
-        entries: tuple[JournalEntry, ...],
+        entries: Sequence[JournalEntry],
         arguments: list[Any],
         *,
         provided: Mapping[str, Any],
+        resident: Resident | None,
     ) -> Any:
         claim = lease.claim
         handler = self._handlers[claim.execution_kind]
@@ -321,6 +375,8 @@ class Runner:
             if handler.takes_task:
                 arguments.insert(0, task if handler.is_async else SyncTask(task))
                 run.run_calls = JournalledCalls(task)
+            if resident is not None:
+                resident.attach(task)
             try:
                 if claim.rollback is not None:
                     await roll_back(task, handler.bound(arguments, provided), is_async=handler.is_async)
@@ -330,6 +386,7 @@ class Runner:
                 else:
                     value = await _invoke(handler, arguments, provided, claim)
             except BaseException as error:
+                lease = lease if resident is None else resident.lease
                 if isinstance(error, Interrupt) and not (lease.has_compensations and lease.must_stop):
                     raise
                 # Wait for running steps, so that a rollback does not start before they end. If the handler
@@ -359,7 +416,8 @@ class Runner:
         if isinstance(error, asyncio.CancelledError) and _is_cancelled_from_outside(lease):
             raise error
         if lease.stopped is Stop.LOST or (leased.gone and leased.held_back is None):
-            _warn_of_swallowed_interrupt(claim, leased, error)
+            if leased.gone:
+                warn_of_swallowed_interrupt(claim, error)
             return None
         if (reason := leased.held_back or held_back_reason(error)) is not None:
             return self._held_back(claim, reason, has_begun=leased.has_begun)
@@ -415,21 +473,6 @@ def _is_cancelled_from_outside(lease: HeldLease) -> bool:
     """
     assert lease.run is not None
     return lease.run.cancelling() > (0 if lease.stopped is None else 1)
-
-
-def _warn_of_swallowed_interrupt(
-    claim: ClaimedWork, leased: LeasedEngine, error: BaseException | None
-) -> None:
-    if leased.gone and isinstance(error, Exception):
-        log.warning(
-            "the handler of %s was interrupted, and its cleanup failed", claim.execution_id, exc_info=error
-        )
-    if leased.gone and error is None:
-        log.warning(
-            "the handler of %s kept running after its lease was given up or lost, so its result is "
-            "not used. Catch Exception rather than BaseException, so that interrupts can propagate",
-            claim.execution_id,
-        )
 
 
 def _completed(claim: ClaimedWork, result: Any, expected: Any, unreached_steps: str) -> CompleteExecutionArgs:

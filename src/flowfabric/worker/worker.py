@@ -30,6 +30,7 @@ from flowfabric.engine.ids import new_uuid4
 from flowfabric.engine.notifications.topics import claimable_topic
 from flowfabric.task.outages import Outage
 from flowfabric.util import constants
+from flowfabric.worker.cache import CacheLimits
 from flowfabric.worker.heartbeat import Heartbeat, HeldLease, Stop
 from flowfabric.worker.isolation import isolation_here
 from flowfabric.worker.registration import Registration, release_of
@@ -85,6 +86,14 @@ class WorkerOptions(msgspec.Struct, frozen=True, kw_only=True):
     """The size of the process pool for work with ``process=True``. Defaults to one process per core."""
     release: str = ""
     """An identifier of this deployment's code. If empty, a digest of the program's files is used."""
+    journal_cache_mb: Annotated[int, Meta(ge=0)] = constants.DEFAULT_JOURNAL_CACHE_MB
+    """The memory, in MiB, for the journals of long runs. 0 turns off this cache and resident handlers."""
+    journal_cache_min_entries: Annotated[int, Meta(ge=0)] = constants.DEFAULT_JOURNAL_CACHE_MIN_ENTRIES
+    """The number of journal entries from which a run counts as long."""
+    resident_runs: Annotated[int, Meta(ge=0)] = constants.DEFAULT_RESIDENT_RUNS
+    """The maximum number of long runs whose handlers stay in memory while they wait. 0 re-runs them all."""
+    resident_idle_s: Annotated[float, Meta(ge=0)] = float(constants.DEFAULT_RESIDENT_IDLE_S)
+    """How long a waiting handler stays in memory."""
 
 
 class WorkerObserver(Protocol):
@@ -151,6 +160,12 @@ class Worker:
             tracing=tracing,
             processes=self.options.processes,
             dependency_overrides=dependency_overrides,
+            cache_limits=CacheLimits(
+                journal_bytes=self.options.journal_cache_mb << 20,
+                min_entries=self.options.journal_cache_min_entries,
+                residents=self.options.resident_runs,
+                idle_s=self.options.resident_idle_s,
+            ),
         )
         self._running: dict[asyncio.Task[Any], tuple[HeldLease, Slot]] = {}
         self._reporting: set[asyncio.Task[None]] = set()
@@ -258,6 +273,7 @@ class Worker:
                     await self._fill_slots()
                     await changes.wait(SAFETY_POLL_MS)
                 self._registration.drain()
+                self._runner.cache.close()
                 await self._drain(changes)
         finally:
             try:
@@ -268,7 +284,7 @@ class Worker:
                 self._watchdog.stop()
                 registration.cancel()
                 heartbeat.cancel()
-                for task in (*self._running, *self._reporting):
+                for task in (*self._running, *self._reporting, *self._runner.cache.evicted):
                     task.cancel()
                 await self._runner.close()
 
@@ -401,8 +417,9 @@ class Worker:
         """Interrupt the handlers that are still running, and return their executions to the queue."""
         for lease in self._heartbeat.held():
             lease.stop(Stop.GIVE_BACK)
-        if self._running:
-            await asyncio.wait(self._running, timeout=GIVE_BACK_S)
+        self._runner.cache.close()
+        if ending := {*self._running, *self._runner.cache.evicted}:
+            await asyncio.wait(ending, timeout=GIVE_BACK_S)
         for task in self._running:
             log.warning(
                 "%s did not end when it was stopped; it is left behind, and the worker is shutting down "

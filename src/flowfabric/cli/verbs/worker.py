@@ -128,7 +128,10 @@ async def _serve(app: FlowFabric, arguments: Namespace, settings: dict[str, Any]
 
 async def _run_worker(app: FlowFabric, settings: dict[str, Any], *, as_json: bool) -> None:
     """Run a worker with the configured options, logging its store and durability level at startup."""
-    options = {name: settings[name] for name in ("lanes", "concurrency", "processes", "worker_id")} | {
+    names = ("lanes", "concurrency", "processes", "worker_id")
+    names_of_cache = ("journal_cache_mb", "journal_cache_min_entries", "resident_runs")
+    options = {name: settings[name] for name in (*names, *names_of_cache)} | {
+        "resident_idle_s": settings["resident_idle"] and settings["resident_idle"] / 1_000,
         "capabilities": frozenset(settings["capabilities"] or ()),
         "lease_ttl_ms": settings["lease_ttl"],
         "drain_timeout_s": settings["drain_timeout"] and settings["drain_timeout"] / 1_000,

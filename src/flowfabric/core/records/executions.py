@@ -464,6 +464,8 @@ class Execution(Record, rename=SHORT_NAMES):
 
     The version is set when the execution is first claimed with this journal.
     """
+    cached_by: str = ""
+    """The instance id of the worker that released the latest lease, if that worker caches the journal."""
 
     def __post_init__(self) -> None:
         if self.tags:

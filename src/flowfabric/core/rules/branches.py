@@ -176,7 +176,7 @@ def suspend_branches(work: Work, args: SuspendBranchesArgs) -> SuspendBranchesRe
     execution = work.execution(args.execution_id)
     if execution.phase is LifecyclePhase.SUSPENDED:
         raise errors.AlreadySuspended(execution_id=args.execution_id)
-    fenced(work, execution, args.fence, attempt_index=args.attempt_index)
+    lease, _ = fenced(work, execution, args.fence, attempt_index=args.attempt_index)
     before = execution.open_waitpoint_ids
     execution = work.edit(execution)
     execution.last_mutation_at = work.now
@@ -216,6 +216,8 @@ def suspend_branches(work: Work, args: SuspendBranchesArgs) -> SuspendBranchesRe
     else:
         reset_lost_leases(execution)
         yield_lease(work, execution, WAITING_CHILDREN, _blocker(work, args))
+    if args.is_cached:
+        execution.cached_by = lease.worker_instance_id
     execution.awaited_groups, execution.awaited_headroom = args.child_groups, args.headroom
     execution.awaited_executions = execution.retained_executions = args.executions
     # A concurrent commit that frees headroom or ends an awaited execution cannot see this wait yet, so queue

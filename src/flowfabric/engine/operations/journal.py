@@ -55,17 +55,17 @@ async def read_journal(engine: Context, args: ReadJournalArgs, envelope: Envelop
     """
     # The journal generation is known only once the execution is loaded. It is nearly always 0, so read the
     # journal of generation 0 concurrently with that load.
-    first = scope_of(args.execution_id, "0")
+    first, start = scope_of(args.execution_id, "0"), (args.since, "") if args.since else None
     loaded, rows = await asyncio.gather(
         engine.store.load([key_for(Execution, args.execution_id)]),
-        engine.store.read_index(JOURNAL, first, limit=PAGE_ENTRIES),
+        engine.store.read_index(JOURNAL, first, after=start, limit=PAGE_ENTRIES),
     )
     execution = loaded.rows[0][2]
     if not isinstance(execution, Execution) or envelope.namespace not in (None, execution.namespace):
         raise errors.ExecutionNotFound(execution_id=args.execution_id)
     scope = scope_of(execution.execution_id, str(execution.journal_generation))
     if scope != first:
-        rows = await engine.store.read_index(JOURNAL, scope, limit=PAGE_ENTRIES)
+        rows = await engine.store.read_index(JOURNAL, scope, after=start, limit=PAGE_ENTRIES)
     entries: list[JournalEntry] = []
     while rows:
         wanted = (
@@ -77,7 +77,9 @@ async def read_journal(engine: Context, args: ReadJournalArgs, envelope: Envelop
         if len(rows) < PAGE_ENTRIES:
             break
         rows = await engine.store.read_index(JOURNAL, scope, after=rows[-1], limit=PAGE_ENTRIES)
-    return JournalPage(entries=tuple(entries), generation=execution.journal_generation)
+    # Count last, so that an entry added meanwhile cannot make up for one that the caller lacks.
+    total = await engine.store.count_index(JOURNAL, scope) if args.with_total else None
+    return JournalPage(entries=tuple(entries), generation=execution.journal_generation, total=total)
 
 
 @operation(ListStepsArgs)
@@ -115,12 +117,12 @@ def read_ahead(engine: Context, execution_ids: Iterable[str]) -> Journals:
     Only cached executions that have no lease are considered. If the claim then gets the next lease epoch, no
     other worker has held a lease in between, so the journal that was read is complete. Child executions and
     answers to waitpoints can add journal entries without a lease, so executions that expect either are
-    skipped.
+    skipped. So are executions whose journal a worker caches, since such a journal is long.
     """
     journals: Journals = {}
     for execution_id in execution_ids:
         _, execution = engine.cache.recall(key_for(Execution, execution_id)) or (0, None)
-        if not isinstance(execution, Execution) or execution.attempt is None:
+        if not isinstance(execution, Execution) or execution.attempt is None or execution.cached_by:
             continue
         # In journal format 1, the claim itself writes the entry that records the resumption.
         is_left_to_claim = execution.resumed_suspension_id and not execution.resumption_journalled

@@ -107,6 +107,7 @@ def simulate(
         url: where to create the store. The simulation uses a new file, schema or key prefix there, and
             removes it afterwards.
         options: other ``WorkerOptions``. Lanes and capabilities default to those that the handlers declare.
+            ``journal_cache_mb`` defaults to 0, so that every wait re-runs the handler.
 
     Raises:
         InvalidInput: ``now`` has no time zone.
@@ -313,6 +314,7 @@ class Simulation:
         routes = [handler.policy.routing_requirements for handler in app.handlers.values() if handler.policy]
         defaults = {
             "capabilities": {name for route in routes if route for name in route.required_capabilities},
+            "journal_cache_mb": 0,
             "release": f"simulated-{self._apps.index(app)}-{len(app.handlers)}",
         }
         app._engines.simulated = self._worker_engine

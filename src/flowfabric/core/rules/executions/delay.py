@@ -69,6 +69,8 @@ def delay_execution(work: Work, args: DelayExecutionArgs) -> DelayExecutionResul
     execution = work.edit(execution)
     blocker = delay_blocker(work, args.delay_until, BlockingReason.WAITING_FOR_DELAY)
     yield_lease(work, execution, WORKER_DELAY, blocker)
+    if args.is_cached:
+        execution.cached_by = lease.worker_instance_id
     outcome = ExecutionDelayed(execution_id=args.execution_id, public_state=public_state(execution))
     store_release_result(execution, lease, attempt, args, outcome)
     return outcome

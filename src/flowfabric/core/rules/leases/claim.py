@@ -411,4 +411,5 @@ def claimed_work(work: Work, execution: Execution, payload: Payload, *, resumed:
         replay_count=execution.replay_count,
         retry_count=execution.retry_count,
         lost_leases=execution.lost_leases,
+        cached_by=execution.cached_by,
     )

@@ -346,7 +346,7 @@ def release_lease(work: Work, execution: Execution, reason: str) -> None:
     if execution.admitted_round is not None:
         release_quota_slot(work, execution)
     execution.lease = None
-    execution.held_back_count = 0
+    execution.held_back_count, execution.cached_by = 0, ""
     if attempt.timeout_at is not None:
         remaining = max(0, attempt.timeout_at - work.now)
         execution.attempt = replace(attempt, timeout_ms=remaining, timeout_at=None)

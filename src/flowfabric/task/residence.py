@@ -1,0 +1,104 @@
+"""Pausing a suspended handler in memory, and continuing it under the execution's next lease.
+
+The suspension is stored exactly as for a handler that is re-run, so the paused coroutine is only a cache.
+
+- A handler is paused only if all of its code is blocked in waits, and its events are stored.
+- While it is paused, its run counts as ended: it can write nothing, and its timers stand still.
+- It continues only if none of its code has run meanwhile. It then receives the events that it has missed in
+  the order of their timestamps, as a re-run would.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from flowfabric.handlers.awaits import State, context_of
+from flowfabric.handlers.cleanups import has_cleanup
+from flowfabric.task.reserved_blocks import enclosing_reservations
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+    from contextvars import Context
+
+    from flowfabric.contracts.journal import JournalEntry
+    from flowfabric.handlers.activity import WorkerSlot
+    from flowfabric.task.base import TaskBase
+    from flowfabric.task.lease import Lease
+
+
+class PausedRun:
+    """A handler run whose execution is suspended, and whose coroutines are still blocked in their waits.
+
+    Attributes:
+        contexts: the ``contextvars`` contexts of the handler's asyncio tasks.
+    """
+
+    def __init__(self, task: TaskBase, contexts: list[Context]) -> None:
+        self.contexts = contexts
+        self._journal, self._run, self._waits = task._journal, task._run, task._waits
+        self._gate = self._journal.root_log.gate
+        self._gate.pause()
+        self._run.is_over = True
+        self._moves, self._blocked = self._gate.moves, self._waits.pending()
+
+    @classmethod
+    def of(cls, task: TaskBase, *, may_hold_resources: bool) -> PausedRun | None:
+        """Pause a handler that has just released its lease. Return None if it has to be re-run instead.
+
+        Args:
+            task: the handler's task.
+            may_hold_resources: whether the handler may be paused inside blocks that have cleanup code, and
+                while its branches wait for locks or queues.
+        """
+        journal, run, waits = task._journal, task._run, task._waits.pending()
+        # A re-run decides again from the new claim whether a budget blocks the handler. It also restarts a
+        # step that waits, which has a log of its own.
+        needs_rerun = (
+            journal.has_read_lease
+            or len(journal.logs) > 1
+            or any(wait.command or wait.headroom for wait in waits)
+            or task._spending.is_paused
+        )
+        tasks = run.tasks_in((State.IDLE, State.LOCK) if may_hold_resources else (State.IDLE,))
+        log = journal.root_log
+        is_at_rest = log.is_saved and log.gate.can_pause({wait.call for wait in waits})
+        if needs_rerun or tasks is None or not is_at_rest:
+            return None
+        if not may_hold_resources and any(map(has_cleanup, tasks)):
+            return None
+        contexts = [context for context in map(context_of, tasks) if context is not None]
+        # A suspension must settle or store an open reservation, which happens when its block is left.
+        blocks = (block for context in contexts for block in context.get(enclosing_reservations, ()))
+        if len(contexts) < len(tasks) or any(block._is_open for block in blocks):
+            return None
+        return cls(task, contexts)
+
+    def can_continue(self, new_entries: Sequence[JournalEntry], since: int) -> bool:
+        """Return whether the handler is unchanged, and the store still has the entries that it wrote.
+
+        Args:
+            new_entries: the journal's entries from the time ``since`` on.
+            since: the time of the last entry that was read under the handler's previous lease.
+        """
+        stored = {(entry.name, entry.ordinal, entry.recorded_at) for entry in new_entries}
+        return (
+            not self._gate.is_closed
+            and self._gate.moves == self._moves
+            and self._waits.pending() == self._blocked
+            and not self._run.task.cancelling()
+            and all(written in stored for written in self._journal.written or () if written[2] >= since)
+        )
+
+    def resume(
+        self, lease: Lease, slot: WorkerSlot, threads: set[object] | None, new_entries: Sequence[JournalEntry]
+    ) -> None:
+        """Continue the handler under a new lease and in a new slot."""
+        self._run.move_to(slot, threads)
+        self._journal.move_to(lease, new_entries)
+        self._gate.resume()
+        self._waits.resume()
+
+    def interrupt(self) -> None:
+        """End the handler with the interrupt that it would have received when it was suspended."""
+        self._run.is_over = self._run.task.done()
+        self._waits.leave()

@@ -1,0 +1,123 @@
+"""A worker's cache of long runs: copies of their journals, and the handlers that are paused in memory.
+
+The journals are bounded in bytes, and the least recently used is evicted first. A resident handler is evicted
+with its journal, whose size stands in for the handler's own data. Residents are also bounded in number and in
+idle time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict
+from contextvars import Context
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from flowfabric.contracts.forks import FORKED_FROM_TAG
+from flowfabric.contracts.journal import ReadJournalArgs
+from flowfabric.worker.journals import ENTRY_BYTES, JournalCopy
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from flowfabric.contracts.journal import JournalEntry
+    from flowfabric.task.lease import LeasedEngine
+    from flowfabric.worker.residents import Resident
+
+
+class CacheLimits(NamedTuple):
+    """The limits of a ``RunCache``; see ``WorkerOptions``. The defaults turn the cache off."""
+
+    journal_bytes: int = 0
+    min_entries: int = 0
+    residents: int = 0
+    idle_s: float = 0.0
+
+
+class RunCache:
+    """The journals and resident handlers that one worker keeps, by execution id.
+
+    Attributes:
+        evicted: the asyncio tasks of evicted handlers that are still running their cleanup code.
+    """
+
+    def __init__(self, limits: CacheLimits) -> None:
+        self.limits = limits
+        self.evicted: set[asyncio.Task[Any]] = set()
+        self._journals: OrderedDict[str, tuple[JournalCopy, int]] = OrderedDict()
+        """Each journal, with the number of bytes that it adds to ``_size``."""
+        self._size = 0
+        self._residents: OrderedDict[str, tuple[Resident, asyncio.TimerHandle]] = OrderedDict()
+
+    async def read_journal(self, leased: LeasedEngine) -> tuple[Sequence[JournalEntry], JournalCopy | None]:
+        """Return a claimed execution's journal, and the copy of it if the journal is now cached."""
+        claim = leased.lease.claim
+        entries = claim.journal or ()
+        if claim.journal is None and (claim.resumed or claim.attempt_index or FORKED_FROM_TAG in claim.tags):
+            copy = self._take_journal(claim.execution_id)
+            if copy is not None and await copy.update(leased, is_exact=True) is not None:
+                return tuple(copy.entries), copy if self._keep_journal(claim.execution_id, copy) else None
+            read = ReadJournalArgs(execution_id=claim.execution_id, with_order=True)
+            entries = (await leased.execute(read)).entries
+        if len(entries) < self.limits.min_entries or not self.limits.journal_bytes:
+            return entries, None
+        copy = JournalCopy(claim.generation, entries)
+        return entries, copy if self._keep_journal(claim.execution_id, copy) else None
+
+    def admit(self, resident: Resident) -> bool:
+        """Add a paused handler, evicting others to make room. Return False if it does not fit."""
+        execution_id = resident.lease.claim.execution_id
+        self._evict_resident(execution_id)
+        if not (self.limits.residents and self._keep_journal(execution_id, resident.journal)):
+            return False
+        while len(self._residents) >= self.limits.residents:
+            self._evict_resident(next(iter(self._residents)))
+        timer = asyncio.get_running_loop().call_later(
+            self.limits.idle_s, self._evict_resident, execution_id, context=Context()
+        )
+        self._residents[execution_id] = resident, timer
+        return True
+
+    def take_resident(self, execution_id: str) -> Resident | None:
+        """Remove and return an execution's paused handler, which the caller must resume or evict."""
+        if execution_id not in self._residents:
+            return None
+        resident, timer = self._residents.pop(execution_id)
+        timer.cancel()
+        return resident
+
+    def evict(self, resident: Resident) -> None:
+        """End a paused handler that was taken from the cache."""
+        resident.evict()
+        self.evicted.add(resident.task)
+        resident.task.add_done_callback(self.evicted.discard)
+
+    def discard(self, execution_id: str) -> None:
+        """Remove an execution's journal, and evict its handler."""
+        self._take_journal(execution_id)
+        self._evict_resident(execution_id)
+
+    def close(self) -> None:
+        """Evict everything, and keep nothing from now on."""
+        self.limits = CacheLimits()
+        for execution_id in [*self._journals, *self._residents]:
+            self.discard(execution_id)
+
+    def _evict_resident(self, execution_id: str) -> None:
+        if (resident := self.take_resident(execution_id)) is not None:
+            self.evict(resident)
+
+    def _take_journal(self, execution_id: str) -> JournalCopy | None:
+        copy, size = self._journals.pop(execution_id, (None, 0))
+        self._size -= size
+        return copy
+
+    def _keep_journal(self, execution_id: str, copy: JournalCopy) -> bool:
+        self._take_journal(execution_id)
+        size = ENTRY_BYTES + copy.size
+        if size > self.limits.journal_bytes:
+            return False
+        while self._size + size > self.limits.journal_bytes:
+            self.discard(next(iter(self._journals)))
+        self._journals[execution_id] = copy, size
+        self._size += size
+        return True

@@ -1,0 +1,80 @@
+"""A worker's copy of one execution's journal, which is brought up to date by reading only the new entries.
+
+Entries are never changed or removed, except when a failover loses commits or the execution is deleted and its
+id is used again. Both remove the latest entries of the copy, so each read starts with those and compares them.
+The index is ordered by time, and an entry can be committed after one with a later time, so the number of
+entries is compared too. If either differs, the whole journal is read again.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from operator import attrgetter
+from typing import TYPE_CHECKING, Final
+
+from flowfabric.contracts.journal import ReadJournalArgs
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
+    from flowfabric.contracts.journal import JournalEntry
+    from flowfabric.task.lease import LeasedEngine
+
+ENTRY_BYTES: Final = 512
+"""The approximate memory that an entry or a signal needs in addition to its value."""
+
+
+class JournalCopy:
+    """The entries of one generation of an execution's journal, in the order of the store's index.
+
+    Attributes:
+        size: the approximate memory that the entries need, in bytes.
+    """
+
+    def __init__(self, generation: int, entries: Sequence[JournalEntry]) -> None:
+        self.entries = list(entries)
+        self.size = _size_of(entries)
+        self._generation = generation
+
+    @property
+    def latest_at(self) -> int:
+        """The time of the latest entry, or 0 if there is none."""
+        return self.entries[-1].recorded_at if self.entries else 0
+
+    async def update(self, leased: LeasedEngine, *, is_exact: bool) -> tuple[JournalEntry, ...] | None:
+        """Add the new entries, and return those from ``latest_at`` on. Return None if the copy is invalid.
+
+        Args:
+            leased: the engine, used under the execution's lease.
+            is_exact: whether to prove that no entry is missing. The store counts the entries for that, which
+                takes longer for a longer journal.
+        """
+        claim, since = leased.lease.claim, self.latest_at
+        if claim.generation != self._generation:
+            return None
+        page = await leased.execute(
+            ReadJournalArgs(
+                execution_id=claim.execution_id, with_order=True, since=since, with_total=is_exact
+            )
+        )
+        start = bisect_left(self.entries, since, key=attrgetter("recorded_at"))
+        read = {(entry.name, entry.ordinal): entry for entry in page.entries}
+        latest = self.entries[start:]
+        if (
+            page.generation != self._generation
+            or any(read.get((entry.name, entry.ordinal)) != entry for entry in latest)
+            or (is_exact and page.total != start + len(page.entries))
+        ):
+            return None
+        self.entries[start:] = page.entries
+        self.size += _size_of(page.entries) - _size_of(latest)
+        return page.entries
+
+
+def _size_of(entries: Iterable[JournalEntry]) -> int:
+    # A wait's signals are held twice: encoded in its value, and decoded.
+    return sum(
+        (ENTRY_BYTES + len(entry.value or b"")) * (2 if entry.signals else 1)
+        + ENTRY_BYTES * len(entry.signals)
+        for entry in entries
+    )

@@ -1,0 +1,197 @@
+"""Resident handlers, whose coroutines stay in memory between the leases of one attempt.
+
+Every claim has an asyncio task that holds its lease and slot and reports its outcome. A resident handler runs
+in a separate task, which each claim's task follows until the handler ends or is suspended again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from msgspec.structs import replace
+
+from flowfabric.engine.outages import current_guard
+from flowfabric.handlers.interrupts import ExecutionSuspendedInterrupt
+from flowfabric.task.residence import PausedRun
+from flowfabric.worker.failures import warn_of_swallowed_interrupt
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from flowfabric.contracts.base import Command
+    from flowfabric.contracts.leases import ClaimedWork
+    from flowfabric.handlers import Handler
+    from flowfabric.task import Task
+    from flowfabric.task.lease import LeasedEngine
+    from flowfabric.worker.dependencies import Providers
+    from flowfabric.worker.heartbeat import HeldLease
+    from flowfabric.worker.journals import JournalCopy
+    from flowfabric.worker.slots import Slot
+
+
+def may_reside(handler: Handler[..., Any], claim: ClaimedWork) -> bool:
+    """Return whether this run of a handler may be kept in memory when it waits."""
+    has_own_dependency = any(dependency.scope == "run" for dependency in handler.dependencies.values())
+    is_allowed = not has_own_dependency if handler.resident is None else handler.resident
+    is_ordinary = claim.rollback is None and not (claim.lost_leases or claim.closed_budget_ids)
+    return is_allowed and is_ordinary and handler.is_async and handler.takes_task
+
+
+class Resident:
+    """One run of a handler that may outlive its lease.
+
+    Args:
+        handler: the handler.
+        providers: the worker's dependencies.
+        lease: the lease under which the handler starts.
+        leased: the handler's own engine wrapper, which is moved from lease to lease.
+        journal: the worker's copy of the execution's journal.
+        admit: a function that adds this resident to the worker's cache, and returns whether there was room.
+
+    Attributes:
+        lease: the handler's current or latest lease.
+        task: the asyncio task that runs the handler, once started.
+    """
+
+    task: asyncio.Task[Command[Any] | BaseException]
+
+    def __init__(
+        self,
+        handler: Handler[..., Any],
+        providers: Providers,
+        lease: HeldLease,
+        leased: LeasedEngine,
+        journal: JournalCopy,
+        admit: Callable[[Resident], bool],
+    ) -> None:
+        self.handler, self.lease, self.leased, self.journal = handler, lease, leased, journal
+        self._admit = admit
+        self._providers, self._providers_closed = providers, providers.closed
+        self._paused: PausedRun | None = None
+        self._changed = asyncio.Event()
+        """An event that is set when the handler is paused or has ended."""
+
+    def start(self, call: Callable[[], Awaitable[Command[Any]]]) -> None:
+        """Start the handler. ``call`` runs it, and returns the command that reports its result."""
+
+        async def run() -> Command[Any] | BaseException:
+            current_guard.set(self.leased)
+            try:
+                return await call()
+            except GeneratorExit:
+                raise
+            except BaseException as error:  # noqa: BLE001 - raised again in the task that holds the lease
+                return error
+            finally:
+                self.lease.has_ended = True
+
+        self.task = asyncio.create_task(run(), name=f"flowfabric {self.lease.claim.execution_id}")
+        self.task.add_done_callback(lambda _: self._changed.set())
+        self.lease.run = self.task
+
+    async def follow(self, leased: LeasedEngine) -> Command[Any]:
+        """Wait until the handler ends or is paused, and return or raise as a direct call of it would.
+
+        Args:
+            leased: the engine wrapper of the claim's task, which takes over the state of the handler's.
+        """
+        changed = self._changed
+        while not changed.is_set():
+            try:
+                await changed.wait()
+            except asyncio.CancelledError:
+                self.task.cancel()
+        if not self.task.done():
+            leased.gone = True
+            raise ExecutionSuspendedInterrupt
+        own = self.leased
+        leased.gone, leased.held_back, leased.has_begun = own.gone, own.held_back, own.has_begun
+        leased.failure_step, own.gone = own.failure_step, True
+        if isinstance(outcome := self.task.result(), BaseException):
+            raise outcome
+        return outcome
+
+    def attach(self, task: Task) -> None:
+        """Make the handler's waits offer it to the cache whenever they release the lease."""
+        task._journal.written = []  # noqa: SLF001
+        task._waits.keep = partial(self._keep, task)  # noqa: SLF001
+
+    def _keep(self, task: Task) -> bool:
+        paused = PausedRun.of(task, may_hold_resources=bool(self.handler.resident))
+        if paused is None:
+            return False
+        self._paused = paused
+        if not self._admit(self):
+            self._paused = None
+            paused.interrupt()
+            return True
+        # A renewal that is still in flight will be refused, which must not cancel the handler.
+        self.lease.has_ended = True
+        self._changed.set()
+        return True
+
+    def evict(self) -> None:
+        """End the handler if it is paused. Its lease is gone, so it cannot write anything."""
+        paused, self._paused = self._paused, None
+        if paused is not None:
+            paused.interrupt()
+            self.task.add_done_callback(self._log_outcome)
+
+    def _log_outcome(self, task: asyncio.Task[Command[Any] | BaseException]) -> None:
+        if not task.cancelled():
+            outcome = task.result()
+            warn_of_swallowed_interrupt(
+                self.lease.claim, outcome if isinstance(outcome, BaseException) else None
+            )
+
+    def is_continued_by(self, claim: ClaimedWork, instance_id: str) -> bool:
+        """Return whether a claim directly follows the handler's lease, and changes nothing that it has seen."""
+        last = self.lease.claim
+        # The epoch alone is not enough: after a failover has lost this worker's lease, another worker gets a
+        # lease with the same epoch.
+        is_next = claim.lease_epoch == last.lease_epoch + 1 and claim.cached_by == instance_id
+        has_dependencies = not self.handler.dependencies or self._providers.closed == self._providers_closed
+        return (
+            is_next
+            and has_dependencies
+            and last
+            == replace(
+                claim,
+                lease_id=last.lease_id,
+                lease_epoch=last.lease_epoch,
+                lease_expires_at=last.lease_expires_at,
+                attempt_timeout_at=last.attempt_timeout_at,
+                cached_by=last.cached_by,
+                resumed=last.resumed,
+                journal=last.journal,
+                notes=last.notes,
+                has_compensations=last.has_compensations,
+            )
+        )
+
+    async def resume(
+        self, lease: HeldLease, leased: LeasedEngine, slot: Slot, enter_span: Callable[[], object] | None
+    ) -> bool:
+        """Continue the paused handler under a new lease, and return whether that was possible.
+
+        Args:
+            lease: the new lease.
+            leased: the engine wrapper of the claim's task.
+            slot: the claim's slot.
+            enter_span: a function that makes the claim's tracing span current, if tracing is on.
+        """
+        since = self.journal.latest_at
+        # An entry that is missed here does no harm: the handler then asks the store about that wait.
+        new_entries = await self.journal.update(leased, is_exact=False)
+        paused = self._paused
+        if new_entries is None or paused is None or not paused.can_continue(new_entries, since):
+            return False
+        self._paused, self._changed = None, asyncio.Event()
+        self.lease, lease.run, lease.is_cached = lease, self.task, True
+        if enter_span is not None:
+            for context in paused.contexts:
+                context.run(enter_span)
+        paused.resume(lease, slot, lease.threads, new_entries)
+        return True
