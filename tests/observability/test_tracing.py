@@ -17,12 +17,14 @@ from flowfabric import FlowFabric, Run, Task, errors
 from flowfabric.contracts.executions import TRACE_TAGS, ChangePriorityArgs
 from flowfabric.contracts.leases import RenewLeaseArgs
 from flowfabric.contracts.reads import DescribeExecutionArgs, ServerTimeArgs
+from flowfabric.contracts.states import PublicState
 from flowfabric.engine.engine import Engine
 from flowfabric.observability.tracing import EXPORT_S, Tracing, export_timeout_s
 from flowfabric.remote import HttpEngine
 from flowfabric.server import ServerOptions, Service, make_app
 from flowfabric.stores.memory import MemoryStore
-from tests.worker.stage import working
+from tests.caches import EVERY_RUN
+from tests.worker.stage import until_state, working
 
 ID = "{fp:7}:0f2b4b4e-6c0e-4a39-8f0e-2a6b9d8f1c22"
 
@@ -285,3 +287,26 @@ async def test_an_unknown_lease_is_a_command_that_failed_and_no_more(stage: Stag
         with pytest.raises(errors.FlowFabricError):
             await far.execute(RenewLeaseArgs(execution_id=ID, attempt_index=0, lease_ttl_ms=1_000))
     assert stage.exporter.get_finished_spans()
+
+
+async def test_a_handler_that_stays_in_memory_has_a_span_for_each_claim(stage: Stage):
+    ff, starts = FlowFabric("memory://", tracing=stage.tracing), []
+
+    async def reply(task: Task) -> None:
+        await task.wait_for_signal("say")
+        await task.step("in a branch", int)
+
+    @ff.handler
+    async def chat(task: Task) -> None:
+        starts.append(None)
+        await task.gather(reply(task))
+        await task.step("in the handler", int)
+
+    async with ff, working(ff, **EVERY_RUN):
+        run = await ff.submit(chat)
+        await until_state(run, PublicState.SUSPENDED)
+        await run.signal("say")
+        await run.result()
+    _, second = sorted(stage.all("ff.run chat"), key=lambda span: span.attributes["lease_epoch"])
+    parents = [stage.one(f"ff.step {name}").parent for name in ("in a branch", "in the handler")]
+    assert (parents, len(starts)) == ([second.context] * 2, 1)

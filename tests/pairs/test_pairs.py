@@ -41,3 +41,14 @@ async def test_a_feature_withstands_the_disturbances(feature, style, caplog):
         await series.pair(feature, style, name, choose)
     assert not series.faults, "\n".join(series.faults)
     assert (series.played, series.unreached) == (1 + len(names), [])
+
+
+@pytest.mark.parametrize("feature", [feature for feature, style in ROWS if style == "async"])
+async def test_so_it_does_if_its_handler_stays_in_memory(feature, caplog):
+    caplog.set_level("CRITICAL", "flowfabric")
+    series, dice = Series(cache="on"), random.Random(feature)
+    await series.pair(
+        feature, "async", dice.choice(list(DISTURBANCES)), lambda moments: [dice.choice(moments)]
+    )
+    assert not series.faults, "\n".join(series.faults)
+    assert series.played == 2

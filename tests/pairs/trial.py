@@ -83,6 +83,9 @@ class Trial:
                 self.sim._activity.on_worker_command = self._note_command
                 if has_ended:
                     await self._let_others_end()
+                if cache != "off":  # a cancelled handler that has opted in holds its connection until evicted
+                    self.sim._worker.worker._runner.cache.close()
+                    await self.sim.settle()
                 ledger, status = self.ledger, await budget.status()
                 ledger.usage, ledger.reserved = status.usage, status.reserved
                 ledger.unclosed = sum(one.is_open and not one.worker.is_dead for one in self.connections)

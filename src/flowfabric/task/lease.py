@@ -62,6 +62,7 @@ class Lease:
         is_abandoned: whether the worker is treated as dead although its process is still running; see
             ``Worker.abandon``.
         has_compensations: whether the execution may need a rollback.
+        is_leaving: whether the handler is releasing the lease, and the store has not answered yet.
         is_given_up: whether the handler has released the lease in order to wait.
         has_ended: whether the handler has ended, leaving nothing to stop.
         is_cached: whether the worker keeps the execution's journal after the lease is released.
@@ -70,7 +71,7 @@ class Lease:
 
     def __init__(self, claim: ClaimedWork, asked_at: float) -> None:
         self.claim = claim
-        self.is_abandoned = False
+        self.is_abandoned = self.is_leaving = False
         self.alone = self.is_given_up = self.must_stop = self.has_ended = self.is_cached = False
         self.has_compensations = claim.has_compensations
         self._ttl_s = claim.lease_ttl_ms / 1_000
@@ -83,6 +84,15 @@ class Lease:
         """
         self.asked_at = asked_at
         self._asked_at_wall = time.time() - (time.monotonic() - asked_at)
+
+    @asynccontextmanager
+    async def leaving(self) -> AsyncIterator[None]:
+        """Mark the block in which the handler tries to release the lease."""
+        self.is_leaving = True
+        try:
+            yield
+        finally:
+            self.is_leaving = False
 
     def may_have_expired(self) -> bool:
         """Return whether the lease may have expired, so that another worker may own the execution."""

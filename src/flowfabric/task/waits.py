@@ -263,7 +263,7 @@ class Waits:
         instants += await self._record_timers()
         if self._stayed_at > -math.inf and instants and min(instants) <= await self._journal.now():
             return await self._stay(waits, POLL_S_MIN)
-        async with self._journal.leaving:
+        async with self._journal.leaving, self._leased.lease.leaving():
             is_saved = all(gate_log.is_saved for gate_log in self._journal.logs.values())
             if waits != self.pending() or not is_saved or self._patience_s() > 0:
                 return 0.0

@@ -82,6 +82,9 @@ class HeldLease(Lease):
 
         ``Stop.LOST`` replaces any reason that was recorded earlier.
         """
+        if reason is Stop.LOST and self.is_leaving:
+            # The handler's own release may be the cause of a refused renewal. If not, the release fails too.
+            return
         if self.stopped in (None, Stop.GIVE_BACK) or reason is Stop.LOST:
             first, self.stopped = self.stopped is None, reason
             if first and not self.has_ended and self.run is not None:

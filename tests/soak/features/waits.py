@@ -51,6 +51,31 @@ async def deadlines(case):
     await case.completes(waiting, "timed out")
 
 
+TURNS = 30
+"""Each turn writes at least two journal entries, so the later turns are those of a long run."""
+
+
+@handler()
+async def talker(task: Task, job: Job) -> list[int]:
+    heard = []
+    for turn in range(TURNS):
+        number = (await task.wait_for_signal("say", payload_type=int)).payload
+        heard.append(await step(task, f"reply {turn}", number))
+        if turn % 10 == 9:
+            await task.sleep(0.2)
+    return heard
+
+
+@feature()
+async def long_conversation(case):
+    """The handler stays in memory between turns, until its worker dies or another worker takes a turn."""
+    run, numbers = await case.submit(talker), case.random.sample(range(1, 1_000), TURNS)
+    for number in numbers:
+        await case.call(run.signal, "say", number, idempotency_key=str(number))
+        await asyncio.sleep(case.random.choice([0, 0.1, 0.2]))
+    await case.completes(run, numbers)
+
+
 @handler(signals={"number": int})
 async def collector(task: Task, job: Job) -> list[int]:
     numbers = []

@@ -1,0 +1,157 @@
+"""A worker reads only the new entries of a long journal, and never trusts a copy that the store has outdated."""
+
+import copy
+import itertools
+
+import pytest
+
+from flowfabric import FlowFabric, SyncTask, Task
+from flowfabric.contracts import ReadJournalArgs
+from flowfabric.contracts.states import PublicState
+from flowfabric.core.indexes import JOURNAL, scope_of
+from flowfabric.core.records import JournalRecord, key_for
+from flowfabric.stores.memory import MemoryStore
+from tests.caches import EVERY_RUN
+from tests.simulations import everywhere
+from tests.worker.stage import until, until_state, working
+
+STYLES = pytest.mark.parametrize("style", ["resident", "re-run", "sync"])
+
+
+def chat_on(ff, style, heard):
+    """Register a conversation whose replies are numbered, and which reports the replies that it has seen."""
+    numbers = itertools.count()
+
+    def reply(word):
+        return f"{word}{next(numbers)}"
+
+    async def in_loop(task: Task) -> None:
+        replies = []
+        while True:
+            replies.append(await task.step("reply", reply, (await task.wait_for_signal("say")).payload))
+            heard[:] = replies
+
+    def in_thread(task: SyncTask) -> None:
+        replies = []
+        while True:
+            replies.append(task.step("reply", reply, task.wait_for_signal("say").payload))
+            heard[:] = replies
+
+    return ff.handler(in_thread if style == "sync" else in_loop, name="chat", resident=style == "resident")
+
+
+async def entries_read_by_turn(simulating, style):
+    ff, heard, read = FlowFabric(), [], []
+    chat = chat_on(ff, style, heard)
+    async with simulating(ff, **EVERY_RUN) as sim:
+        engine = sim._worker_engine
+        execute = engine.execute
+
+        async def counting(command, **options):
+            result = await execute(command, **options)
+            if isinstance(command, ReadJournalArgs) and command.with_order:
+                read.append(len(result.entries))
+            return result
+
+        engine.execute = counting
+        run = await ff.submit(chat)
+        for word in "abcde":
+            await sim.advance(1)
+            await run.signal("say", word)
+            await sim.settle()
+    assert heard == ["a0", "b1", "c2", "d3", "e4"]
+    return read
+
+
+@everywhere
+async def test_a_late_turn_reads_as_many_entries_as_an_early_one(simulating):
+    assert await entries_read_by_turn(simulating, "re-run") == [1, 3, 3, 3, 3]
+
+
+@pytest.mark.parametrize("style", ["resident", "sync"])
+async def test_so_it_does_if_the_handler_is_resident_or_sync(simulating, style):
+    assert await entries_read_by_turn(simulating, style) == [1, 3, 3, 3, 3]
+
+
+class Scene:
+    """One conversation on a memory store that can lose commits, with two workers that take turns."""
+
+    def __init__(self, style):
+        self.store, self.heard = MemoryStore(), []
+        self.ff = FlowFabric(store=self.store)
+        self.chat = chat_on(self.ff, style, self.heard)
+
+    async def say(self, word, by=0):
+        """Let one worker answer, while all slots of the other are taken."""
+        idle = self.workers[1 - by]
+        with idle._slots.claiming(idle.options.concurrency):
+            await until(lambda: idle._slots._claiming == idle.options.concurrency)
+            self.store.clock_offset_ms += 5
+            await self.run.signal("say", word)
+            await until(lambda: self.heard and self.heard[-1].startswith(word))
+            await until_state(self.run, PublicState.SUSPENDED)
+            await until(lambda: not self.workers[by].leases)
+        return self.heard
+
+    def snapshot(self):
+        return copy.deepcopy({name: vars(self.store)[name] for name in ("_records", "_keys", "_indexes")})
+
+    def restore(self, snapshot):
+        vars(self.store).update(snapshot)
+        self.ff.engine.cache.clear()
+
+    def lose(self, name, ordinal):
+        """Remove one entry, as a failover does whose lost commits were followed by more under the same lease."""
+        identity = f"{self.run.execution_id}/0/{ordinal}/{name}"
+        self.store._remove_record(key_for(JournalRecord, identity))
+        rows = self.store._indexes[JOURNAL, scope_of(self.run.execution_id, "0")]
+        rows[:] = [row for row in rows if row[1] != identity]
+        self.ff.engine.cache.clear()
+
+
+@pytest.fixture
+async def scene(style):
+    scene = Scene(style)
+    async with scene.ff, working(scene.ff, **EVERY_RUN) as first:
+        scene.run = await scene.ff.submit(scene.chat)
+        await until_state(scene.run, PublicState.SUSPENDED)
+        async with working(scene.ff, **EVERY_RUN) as second:
+            scene.workers = first, second
+            yield scene
+
+
+@STYLES
+async def test_a_worker_sees_the_turns_that_another_has_taken(scene):
+    for word, worker in zip("abcde", (0, 0, 1, 0, 1), strict=True):
+        await scene.say(word, worker)
+    assert scene.heard == ["a0", "b1", "c2", "d3", "e4"]
+
+
+@STYLES
+@pytest.mark.parametrize("lost", ["b", "bc"])
+@pytest.mark.parametrize("by_another", ["", "x", "xy"])
+async def test_turns_that_a_failover_has_lost_are_not_remembered(scene, lost, by_another):
+    await scene.say("a")
+    snapshot = scene.snapshot()
+    for word in lost:
+        await scene.say(word)
+    scene.restore(snapshot)
+    for word in by_another:
+        await scene.say(word, by=1)
+    assert [reply[0] for reply in await scene.say("z")] == ["a", *by_another, "z"]
+
+
+@STYLES
+async def test_a_step_that_was_lost_under_a_lease_that_went_on_runs_again(scene):
+    for word in "ab":
+        await scene.say(word)
+    scene.lose("reply", 1)
+    assert await scene.say("c") == ["a0", "b2", "c3"]
+
+
+@pytest.mark.parametrize("style", ["re-run"])
+async def test_a_copy_is_not_used_if_an_early_entry_differs(scene):
+    for word in "abc":
+        await scene.say(word)
+    scene.lose("reply", 0)
+    assert await scene.say("d") == ["a3", "b1", "c2", "d4"]
