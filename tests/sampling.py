@@ -22,6 +22,7 @@ HALVED = {
     "test_a_lost_call_around_operators_leaves_what_no_lost_call_leaves",
     "test_a_lost_call_leaves_what_no_lost_call_leaves",
     "test_a_feature_withstands_the_disturbances",
+    "test_so_it_does_if_it_stays_in_memory_or_is_evicted",
     "test_an_operation_says_the_same_of_what_others_have_as_of_nothing",
     "test_an_example_prints_what_it_promises",
     "test_every_command_answers_as_the_table_says",
@@ -32,6 +33,7 @@ DEFERRED = {
     "test_mypy_in_strict_mode_finds_in_users_code_what_is_wrong_and_nothing_else",
     "test_nothing_is_lost_when_a_server_and_a_worker_are_killed",
     "test_random_requests_find_nothing",
+    "test_so_it_does_if_its_handler_stays_in_memory",
     "test_the_document_keeps_the_rules_of_openapi",
 }
 

@@ -53,8 +53,19 @@ WITH_CLEANUP = {
     "an empty finally": "try:\n    await wait()\nfinally:\n    pass",
     "return in a try": "try:\n    return await wait()\nfinally:\n    int()",
     "finally after except": "try:\n    await wait()\nexcept KeyError:\n    int()\nfinally:\n    int()",
-    "in a clause with finally": "try:\n    raise KeyError\nexcept KeyError:\n    await wait()\nfinally:\n    int()",
-    "except inside with": "with nullcontext():\n    try:\n        await wait()\n    except KeyError:\n        int()",
+    "in a clause with finally": """
+        try:
+            raise KeyError
+        except KeyError:
+            await wait()
+        finally:
+            int()""",
+    "except inside with": """
+        with nullcontext():
+            try:
+                await wait()
+            except KeyError:
+                int()""",
     "a bare except": "try:\n    await wait()\nexcept KeyError:\n    int()\nexcept:\n    raise",
     "except BaseException": "try:\n    await wait()\nexcept BaseException:\n    raise",
     "except CancelledError": "try:\n    await wait()\nexcept (KeyError, asyncio.CancelledError):\n    raise",

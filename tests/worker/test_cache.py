@@ -1,4 +1,4 @@
-"""A worker reads only the new entries of a long journal, and never trusts a copy that the store has outdated."""
+"""A worker reads only the new entries of a long journal, and never trusts an outdated copy."""
 
 import copy
 import itertools
@@ -101,7 +101,7 @@ class Scene:
         self.ff.engine.cache.clear()
 
     def lose(self, name, ordinal):
-        """Remove one entry, as a failover does whose lost commits were followed by more under the same lease."""
+        """Remove one entry, as a failover does if the handler then goes on under the same lease."""
         identity = f"{self.run.execution_id}/0/{ordinal}/{name}"
         self.store._remove_record(key_for(JournalRecord, identity))
         rows = self.store._indexes[JOURNAL, scope_of(self.run.execution_id, "0")]

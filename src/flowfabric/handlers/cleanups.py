@@ -76,14 +76,12 @@ def has_cleanup(task: asyncio.Task[Any]) -> bool:
             continue
         seen.add(id(suspended))
         # The exception table does not cover the calls that enter and leave an `async with` block.
-        if frame.f_code.co_name in ("__aenter__", "__aexit__"):
+        is_at_boundary = frame.f_code.co_name in ("__aenter__", "__aexit__")
+        is_trusted = str(frame.f_globals.get("__name__")).startswith(_TRUSTED)
+        if is_at_boundary or (not is_trusted and _intercepts_interrupts(frame)):
             return True
-        if not str(frame.f_globals.get("__name__")).startswith(_TRUSTED):
-            if _intercepts_interrupts(frame):
-                return True
-            pending += _generators_in(suspended)
-        if awaited is not None:
-            pending.append(awaited)
+        pending += [] if is_trusted else _generators_in(suspended)
+        pending += [] if awaited is None else [awaited]
     return False
 
 

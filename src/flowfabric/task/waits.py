@@ -86,7 +86,7 @@ class Wait:
         execution_id: an execution, other than a child, whose end to wait for.
         command: a command with which to release the lease, once the handler can leave its worker.
         reason: the suspension reason shown to operators.
-        may_end_early: whether the caller checks the condition itself after the wait, and waits again if needed.
+        may_end_early: whether the caller checks the condition after the wait, and waits again if needed.
     """
 
     def __init__(
@@ -158,8 +158,8 @@ class Waits:
     Attributes:
         asking: a lock that is held from the moment the store is asked about the waits until the answers are
             in the journal.
-        keep: a function that is called when the lease has been released, and returns whether the handler stays
-            in memory. If so, ``resume`` or ``leave`` is called later. None if the handler never stays.
+        keep: a function that is called when the lease has been released, and returns whether the handler
+            stays in memory. If so, ``resume`` or ``leave`` is called later. None if it never stays.
     """
 
     keep: Callable[[], bool] | None = None

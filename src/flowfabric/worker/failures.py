@@ -100,7 +100,7 @@ def describe(error: BaseException) -> str:
 
 
 def warn_of_swallowed_interrupt(claim: ClaimedWork, error: BaseException | None) -> None:
-    """Log a warning if a handler that has no lease any more has failed, or has returned (``error`` is None)."""
+    """Log a warning if a handler without a lease has failed, or has returned (``error`` is None)."""
     if isinstance(error, Exception):
         log.warning(
             "the handler of %s was interrupted, and its cleanup failed", claim.execution_id, exc_info=error

@@ -1,7 +1,7 @@
 """A worker's copy of one execution's journal, which is brought up to date by reading only the new entries.
 
 Entries are never changed or removed, except when a failover loses commits or the execution is deleted and its
-id is used again. Both remove the latest entries of the copy, so each read starts with those and compares them.
+id is used again. Both remove the copy's latest entries, so each read starts with those and compares them.
 The index is ordered by time, and an entry can be committed after one with a later time, so the number of
 entries is compared too. If either differs, the whole journal is read again.
 """

@@ -44,10 +44,10 @@ class Resident:
 
     Args:
         handler: the handler.
-        providers: the worker's dependencies.
         lease: the lease under which the handler starts.
         leased: the handler's own engine wrapper, which is moved from lease to lease.
         journal: the worker's copy of the execution's journal.
+        providers: the worker's dependencies.
         admit: a function that adds this resident to the worker's cache, and returns whether there was room.
 
     Attributes:
@@ -60,10 +60,11 @@ class Resident:
     def __init__(
         self,
         handler: Handler[..., Any],
-        providers: Providers,
         lease: HeldLease,
         leased: LeasedEngine,
         journal: JournalCopy,
+        *,
+        providers: Providers,
         admit: Callable[[Resident], bool],
     ) -> None:
         self.handler, self.lease, self.leased, self.journal = handler, lease, leased, journal
@@ -147,7 +148,7 @@ class Resident:
             )
 
     def is_continued_by(self, claim: ClaimedWork, instance_id: str) -> bool:
-        """Return whether a claim directly follows the handler's lease, and changes nothing that it has seen."""
+        """Return whether a claim directly follows the handler's lease, and is otherwise unchanged."""
         last = self.lease.claim
         # The epoch alone is not enough: after a failover has lost this worker's lease, another worker gets a
         # lease with the same epoch.

@@ -216,8 +216,6 @@ class Runner:
                     claim.execution_id,
                 )
             else:
-                if lease.is_cached and isinstance(result, (ExecutionCompleted, TerminalFailed)):
-                    self.cache.discard(claim.execution_id)
                 if lease.error is not None:
                     _log_failure(claim, lease.error, is_final=isinstance(result, TerminalFailed))
                 elif type(result) is ExecutionCompleted and result.unread_signals:
@@ -280,16 +278,12 @@ class Runner:
             return await resident.follow(leased)
         journal, copy = await self.cache.read_journal(leased)
         lease.is_cached = copy is not None
-        if (
-            copy is None
-            or not self.cache.limits.residents
-            or self._broken_hooks
-            or not may_reside(handler, claim)
-        ):
+        keeps_handlers = self.cache.limits.residents and not self._broken_hooks
+        if copy is None or not (keeps_handlers and may_reside(handler, claim)):
             return await self._start(handler, lease, leased, slot, journal)
         own = LeasedEngine(self._engine, self._namespace, lease, self._outage)
-        resident = Resident(handler, self.providers, lease, own, copy, self.cache.admit)
-        resident.start(partial(self._start, handler, lease, own, slot, journal, resident))
+        resident = Resident(handler, lease, own, copy, providers=self.providers, admit=self.cache.admit)
+        resident.start(partial(self._start, handler, lease, own, slot, journal, resident=resident))
         return await resident.follow(leased)
 
     async def _resume(self, resident: Resident, lease: HeldLease, leased: LeasedEngine, slot: Slot) -> bool:
@@ -312,6 +306,7 @@ class Runner:
         leased: LeasedEngine,
         slot: Slot,
         journal: Sequence[JournalEntry],
+        *,
         resident: Resident | None = None,
     ) -> Command[Any]:
         """Decode the input, open the dependencies, and run the handler from the top.
@@ -348,6 +343,8 @@ class Runner:
                         # If the handler has given up its lease, mark it as ended, so that the worker does not
                         # cancel this task while the dependencies are being closed.
                         leased.lease.has_ended = leased.gone
+        if lease.is_cached and not leased.gone:
+            self.cache.discard(claim.execution_id)
         return _completed(leased.lease.claim, value, handler.result_type, leased.unreached_steps)
 
     async def _call_with(
