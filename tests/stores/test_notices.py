@@ -24,7 +24,9 @@ from tests.stores.builders import counter, creation
 
 
 def queued(*numbers):
-    arrivals = [Arrival(f"{{fp:65535}}:{one:036}", queue_digest("queue"), -(2**62), True) for one in numbers]
+    arrivals = [
+        Arrival(f"{{fp:65535}}:{one:036}", queue_digest("queue"), -(2**62), True, "f" * 8) for one in numbers
+    ]
     return {row_digest(one.execution_id, one.order): one for one in arrivals}
 
 

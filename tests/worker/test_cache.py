@@ -40,20 +40,24 @@ def chat_on(ff, style, heard):
     return ff.handler(in_thread if style == "sync" else in_loop, name="chat", resident=style == "resident")
 
 
+def count_entries(engine, read):
+    """Append to ``read`` the number of entries that each of a worker's reads returns."""
+    execute = engine.execute
+
+    async def counting(command, **options):
+        result = await execute(command, **options)
+        if isinstance(command, ReadJournalArgs) and command.with_order:
+            read.append(len(result.entries))
+        return result
+
+    engine.execute = counting
+
+
 async def entries_read_by_turn(simulating, style):
     ff, heard, read = FlowFabric(), [], []
     chat = chat_on(ff, style, heard)
     async with simulating(ff, **EVERY_RUN) as sim:
-        engine = sim._worker_engine
-        execute = engine.execute
-
-        async def counting(command, **options):
-            result = await execute(command, **options)
-            if isinstance(command, ReadJournalArgs) and command.with_order:
-                read.append(len(result.entries))
-            return result
-
-        engine.execute = counting
+        count_entries(sim._worker_engine, read)
         run = await ff.submit(chat)
         for word in "abcde":
             await sim.advance(1)
@@ -155,3 +159,29 @@ async def test_a_copy_is_not_used_if_an_early_entry_differs(scene):
         await scene.say(word)
     scene.lose("reply", 0)
     assert await scene.say("d") == ["a3", "b1", "c2", "d4"]
+
+
+@pytest.mark.parametrize(("extra", "is_lost"), [("", False), ("note", False), ("", True), ("note", True)])
+async def test_a_run_that_becomes_long_under_one_lease_stays_unless_a_step_was_lost(extra, is_lost):
+    scene, starts, did, read = Scene("resident"), [], [], []
+
+    @scene.ff.handler
+    async def busy(task: Task) -> None:
+        starts.append(None)
+        if extra:
+            await task.note(phase="busy")
+        for number in range(40):
+            scene.store.clock_offset_ms += 5
+            await task.step("work", did.append, number)
+        await task.wait_for_signal("say")
+
+    async with scene.ff as ff, working(ff):
+        count_entries(ff.engine, read)
+        scene.run = await ff.submit(busy)
+        await until_state(scene.run, PublicState.SUSPENDED)
+        if is_lost:
+            scene.lose("work", 7)
+        await scene.run.signal("say")
+        await scene.run.result()
+    assert (len(starts), did) == ((2, [*range(40), 7]) if is_lost else (1, [*range(40)]))
+    assert extra or is_lost or read == [2]

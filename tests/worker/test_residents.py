@@ -90,7 +90,7 @@ async def test_a_resident_handler_starts_once_whatever_it_waits_for(simulating):
     [
         ({}, 7),
         ({"journal_cache_mb": 1}, 7),
-        ({"journal_cache_mb": 1, "journal_cache_min_entries": 5}, 4),
+        ({"journal_cache_mb": 1, "journal_cache_min_entries": 6}, 4),
         ({**EVERY_RUN, "resident_runs": 0}, 7),
     ],
 )

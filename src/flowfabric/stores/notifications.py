@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import msgspec
 
 from flowfabric.core.indexes import ELIGIBLE, LANES
-from flowfabric.core.records import Payload
+from flowfabric.core.records import Execution, Payload
 from flowfabric.stores.base import SMALL_BYTES_MAX
 from flowfabric.stores.topics import topic_digest, topics_of_commit
 
@@ -46,7 +46,9 @@ UNKNOWN: Final = "*"
 
 _DIGESTS: Final = r"[0-9a-f]*"
 _NOTICE: Final = re.compile(rf"[0-9a-f]*;([0-9]{{1,9}});([^;]*);({_DIGESTS});(\*|{_DIGESTS})")
-_ARRIVAL: Final = re.compile(r"(\{fp:[0-9]{1,5}\}:[0-9a-f-]{36})=([0-9a-f]{16}),(-?[0-9]{1,19}),([01])")
+_ARRIVAL: Final = re.compile(
+    r"(\{fp:[0-9]{1,5}\}:[0-9a-f-]{36})=([0-9a-f]{16}),(-?[0-9]{1,19}),([01]),([0-9a-f]{8}|)"
+)
 
 
 class Arrival(NamedTuple):
@@ -59,6 +61,8 @@ class Arrival(NamedTuple):
     """The execution's sort value in its queue."""
     is_large: bool
     """Whether its input may be too large to cache, so that loading it ahead of the claim is useless."""
+    cached_by: str = ""
+    """The digest of the worker that has the execution in memory (``worker_digest``), if there is one."""
 
 
 class Notice(msgspec.Struct, frozen=True, gc=False):
@@ -91,7 +95,7 @@ class Notice(msgspec.Struct, frozen=True, gc=False):
         """Return the notice's text. Every store receives it, except the store named by ``origin``."""
         work = UNKNOWN
         if self.work is not None:
-            work = " ".join(["{}={},{},{:d}".format(*arrival) for arrival in self.work.values()])
+            work = " ".join(["{}={},{},{:d},{}".format(*arrival) for arrival in self.work.values()])
         return f"{origin};{self.commits};{work};{format_digests(self.taken)};{format_digests(self.topics)}"
 
     @classmethod
@@ -100,8 +104,10 @@ class Notice(msgspec.Struct, frozen=True, gc=False):
         if (parts := _NOTICE.fullmatch(text)) is None:
             return ANY_CHANGE
         work = {
-            row_digest(execution_id, int(order)): Arrival(execution_id, queue, int(order), is_large == "1")
-            for execution_id, queue, order, is_large in _ARRIVAL.findall(parts[2])
+            row_digest(execution_id, int(order)): Arrival(
+                execution_id, queue, int(order), is_large == "1", cached_by
+            )
+            for execution_id, queue, order, is_large, cached_by in _ARRIVAL.findall(parts[2])
         }
         taken, is_whole = parse_digests(parts[3]) or frozenset(), len(work) == len(parts[2].split())
         return cls(int(parts[1]), work if is_whole else None, taken, parse_digests(parts[4]))
@@ -225,6 +231,11 @@ def queue_digest(scope: str) -> str:
     return hashlib.blake2b(scope.encode(), digest_size=8).hexdigest()
 
 
+def worker_digest(worker_instance_id: str) -> str:
+    """Return the digest that stands for a worker in notices."""
+    return hashlib.blake2s(worker_instance_id.encode(), digest_size=4).hexdigest()
+
+
 def _arrivals_of(commit: Commit) -> dict[int, Arrival] | None:
     """Return the executions that a commit makes claimable, or None if the queues have to be read."""
     rows = [row for row in commit.rows_added if row[0] in (ELIGIBLE, LANES)]
@@ -232,7 +243,14 @@ def _arrivals_of(commit: Commit) -> dict[int, Arrival] | None:
         return None
     records = [change.record for change in commit.changes] if rows else []
     is_large = any(type(record) is Payload and len(record.data) > SMALL_BYTES_MAX for record in records)
+    cached = {
+        record.execution_id: worker_digest(record.cached_by)
+        for record in records
+        if type(record) is Execution and record.cached_by
+    }
     return {
-        row_digest(member, order): Arrival(member, queue_digest(scope), order, is_large)
+        row_digest(member, order): Arrival(
+            member, queue_digest(scope), order, is_large, cached.get(member, "")
+        )
         for _, scope, order, member in rows
     }

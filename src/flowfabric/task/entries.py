@@ -16,7 +16,7 @@ from flowfabric.handlers.branches import journal_name, recording
 from flowfabric.task.step_values import step_bytes, step_value
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Callable, Iterable
 
     from flowfabric.task.lease import LeasedEngine
 
@@ -47,13 +47,12 @@ class Entries:
             that entry up again.
         work: the fields that identify this run in every command.
         now_ms: the latest reading of the store's clock.
-        written: the name, ordinal and time of each entry that the handler has written or received under its
-            current lease. None unless the handler may stay in memory while it waits.
+        on_entry: a callback for each entry that this run writes, or that ends one of its waits.
         repeats_failures: whether a stored failure is raised again even if it was marked for a retry. A
             rollback needs this in order to follow the same code path as the failed attempt.
     """
 
-    written: list[tuple[str, int, int]] | None = None
+    on_entry: Callable[[JournalEntry], None] | None = None
 
     def __init__(self, leased: LeasedEngine, entries: Iterable[JournalEntry]) -> None:
         self.leased = leased
@@ -103,8 +102,8 @@ class Entries:
 
     def _note(self, entry: JournalEntry) -> JournalEntry:
         self.now_ms = max(self.now_ms, entry.recorded_at)
-        if self.written is not None:
-            self.written.append((entry.name, entry.ordinal, entry.recorded_at))
+        if self.on_entry is not None:
+            self.on_entry(entry)
         return entry
 
     async def now(self) -> int:
@@ -116,7 +115,8 @@ class Entries:
         """Reload the journal from the store, including the entries that this run has written."""
         read = ReadJournalArgs(execution_id=self.work["execution_id"], with_order=True)
         for entry in (await self.leased.execute(read)).entries:
-            self.keep(entry)
+            self.recorded[entry.name, entry.ordinal] = entry
+            self.now_ms = max(self.now_ms, entry.recorded_at)
 
     async def record_value(
         self, journal_key: JournalKey, value: Any, returns: Any, **fields: Any

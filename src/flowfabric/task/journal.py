@@ -108,7 +108,7 @@ class Journal(Entries):
         """Continue under the execution's next lease, with the entries that were recorded meanwhile."""
         self.leased.lease, self.leased.gone = lease, False
         self._adopt_claim()
-        self.claimed_at, self.written = self.now_ms, []
+        self.claimed_at = self.now_ms
         self.recorded.update(((entry.name, entry.ordinal), entry) for entry in new_entries)
 
     def branch(self) -> Branch:

@@ -133,6 +133,7 @@ class LeasedEngine:
         gone: whether the lease is lost or released. After that, no command that requires the lease is sent.
         held_back: the reason why this version of the code cannot continue, or None.
         has_begun: False if the handler could not be called at all and its journal is empty.
+        sent: the types of the commands that were passed to ``execute``.
         namespace: the execution's namespace.
         lease: the lease under which commands are sent.
         notifier: the engine's notifier, which wakes waiters in this process.
@@ -146,6 +147,7 @@ class LeasedEngine:
         """A description of the recorded steps that the handler did not reach before it returned."""
         self.held_back: str | None = None
         self.has_begun = True
+        self.sent: set[type] = set()
         self.namespace = namespace
         self.lease = lease
         self._engine = engine
@@ -160,6 +162,7 @@ class LeasedEngine:
             FlowFabricError: the engine refused the command for another reason.
         """
         self.require()
+        self.sent.add(type(command))
         try:
             return await self._outage.outlast(self._sender_of(command), self._should_repeat_fenced)
         except LEASE_LOST as error:

@@ -73,21 +73,11 @@ class PausedRun:
             return None
         return cls(task, contexts)
 
-    def can_continue(self, new_entries: Sequence[JournalEntry], since: int) -> bool:
-        """Return whether the handler is unchanged, and the store still has the entries that it wrote.
-
-        Args:
-            new_entries: the journal's entries from the time ``since`` on.
-            since: the time of the last entry that was read under the handler's previous lease.
-        """
-        stored = {(entry.name, entry.ordinal, entry.recorded_at) for entry in new_entries}
-        return (
-            not self._gate.is_closed
-            and self._gate.moves == self._moves
-            and self._waits.pending() == self._blocked
-            and not self._run.task.cancelling()
-            and all(written in stored for written in self._journal.written or () if written[2] >= since)
-        )
+    @property
+    def is_unchanged(self) -> bool:
+        """Whether none of the handler's code has been woken or cancelled since it was paused."""
+        is_still = self._gate.moves == self._moves and self._waits.pending() == self._blocked
+        return is_still and not (self._gate.is_closed or self._run.task.cancelling())
 
     def resume(
         self, lease: Lease, slot: WorkerSlot, threads: set[object] | None, new_entries: Sequence[JournalEntry]

@@ -51,23 +51,24 @@ class RunCache:
     async def read_journal(self, leased: LeasedEngine) -> tuple[Sequence[JournalEntry], JournalCopy | None]:
         """Return a claimed execution's journal, and the copy of it if the journal is now cached."""
         claim = leased.lease.claim
-        entries = claim.journal or ()
+        entries, copy = claim.journal or (), None
         if claim.journal is None and (claim.resumed or claim.attempt_index or FORKED_FROM_TAG in claim.tags):
             copy = self._take_journal(claim.execution_id)
             if copy is not None and await copy.update(leased, is_exact=True) is not None:
-                return tuple(copy.entries), copy if self._keep_journal(claim.execution_id, copy) else None
-            read = ReadJournalArgs(execution_id=claim.execution_id, with_order=True)
-            entries = (await leased.execute(read)).entries
+                entries = tuple(copy.entries)
+            else:
+                read = ReadJournalArgs(execution_id=claim.execution_id, with_order=True)
+                entries, copy = (await leased.execute(read)).entries, None
         if len(entries) < self.limits.min_entries or not self.limits.journal_bytes:
             return entries, None
-        copy = JournalCopy(claim.generation, entries)
-        return entries, copy if self._keep_journal(claim.execution_id, copy) else None
+        copy = copy or JournalCopy(claim.generation, entries)
+        return entries, copy if self._keep_journal(claim.execution_id, copy, copy.size) else None
 
     def admit(self, resident: Resident) -> bool:
         """Add a paused handler, evicting others to make room. Return False if it does not fit."""
         execution_id = resident.lease.claim.execution_id
         self._evict_resident(execution_id)
-        if not (self.limits.residents and self._keep_journal(execution_id, resident.journal)):
+        if not (self.limits.residents and self._keep_journal(execution_id, resident.journal, resident.size)):
             return False
         while len(self._residents) >= self.limits.residents:
             self._evict_resident(next(iter(self._residents)))
@@ -111,9 +112,9 @@ class RunCache:
         self._size -= size
         return copy
 
-    def _keep_journal(self, execution_id: str, copy: JournalCopy) -> bool:
+    def _keep_journal(self, execution_id: str, copy: JournalCopy, size: int) -> bool:
         self._take_journal(execution_id)
-        size = ENTRY_BYTES + copy.size
+        size += ENTRY_BYTES
         if size > self.limits.journal_bytes:
             return False
         while self._size + size > self.limits.journal_bytes:

@@ -33,13 +33,20 @@ class JournalCopy:
 
     def __init__(self, generation: int, entries: Sequence[JournalEntry]) -> None:
         self.entries = list(entries)
-        self.size = _size_of(entries)
+        self.size = sum(map(size_of, entries))
         self._generation = generation
 
     @property
     def latest_at(self) -> int:
         """The time of the latest entry, or 0 if there is none."""
         return self.entries[-1].recorded_at if self.entries else 0
+
+    @classmethod
+    def of_written(cls, generation: int, entries: Iterable[JournalEntry]) -> JournalCopy:
+        """Return the copy of a journal that consists of these entries, which may be in any order."""
+        # The index orders the entries of one millisecond by their identities, which are text.
+        by_row = {(entry.recorded_at, f"{entry.ordinal}/{entry.name}"): entry for entry in entries}
+        return cls(generation, [by_row[row] for row in sorted(by_row)])
 
     async def update(self, leased: LeasedEngine, *, is_exact: bool) -> tuple[JournalEntry, ...] | None:
         """Add the new entries, and return those from ``latest_at`` on. Return None if the copy is invalid.
@@ -67,14 +74,11 @@ class JournalCopy:
         ):
             return None
         self.entries[start:] = page.entries
-        self.size += _size_of(page.entries) - _size_of(latest)
+        self.size += sum(map(size_of, page.entries)) - sum(map(size_of, latest))
         return page.entries
 
 
-def _size_of(entries: Iterable[JournalEntry]) -> int:
+def size_of(entry: JournalEntry) -> int:
+    """Return the approximate memory that an entry needs, in bytes."""
     # A wait's signals are held twice: encoded in its value, and decoded.
-    return sum(
-        (ENTRY_BYTES + len(entry.value or b"")) * (2 if entry.signals else 1)
-        + ENTRY_BYTES * len(entry.signals)
-        for entry in entries
-    )
+    return ENTRY_BYTES * (1 + len(entry.signals)) + len(entry.value or b"") * (2 if entry.signals else 1)

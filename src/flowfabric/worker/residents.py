@@ -8,27 +8,43 @@ from __future__ import annotations
 
 import asyncio
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
 
+from flowfabric.contracts.branches import SuspendBranchesArgs
+from flowfabric.contracts.executions import DelayExecutionArgs, UpdateProgressArgs
+from flowfabric.contracts.journal import RecordSleepArgs, RecordStepArgs
+from flowfabric.contracts.leases import RenewLeaseArgs
+from flowfabric.contracts.reads import ServerTimeArgs
+from flowfabric.contracts.streams import AppendFrameArgs
 from flowfabric.engine.outages import current_guard
 from flowfabric.handlers.interrupts import ExecutionSuspendedInterrupt
 from flowfabric.task.residence import PausedRun
 from flowfabric.worker.failures import warn_of_swallowed_interrupt
+from flowfabric.worker.journals import JournalCopy, size_of
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
     from flowfabric.contracts.base import Command
+    from flowfabric.contracts.journal import JournalEntry
     from flowfabric.contracts.leases import ClaimedWork
     from flowfabric.handlers import Handler
     from flowfabric.task import Task
     from flowfabric.task.lease import LeasedEngine
+    from flowfabric.worker.cache import RunCache
     from flowfabric.worker.dependencies import Providers
     from flowfabric.worker.heartbeat import HeldLease
-    from flowfabric.worker.journals import JournalCopy
     from flowfabric.worker.slots import Slot
+
+WITHOUT_HIDDEN_ENTRIES: Final = frozenset(
+    {RecordStepArgs, RecordSleepArgs, SuspendBranchesArgs, DelayExecutionArgs}
+    | {ServerTimeArgs, RenewLeaseArgs, AppendFrameArgs, UpdateProgressArgs}
+)
+"""The commands that add no journal entry under a lease, other than the entries that they return."""
+WRITTEN_SHARE: Final = 8
+"""The ratio of the cache's size to the entries that one handler may hold on to under one lease."""
 
 
 def may_reside(handler: Handler[..., Any], claim: ClaimedWork) -> bool:
@@ -48,7 +64,7 @@ class Resident:
         leased: the handler's own engine wrapper, which is moved from lease to lease.
         journal: the worker's copy of the execution's journal.
         providers: the worker's dependencies.
-        admit: a function that adds this resident to the worker's cache, and returns whether there was room.
+        cache: the worker's cache.
 
     Attributes:
         lease: the handler's current or latest lease.
@@ -65,10 +81,13 @@ class Resident:
         journal: JournalCopy,
         *,
         providers: Providers,
-        admit: Callable[[Resident], bool],
+        cache: RunCache,
     ) -> None:
         self.handler, self.lease, self.leased, self.journal = handler, lease, leased, journal
-        self._admit = admit
+        self._cache = cache
+        self._written: list[JournalEntry] | None = []
+        """The entries written under the current lease, or None if they were too large to keep."""
+        self._written_size = 0
         self._providers, self._providers_closed = providers, providers.closed
         self._paused: PausedRun | None = None
         self._changed = asyncio.Event()
@@ -87,6 +106,7 @@ class Resident:
                 return error
             finally:
                 self.lease.has_ended = True
+                self._changed.set()
 
         self.task = asyncio.create_task(run(), name=f"flowfabric {self.lease.claim.execution_id}")
         self.task.add_done_callback(lambda _: self._changed.set())
@@ -116,15 +136,32 @@ class Resident:
 
     def attach(self, task: Task) -> None:
         """Make the handler's waits offer it to the cache whenever they release the lease."""
-        task._journal.written = []  # noqa: SLF001
+        task._journal.on_entry = self._note_entry  # noqa: SLF001
         task._waits.keep = partial(self._keep, task)  # noqa: SLF001
 
+    def _note_entry(self, entry: JournalEntry) -> None:
+        limits = self._cache.limits
+        self._written_size += size_of(entry)
+        if self._written is None or self._written_size * WRITTEN_SHARE > limits.journal_bytes:
+            self._written = None
+            return
+        self._written.append(entry)
+        is_long = len(self.journal.entries) + len(self._written) >= limits.min_entries
+        self.lease.is_cached = is_long and self.size < limits.journal_bytes
+
+    @property
+    def size(self) -> int:
+        """The approximate memory that the journal needs, with the entries written since it was read."""
+        return self.journal.size + self._written_size
+
     def _keep(self, task: Task) -> bool:
+        if self._written is None or not self.lease.is_cached:
+            return False
         paused = PausedRun.of(task, may_hold_resources=bool(self.handler.resident))
         if paused is None:
             return False
         self._paused = paused
-        if not self._admit(self):
+        if not self._cache.admit(self):
             self._paused = None
             paused.interrupt()
             return True
@@ -153,23 +190,19 @@ class Resident:
         # The epoch alone is not enough: after a failover has lost this worker's lease, another worker gets a
         # lease with the same epoch.
         is_next = claim.lease_epoch == last.lease_epoch + 1 and claim.cached_by == instance_id
-        has_dependencies = not self.handler.dependencies or self._providers.closed == self._providers_closed
-        return (
-            is_next
-            and has_dependencies
-            and last
-            == replace(
-                claim,
-                lease_id=last.lease_id,
-                lease_epoch=last.lease_epoch,
-                lease_expires_at=last.lease_expires_at,
-                attempt_timeout_at=last.attempt_timeout_at,
-                cached_by=last.cached_by,
-                resumed=last.resumed,
-                journal=last.journal,
-                notes=last.notes,
-                has_compensations=last.has_compensations,
-            )
+        if not is_next or (self.handler.dependencies and self._providers.closed != self._providers_closed):
+            return False
+        return last == replace(
+            claim,
+            lease_id=last.lease_id,
+            lease_epoch=last.lease_epoch,
+            lease_expires_at=last.lease_expires_at,
+            attempt_timeout_at=last.attempt_timeout_at,
+            cached_by=last.cached_by,
+            resumed=last.resumed,
+            journal=last.journal,
+            notes=last.notes,
+            has_compensations=last.has_compensations,
         )
 
     async def resume(
@@ -183,16 +216,33 @@ class Resident:
             slot: the claim's slot.
             enter_span: a function that makes the claim's tracing span current, if tracing is on.
         """
-        since = self.journal.latest_at
-        # An entry that is missed here does no harm: the handler then asks the store about that wait.
-        new_entries = await self.journal.update(leased, is_exact=False)
+        new_entries = await self._read_new_entries(leased)
         paused = self._paused
-        if new_entries is None or paused is None or not paused.can_continue(new_entries, since):
+        if new_entries is None or paused is None or not paused.is_unchanged:
             return False
         self._paused, self._changed = None, asyncio.Event()
+        self._written, self._written_size = [], 0
         self.lease, lease.run, lease.is_cached = lease, self.task, True
         if enter_span is not None:
             for context in paused.contexts:
                 context.run(enter_span)
         paused.resume(lease, slot, lease.threads, new_entries)
         return True
+
+    async def _read_new_entries(self, leased: LeasedEngine) -> tuple[JournalEntry, ...] | None:
+        """Return the journal's latest entries, or None if the store has lost one of the handler's."""
+        written = self._written or ()
+        if not self.journal.entries and self.leased.sent <= WITHOUT_HIDDEN_ENTRIES:
+            # The handler has written the whole journal, so counting it is enough to prove that none is lost.
+            self.journal = JournalCopy.of_written(self.lease.claim.generation, written)
+            return await self.journal.update(leased, is_exact=True)
+        since = self.journal.latest_at
+        # An entry that is missed here does no harm: the handler then asks the store about that wait.
+        entries = await self.journal.update(leased, is_exact=False)
+        stored = {(entry.name, entry.ordinal): entry for entry in entries or ()}
+        is_complete = all(
+            stored.get((entry.name, entry.ordinal)) == entry
+            for entry in written
+            if entry.recorded_at >= since
+        )
+        return entries if is_complete else None

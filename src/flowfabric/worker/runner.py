@@ -60,6 +60,7 @@ from flowfabric.worker.failures import (
 )
 from flowfabric.worker.heartbeat import HeldLease, Stop
 from flowfabric.worker.isolation import GIVEN_BACK_MS, isolation_here
+from flowfabric.worker.journals import JournalCopy
 from flowfabric.worker.residents import Resident, may_reside
 
 if TYPE_CHECKING:
@@ -278,11 +279,13 @@ class Runner:
             return await resident.follow(leased)
         journal, copy = await self.cache.read_journal(leased)
         lease.is_cached = copy is not None
-        keeps_handlers = self.cache.limits.residents and not self._broken_hooks
-        if copy is None or not (keeps_handlers and may_reside(handler, claim)):
+        limits = self.cache.limits
+        keeps_handlers = limits.residents and limits.journal_bytes and not self._broken_hooks
+        if not (keeps_handlers and may_reside(handler, claim)):
             return await self._start(handler, lease, leased, slot, journal)
+        copy = copy or JournalCopy(claim.generation, journal)
         own = LeasedEngine(self._engine, self._namespace, lease, self._outage)
-        resident = Resident(handler, lease, own, copy, providers=self.providers, admit=self.cache.admit)
+        resident = Resident(handler, lease, own, copy, providers=self.providers, cache=self.cache)
         resident.start(partial(self._start, handler, lease, own, slot, journal, resident=resident))
         return await resident.follow(leased)
 

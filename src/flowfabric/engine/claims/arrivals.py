@@ -152,7 +152,7 @@ class Arrivals:
                 # Discard the backlog, because another process may have claimed the executions in it.
                 backlog.forget()
         wanted = []
-        for execution_id, queue, _, is_large in arrivals:
+        for execution_id, queue, _, is_large, _ in arrivals:
             if followers := self._followers.get(queue, self._backlogs):
                 if not any(backlog.is_known for backlog in followers):
                     return None

@@ -15,6 +15,7 @@ from flowfabric import errors
 from flowfabric.core.indexes import SEPARATOR, WORKERS
 from flowfabric.core.records import WorkerRegistration, key_for
 from flowfabric.engine.claims.scopes import QueueMatcher
+from flowfabric.stores.notifications import worker_digest
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -47,17 +48,21 @@ class Roster:
         self._namespaces: dict[str, tuple[float, dict[str, QueueMatcher]]] = {}
         self._absent_until: dict[str, float] = {}
 
-    async def rank_for_execution(self, execution_id: str, scope: str) -> list[str]:
+    async def rank_for_execution(self, execution_id: str, scope: str, cached_by: str = "") -> list[str]:
         """Return the workers that serve a queue, in the order in which they try one of its executions.
 
-        This is the only place that decides which process tries an execution first.
+        This is the only place that decides which process tries an execution first. A worker whose digest is
+        ``cached_by`` has the execution in memory, and always comes first.
         """
         workers = await self.workers(scope.partition(SEPARATOR)[0])
         serving = [worker for worker, matcher in workers.items() if matcher.may_serve(scope)]
         now = time.monotonic()
-        return sorted(
+        ranking = sorted(
             _rank(execution_id, serving), key=lambda worker: self._absent_until.get(worker, 0) > now
         )
+        if cached_by:
+            ranking.sort(key=lambda worker: worker_digest(worker) != cached_by)
+        return ranking
 
     async def rank_for_duty(self, name: str, namespace: str) -> list[str]:
         """Return a namespace's workers, in the order in which their processes run a duty."""

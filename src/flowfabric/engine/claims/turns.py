@@ -143,7 +143,7 @@ class Turns:
             at_once = [*remote, *([None] if is_foreign else [])]
             return [Turn(now, arrival, waiter, []) for waiter in at_once]
         namespace = scope.partition(SEPARATOR)[0]
-        ranking = await self.roster.rank_for_execution(arrival.execution_id, scope)
+        ranking = await self.roster.rank_for_execution(arrival.execution_id, scope, arrival.cached_by)
         registered = await self.roster.workers(namespace)
         ranks = {worker: rank for rank, worker in enumerate(ranking)}
         waiters: list[tuple[int, Subscription | None]] = [

@@ -35,6 +35,7 @@ from flowfabric.core.commands import (
 )
 from flowfabric.core.indexes import SEPARATOR
 from flowfabric.core.records import Execution, key_for
+from flowfabric.core.rules.leases.claim import HEAD_START_MS
 from flowfabric.engine.claims.arrivals import Candidate
 from flowfabric.engine.claims.planner import Plan, Row
 from flowfabric.engine.claims.scopes import kind_in
@@ -116,6 +117,7 @@ async def claim_batch(engine: Context, args: ClaimBatchArgs, envelope: Envelope)
             offered += len(page)
             refusals = await _claim_page(engine, page, args, envelope, claims)
             faults += [refusal for refusal in refusals if isinstance(refusal, errors.StoreCorrupt)]
+            _wake_after_head_start(engine, page, refusals)
             gone += sum(isinstance(refusal, errors.ExecutionNotEligible) for refusal in refusals)
             losses = losses + 1 if any(isinstance(refusal, LOST) for refusal in refusals) else 0
             if losses:
@@ -129,11 +131,7 @@ async def claim_batch(engine: Context, args: ClaimBatchArgs, envelope: Envelope)
             if any(isinstance(refusal, NO_HEADROOM) for refusal in refusals):
                 # Executions further down the queue may be within their budgets and quotas, so wake the
                 # workers again.
-                lanes = {
-                    claimable_topic(candidate.scope.partition(SEPARATOR)[0], candidate.lane_id)
-                    for candidate in page
-                }
-                engine.notifier.publish({REMOTE_WORKERS, *lanes})
+                engine.notifier.publish({REMOTE_WORKERS, *_topics_of(page)})
     except errors.FlowFabricError as error:
         faults.insert(0, error)
     finally:
@@ -155,6 +153,18 @@ async def claim_batch(engine: Context, args: ClaimBatchArgs, envelope: Envelope)
             faults[0],
         )
     return ClaimBatchResult(claims=tuple(claims))
+
+
+def _wake_after_head_start(engine: Context, page: list[Candidate], refusals: list[Exception]) -> None:
+    """Wake the workers again later if a candidate was left to the worker that has it in memory."""
+    if any(isinstance(one, errors.GrantAlreadyExists) and "cached_by" in one.details for one in refusals):
+        for topic in (REMOTE_WORKERS, *_topics_of(page)):
+            engine.notifier.publish_later(topic, HEAD_START_MS)
+
+
+def _topics_of(page: list[Candidate]) -> set[str]:
+    """Return the topics that wake the workers of these candidates' lanes."""
+    return {claimable_topic(candidate.scope.partition(SEPARATOR)[0], candidate.lane_id) for candidate in page}
 
 
 def _plan_of(engine: Context, args: ClaimBatchArgs, envelope: Envelope) -> Plan:

@@ -26,7 +26,16 @@ from flowfabric.core.commands import (
     ClaimCandidateResult,
 )
 from flowfabric.core.policies import adopt_policy
-from flowfabric.core.records import Attempt, Execution, Lease, PastAttempt, Payload, key_for
+from flowfabric.core.records import (
+    Attempt,
+    Execution,
+    Lease,
+    PastAttempt,
+    Payload,
+    WorkerRegistration,
+    key_for,
+    worker_identity,
+)
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.admission import admit, closed_budget_ids, open_approvals
 from flowfabric.core.rules.flows.graph import refuse_cancelled_flow
@@ -65,6 +74,8 @@ LOST_ALONE_MAX: Final = 5
 
 A crash counts only if the worker process was running no other execution.
 """
+HEAD_START_MS: Final = 100
+"""How long, after a wait has ended, only the worker that caches the execution's journal may claim it."""
 
 
 class Claimant(msgspec.Struct, frozen=True, kw_only=True):
@@ -120,7 +131,7 @@ def claim_candidate(work: Work, args: ClaimCandidateArgs) -> ClaimCandidateResul
     Raises:
         ExecutionNotFound, ExecutionNotEligible: the execution was deleted or changed after the index was
         read.
-        GrantAlreadyExists: a grant reserves the execution for a worker.
+        GrantAlreadyExists: a grant or a head start reserves the execution for another worker.
         CapabilityMismatch: this worker lacks a required capability.
         BudgetExceeded, AdmissionMissing and others: see ``admission.admit``.
     """
@@ -159,6 +170,7 @@ def claim_candidate(work: Work, args: ClaimCandidateArgs) -> ClaimCandidateResul
     elif not is_eligible(execution):
         raise errors.ExecutionNotEligible(execution_id=args.execution_id)
     elif resumed:
+        _respect_head_start(work, execution, args.worker_instance_id)
         resume_attempt(work, execution, claimant)
     else:
         start_attempt(work, execution, claimant)
@@ -206,6 +218,18 @@ def refuse_granted(work: Work, execution: Execution) -> None:
     grant = execution.grant
     if grant is not None and grant.expires_at > work.now:
         raise errors.GrantAlreadyExists(execution_id=execution.execution_id, expires_at=grant.expires_at)
+
+
+def _respect_head_start(work: Work, execution: Execution, worker_instance_id: str) -> None:
+    """Raise ``GrantAlreadyExists`` if another live worker has the execution in memory and may claim it."""
+    until = execution.last_transition_at + HEAD_START_MS
+    if execution.cached_by in ("", worker_instance_id) or until <= work.now:
+        return
+    other = work.read_unchecked(WorkerRegistration, worker_identity(execution.namespace, execution.cached_by))
+    if other is not None and not other.draining and other.expires_at > work.now:
+        raise errors.GrantAlreadyExists(
+            execution_id=execution.execution_id, expires_at=until, cached_by=execution.cached_by
+        )
 
 
 def require_reclaimable(work: Work, execution: Execution) -> None:
