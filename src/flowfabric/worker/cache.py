@@ -10,27 +10,18 @@ from __future__ import annotations
 import asyncio
 from collections import OrderedDict
 from contextvars import Context
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
 from flowfabric.contracts.forks import FORKED_FROM_TAG
 from flowfabric.contracts.journal import ReadJournalArgs
 from flowfabric.worker.journals import ENTRY_BYTES, JournalCopy
+from flowfabric.worker.residents import CacheLimits, Resident
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from flowfabric.contracts.journal import JournalEntry
     from flowfabric.task.lease import LeasedEngine
-    from flowfabric.worker.residents import Resident
-
-
-class CacheLimits(NamedTuple):
-    """The limits of a ``RunCache``; see ``WorkerOptions``. The defaults turn the cache off."""
-
-    journal_bytes: int = 0
-    min_entries: int = 0
-    residents: int = 0
-    idle_s: float = 0.0
 
 
 class RunCache:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -33,7 +33,6 @@ if TYPE_CHECKING:
     from flowfabric.handlers import Handler
     from flowfabric.task import Task
     from flowfabric.task.lease import LeasedEngine
-    from flowfabric.worker.cache import RunCache
     from flowfabric.worker.dependencies import Providers
     from flowfabric.worker.heartbeat import HeldLease
     from flowfabric.worker.slots import Slot
@@ -45,6 +44,15 @@ WITHOUT_HIDDEN_ENTRIES: Final = frozenset(
 """The commands that add no journal entry under a lease, other than the entries that they return."""
 WRITTEN_SHARE: Final = 8
 """The ratio of the cache's size to the entries that one handler may hold on to under one lease."""
+
+
+class CacheLimits(NamedTuple):
+    """The limits of a worker's cache; see ``WorkerOptions``. The defaults turn the cache off."""
+
+    journal_bytes: int = 0
+    min_entries: int = 0
+    residents: int = 0
+    idle_s: float = 0.0
 
 
 def may_reside(handler: Handler[..., Any], claim: ClaimedWork) -> bool:
@@ -64,7 +72,8 @@ class Resident:
         leased: the handler's own engine wrapper, which is moved from lease to lease.
         journal: the worker's copy of the execution's journal.
         providers: the worker's dependencies.
-        cache: the worker's cache.
+        limits: the limits of the worker's cache.
+        admit: a function that adds this resident to the cache, and returns whether there was room.
 
     Attributes:
         lease: the handler's current or latest lease.
@@ -81,10 +90,11 @@ class Resident:
         journal: JournalCopy,
         *,
         providers: Providers,
-        cache: RunCache,
+        limits: CacheLimits,
+        admit: Callable[[Resident], bool],
     ) -> None:
         self.handler, self.lease, self.leased, self.journal = handler, lease, leased, journal
-        self._cache = cache
+        self._limits, self._admit = limits, admit
         self._written: list[JournalEntry] | None = []
         """The entries written under the current lease, or None if they were too large to keep."""
         self._written_size = 0
@@ -140,7 +150,7 @@ class Resident:
         task._waits.keep = partial(self._keep, task)  # noqa: SLF001
 
     def _note_entry(self, entry: JournalEntry) -> None:
-        limits = self._cache.limits
+        limits = self._limits
         self._written_size += size_of(entry)
         if self._written is None or self._written_size * WRITTEN_SHARE > limits.journal_bytes:
             self._written = None
@@ -161,7 +171,7 @@ class Resident:
         if paused is None:
             return False
         self._paused = paused
-        if not self._cache.admit(self):
+        if not self._admit(self):
             self._paused = None
             paused.interrupt()
             return True

@@ -47,7 +47,7 @@ from flowfabric.task.processes import ProcessPool
 from flowfabric.task.rollback import roll_back
 from flowfabric.task.run_calls import JournalledCalls
 from flowfabric.task.steps import call_in_process
-from flowfabric.worker.cache import CacheLimits, RunCache
+from flowfabric.worker.cache import RunCache
 from flowfabric.worker.dependencies import Providers
 from flowfabric.worker.failures import (
     category_of,
@@ -61,7 +61,7 @@ from flowfabric.worker.failures import (
 from flowfabric.worker.heartbeat import HeldLease, Stop
 from flowfabric.worker.isolation import GIVEN_BACK_MS, isolation_here
 from flowfabric.worker.journals import JournalCopy
-from flowfabric.worker.residents import Resident, may_reside
+from flowfabric.worker.residents import CacheLimits, Resident, may_reside
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Mapping, Sequence
@@ -285,7 +285,9 @@ class Runner:
             return await self._start(handler, lease, leased, slot, journal)
         copy = copy or JournalCopy(claim.generation, journal)
         own = LeasedEngine(self._engine, self._namespace, lease, self._outage)
-        resident = Resident(handler, lease, own, copy, providers=self.providers, cache=self.cache)
+        resident = Resident(
+            handler, lease, own, copy, providers=self.providers, limits=limits, admit=self.cache.admit
+        )
         resident.start(partial(self._start, handler, lease, own, slot, journal, resident=resident))
         return await resident.follow(leased)
 

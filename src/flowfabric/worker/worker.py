@@ -30,10 +30,10 @@ from flowfabric.engine.ids import new_uuid4
 from flowfabric.engine.notifications.topics import claimable_topic
 from flowfabric.task.outages import Outage
 from flowfabric.util import constants
-from flowfabric.worker.cache import CacheLimits
 from flowfabric.worker.heartbeat import Heartbeat, HeldLease, Stop
 from flowfabric.worker.isolation import isolation_here
 from flowfabric.worker.registration import Registration, release_of
+from flowfabric.worker.residents import CacheLimits
 from flowfabric.worker.runner import Runner, RunTracing
 from flowfabric.worker.slots import Slot, Slots
 from flowfabric.worker.stopped import report_when_stopped
