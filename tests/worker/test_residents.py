@@ -2,6 +2,8 @@
 
 import asyncio
 import contextvars
+import gc
+import weakref
 from contextlib import nullcontext, suppress
 
 import pytest
@@ -230,6 +232,27 @@ async def test_an_evicted_handler_can_write_nothing(simulating, caplog):
         assert (len(refused), await sim.waits(run), await run.notes()) == (4, ["say"], {})
         await run.signal("say", "answered")
         assert await run.result() == "answered"
+
+
+async def test_eviction_frees_the_handlers_variables_without_the_garbage_collector(simulating):
+    ff, references = FlowFabric(), []
+
+    @ff.handler
+    async def handler(task: Task) -> None:
+        history = {"a large value"}
+        references.append(weakref.ref(history))
+        await task.wait_for_signal("say")
+
+    async with simulating(ff, **EVERY_RUN) as sim:
+        run = await ff.submit(handler)
+        await sim.settle()
+        gc.disable()
+        try:
+            cache_of(sim).discard(run.execution_id)
+            await sim.settle()
+            assert references[0]() is None
+        finally:
+            gc.enable()
 
 
 async def test_the_oldest_resident_makes_room_and_its_journal_stays(simulating):

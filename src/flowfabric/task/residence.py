@@ -92,3 +92,15 @@ class PausedRun:
         """End the handler with the interrupt that it would have received when it was suspended."""
         self._run.is_over = self._run.task.done()
         self._waits.leave()
+
+
+def release_journal(task: TaskBase) -> None:
+    """Free the journal entries of a run that has ended.
+
+    A run has reference cycles. After a long life it is in the garbage collector's oldest generation, which is
+    collected by the number of new objects, however many bytes they hold.
+    """
+    journal = task._journal
+    journal.on_entry = task._waits.keep = None
+    journal.recorded.clear()
+    journal.guard.release()

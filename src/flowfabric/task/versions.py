@@ -105,6 +105,10 @@ class JournalGuard:
         The dict is indexed by each entry's recorded fingerprint.
         """
 
+    def release(self) -> None:
+        """Drop the entries, because the run has ended."""
+        self._entries = ()
+
     def may_diverge(self) -> bool:
         """Return whether unchanged code may take a different path than in earlier runs."""
         return self.has_read_run_state and (self._version or 1) == self._leased.lease.claim.version

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from functools import partial
+from traceback import clear_frames
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from msgspec.structs import replace
@@ -20,7 +21,7 @@ from flowfabric.contracts.reads import ServerTimeArgs
 from flowfabric.contracts.streams import AppendFrameArgs
 from flowfabric.engine.outages import current_guard
 from flowfabric.handlers.interrupts import ExecutionSuspendedInterrupt
-from flowfabric.task.residence import PausedRun
+from flowfabric.task.residence import PausedRun, release_journal
 from flowfabric.worker.failures import warn_of_swallowed_interrupt
 from flowfabric.worker.journals import JournalCopy, size_of
 
@@ -80,7 +81,7 @@ class Resident:
         task: the asyncio task that runs the handler, once started.
     """
 
-    task: asyncio.Task[Command[Any] | BaseException]
+    task: asyncio.Task[None]
 
     def __init__(
         self,
@@ -100,22 +101,24 @@ class Resident:
         self._written_size = 0
         self._providers, self._providers_closed = providers, providers.closed
         self._paused: PausedRun | None = None
+        self._has_waited = False
         self._changed = asyncio.Event()
         """An event that is set when the handler is paused or has ended."""
+        self._outcome: Command[Any] | BaseException | None = None
 
     def start(self, call: Callable[[], Awaitable[Command[Any]]]) -> None:
         """Start the handler. ``call`` runs it, and returns the command that reports its result."""
 
-        async def run() -> Command[Any] | BaseException:
+        async def run() -> None:
             current_guard.set(self.leased)
             try:
-                return await call()
+                self._outcome = await call()
             except GeneratorExit:
                 raise
             except BaseException as error:  # noqa: BLE001 - raised again in the task that holds the lease
-                return error
+                self._outcome = error
             finally:
-                self.lease.has_ended = True
+                self.lease.has_ended, self._written = True, None
                 self._changed.set()
 
         self.task = asyncio.create_task(run(), name=f"flowfabric {self.lease.claim.execution_id}")
@@ -140,9 +143,22 @@ class Resident:
         own = self.leased
         leased.gone, leased.held_back, leased.has_begun = own.gone, own.held_back, own.has_begun
         leased.failure_step, own.gone = own.failure_step, True
-        if isinstance(outcome := self.task.result(), BaseException):
-            raise outcome
-        return outcome
+        return self._take_outcome()
+
+    def _take_outcome(self) -> Command[Any]:
+        """Return or raise the ended handler's outcome.
+
+        No reference to an exception is kept: its traceback would keep the handler's variables in memory until
+        the next full garbage collection.
+        """
+        try:
+            if isinstance(self._outcome, BaseException):
+                raise self._outcome
+            if self._outcome is None:  # The task was cancelled before it started.
+                raise asyncio.CancelledError
+            return self._outcome
+        finally:
+            self._outcome = None
 
     def attach(self, task: Task) -> None:
         """Make the handler's waits offer it to the cache whenever they release the lease."""
@@ -175,6 +191,9 @@ class Resident:
             self._paused = None
             paused.interrupt()
             return True
+        if not self._has_waited:
+            self._has_waited = True
+            self.task.add_done_callback(lambda _: release_journal(task))
         # A renewal that is still in flight will be refused, which must not cancel the handler.
         self.lease.has_ended = True
         self._changed.set()
@@ -187,12 +206,13 @@ class Resident:
             paused.interrupt()
             self.task.add_done_callback(self._log_outcome)
 
-    def _log_outcome(self, task: asyncio.Task[Command[Any] | BaseException]) -> None:
-        if not task.cancelled():
-            outcome = task.result()
-            warn_of_swallowed_interrupt(
-                self.lease.claim, outcome if isinstance(outcome, BaseException) else None
-            )
+    def _log_outcome(self, _: object) -> None:
+        outcome, self._outcome = self._outcome, None
+        if isinstance(outcome, BaseException):
+            warn_of_swallowed_interrupt(self.lease.claim, outcome)
+            clear_frames(outcome.__traceback__)
+        elif outcome is not None:
+            warn_of_swallowed_interrupt(self.lease.claim, None)
 
     def is_continued_by(self, claim: ClaimedWork, instance_id: str) -> bool:
         """Return whether a claim directly follows the handler's lease, and is otherwise unchanged."""
