@@ -43,6 +43,8 @@ WITHOUT_HIDDEN_ENTRIES: Final = frozenset(
     | {ServerTimeArgs, RenewLeaseArgs, AppendFrameArgs, UpdateProgressArgs}
 )
 """The commands that add no journal entry under a lease, other than the entries that they return."""
+RESIDENT_BYTES: Final = 48 * 1_024
+"""The approximate memory that a paused handler needs for its frames and the state of its run."""
 WRITTEN_SHARE: Final = 8
 """The ratio of the cache's size to the entries that one handler may hold on to under one lease."""
 
@@ -177,8 +179,8 @@ class Resident:
 
     @property
     def size(self) -> int:
-        """The approximate memory that the journal needs, with the entries written since it was read."""
-        return self.journal.size + self._written_size
+        """The approximate memory that the handler and its journal need, without the handler's variables."""
+        return RESIDENT_BYTES + self.journal.size + self._written_size
 
     def _keep(self, task: Task) -> bool:
         if self._written is None or not self.lease.is_cached:
