@@ -1,14 +1,14 @@
 """Every kind of waiter is woken by another process's commit that concerns it, and by no other."""
 
 import asyncio
-import sqlite3
 from contextlib import closing
 
+import apsw
 import httpx
 import psycopg
 import pytest
 
-from flowfabric import RunCancelled, Task
+from flowfabric import FlowFabric, RunCancelled, Task
 from flowfabric.engine.notifications.notifier import POLL_MS_MAX, Notifier, Subscription
 from flowfabric.engine.notifications.topics import (
     CLAIMABLE,
@@ -121,7 +121,7 @@ async def test_frames_and_steps_wake_their_readers_although_the_execution_does_n
     @there.handler
     async def talk(task: Task) -> None:
         await go.get()
-        await task.step(lambda: 1, name="one")
+        await task.step("one", lambda: 1)
         await go.get()
         await task.emit("word")
         await go.get()
@@ -165,7 +165,7 @@ async def test_a_handler_with_a_busy_branch_is_woken_by_the_end_of_its_wait(flee
 
     @here.handler
     async def parent(task: Task) -> None:
-        await asyncio.gather(task.step(is_over.wait), wait(task))
+        await asyncio.gather(task.step("busy", is_over.wait), wait(task))
 
     async with here.worker(), there.worker():
         run = await here.submit(parent)
@@ -180,13 +180,15 @@ async def test_a_handler_with_a_busy_branch_is_woken_by_the_end_of_its_wait(flee
 
 @pytest.mark.parametrize("kind", ["sqlite", "postgres"])
 async def test_a_users_transaction_wakes_only_the_waiters_of_its_runs(fleet, kind, woken):
-    ff = await fleet.app()
+    ff = FlowFabric(store=fleet.open_store())
+    await ff.start(scanners=False)
+    fleet.push_async_callback(ff.stop)
     signalled, quiet = [await ff.submit("quiet") for _ in range(2)]
     topics = [execution_topic(run.execution_id) for run in (signalled, quiet)]
     with ff.engine.notifier.subscribe(*topics):
         async with heard_by(ff):
             if kind == "sqlite":
-                with closing(sqlite3.connect(fleet.path)) as connection, connection:
+                with closing(apsw.Connection(fleet.path)) as connection, connection:
                     ff.within(connection).signal(signalled.execution_id, "go")
             else:
                 async with await psycopg.AsyncConnection.connect(postgres.server().url()) as connection:
