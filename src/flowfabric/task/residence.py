@@ -101,6 +101,5 @@ def release_journal(task: TaskBase) -> None:
     collected by the number of new objects, however many bytes they hold.
     """
     journal = task._journal
-    journal.on_entry = task._waits.keep = None
     journal.recorded.clear()
     journal.guard.release()

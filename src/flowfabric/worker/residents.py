@@ -7,7 +7,6 @@ in a separate task, which each claim's task follows until the handler ends or is
 from __future__ import annotations
 
 import asyncio
-from functools import partial
 from traceback import clear_frames
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -103,6 +102,7 @@ class Resident:
         self._written_size = 0
         self._providers, self._providers_closed = providers, providers.closed
         self._paused: PausedRun | None = None
+        self._attached: Task | None = None
         self._has_waited = False
         self._changed = asyncio.Event()
         """An event that is set when the handler is paused or has ended."""
@@ -120,7 +120,7 @@ class Resident:
             except BaseException as error:  # noqa: BLE001 - raised again in the task that holds the lease
                 self._outcome = error
             finally:
-                self.lease.has_ended, self._written = True, None
+                self._detach()
                 self._changed.set()
 
         self.task = asyncio.create_task(run(), name=f"flowfabric {self.lease.claim.execution_id}")
@@ -164,8 +164,17 @@ class Resident:
 
     def attach(self, task: Task) -> None:
         """Make the handler's waits offer it to the cache whenever they release the lease."""
-        task._journal.on_entry = self._note_entry  # noqa: SLF001
-        task._waits.keep = partial(self._keep, task)  # noqa: SLF001
+        self._attached = task
+        task._journal.on_entry, task._waits.keep = self._note_entry, self._keep  # noqa: SLF001
+
+    def _detach(self) -> None:
+        """Break the references between this object and the handler, which has ended."""
+        task, self._attached, self._written = self._attached, None, None
+        self.lease.has_ended = True
+        if task is not None:
+            task._journal.on_entry = task._waits.keep = None  # noqa: SLF001
+            if self._has_waited:
+                release_journal(task)
 
     def _note_entry(self, entry: JournalEntry) -> None:
         limits = self._limits
@@ -182,8 +191,10 @@ class Resident:
         """The approximate memory that the handler and its journal need, without the handler's variables."""
         return RESIDENT_BYTES + self.journal.size + self._written_size
 
-    def _keep(self, task: Task) -> bool:
-        if self._written is None or not self.lease.is_cached:
+    def _keep(self) -> bool:
+        """Pause the handler, which has just released its lease, and return whether it was paused."""
+        task = self._attached
+        if task is None or self._written is None or not self.lease.is_cached:
             return False
         paused = PausedRun.of(task, may_hold_resources=bool(self.handler.resident))
         if paused is None:
@@ -193,9 +204,7 @@ class Resident:
             self._paused = None
             paused.interrupt()
             return True
-        if not self._has_waited:
-            self._has_waited = True
-            self.task.add_done_callback(lambda _: release_journal(task))
+        self._has_waited = True
         # A renewal that is still in flight will be refused, which must not cancel the handler.
         self.lease.has_ended = True
         self._changed.set()
