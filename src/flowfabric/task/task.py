@@ -226,8 +226,9 @@ class Task(Claimed):
     ) -> ReceivedSignal:
         """Wait for a signal with the given name, without occupying a worker.
 
-        The handler stops here and runs again from the top when the signal arrives. This call then returns
-        at once, from the journal. While another branch is busy, the handler waits on its worker instead.
+        The handler stops here and, unless it stays in memory, runs again from the top when the signal
+        arrives. This call then returns at once, from the journal. While another branch is busy, the handler
+        waits on its worker instead.
 
         Args:
             name: the signal's name.
@@ -313,7 +314,7 @@ class Task(Claimed):
         ).decision()
 
     async def sleep(self, duration: timedelta | float, name: str = "sleep") -> None:
-        """Sleep without occupying a worker. Afterwards the handler runs again from the top.
+        """Sleep without occupying a worker. Afterwards the handler may run again from the top.
 
         Args:
             duration: seconds or a timedelta, counted from the first time the handler reaches this call.
