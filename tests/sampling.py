@@ -25,6 +25,7 @@ HALVED = {
     "test_a_split_group_gives_the_results_of_a_whole_one",
     "test_a_split_quota_gives_the_results_of_a_whole_one",
     "test_a_feature_withstands_the_disturbances",
+    "test_so_it_does_if_it_stays_in_memory_or_is_evicted",
     "test_an_operation_says_the_same_of_what_others_have_as_of_nothing",
     "test_an_example_prints_what_it_promises",
     "test_every_command_answers_as_the_table_says",
@@ -37,6 +38,7 @@ DEFERRED = {
     "test_nothing_is_lost_when_a_server_and_a_worker_are_killed",
     "test_processes_use_up_a_split_record_exactly_on_sql_stores",
     "test_random_requests_find_nothing",
+    "test_so_it_does_if_its_handler_stays_in_memory",
     "test_the_document_keeps_the_rules_of_openapi",
 }
 

@@ -16,7 +16,7 @@ from flowfabric.handlers.branches import journal_name, recording
 from flowfabric.task.step_values import step_bytes, step_value
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Callable, Iterable
 
     from flowfabric.task.lease import LeasedEngine
 
@@ -47,21 +47,27 @@ class Entries:
             that entry up again.
         work: the fields that identify this run in every command.
         now_ms: the latest reading of the store's clock.
+        on_entry: a callback for each entry that this run writes, or that ends one of its waits.
         repeats_failures: whether a stored failure is raised again even if it was marked for a retry. A
             rollback needs this in order to follow the same code path as the failed attempt.
     """
 
+    on_entry: Callable[[JournalEntry], None] | None = None
+
     def __init__(self, leased: LeasedEngine, entries: Iterable[JournalEntry]) -> None:
-        claim = leased.lease.claim
         self.leased = leased
         self.recorded = {(entry.name, entry.ordinal): entry for entry in entries}
+        self.repeats_failures = False
+        self._adopt_claim()
+
+    def _adopt_claim(self) -> None:
+        self.claim = claim = self.leased.lease.claim
         self.work: dict[str, Any] = {
             "execution_id": claim.execution_id,
             "fence": claim.fence,
             "attempt_index": claim.attempt_index,
         }
         self.now_ms = claim.lease_expires_at - claim.lease_ttl_ms
-        self.repeats_failures = False
 
     def get(self, journal_key: JournalKey, kind: JournalKind) -> JournalEntry | None:
         """Return the journal entry with this key, or None if there is none.
@@ -92,7 +98,12 @@ class Entries:
     def keep(self, entry: JournalEntry) -> JournalEntry:
         """Add a newly written entry to ``recorded``, so that later lookups in this run find it."""
         self.recorded[entry.name, entry.ordinal] = entry
+        return self._note(entry)
+
+    def _note(self, entry: JournalEntry) -> JournalEntry:
         self.now_ms = max(self.now_ms, entry.recorded_at)
+        if self.on_entry is not None:
+            self.on_entry(entry)
         return entry
 
     async def now(self) -> int:
@@ -104,7 +115,8 @@ class Entries:
         """Reload the journal from the store, including the entries that this run has written."""
         read = ReadJournalArgs(execution_id=self.work["execution_id"], with_order=True)
         for entry in (await self.leased.execute(read)).entries:
-            self.keep(entry)
+            self.recorded[entry.name, entry.ordinal] = entry
+            self.now_ms = max(self.now_ms, entry.recorded_at)
 
     async def record_value(
         self, journal_key: JournalKey, value: Any, returns: Any, **fields: Any
@@ -120,8 +132,7 @@ class Entries:
         with recording():
             recorded = await self.leased.execute(command)
         self.leased.lease.must_stop |= recorded.must_stop
-        self.now_ms = max(self.now_ms, recorded.entry.recorded_at)
-        return recorded.entry
+        return self._note(recorded.entry)
 
     async def record_note(self, journal_key: JournalKey, value: Any = None, **fields: Any) -> None:
         """Record a marker entry about another call, unless the marker already exists."""

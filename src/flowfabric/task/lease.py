@@ -62,14 +62,17 @@ class Lease:
         is_abandoned: whether the worker is treated as dead although its process is still running; see
             ``Worker.abandon``.
         has_compensations: whether the execution may need a rollback.
+        is_leaving: whether the handler is releasing the lease, and the store has not answered yet.
         is_given_up: whether the handler has released the lease in order to wait.
+        has_ended: whether the handler has ended, leaving nothing to stop.
+        is_cached: whether the worker keeps the execution's journal after the lease is released.
         must_stop: whether the store has forbidden new work under this lease.
     """
 
     def __init__(self, claim: ClaimedWork, asked_at: float) -> None:
         self.claim = claim
-        self.is_abandoned = False
-        self.alone = self.is_given_up = self.must_stop = False
+        self.is_abandoned = self.is_leaving = False
+        self.alone = self.is_given_up = self.must_stop = self.has_ended = self.is_cached = False
         self.has_compensations = claim.has_compensations
         self._ttl_s = claim.lease_ttl_ms / 1_000
         self.keep(asked_at)
@@ -81,6 +84,15 @@ class Lease:
         """
         self.asked_at = asked_at
         self._asked_at_wall = time.time() - (time.monotonic() - asked_at)
+
+    @asynccontextmanager
+    async def leaving(self) -> AsyncIterator[None]:
+        """Mark the block in which the handler tries to release the lease."""
+        self.is_leaving = True
+        try:
+            yield
+        finally:
+            self.is_leaving = False
 
     def may_have_expired(self) -> bool:
         """Return whether the lease may have expired, so that another worker may own the execution."""
@@ -121,6 +133,7 @@ class LeasedEngine:
         gone: whether the lease is lost or released. After that, no command that requires the lease is sent.
         held_back: the reason why this version of the code cannot continue, or None.
         has_begun: False if the handler could not be called at all and its journal is empty.
+        sent: the types of the commands that were passed to ``execute``.
         namespace: the execution's namespace.
         lease: the lease under which commands are sent.
         notifier: the engine's notifier, which wakes waiters in this process.
@@ -134,6 +147,7 @@ class LeasedEngine:
         """A description of the recorded steps that the handler did not reach before it returned."""
         self.held_back: str | None = None
         self.has_begun = True
+        self.sent: set[type] = set()
         self.namespace = namespace
         self.lease = lease
         self._engine = engine
@@ -148,6 +162,7 @@ class LeasedEngine:
             FlowFabricError: the engine refused the command for another reason.
         """
         self.require()
+        self.sent.add(type(command))
         try:
             return await self._outage.outlast(self._sender_of(command), self._should_repeat_fenced)
         except LEASE_LOST as error:

@@ -1,0 +1,289 @@
+"""Resident handlers, whose coroutines stay in memory between the leases of one attempt.
+
+Every claim has an asyncio task that holds its lease and slot and reports its outcome. A resident handler runs
+in a separate task, which each claim's task follows until the handler ends or is suspended again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from traceback import clear_frames
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from msgspec.structs import replace
+
+from flowfabric.contracts.branches import SuspendBranchesArgs
+from flowfabric.contracts.executions import DelayExecutionArgs, UpdateProgressArgs
+from flowfabric.contracts.journal import RecordSleepArgs, RecordStepArgs
+from flowfabric.contracts.leases import RenewLeaseArgs
+from flowfabric.contracts.reads import ServerTimeArgs
+from flowfabric.contracts.streams import AppendFrameArgs
+from flowfabric.engine.outages import current_guard
+from flowfabric.handlers.interrupts import ExecutionSuspendedInterrupt
+from flowfabric.task.residence import PausedRun, release_journal
+from flowfabric.worker.failures import warn_of_swallowed_interrupt
+from flowfabric.worker.journals import JournalCopy, size_of
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from flowfabric.contracts.base import Command
+    from flowfabric.contracts.journal import JournalEntry
+    from flowfabric.contracts.leases import ClaimedWork
+    from flowfabric.handlers import Handler
+    from flowfabric.task import Task
+    from flowfabric.task.lease import LeasedEngine
+    from flowfabric.worker.dependencies import Providers
+    from flowfabric.worker.heartbeat import HeldLease
+    from flowfabric.worker.slots import Slot
+
+WITHOUT_HIDDEN_ENTRIES: Final = frozenset(
+    {RecordStepArgs, RecordSleepArgs, SuspendBranchesArgs, DelayExecutionArgs}
+    | {ServerTimeArgs, RenewLeaseArgs, AppendFrameArgs, UpdateProgressArgs}
+)
+"""The commands that add no journal entry under a lease, other than the entries that they return."""
+RESIDENT_BYTES: Final = 48 * 1_024
+"""The approximate memory that a paused handler needs for its frames and the state of its run."""
+WRITTEN_SHARE: Final = 8
+"""The ratio of the cache's size to the entries that one handler may hold on to under one lease."""
+
+
+class CacheLimits(NamedTuple):
+    """The limits of a worker's cache; see ``WorkerOptions``. The defaults turn the cache off."""
+
+    journal_bytes: int = 0
+    min_entries: int = 0
+    residents: int = 0
+    idle_s: float = 0.0
+
+
+def may_reside(handler: Handler[..., Any], claim: ClaimedWork) -> bool:
+    """Return whether this run of a handler may be kept in memory when it waits."""
+    has_own_dependency = any(dependency.scope == "run" for dependency in handler.dependencies.values())
+    is_allowed = not has_own_dependency if handler.resident is None else handler.resident
+    is_ordinary = claim.rollback is None and not (claim.lost_leases or claim.closed_budget_ids)
+    return is_allowed and is_ordinary and handler.is_async and handler.takes_task
+
+
+class Resident:
+    """One run of a handler that may outlive its lease.
+
+    Args:
+        handler: the handler.
+        lease: the lease under which the handler starts.
+        leased: the handler's own engine wrapper, which is moved from lease to lease.
+        journal: the worker's copy of the execution's journal.
+        providers: the worker's dependencies.
+        limits: the limits of the worker's cache.
+        admit: a function that adds this resident to the cache, and returns whether there was room.
+
+    Attributes:
+        lease: the handler's current or latest lease.
+        task: the asyncio task that runs the handler, once started.
+    """
+
+    task: asyncio.Task[None]
+
+    def __init__(
+        self,
+        handler: Handler[..., Any],
+        lease: HeldLease,
+        leased: LeasedEngine,
+        journal: JournalCopy,
+        *,
+        providers: Providers,
+        limits: CacheLimits,
+        admit: Callable[[Resident], bool],
+    ) -> None:
+        self.handler, self.lease, self.leased, self.journal = handler, lease, leased, journal
+        self._limits, self._admit = limits, admit
+        self._written: list[JournalEntry] | None = []
+        """The entries written under the current lease, or None if they were too large to keep."""
+        self._written_size = 0
+        self._providers, self._providers_closed = providers, providers.closed
+        self._paused: PausedRun | None = None
+        self._attached: Task | None = None
+        self._has_waited = False
+        self._changed = asyncio.Event()
+        """An event that is set when the handler is paused or has ended."""
+        self._outcome: Command[Any] | BaseException | None = None
+
+    def start(self, call: Callable[[], Awaitable[Command[Any]]]) -> None:
+        """Start the handler. ``call`` runs it, and returns the command that reports its result."""
+
+        async def run() -> None:
+            current_guard.set(self.leased)
+            try:
+                self._outcome = await call()
+            except GeneratorExit:
+                raise
+            except BaseException as error:  # noqa: BLE001 - raised again in the task that holds the lease
+                self._outcome = error
+            finally:
+                self._detach()
+                self._changed.set()
+
+        self.task = asyncio.create_task(run(), name=f"flowfabric {self.lease.claim.execution_id}")
+        self.task.add_done_callback(lambda _: self._changed.set())
+        self.lease.run = self.task
+
+    async def follow(self, leased: LeasedEngine) -> Command[Any]:
+        """Wait until the handler ends or is paused, and return or raise as a direct call of it would.
+
+        Args:
+            leased: the engine wrapper of the claim's task, which takes over the state of the handler's.
+        """
+        changed = self._changed
+        while not changed.is_set():
+            try:
+                await changed.wait()
+            except asyncio.CancelledError:
+                self.task.cancel()
+        if not self.task.done():
+            leased.gone = True
+            raise ExecutionSuspendedInterrupt
+        own = self.leased
+        leased.gone, leased.held_back, leased.has_begun = own.gone, own.held_back, own.has_begun
+        leased.failure_step, own.gone = own.failure_step, True
+        return self._take_outcome()
+
+    def _take_outcome(self) -> Command[Any]:
+        """Return or raise the ended handler's outcome.
+
+        No reference to an exception is kept: its traceback would keep the handler's variables in memory until
+        the next full garbage collection.
+        """
+        try:
+            if isinstance(self._outcome, BaseException):
+                raise self._outcome
+            if self._outcome is None:  # The task was cancelled before it started.
+                raise asyncio.CancelledError
+            return self._outcome
+        finally:
+            self._outcome = None
+
+    def attach(self, task: Task) -> None:
+        """Make the handler's waits offer it to the cache whenever they release the lease."""
+        self._attached = task
+        task._journal.on_entry, task._waits.keep = self._note_entry, self._keep  # noqa: SLF001
+
+    def _detach(self) -> None:
+        """Break the references between this object and the handler, which has ended."""
+        task, self._attached, self._written = self._attached, None, None
+        self.lease.has_ended = True
+        if task is not None:
+            task._journal.on_entry = task._waits.keep = None  # noqa: SLF001
+            if self._has_waited:
+                release_journal(task)
+
+    def _note_entry(self, entry: JournalEntry) -> None:
+        limits = self._limits
+        self._written_size += size_of(entry)
+        if self._written is None or self._written_size * WRITTEN_SHARE > limits.journal_bytes:
+            self._written = None
+            return
+        self._written.append(entry)
+        is_long = len(self.journal.entries) + len(self._written) >= limits.min_entries
+        self.lease.is_cached = is_long and self.size < limits.journal_bytes
+
+    @property
+    def size(self) -> int:
+        """The approximate memory that the handler and its journal need, without the handler's variables."""
+        return RESIDENT_BYTES + self.journal.size + self._written_size
+
+    def _keep(self) -> bool:
+        """Pause the handler, which has just released its lease, and return whether it was paused."""
+        task = self._attached
+        if task is None or self._written is None or not self.lease.is_cached:
+            return False
+        paused = PausedRun.of(task, may_hold_resources=bool(self.handler.resident))
+        if paused is None:
+            return False
+        self._paused = paused
+        if not self._admit(self):
+            self._paused = None
+            paused.interrupt()
+            return True
+        self._has_waited = True
+        # A renewal that is still in flight will be refused, which must not cancel the handler.
+        self.lease.has_ended = True
+        self._changed.set()
+        return True
+
+    def evict(self) -> None:
+        """End the handler if it is paused. Its lease is gone, so it cannot write anything."""
+        paused, self._paused = self._paused, None
+        if paused is not None:
+            paused.interrupt()
+            self.task.add_done_callback(self._log_outcome)
+
+    def _log_outcome(self, _: object) -> None:
+        outcome, self._outcome = self._outcome, None
+        if isinstance(outcome, BaseException):
+            warn_of_swallowed_interrupt(self.lease.claim, outcome)
+            clear_frames(outcome.__traceback__)
+        elif outcome is not None:
+            warn_of_swallowed_interrupt(self.lease.claim, None)
+
+    def is_continued_by(self, claim: ClaimedWork, instance_id: str) -> bool:
+        """Return whether a claim directly follows the handler's lease, and is otherwise unchanged."""
+        last = self.lease.claim
+        # The epoch alone is not enough: after a failover has lost this worker's lease, another worker gets a
+        # lease with the same epoch.
+        is_next = claim.lease_epoch == last.lease_epoch + 1 and claim.cached_by == instance_id
+        if not is_next or (self.handler.dependencies and self._providers.closed != self._providers_closed):
+            return False
+        return last == replace(
+            claim,
+            lease_id=last.lease_id,
+            lease_epoch=last.lease_epoch,
+            lease_expires_at=last.lease_expires_at,
+            attempt_timeout_at=last.attempt_timeout_at,
+            cached_by=last.cached_by,
+            resumed=last.resumed,
+            journal=last.journal,
+            notes=last.notes,
+            has_compensations=last.has_compensations,
+        )
+
+    async def resume(
+        self, lease: HeldLease, leased: LeasedEngine, slot: Slot, enter_span: Callable[[], object] | None
+    ) -> bool:
+        """Continue the paused handler under a new lease, and return whether that was possible.
+
+        Args:
+            lease: the new lease.
+            leased: the engine wrapper of the claim's task.
+            slot: the claim's slot.
+            enter_span: a function that makes the claim's tracing span current, if tracing is on.
+        """
+        new_entries = await self._read_new_entries(leased)
+        paused = self._paused
+        if new_entries is None or paused is None or not paused.is_unchanged:
+            return False
+        self._paused, self._changed = None, asyncio.Event()
+        self._written, self._written_size = [], 0
+        self.lease, lease.run, lease.is_cached = lease, self.task, True
+        if enter_span is not None:
+            for context in paused.contexts:
+                context.run(enter_span)
+        paused.resume(lease, slot, lease.threads, new_entries)
+        return True
+
+    async def _read_new_entries(self, leased: LeasedEngine) -> tuple[JournalEntry, ...] | None:
+        """Return the journal's latest entries, or None if the store has lost one of the handler's."""
+        written = self._written or ()
+        if not self.journal.entries and self.leased.sent <= WITHOUT_HIDDEN_ENTRIES:
+            # The handler has written the whole journal, so counting it is enough to prove that none is lost.
+            self.journal = JournalCopy.of_written(self.lease.claim.generation, written)
+            return await self.journal.update(leased, is_exact=True)
+        since = self.journal.latest_at
+        # An entry that is missed here does no harm: the handler then asks the store about that wait.
+        entries = await self.journal.update(leased, is_exact=False)
+        stored = {(entry.name, entry.ordinal): entry for entry in entries or ()}
+        is_complete = all(
+            stored.get((entry.name, entry.ordinal)) == entry
+            for entry in written
+            if entry.recorded_at >= since
+        )
+        return entries if is_complete else None
