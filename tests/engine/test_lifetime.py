@@ -2,8 +2,8 @@
 
 import copy
 
+from flowfabric.core.topics import EVENTS
 from flowfabric.engine.engine import Engine
-from flowfabric.engine.notifications.topics import EVENTS
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing import Bed
 from flowfabric.testing.harness import NAMESPACE

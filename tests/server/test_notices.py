@@ -2,7 +2,8 @@
 
 import pytest
 
-from flowfabric.engine.notifications.topics import REMOTE_WORKERS, execution_topic
+from flowfabric.core.topics import execution_topic
+from flowfabric.engine.notifications.topics import REMOTE_WORKERS
 from flowfabric.server import Role, ServerOptions, entry_for, notices
 from flowfabric.stores.notifications import parse_digests
 from flowfabric.stores.topics import topic_digest

@@ -60,8 +60,8 @@ from flowfabric.contracts.ids import IdempotencyKey, Name
 from flowfabric.contracts.limits import NAME_CHARS_MAX
 from flowfabric.contracts.runs import ReadRunArgs, RunView
 from flowfabric.contracts.states import PublicState
+from flowfabric.core.topics import flow_topic
 from flowfabric.engine.ids import deterministic_execution_id, new_execution_id, new_flow_id, new_uuid4
-from flowfabric.engine.notifications.topics import flow_topic
 from flowfabric.errors import FlowNotFound, FlowRunCancelled, FlowRunFailed, IdempotencyConflict, InvalidInput
 from flowfabric.handlers import require_handler
 from flowfabric.handlers.branches import waiting_for_others

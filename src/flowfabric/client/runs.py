@@ -33,8 +33,8 @@ from flowfabric.contracts.signals import DeliverSignalResult, SendSignalArgs
 from flowfabric.contracts.states import PublicState, WaitpointState
 from flowfabric.contracts.streams import ReadSummaryArgs, StreamFrame, TailFramesArgs
 from flowfabric.contracts.suspensions import ListPendingWaitpointsArgs, ReadWaitpointTokenArgs
+from flowfabric.core.topics import ended_topic
 from flowfabric.engine.ids import new_signal_id
-from flowfabric.engine.notifications.topics import ended_topic
 from flowfabric.errors import RunCancelled, RunExpired, RunFailed, RunSkipped
 from flowfabric.handlers.branches import waiting_for_others
 from flowfabric.handlers.calls import engine_code

@@ -20,7 +20,7 @@ from flowfabric.contracts.events import FROM_START
 from flowfabric.contracts.notes import ReadNotesArgs
 from flowfabric.contracts.runs import ReadRunArgs, RunView
 from flowfabric.contracts.streams import FRAMES_REMOVED, StreamFrame, TailFramesArgs
-from flowfabric.engine.notifications.topics import execution_topic
+from flowfabric.core.topics import execution_topic
 from flowfabric.handlers.branches import waiting_for_others
 from flowfabric.util.sse import END, Message, encoded, heartbeat
 

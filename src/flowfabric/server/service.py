@@ -7,7 +7,7 @@ import secrets
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, TypeVar
 
-from flowfabric.engine.notifications.topics import EVENTS
+from flowfabric.core.topics import EVENTS
 from flowfabric.server.auth import Grant, Tokens
 from flowfabric.server.notices import RemoteWorkers, TopicHistory
 from flowfabric.server.options import ServerOptions

@@ -16,7 +16,7 @@ from flowfabric.contracts.runs import ReadRunArgs
 from flowfabric.contracts.signals import SignalAccepted, SignalEffect
 from flowfabric.contracts.states import PublicState
 from flowfabric.core.payload_schemas import VALIDATED
-from flowfabric.engine.notifications.topics import execution_topic
+from flowfabric.core.topics import execution_topic
 
 if TYPE_CHECKING:
     from flowfabric.contracts.questions import AnswerQuestionArgs

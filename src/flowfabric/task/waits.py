@@ -32,8 +32,9 @@ from flowfabric.contracts.suspensions import (
     SuspendExecutionArgs,
     SuspensionReasonCode,
 )
+from flowfabric.core.topics import children_topic, ended_topic, execution_topic
 from flowfabric.engine.ids import new_suspension_id
-from flowfabric.engine.notifications.topics import FOREIGN, children_topic, ended_topic, execution_topic
+from flowfabric.engine.notifications.topics import FOREIGN
 from flowfabric.handlers.awaits import Join, State
 from flowfabric.handlers.branches import Member, Try, current_scopes
 from flowfabric.handlers.calls import ENGINE, SLEEP, Timer, current_call

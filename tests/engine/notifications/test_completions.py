@@ -6,8 +6,8 @@ from contextlib import ExitStack
 import pytest
 
 from flowfabric import errors
+from flowfabric.core.topics import ended_topic
 from flowfabric.engine.notifications.completions import FEW, LOADED_AT_ONCE
-from flowfabric.engine.notifications.topics import ended_topic
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing import Bed, FaultyStore
 

@@ -6,7 +6,8 @@ import pytest
 
 from flowfabric import errors
 from flowfabric.core import indexes
-from flowfabric.engine.notifications.topics import EVENTS, claimable_topic, due_topic, execution_topic
+from flowfabric.core.topics import EVENTS, execution_topic
+from flowfabric.engine.notifications.topics import claimable_topic, due_topic
 from flowfabric.engine.operations import outbox
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing import Bed

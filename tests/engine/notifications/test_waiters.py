@@ -9,16 +9,9 @@ import psycopg
 import pytest
 
 from flowfabric import FlowFabric, RunCancelled, Task
+from flowfabric.core.topics import EVENTS, ended_topic, execution_topic, journal_topic
 from flowfabric.engine.notifications.notifier import POLL_MS_MAX, Notifier, Subscription
-from flowfabric.engine.notifications.topics import (
-    CLAIMABLE,
-    EVENTS,
-    FOREIGN,
-    REMOTE_WORKERS,
-    ended_topic,
-    execution_topic,
-    journal_topic,
-)
+from flowfabric.engine.notifications.topics import CLAIMABLE, FOREIGN, REMOTE_WORKERS
 from flowfabric.remote.changes import ChangePolls
 from flowfabric.stores import notifications
 from tests import postgres

@@ -3,9 +3,10 @@
 import asyncio
 
 from flowfabric import errors
+from flowfabric.core.topics import execution_topic
 from flowfabric.engine.engine import Engine
 from flowfabric.engine.notifications.notifier import Notifier
-from flowfabric.engine.notifications.topics import claimable_topic, due_topic, execution_topic
+from flowfabric.engine.notifications.topics import claimable_topic, due_topic
 from flowfabric.stores.base import Durability
 from flowfabric.stores.memory import MemoryStore
 

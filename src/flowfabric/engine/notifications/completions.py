@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 from flowfabric import errors
 from flowfabric.core.records import Execution, key_for
 from flowfabric.core.state import is_terminal
-from flowfabric.engine.notifications.topics import ENDED, ended_topic
+from flowfabric.core.topics import ENDED, ended_topic
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence

@@ -9,8 +9,9 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final, Protocol, Self
 
 from flowfabric.core.indexes import ELIGIBLE, LANES, OUTBOX, SEPARATOR
+from flowfabric.core.topics import EVENTS
 from flowfabric.engine.event_loop import running_loop
-from flowfabric.engine.notifications.topics import CLAIMABLE, DUE, EVENTS, FOREIGN, claimable_topic, due_topic
+from flowfabric.engine.notifications.topics import CLAIMABLE, DUE, FOREIGN, claimable_topic, due_topic
 from flowfabric.stores.topics import topic_digest, topics_of_commit
 
 if TYPE_CHECKING:

@@ -1,38 +1,8 @@
-"""The names of the topics that the notifier publishes, including those of ``core.topics``."""
+"""The names of the topics that stay within one process. Those that notices carry are in ``core.topics``."""
 
 from __future__ import annotations
 
 from typing import Final
-
-from flowfabric.core.topics import (
-    ENDED,
-    EVENTS,
-    children_topic,
-    ended_topic,
-    execution_topic,
-    feed_topic,
-    flow_feed_topic,
-    flow_topic,
-    journal_topic,
-)
-
-__all__ = [
-    "CLAIMABLE",
-    "DUE",
-    "ENDED",
-    "EVENTS",
-    "FOREIGN",
-    "REMOTE_WORKERS",
-    "children_topic",
-    "claimable_topic",
-    "due_topic",
-    "ended_topic",
-    "execution_topic",
-    "feed_topic",
-    "flow_feed_topic",
-    "flow_topic",
-    "journal_topic",
-]
 
 CLAIMABLE: Final = "claimable/"
 DUE: Final = "due/"

@@ -36,8 +36,8 @@ from flowfabric.contracts.events import (
 from flowfabric.contracts.limits import TAIL_BLOCK_MS_MAX
 from flowfabric.contracts.signals import SignalEffect
 from flowfabric.core.events import UNTRIMMED_FAMILIES
+from flowfabric.core.topics import EVENTS, execution_topic, feed_topic, flow_feed_topic
 from flowfabric.engine.layers import EntryPoint
-from flowfabric.engine.notifications.topics import EVENTS, execution_topic, feed_topic, flow_feed_topic
 from flowfabric.engine.operations.cursors import format_event_cursor, parse_event_cursor
 from flowfabric.engine.operations.lists import require_execution
 from flowfabric.engine.operations.registry import operation

@@ -38,7 +38,7 @@ from flowfabric.core.streams import (
     position_before,
     stream_key,
 )
-from flowfabric.engine.notifications.topics import execution_topic
+from flowfabric.core.topics import execution_topic
 from flowfabric.engine.operations.lists import load_one
 from flowfabric.engine.operations.registry import operation
 

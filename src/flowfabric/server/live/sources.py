@@ -26,12 +26,7 @@ from flowfabric.contracts.flows import DescribeFlowArgs
 from flowfabric.contracts.journal import ListStepsArgs, StepInfo
 from flowfabric.contracts.runs import ReadRunArgs, RunView
 from flowfabric.contracts.streams import TailFramesArgs
-from flowfabric.engine.notifications.topics import (
-    execution_topic,
-    flow_feed_topic,
-    flow_topic,
-    journal_topic,
-)
+from flowfabric.core.topics import execution_topic, flow_feed_topic, flow_topic, journal_topic
 from flowfabric.util.sse import END, Message
 
 if TYPE_CHECKING:

@@ -29,7 +29,7 @@ from flowfabric.contracts.runs import ReadRunArgs, RunView
 from flowfabric.contracts.states import PublicState
 from flowfabric.core.payload_marks import without_class_tags
 from flowfabric.core.rules.declarations import require_fitting_input
-from flowfabric.engine.notifications.topics import ended_topic
+from flowfabric.core.topics import ended_topic
 from flowfabric.server.problems import Refused
 from flowfabric.server.routing import DATA_BODY_BYTES, plain_route, whole_number
 

@@ -19,7 +19,7 @@ from flowfabric import errors
 from flowfabric.contracts.cursors import StreamCursor
 from flowfabric.contracts.events import FROM_NOW, AnyEvent, Family, LeaseChange, LeaseEvent, TailEventsArgs
 from flowfabric.contracts.streams import FRAMES_REMOVED, StreamFrame, TailFramesArgs
-from flowfabric.engine.notifications.topics import EVENTS, execution_topic, journal_topic
+from flowfabric.core.topics import EVENTS, execution_topic, journal_topic
 from flowfabric.server.ui.request import PageRequest
 from flowfabric.util.sse import Message
 

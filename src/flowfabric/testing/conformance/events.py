@@ -27,7 +27,7 @@ from flowfabric.contracts.handles import BackendTag
 from flowfabric.contracts.leases import RevokeLeaseArgs
 from flowfabric.contracts.states import TerminalOutcome
 from flowfabric.contracts.suspensions import CreatePendingWaitpointArgs
-from flowfabric.engine.notifications.topics import feed_topic
+from flowfabric.core.topics import feed_topic
 from flowfabric.engine.operations.cursors import format_event_cursor
 from flowfabric.testing.conformance.base import StoreSuite
 from flowfabric.testing.conformance.situations import Target, bring, seed_key, signal

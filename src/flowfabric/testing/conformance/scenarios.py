@@ -57,7 +57,7 @@ from flowfabric.contracts.suspensions import SuspendAlreadySatisfied
 from flowfabric.core.events import Family
 from flowfabric.core.records import Execution, Payload
 from flowfabric.core.rules.shared.transitions import LOSS_PAUSE_MS
-from flowfabric.engine.notifications.topics import EVENTS
+from flowfabric.core.topics import EVENTS
 from flowfabric.testing.conformance.base import StoreSuite
 from flowfabric.testing.conformance.callers import (
     ANYONE,

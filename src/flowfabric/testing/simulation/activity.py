@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from flowfabric.contracts.reads import ServerTimeArgs
 from flowfabric.contracts.workers import RegisterWorkerArgs
-from flowfabric.engine.notifications.topics import ended_topic, execution_topic, flow_topic
+from flowfabric.core.topics import ended_topic, execution_topic, flow_topic
 from flowfabric.testing.simulation.crashes import SimulatedWorker, current_worker, freeze_if_dead
 
 if TYPE_CHECKING:

@@ -23,7 +23,8 @@ from flowfabric.client.runs import ENDED, Run
 from flowfabric.contracts.explaining import ExplainExecutionArgs
 from flowfabric.contracts.limits import DAY_MS
 from flowfabric.contracts.workers import DeregisterWorkerArgs, MarkWorkerDeadArgs
-from flowfabric.engine.notifications.topics import claimable_topic, execution_topic, flow_topic
+from flowfabric.core.topics import execution_topic, flow_topic
+from flowfabric.engine.notifications.topics import claimable_topic
 from flowfabric.handlers.interrupts import freeze_thread
 from flowfabric.stores.urls import store_for
 from flowfabric.testing.clock import ClockedStore, ManualClock
