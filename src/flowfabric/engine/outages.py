@@ -35,6 +35,8 @@ OVERLOAD: Final = (errors.Contention, errors.ResourceExhausted, errors.RetryExha
 Their subclasses, in contrast, are genuine refusals of a command.
 """
 
+LOCKED_RETRY_S: Final = 0.1
+"""How soon a command is repeated after an open transaction has blocked it. A rollback sends no notice."""
 QUIET_S: Final = 60.0
 """How long repeats of the same kind of error are logged at DEBUG instead of WARNING."""
 
@@ -53,6 +55,11 @@ def may_pass(error: BaseException) -> bool:
     return is_outage(error) or getattr(error, "retryable", False)
 
 
+def is_locked(result: object) -> bool:
+    """Return whether a command was refused because an application's open transaction holds its record."""
+    return isinstance(result, errors.Contention) and "locked" in result.details
+
+
 class FaultLog:
     """A rate-limited log for an engine's background tasks, which all hit the same outage repeatedly."""
 
@@ -65,7 +72,7 @@ class FaultLog:
         A corrupt record is always logged as a warning.
         """
         level = logging.WARNING
-        if isinstance(error, TimeoutError) or _affects_all_commands(error):
+        if isinstance(error, TimeoutError) or is_locked(error) or _affects_all_commands(error):
             kind, now = type(error).__name__, time.monotonic()
             if now - self._logged_at.get(kind, -math.inf) < QUIET_S:
                 level = logging.DEBUG

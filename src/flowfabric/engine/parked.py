@@ -4,7 +4,7 @@ Such a transaction may stay open for seconds, so these commands wait outside the
 
 - Later commands on the same record are parked behind them, which keeps their order.
 - A worker's claims, renewals and declarations, and the engine's own commands, fail with ``Contention``
-  instead. They are sent in groups, which one parked command would delay, and are repeated anyway.
+  instead. They are sent in groups, which one parked command would delay. Their senders repeat them soon.
 - A command that is still blocked after the store's timeout fails with ``StoreTimeout``.
 """
 
@@ -66,7 +66,7 @@ class ParkedCommands:
                 continue
             request.blocked_at = request.blocked_at or time.monotonic()
             if held is not None and not is_patient:
-                request.finish(errors.Contention(_blocked("Try again later."), record=min(held.keys)))
+                request.finish(errors.Contention(_blocked("Try again later."), locked=min(held.keys)))
             elif held is not None and time.monotonic() - request.blocked_at > held.timeout_ms / 1_000:
                 request.finish(errors.StoreTimeout(_blocked("pg_stat_activity shows its session.")))
             else:

@@ -17,6 +17,7 @@ from flowfabric.contracts.declarations import (
 )
 from flowfabric.contracts.limits import JSON_CHARS_MAX, TEXT_CHARS_MAX
 from flowfabric.core.rules.submissions import clamp_priority
+from flowfabric.engine.outages import LOCKED_RETRY_S, FaultLog, is_locked
 from flowfabric.handlers.dependencies import underlying_function
 
 if TYPE_CHECKING:
@@ -34,12 +35,18 @@ HEARTBEATS_PER_ROUND: Final = 3
 Publishing again writes nothing, unless a worker of another version has died or the store has lost a
 declaration.
 """
+LOCKED_TRIES_MAX: Final = 8
+"""The maximum number of times that one call sends a declaration that an open transaction has locked."""
 
 _NO_INPUT: Final = '{"enum":[null,{}]}'
 
 
 class Publisher:
-    """Publishes the declarations of one worker's handlers, and withdraws them when the worker stops."""
+    """Publishes the declarations of one worker's handlers, and withdraws them when the worker stops.
+
+    Attributes:
+        is_blocked: whether the latest call gave up because an open transaction had locked a declaration.
+    """
 
     def __init__(
         self, engine: AnyEngine, namespace: str, instance_id: str, handlers: Mapping[str, Handler[..., Any]]
@@ -52,6 +59,8 @@ class Publisher:
         self._settled: set[str] = set()
         """The handler kinds whose declarations need not be sent again before the next periodic refresh."""
         self._heartbeats = 0
+        self.is_blocked = False
+        self._fault_log = FaultLog()
 
     def note_heartbeat(self) -> None:
         """Count a heartbeat, and periodically mark all declarations to be published again."""
@@ -97,14 +106,30 @@ class Publisher:
                 self._commands.pop(command.kind, None)
 
     async def _send(self, commands: Sequence[Command[Any]], timeout_s: float) -> Sequence[object]:
+        self.is_blocked = False
         if not commands:
             return ()
         try:
             async with asyncio.timeout(timeout_s):
-                return await self._engine.execute_many(commands, namespace=self._namespace)
+                return await self._send_until_unlocked(commands)
         except Exception as error:  # noqa: BLE001 - the worker's heartbeat already reports outages
             log.debug("could not publish or withdraw handler declarations: %r", error)
             return [error] * len(commands)
+
+    async def _send_until_unlocked(self, commands: Sequence[Command[Any]]) -> Sequence[object]:
+        results = list(await self._engine.execute_many(commands, namespace=self._namespace))
+        for _ in range(LOCKED_TRIES_MAX - 1):
+            if not (locked := [at for at, result in enumerate(results) if is_locked(result)]):
+                break
+            await asyncio.sleep(LOCKED_RETRY_S)
+            again = [commands[at] for at in locked]
+            answers = await self._engine.execute_many(again, namespace=self._namespace)
+            for at, answer in zip(locked, answers, strict=True):
+                results[at] = answer
+        if refusal := next(filter(is_locked, results), None):
+            self.is_blocked = True
+            self._fault_log.warn(log, "cannot change a handler declaration yet, trying again", refusal)
+        return results
 
 
 def declaration_of(handler: Handler[..., Any]) -> HandlerDeclaration:

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from flowfabric.client.declared_settings import Declaration, Renewals
 from flowfabric.contracts.workers import DeregisterWorkerArgs, HeartbeatWorkerArgs, WorkerNotRegistered
+from flowfabric.engine.outages import LOCKED_RETRY_S
 from flowfabric.worker.declarations import Publisher
 
 if TYPE_CHECKING:
@@ -73,7 +74,7 @@ class Registration:
         while True:
             await self._send_heartbeat()
             try:
-                async with asyncio.timeout(self._period_s):
+                async with asyncio.timeout(LOCKED_RETRY_S if self._publisher.is_blocked else self._period_s):
                     await self._changed.wait()
             except TimeoutError:
                 self._publisher.note_heartbeat()

@@ -16,6 +16,7 @@ from flowfabric.engine.claims.roster import LAST_TURN, delay_ms
 from flowfabric.engine.duties.table import DUTIES, Duty
 from flowfabric.engine.notifications.topics import due_topic
 from flowfabric.engine.operations.lists import LAST, index_pages, scopes_in
+from flowfabric.engine.outages import LOCKED_RETRY_S, is_locked
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -101,7 +102,10 @@ class DutyRunner:
             # The second condition ends the delay even if the store's clock stands still.
             has_waited = self._left_to_others.pop(duty.name, None) == upcoming[0]
             if upcoming[0][0] + delay <= upto or has_waited:
-                entries = await _sweep(self._engine, duty, upto)
+                locked: set[str] = set()
+                entries = await _sweep(self._engine, duty, upto, locked)
+                if locked:
+                    pause_ms = min(pause_ms, int(LOCKED_RETRY_S * 1_000))
                 # Find the next entry that is due after this sweep's cutoff. Older entries that the sweep
                 # could not remove are skipped.
                 upcoming = await store.read_index(duty.index, duty.scope, after=(upto, LAST), limit=1)
@@ -145,19 +149,20 @@ async def sweep(engine: Engine, duty: Duty, *, upto: int | None = None) -> int:
         return await duty.whole(engine)
     if upto is None:
         upto = await engine.store.now() - duty.grace_ms
-    return (await _sweep(engine, duty, upto)).total()
+    return (await _sweep(engine, duty, upto, set())).total()
 
 
-async def _sweep(engine: Engine, duty: Duty, upto: int) -> Counter[str]:
+async def _sweep(engine: Engine, duty: Duty, upto: int, locked: set[str]) -> Counter[str]:
     """Process a background duty's due entries page by page.
 
     The cursor always moves forward, so entries that cannot be processed do not block later entries.
+    The names of the duties whose entries an open transaction has blocked are added to ``locked``.
     """
     store, seen = engine.store, Counter[str]()
     urgent = [timer for timer in duty.timers if timer.name != "delayed_promoter"]
     overtaken_upto = overtake_at = upto
     async for page in index_pages(store, duty.index, duty.scope, duty.page, upto=upto):
-        seen += await _process_entries(engine, duty.parts, await entries_of(store, duty, page), upto)
+        seen += await _process_entries(engine, duty.parts, await entries_of(store, duty, page), upto, locked)
         if urgent and len(page) == duty.page and (now := await store.now()) >= overtake_at:
             # A huge number of delayed executions can become due together, and lease expiries and timeouts
             # must not wait until they are all processed. Look for these urgent timers in two small sets: the
@@ -171,7 +176,8 @@ async def _sweep(engine: Engine, duty: Duty, upto: int) -> Counter[str]:
             )
             for source in sources:
                 async for rows in source:
-                    seen += await _process_entries(engine, urgent, await entries_of(store, duty, rows), now)
+                    entries = await entries_of(store, duty, rows)
+                    seen += await _process_entries(engine, urgent, entries, now, locked)
                     # Yield explicitly, because calls to an embedded store never yield to the event loop.
                     await asyncio.sleep(0)
             overtaken_upto, overtake_at = now, await store.now() + duty.interval_ms
@@ -179,7 +185,7 @@ async def _sweep(engine: Engine, duty: Duty, upto: int) -> Counter[str]:
 
 
 async def _process_entries(
-    engine: Engine, parts: Iterable[Duty], entries: list[tuple[int, str, str]], upto: int
+    engine: Engine, parts: Iterable[Duty], entries: list[tuple[int, str, str]], upto: int, locked: set[str]
 ) -> Counter[str]:
     """Issue a command for each due entry, and return the number of entries by duty or sub-duty name."""
     seen = Counter[str]()
@@ -196,6 +202,8 @@ async def _process_entries(
                 if isinstance(result, Exception):
                     engine.fault_log.warn(log, f"{part.name}: {member}", result)
                     members.remove(member)
+                if is_locked(result):
+                    locked.add(part.name)
     return seen
 
 

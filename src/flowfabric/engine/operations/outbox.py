@@ -35,6 +35,7 @@ from flowfabric.core.rules.shared.transitions import CHANGED
 from flowfabric.core.work import Envelope
 from flowfabric.engine.operations.unblock import release_blocked_work
 from flowfabric.engine.operations.waiters import wake_waiters
+from flowfabric.engine.outages import is_locked
 from flowfabric.engine.sizes import BATCH_MAX
 from flowfabric.stores.base import Store
 
@@ -192,11 +193,7 @@ class Dispatcher:
                     try:
                         await entry.delivery.operation(self, entry.delivery.act(entry.member), self._envelope)
                     except Exception as error:  # noqa: BLE001 - the commit has succeeded, whatever happens to its dispatch
-                        log.warning(
-                            "%s could not be dispatched now and is left to the background duties: %s",
-                            entry.member,
-                            error,
-                        )
+                        _log_failure(entry.member, error)
         return {entry.index for entry in left + self._backlog}
 
     async def execute_unrestricted(
@@ -211,10 +208,11 @@ class Dispatcher:
             commands, await self.execute_unrestricted([*commands.values()]), strict=True
         ):
             if isinstance(result, Exception):
-                log.warning(
-                    "%s could not be dispatched now and is left to the background duties: %s",
-                    type(commands[entry]).__name__,
-                    result,
-                )
+                _log_failure(type(commands[entry]).__name__, result)
                 failed.append(entry)
         return failed
+
+
+def _log_failure(name: str, error: Exception) -> None:
+    level = logging.DEBUG if is_locked(error) else logging.WARNING
+    log.log(level, "%s could not be dispatched now and is left to the background duties: %s", name, error)

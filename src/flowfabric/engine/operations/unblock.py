@@ -49,6 +49,7 @@ from flowfabric.core.records import (
 from flowfabric.engine.operations.budgets import require_budget
 from flowfabric.engine.operations.lists import Row, load_all, load_one, members
 from flowfabric.engine.operations.registry import decide_one, operation, unwrap
+from flowfabric.engine.outages import is_locked
 from flowfabric.engine.shares import add_shares
 
 if TYPE_CHECKING:
@@ -95,6 +96,9 @@ async def _release_for_budget(engine: OutboxContext, identity: str) -> bool:
 
     Returns:
         Whether the caller should continue with the next page immediately.
+
+    Raises:
+        Contention: an open transaction holds one of the executions, so the duty should try again soon.
     """
     store = engine.store
     budget = await load_one(store, Budget, identity)
@@ -115,6 +119,8 @@ async def _release_for_budget(engine: OutboxContext, identity: str) -> bool:
     )
     if settling.woken or settling.cancelled:
         await _run(engine, settling)
+    if refusal := next(filter(is_locked, cancelled + woken), None):
+        raise refusal
     return not _any_failed(cancelled + woken)
 
 
