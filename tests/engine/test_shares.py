@@ -108,6 +108,7 @@ USERS = {
     "engine/operations/explain.py": "adds shares up",
     "engine/operations/quotas.py": "reads counters only of quota keys, which are never split",
     "engine/operations/unblock.py": "adds shares up; in a split budget every waiter has room",
+    "stores/topics.py": "reads no counter",
 }
 
 

@@ -93,7 +93,9 @@ async def test_a_timeout_around_a_durable_wait_fires_on_time_and_once(ff, sim, d
     await sim.advance(HOUR / 2)
     await sim.crash()
     await sim.advance(HOUR)
-    assert (did, await sim.waits(run)) == ([began + timedelta(hours=1)], [])
+    # asyncio passes an absolute deadline, so real time that passes before the timer is set shortens it.
+    on_time = pytest.approx(began + timedelta(hours=1), abs=timedelta(seconds=5))
+    assert (did, await sim.waits(run)) == ([on_time], [])
     assert [one async for one in ff.approvals()] == []
     await run.result()
     assert len(did) == 1

@@ -214,6 +214,8 @@ class DeliverMessageArgs(Command[Settled]):
     """Apply an outbox message to the records that it concerns."""
 
     message_id: str
+    locked: frozenset[str] = frozenset()
+    """The keys that an open transaction has locked. A cancellation postpones the children among them."""
 
 
 class FlagAwaitedArgs(Command[Settled]):

@@ -5,6 +5,7 @@ Such a transaction may stay open for seconds, so these commands wait outside the
 - Later commands on the same record are parked behind them, which keeps their order.
 - A worker's claims, renewals and declarations, and the engine's own commands, fail with ``Contention``
   instead. They are sent in groups, which one parked command would delay. Their senders repeat them soon.
+- An outbox message is first tried again with the locked keys, because it may be able to leave them out.
 - A command that is still blocked after the store's timeout fails with ``StoreTimeout``.
 """
 
@@ -15,10 +16,12 @@ import time
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
+from msgspec.structs import replace
+
 from flowfabric import errors
 from flowfabric.contracts.declarations import PublishDeclarationArgs, WithdrawDeclarationArgs
 from flowfabric.contracts.leases import RenewLeaseArgs
-from flowfabric.core.commands import BlockForHeadroomArgs, ClaimCandidateArgs
+from flowfabric.core.commands import BlockForHeadroomArgs, ClaimCandidateArgs, DeliverMessageArgs
 from flowfabric.engine.operations import outbox, unblock
 
 if TYPE_CHECKING:
@@ -64,8 +67,11 @@ class ParkedCommands:
             if held is None and not (is_patient and request.subject and request.subject in self._subjects):
                 free.append(request)
                 continue
-            request.blocked_at = request.blocked_at or time.monotonic()
-            if held is not None and not is_patient:
+            request.blocked_at, command = request.blocked_at or time.monotonic(), request.command
+            if held is not None and type(command) is DeliverMessageArgs and not held.keys <= command.locked:
+                request.command = replace(command, locked=command.locked | held.keys)
+                free.append(request)
+            elif held is not None and not is_patient:
                 request.finish(errors.Contention(_blocked("Try again later."), locked=min(held.keys)))
             elif held is not None and time.monotonic() - request.blocked_at > held.timeout_ms / 1_000:
                 request.finish(errors.StoreTimeout(_blocked("pg_stat_activity shows its session.")))

@@ -132,3 +132,27 @@ async def test_transactions_that_signal_one_execution_at_once_all_succeed(app, p
     await asyncio.gather(*[signal(await place.party(app)) for _ in range(4)])
     events = await app.engine.store.read_events(0, execution_id=run.execution_id)
     assert sum(found.event.family == "signal" for found in events) == 24
+
+
+@pytest.mark.parametrize("position", [0, 2])
+async def test_a_held_child_does_not_delay_the_cancellation_of_its_siblings(app, party, position):
+    @app.handler
+    async def child(task: Task, number: int):
+        await task.wait_for_signal("never")
+
+    @app.handler
+    async def parent(task: Task):
+        await task.map(child, range(3))
+
+    async with app.worker(), asyncio.timeout(60):
+        run, views = await app.submit(parent), []
+        while len(views) < 3:
+            views = [view async for view in app.runs(kind="child", state="suspended")]
+        siblings = [app.run(view.execution_id) for view in views]
+        held = siblings.pop(position)
+        await party.begin()
+        await party.signal(held, "unrelated")
+        await run.cancel()
+        assert [await one.state() for one in (*siblings, held)] == ["cancelled", "cancelled", "suspended"]
+        await party.commit()
+        assert (await held.wait()).public_state == "cancelled"

@@ -208,7 +208,7 @@ class TestLog:
         await leave_pending(store, commit(events=[event()]))
         assert await store.wait_for_change(60_000)
         monkeypatch.setattr(store_module, "PENDING_MAX", 0)
-        assert [await store._changes._counter_changed() for _ in range(2)] == [False, False]
+        assert [await store.wait_for_change(1) for _ in range(2)] == [False, False]
         async with session(store) as connection:
             assert await connection.fetchval("SELECT count(*) FROM pending_commit") == 0
 

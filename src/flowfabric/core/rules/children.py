@@ -80,6 +80,9 @@ from flowfabric.core.state import is_terminal
 from flowfabric.core.vocabulary import BlockerKind
 
 if TYPE_CHECKING:
+    from collections.abc import Container
+
+    from flowfabric.core.records import Key
     from flowfabric.core.work import Work
 
 PARENT_CASCADE: Final = "parent_cascade"
@@ -484,18 +487,26 @@ def cancel_child_group(work: Work, args: CancelChildrenArgs) -> CancelChildrenRe
     return ChildrenCancelled()
 
 
-def cancel_child_batch(work: Work, message: Message) -> int | None:
+def cancel_child_batch(work: Work, message: Message, locked: Container[Key]) -> int | None:
     """Cancel the next batch of children for an outbox message that requests their cancellation.
 
+    A child whose key is in ``locked`` gets a message of its own, so that its siblings do not keep running.
     Return the number of the child at which the next batch starts, or None if no children are left.
     """
     parent, cancellation = work.read(Execution, message.execution_id), message.cancellation
     if parent is None or cancellation is None:
         return None
     end = min(message.position + CHILDREN_PER_COMMIT, cancellation.behind)
-    ids = [
-        child_id(parent.execution_id, parent.created_at, number) for number in range(message.position, end)
-    ]
+    ids = []
+    for number in range(message.position, end):
+        execution_id = child_id(parent.execution_id, parent.created_at, number)
+        if key_for(Execution, execution_id) in locked and cancellation.behind > message.position + 1:
+            only = replace(cancellation, behind=number + 1)
+            postponed = replace(message, cause=f"{message.cause}/locked", position=number, cancellation=only)
+            work.read(Message, postponed.identity)
+            work.add(postponed)
+        else:
+            ids.append(execution_id)
     for child in work.read_all(Execution, ids):
         if child is None or child.parent is None or child.removing_since is not None:
             continue

@@ -64,7 +64,7 @@ def deliver_message(work: Work, args: DeliverMessageArgs) -> Settled:
     if message.about == "cancelled":
         _mark_members(work, message)
     elif message.cancellation is not None:
-        if (position := cancel_child_batch(work, message)) is not None:
+        if (position := cancel_child_batch(work, message, args.locked)) is not None:
             _queue_remainder(work, message, position)
     elif (member := work.read(Execution, message.execution_id)) is not None:
         if message.about == HEADROOM:
