@@ -305,6 +305,9 @@ class Waits:
         ended: list[tuple[Wait, JournalEntry | None]] = (
             await self._ask(store_waits, keep_lease=True) if store_waits else []
         )
+        if any(wait.over.done() for wait, _ in ended):
+            # The other waits may not have been asked about, so they must not be marked as pending.
+            return self._end(ended)
         is_idle = not (ended or self._is_gate_busy())
         if is_idle and self._run.lend_at_locks():
             await self._record_timers()
@@ -330,7 +333,8 @@ class Waits:
     ) -> list[tuple[Wait, JournalEntry | None]]:
         """Ask the store which waits are over.
 
-        If no wait is over, release the lease, unless ``keep_lease`` is true.
+        If no wait is over, release the lease, unless ``keep_lease`` is true. If some waits have been
+        cancelled, return those without asking.
         """
         headrooms = {wait.headroom for wait in waits if wait.headroom is not None}
         store_waits = set(waits)
@@ -351,6 +355,9 @@ class Waits:
             is_cached=self._leased.lease.is_cached,
         )
         async with self.asking:
+            # A wait that was cancelled before the lock was taken would never return a signal that it got.
+            if any(wait.over.done() for wait in waits):
+                return [(wait, None) for wait in waits if wait.over.done()]
             # A single wait needs no journal entry for its deadline, which is stored in the suspension.
             if not command.is_single_wait:
                 await self._record_deadlines([*waits, *queued])
