@@ -72,7 +72,8 @@ async def until_state(run, *states):
 
 
 @pytest.mark.parametrize("awaited", ["child", "run", "budget"])
-async def test_a_signalled_execution_is_woken_afterwards(app, duties, party, refused, caplog, awaited):
+@pytest.mark.usefixtures("duties")
+async def test_a_signalled_execution_is_woken_afterwards(app, party, refused, caplog, awaited):
     may_end = asyncio.Event()
     budget = await app.create_budget("tokens", hard={"tokens": 1}, on_hard_limit="pause")
 
@@ -117,7 +118,7 @@ async def test_blocked_timers_are_reported_once(app, duties, party, refused, cap
 
 @pytest.mark.parametrize("refusals", [3, declarations.LOCKED_TRIES_MAX + 3])
 async def test_a_declaration_is_published_after_the_transaction(
-    app, place, party, refused, monkeypatch, refusals
+    app, place, party, refused, monkeypatch, *, refusals
 ):
     monkeypatch.setattr(registration, "HEARTBEATS", 0.001)
     monkeypatch.setattr(declarations, "LOCKED_RETRY_S", 0.001)
