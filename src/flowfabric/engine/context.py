@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from flowfabric.core.work import Envelope
     from flowfabric.engine.cache import RecordCache
     from flowfabric.engine.claims.planner import ClaimPlanner
+    from flowfabric.engine.claims.turns import Turns
     from flowfabric.engine.notifications.notifier import Notifier
     from flowfabric.engine.observer import Observer
     from flowfabric.engine.outages import FaultLog
@@ -36,6 +37,7 @@ class Context(OutboxContext, EntryPoint, Protocol):
 
     cache: RecordCache
     planner: ClaimPlanner
+    turns: Turns
     notifier: Notifier
     fault_log: FaultLog
     tallies: Tallies

@@ -110,11 +110,25 @@ async def test_a_job_passes_from_a_full_and_a_dead_worker_to_an_idle_worker(flee
     idle = await hire(fleet)
     await knows(idle, 3)
     rank(monkeypatch, full.hired.instance_id, "dead", idle.hired.instance_id)
-    monkeypatch.setattr(roster, "ABSENT_S", NEVER)
     await (await client.submit("job", 1)).result(PATIENCE_S)
-    monkeypatch.setattr(roster, "TURN_MS", NEVER)  # The workers that missed their turns delay no further job.
-    await (await client.submit("job", 2)).result(PATIENCE_S)
-    assert fleet.ran[1:] == [(1, idle), (2, idle)]
+    assert fleet.ran[1:] == [(1, idle)]
+    scope = scope_of(client.namespace, "default", " job", "")
+    rankings = [await ff.engine.turns.roster.rank_for_execution("next", scope) for ff in (client, idle)]
+    assert rankings[0] == rankings[1] == [full.hired.instance_id, "dead", idle.hired.instance_id]
+
+
+async def test_a_worker_with_a_spare_slot_that_reads_its_queue_waits_for_its_turn(fleet, monkeypatch):
+    monkeypatch.setattr(roster, "TURN_MS", NEVER)
+    client = await fleet.app()
+    await client.engine.execute(registration("dead", namespace=client.namespace, lanes=("default",)))
+    ff = await hire(fleet)
+    await knows(ff, 2)
+    rank(monkeypatch, "dead", ff.hired.instance_id)
+    early = await client.submit("job", 1)
+    await until(lambda: ff.engine.turns._waiting)
+    ff.engine.planner.note_unknown_work()
+    await (await ff.submit("job", 2)).result(PATIENCE_S)
+    assert (fleet.ran, await early.state()) == ([(2, ff)], "waiting")
 
 
 async def test_a_draining_worker_gets_no_turn(fleet, monkeypatch):

@@ -147,10 +147,6 @@ class Arrivals:
 
         Returns None if the queues have to be read instead.
         """
-        for backlog in self._backlogs:
-            if backlog.waiting:
-                # Discard the backlog, because another process may have claimed the executions in it.
-                backlog.forget()
         wanted = []
         for execution_id, queue, _, is_large, _ in arrivals:
             if followers := self._followers.get(queue, self._backlogs):

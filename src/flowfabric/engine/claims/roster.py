@@ -31,8 +31,6 @@ It starts well within ``RESERVED_MS``, the time to which the order of claims hol
 """
 TRUSTED_S: Final = 30.0
 """How long a copy of the registry is used, unless a notice reports a change."""
-ABSENT_S: Final = 5.0
-"""How long a worker that has missed its turn is ranked last."""
 WORKERS_MAX: Final = 512
 """The maximum number of a namespace's workers that take turns. Further workers try all work at once."""
 REMEMBERED_MAX: Final = 4_096
@@ -46,7 +44,6 @@ class Roster:
     def __init__(self, store: Store) -> None:
         self._store = store
         self._namespaces: dict[str, tuple[float, dict[str, QueueMatcher]]] = {}
-        self._absent_until: dict[str, float] = {}
 
     async def rank_for_execution(self, execution_id: str, scope: str, cached_by: str = "") -> list[str]:
         """Return the workers that serve a queue, in the order in which they try one of its executions.
@@ -56,10 +53,7 @@ class Roster:
         """
         workers = await self.workers(scope.partition(SEPARATOR)[0])
         serving = [worker for worker, matcher in workers.items() if matcher.may_serve(scope)]
-        now = time.monotonic()
-        ranking = sorted(
-            _rank(execution_id, serving), key=lambda worker: self._absent_until.get(worker, 0) > now
-        )
+        ranking = _rank(execution_id, serving)
         if cached_by:
             ranking.sort(key=lambda worker: worker_digest(worker) != cached_by)
         return ranking
@@ -67,12 +61,6 @@ class Roster:
     async def rank_for_duty(self, name: str, namespace: str) -> list[str]:
         """Return a namespace's workers, in the order in which their processes run a duty."""
         return _rank(name, await self.workers(namespace))
-
-    def mark_absent(self, workers: Iterable[str]) -> None:
-        """Rank workers last for a while, so that a full or dead worker does not delay every execution."""
-        if len(self._absent_until) >= REMEMBERED_MAX:
-            self._absent_until.clear()
-        self._absent_until.update(dict.fromkeys(workers, time.monotonic() + ABSENT_S))
 
     def invalidate(self) -> None:
         """Discard the copy of the registry."""

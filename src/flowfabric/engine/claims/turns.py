@@ -1,8 +1,8 @@
 """Passing new work to idle workers one after another, so that they do not all claim the same execution.
 
 The first worker in the roster's order is woken at once, and each of the others after a delay, unless a notice
-has reported by then that the execution was taken. Only wake-ups are delayed: a worker that polls or reads its
-queues claims any work that it finds, and the workers of the committing process never wait.
+has reported by then that the execution was taken. A worker that finds the execution earlier, by reading
+its queues, waits for its turn only if it has a slot to spare. Workers of the committing process never wait.
 """
 
 from __future__ import annotations
@@ -17,15 +17,16 @@ from flowfabric import errors
 from flowfabric.core.indexes import SEPARATOR, eligible_scope
 from flowfabric.core.records import Execution, key_for
 from flowfabric.core.topics import REGISTRY
-from flowfabric.engine.claims.roster import LAST_TURN, REMEMBERED_MAX, Roster, delay_ms
+from flowfabric.engine.claims.roster import REMEMBERED_MAX, Roster, delay_ms
 from flowfabric.engine.notifications.topics import CLAIMABLE, REMOTE_WORKERS
 from flowfabric.stores.base import RESERVED_MS
-from flowfabric.stores.notifications import NO_CHANGE, Notice, notice_of, queue_digest, taken_by
+from flowfabric.stores.notifications import NO_CHANGE, Notice, notice_of, queue_digest, row_digest, taken_by
 from flowfabric.stores.topics import topic_digest
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
+    from flowfabric.engine.claims.arrivals import Candidate
     from flowfabric.engine.claims.planner import ClaimPlanner
     from flowfabric.engine.notifications.notifier import Notifier, Subscription
     from flowfabric.stores.base import Commit, Store
@@ -45,8 +46,6 @@ class Turn(NamedTuple):
     at: float
     arrival: Arrival
     remote: Subscription | None
-    ahead: list[str]
-    """The workers whose turns come earlier."""
 
 
 class Turns:
@@ -95,6 +94,13 @@ class Turns:
         elif self._waiting:
             self._cancel(taken_by(commit))
 
+    def is_early(self, candidate: Candidate) -> bool:
+        """Return whether this process's workers are still waiting for their turn to try an execution."""
+        if not self._waiting:
+            return False
+        turns = self._waiting.get(row_digest(candidate.execution_id, candidate.order), ())
+        return any(turn.remote is None for turn in turns)
+
     async def run(self) -> None:
         """Wake workers in their turns until cancelled."""
         while True:
@@ -142,7 +148,7 @@ class Turns:
         scope = await self._scope_of(arrival) if takes_turns else None
         if scope is None:
             at_once = [*remote, *([None] if is_foreign else [])]
-            return [Turn(now, arrival, waiter, []) for waiter in at_once]
+            return [Turn(now, arrival, waiter) for waiter in at_once]
         namespace = scope.partition(SEPARATOR)[0]
         ranking = await self.roster.rank_for_execution(arrival.execution_id, scope, arrival.cached_by)
         registered = await self.roster.workers(namespace)
@@ -155,10 +161,7 @@ class Turns:
         ]
         if is_foreign:
             waiters.append((min((ranks[worker] for worker in local if worker in ranks), default=0), None))
-        return [
-            Turn(now + delay_ms(rank) / 1_000, arrival, waiter, ranking[: min(rank, LAST_TURN)])
-            for rank, waiter in waiters
-        ]
+        return [Turn(now + delay_ms(rank) / 1_000, arrival, waiter) for rank, waiter in waiters]
 
     def _pop_due(self) -> list[Turn]:
         """Remove and return the turns that start now.
@@ -170,7 +173,6 @@ class Turns:
         urgent_before: dict[Subscription | None, int] = {}
         for turn in turns:
             if turn.at <= now:
-                self.roster.mark_absent(turn.ahead)
                 limit = turn.arrival.order - RESERVED_MS
                 urgent_before[turn.remote] = max(limit, urgent_before.get(turn.remote, limit))
 

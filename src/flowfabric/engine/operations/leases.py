@@ -78,12 +78,9 @@ PASSED_OVER: Final = (
 """The refusals after which a candidate is skipped and the next one is tried."""
 
 
-LOST: Final = (
-    errors.ExecutionNotEligible,
-    errors.ExecutionNotReclaimable,
-    errors.NotFound,
-    errors.Contention,
-)
+LEFT_THE_QUEUE: Final = (errors.ExecutionNotEligible, errors.ExecutionNotReclaimable)
+"""The claim errors which prove that the candidate is no longer queued."""
+LOST: Final = (*LEFT_THE_QUEUE, errors.NotFound, errors.Contention)
 """The claim errors which indicate that another worker claimed the candidate first."""
 
 
@@ -114,11 +111,14 @@ async def claim_batch(engine: Context, args: ClaimBatchArgs, envelope: Envelope)
             else:
                 wanted = args.limit - len(claims)
                 page, has_more = planner.arrived(plan, wanted) or await planner.next(plan, args.limit)
+                if plan.listens and not has_more:
+                    # The worker has slots for all of these, so it can still take the others in its turn.
+                    page = [candidate for candidate in page if not engine.turns.is_early(candidate)]
             offered += len(page)
             refusals = await _claim_page(engine, page, args, envelope, claims)
             faults += [refusal for refusal in refusals if isinstance(refusal, errors.StoreCorrupt)]
             _wake_after_head_start(engine, page, refusals)
-            gone += sum(isinstance(refusal, errors.ExecutionNotEligible) for refusal in refusals)
+            gone += sum(isinstance(refusal, LEFT_THE_QUEUE) for refusal in refusals)
             losses = losses + 1 if any(isinstance(refusal, LOST) for refusal in refusals) else 0
             if losses:
                 await planner.back_off(losses if has_more and not claims else 1)
