@@ -109,11 +109,7 @@ async def claim_batch(engine: Context, args: ClaimBatchArgs, envelope: Envelope)
                 )
                 page, has_more = await planner.look(plan, size, after)
             else:
-                wanted = args.limit - len(claims)
-                page, has_more = planner.arrived(plan, wanted) or await planner.next(plan, args.limit)
-                if plan.listens and not has_more:
-                    # The worker has slots for all of these, so it can still take the others in its turn.
-                    page = [candidate for candidate in page if not engine.turns.is_early(candidate)]
+                page, has_more = await _first_page(engine, plan, args.limit - len(claims), args.limit)
             offered += len(page)
             refusals = await _claim_page(engine, page, args, envelope, claims)
             faults += [refusal for refusal in refusals if isinstance(refusal, errors.StoreCorrupt)]
@@ -153,6 +149,15 @@ async def claim_batch(engine: Context, args: ClaimBatchArgs, envelope: Envelope)
             faults[0],
         )
     return ClaimBatchResult(claims=tuple(claims))
+
+
+async def _first_page(engine: Context, plan: Plan, wanted: int, limit: int) -> tuple[list[Candidate], bool]:
+    """Return the candidates at the head of a worker's queues, and whether there may be more."""
+    page, has_more = engine.planner.arrived(plan, wanted) or await engine.planner.next(plan, limit)
+    if plan.listens and not has_more:
+        # The worker has slots for all of these, so it can still take the others in its turn.
+        page = [candidate for candidate in page if not engine.turns.is_early(candidate)]
+    return page, has_more
 
 
 def _wake_after_head_start(engine: Context, page: list[Candidate], refusals: list[Exception]) -> None:
