@@ -54,6 +54,14 @@ async def by_hand(work, seconds):
     return waited.result()
 
 
+def hold_the_loop_clock():
+    """Stop the loop's clock for one iteration, so that no real time shortens a timeout while it is set."""
+    loop = asyncio.get_running_loop()
+    running, now = loop.time, loop.time()
+    loop.time = lambda: now
+    loop.call_soon(setattr, loop, "time", running)
+
+
 def refuse():
     raise Retry("later", after=9 * HOUR)
 
@@ -81,6 +89,7 @@ async def test_a_timeout_around_a_durable_wait_fires_on_time_and_once(ff, sim, d
 
     @ff.handler
     async def order(task: Task):
+        hold_the_loop_clock()
         try:
             await limit(WAITS[wait](task), HOUR)
         except TimeoutError:
@@ -93,9 +102,7 @@ async def test_a_timeout_around_a_durable_wait_fires_on_time_and_once(ff, sim, d
     await sim.advance(HOUR / 2)
     await sim.crash()
     await sim.advance(HOUR)
-    # asyncio passes an absolute deadline, so real time that passes before the timer is set shortens it.
-    on_time = pytest.approx(began + timedelta(hours=1), abs=timedelta(seconds=5))
-    assert (did, await sim.waits(run)) == ([on_time], [])
+    assert (did, await sim.waits(run)) == ([began + timedelta(hours=1)], [])
     assert [one async for one in ff.approvals()] == []
     await run.result()
     assert len(did) == 1
