@@ -386,3 +386,29 @@ async def test_branches_at_a_queue_lend_their_slot(ff, simulating):
 
     async with simulating(ff, concurrency=1):
         assert await (await ff.submit(handler)).result() == 7
+
+
+@pytest.mark.parametrize("wait", ["child", "result"])
+async def test_a_step_that_waits_at_a_queue_for_its_branches_lends_its_slot(ff, simulating, wait):
+    @ff.handler
+    async def child(number: int):
+        return number
+
+    @ff.handler
+    async def handler(task: Task):
+        async def produce(queue):
+            if wait == "child":
+                queue.put_nowait(await task.call(child, 7))
+            else:
+                queue.put_nowait(await (await ff.submit(child, 7)).result())
+
+        async def consume():
+            queue = asyncio.Queue()
+            async with asyncio.TaskGroup() as group:
+                group.create_task(produce(queue))
+                return await queue.get()
+
+        return await task.step("consume", consume)
+
+    async with simulating(ff, concurrency=1):
+        assert await (await ff.submit(handler)).result(timeout=20) == 7

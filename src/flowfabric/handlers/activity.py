@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import math
 import time
+from abc import ABC, abstractmethod
 from contextlib import contextmanager, suppress
 from contextvars import Context
 from typing import TYPE_CHECKING, Any, Final, Protocol
@@ -121,7 +122,7 @@ class Counts(dict[object, int]):
             del self[key]
 
 
-class HandlerRun:
+class HandlerRun(ABC):
     """The asyncio tasks and threads that take part in one run of a handler.
 
     Args:
@@ -335,8 +336,9 @@ class HandlerRun:
 
         A branch is blocked if it waits for a ``Task`` call, a lock, an event or a queue.
         """
-        states = {self.state_of(task) for task in self._tasks()}
-        if states <= {State.IDLE, State.LOCK} and not self.has_busy_steps():
+        tasks = self._tasks()
+        is_blocked = all(self.state_of(task) in (State.IDLE, State.LOCK) for task in tasks)
+        if is_blocked and not (self._threads_at_work(lending=False) or self._any_needs_slot(tasks)):
             self._slot.lend()
             self.has_lent = True
         return self.has_lent
@@ -401,26 +403,29 @@ class HandlerRun:
         return self._threads_at_work(lending=True) or self._any_needs_slot(own + self._in_steps())
 
     def _any_needs_slot(self, tasks: Iterable[asyncio.Task[Any]]) -> bool:
-        """Return whether any of the asyncio tasks is busy.
-
-        A task inside a step is not considered busy while it waits for a lock and another task of that step
-        waits for an execution, since the other task may hold the lock.
-        """
+        """Return whether any of the asyncio tasks needs the worker slot."""
         gates = {branch.gate for task, branch in self._branches.items() if self.awaiting_others[task]}
         return any(
-            self._is_busy(task)
+            self._is_busy(task) and not self._waits_for_own_step(task, gates)
             for task in tasks
             if not self.awaiting_others[task]
-            if not (self._is_inner_task(task, gates) and self.state_of(task) is State.LOCK)
         )
 
-    def _is_inner_task(self, task: asyncio.Task[Any], gates: set[object]) -> bool:
-        """Return whether an asyncio task was started inside one of the steps that ``gates`` belong to.
+    def _waits_for_own_step(self, task: asyncio.Task[Any], gates: set[object]) -> bool:
+        """Return whether an asyncio task waits for a lock that a waiting branch of its step may hold.
 
-        The result is False while the task is running a nested step.
+        Args:
+            task: the task, which runs the step's function or was started by it.
+            gates: the gates of the branches that wait for other executions.
         """
-        branch = self._branches.get(task)
-        return branch is not None and branch.is_in_step and branch.gate in gates and not self._steps[task]
+        branch = self._calling_branch(task) if self._steps[task] else self._branches.get(task)
+        if branch is None or not branch.is_in_step:
+            return False
+        return (branch.gate in gates or bool(self.waiting[branch.gate])) and self.state_of(task) is State.LOCK
+
+    @abstractmethod
+    def _calling_branch(self, task: asyncio.Task[Any]) -> Participant | None:
+        """Return the current branch of a blocked asyncio task, or None if it is inside a ``Task`` call."""
 
     def has_busy_steps(self, *, members: bool = True, within: object = None) -> bool:
         """Return whether any running step is doing work, as opposed to waiting in a ``Task`` method.

@@ -23,6 +23,7 @@ from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 
 from flowfabric.handlers.activity import HandlerRun
+from flowfabric.handlers.awaits import context_of
 from flowfabric.handlers.calls import current_call, engine_code, next_tick, shortened
 from flowfabric.handlers.interrupts import ExecutionSuspendedInterrupt
 
@@ -322,6 +323,12 @@ class BranchingRun(HandlerRun):
             self.task.uncancel()
             if isinstance(error, asyncio.CancelledError):
                 raise ExecutionSuspendedInterrupt from None
+
+    def _calling_branch(self, task: asyncio.Task[Any]) -> Branch | None:
+        context = context_of(task)
+        if context is None or context.get(current_call) is not None:
+            return None
+        return context.get(active_branch)
 
 
 def current_branch() -> Branch | None:
