@@ -13,6 +13,7 @@ from flowfabric.contracts.leases import ClaimBatchArgs
 from flowfabric.core.indexes import JOURNAL
 from flowfabric.engine.operations.journal import READ_AHEAD_ENTRIES
 from flowfabric.stores.memory import MemoryStore
+from flowfabric.task.journal import JournalCall
 from flowfabric.testing.stores import StoreAround
 from tests.worker.stage import until_state, work_once, working
 
@@ -149,6 +150,24 @@ async def test_a_task_that_was_not_used_is_freed_without_the_garbage_collector(a
         assert not tasks
     finally:
         gc.enable()
+
+
+async def test_finished_steps_are_freed_without_the_garbage_collector(apps):
+    def count_calls():
+        return sum(type(value) is JournalCall for value in gc.get_objects(generation=0))
+
+    @apps[0].handler
+    async def steps(task: Task):
+        counts.extend([await task.step("count", count_calls) for _ in range(4)])
+
+    counts = []
+    gc.collect(0)
+    gc.disable()
+    try:
+        assert (await work_once(apps[0], steps)).public_state is PublicState.COMPLETED
+    finally:
+        gc.enable()
+    assert 0 < counts[1] == counts[3]
 
 
 async def test_the_asyncio_task_of_a_plain_job_is_freed_without_the_garbage_collector(apps):

@@ -405,6 +405,7 @@ class JournalCall(Call):
             if log is not None and is_gated:
                 await log.gate.deliver(self)
         finally:
+            self.on_cancel = None  # The callback refers to this call, which would form a reference cycle.
             if self.is_journalled:
                 journal.run.leave_step(self.task)
             if log is not None and is_gated:
