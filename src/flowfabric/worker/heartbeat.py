@@ -36,6 +36,10 @@ The minimum is reached only with very short leases.
 """
 LIMIT_SLACK_S: Final = 0.02
 """How long a worker waits past a time limit, so that the limit has also passed on the store's clock."""
+LATE_RENEWAL: Final = (
+    "leases could not be renewed in time; the store is slow, or an open transaction has signalled one of "
+    "the running executions"
+)
 
 
 class Stop(StrEnum):
@@ -181,7 +185,7 @@ class Heartbeat:
                 async with asyncio.timeout(self.period_s):
                     await self._renew(due)
             except TimeoutError:
-                self._outage.begin(self, errors.StoreTimeout("leases could not be renewed in time"))
+                self._outage.begin(self, errors.StoreTimeout(LATE_RENEWAL))
             except Exception as error:  # noqa: BLE001 - one error must not end the renewal of all leases
                 self._outage.begin(self, error)
 
