@@ -9,6 +9,7 @@ import pytest
 from flowfabric.contracts.workers import RegisterWorkerArgs
 from flowfabric.core import indexes
 from flowfabric.core.indexes import scope_of
+from flowfabric.core.records import Execution, key_for
 from flowfabric.engine.claims import roster
 from flowfabric.engine.claims.roster import TURN_MS, Roster
 from flowfabric.engine.duties import DutyRunner
@@ -18,6 +19,7 @@ from flowfabric.stores.notifications import queue_digest
 from flowfabric.testing import Bed, FaultyStore
 from flowfabric.testing.harness import LANE, NAMESPACE
 from tests.engine.fleet import NEVER, PATIENCE_S, STORES, Fleet, heard_by, until
+from tests.engine.test_parked import LockingStore
 
 pytestmark = [pytest.mark.realtime, pytest.mark.slow]
 
@@ -143,6 +145,19 @@ async def test_a_draining_worker_gets_no_turn(fleet, monkeypatch):
     draining.hired.stop()
     await knows(idle, 1)
     await (await client.submit("job", 1)).result(PATIENCE_S)
+
+
+@pytest.mark.parametrize("is_remote", [False, True])
+async def test_a_job_is_tried_again_after_a_transaction_that_locked_it_rolls_back(fleet, is_remote):
+    store = LockingStore()
+    fleet.open_store = lambda: store
+    server = await fleet.app()
+    run = await server.submit("job", 1)
+    store.held.add(key_for(Execution, run.execution_id))
+    ff = await hire(fleet, await fleet.serve(server) if is_remote else None)
+    await store.until_refused(5)
+    store.held.clear()
+    await until(lambda: fleet.ran == [(1, ff)])
 
 
 async def test_a_worker_in_the_submitting_process_does_not_wait(fleet, monkeypatch):

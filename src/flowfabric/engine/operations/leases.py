@@ -49,6 +49,7 @@ from flowfabric.engine.operations.admission import (
 )
 from flowfabric.engine.operations.journal import read_ahead, with_journal
 from flowfabric.engine.operations.registry import operation
+from flowfabric.engine.outages import LOCKED_RETRY_S, is_locked
 from flowfabric.stores.base import RESERVED_MS
 
 if TYPE_CHECKING:
@@ -113,7 +114,7 @@ async def claim_batch(engine: Context, args: ClaimBatchArgs, envelope: Envelope)
             offered += len(page)
             refusals = await _claim_page(engine, page, args, envelope, claims)
             faults += [refusal for refusal in refusals if isinstance(refusal, errors.StoreCorrupt)]
-            _wake_after_head_start(engine, page, refusals)
+            _wake_again(engine, page, refusals)
             gone += sum(isinstance(refusal, LEFT_THE_QUEUE) for refusal in refusals)
             losses = losses + 1 if any(isinstance(refusal, LOST) for refusal in refusals) else 0
             if losses:
@@ -160,11 +161,20 @@ async def _first_page(engine: Context, plan: Plan, wanted: int, limit: int) -> t
     return page, has_more
 
 
-def _wake_after_head_start(engine: Context, page: list[Candidate], refusals: list[Exception]) -> None:
-    """Wake the workers again later if a candidate was left to the worker that has it in memory."""
+def _wake_again(engine: Context, page: list[Candidate], refusals: list[Exception]) -> None:
+    """Wake the workers again later if a candidate may become claimable without a commit.
+
+    That happens when the head start of the worker that has it in memory ends, and when an application's
+    transaction that has locked it rolls back.
+    """
     if any(isinstance(one, errors.GrantAlreadyExists) and "cached_by" in one.details for one in refusals):
-        for topic in (REMOTE_WORKERS, *_topics_of(page)):
-            engine.notifier.publish_later(topic, HEAD_START_MS)
+        delay_ms = HEAD_START_MS
+    elif any(map(is_locked, refusals)):
+        delay_ms = int(LOCKED_RETRY_S * 1_000)
+    else:
+        return
+    for topic in (REMOTE_WORKERS, *_topics_of(page)):
+        engine.notifier.publish_later(topic, delay_ms)
 
 
 def _topics_of(page: list[Candidate]) -> set[str]:
