@@ -38,10 +38,11 @@ class Worker:
     lanes: tuple[str, ...]
     capabilities: tuple[str, ...] = ()
     over_http: bool = False
+    caches_short_runs: bool = False
 
 
 WORKERS = {
-    "worker-a": Worker(("default", "client-direct"), ("gpu",)),
+    "worker-a": Worker(("default", "client-direct"), ("gpu",), caches_short_runs=True),
     "worker-b": Worker(("default", "client-http")),
     "worker-http": Worker(("default", *CLIENTS), ("gpu",), over_http=True),
 }
@@ -125,7 +126,8 @@ class Deployment:
             options += ["--drain-timeout", "1s", "--processes", 1, "--concurrency", 24]
             options += ["--capabilities", ",".join(worker.capabilities)] if worker.capabilities else []
             where = front if worker.over_http else url
-            add(role, "flowfabric", "worker", "tests.soak.features:ff", *options, FF_URL=where)
+            cache = {"FF_JOURNAL_CACHE_MIN_ENTRIES": "0"} if worker.caches_short_runs else {}
+            add(role, "flowfabric", "worker", "tests.soak.features:ff", *options, FF_URL=where, **cache)
         for role, where in zip(CLIENTS, (url, front), strict=True):
             add(role, "tests.soak.client", *self._client_arguments, FF_URL=where)
         for group in (relays, [server], self.workers, self.clients):
