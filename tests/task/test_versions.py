@@ -217,3 +217,51 @@ async def test_a_sleep_that_was_cut_short_holds_nothing_back(sim, did):
 
     await (await begin(sim, app_of(order))).result(timeout=30)
     assert did == ["a", "b"]
+
+
+def racing(winner):
+    async def order(task: Task) -> None:
+        await task.race(winner(task), task.wait_for_signal("never"))
+        await task.sleep(60)
+        await task.wait_for_signal("end")
+
+    return order
+
+
+@pytest.mark.parametrize("added", ["step", "wait", "concurrent step"])
+async def test_a_call_that_is_added_to_the_winner_of_a_race_is_held_back(sim, added):
+    did = []
+
+    async def before(task):
+        await task.step("first", str)
+
+    async def after(task):
+        await before(task)
+        call = task.sleep(1) if added == "wait" else task.step("added", did.append, "added")
+        await (asyncio.gather(call) if added == "concurrent step" else call)
+
+    run = await begin(sim, app_of(racing(before)))
+    await sim.deploy(app_of(racing(after)))
+    await sim.advance(61)
+    assert "has already won its race" in await why(sim, run)
+    assert did == []
+
+
+@pytest.mark.parametrize("wait", ["sleep", "signal"])
+@pytest.mark.parametrize("winner_waits", [False, True])
+async def test_a_task_that_the_winner_of_a_race_has_left_running_continues(sim, wait, winner_waits):
+    did, tasks = [], []
+
+    async def follow_up(task):
+        await (task.sleep(120) if wait == "sleep" else task.wait_for_signal("go"))
+        await task.step("late", did.append, "late")
+
+    async def winner(task):
+        tasks.append(asyncio.create_task(follow_up(task)))
+        await (task.sleep(1) if winner_waits else task.step("first", str))
+
+    run = await begin(sim, app_of(racing(winner)))
+    await sim.advance(90)
+    await run.signal("go")
+    await sim.advance(90)
+    assert (did, await sim.waits(run)) == (["late"], ["end"])

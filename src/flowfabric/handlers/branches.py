@@ -78,7 +78,7 @@ class Member(CancelScope):
     Attributes:
         group: the name of the member's group, which is the same in every run.
         label: the name of the member, which is the same in every run.
-        has_won: whether the journal lists the member as a winner of its race.
+        has_won: whether the journal lists the member as a winner of its race, until the member has returned.
         has_lost: whether the journal shows that the group ended without this member. Such a member runs only
             to repeat its recorded calls.
     """

@@ -304,6 +304,7 @@ class Group:
             if isinstance(error, Interrupt) or not self._is_decided:
                 self._interrupt = self._interrupt or error
         self._running.pop(index, None)
+        self._members[index].has_won = False
         is_enough = len(self._results) >= self._needed or len(self._failures) > self._tolerated
         if self._interrupt or (counts and is_enough):
             self._decide()

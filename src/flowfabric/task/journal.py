@@ -240,7 +240,7 @@ class Journal(Entries):
             # belongs to.
             await (park(replay) if replay else Join())
         if log is not None:
-            await self._require_fit(call, log.gate)
+            await self._require_fit(call, log.gate, is_wait=is_wait)
         await self.save(log)
         if self.run.awaiting_others or self.run.has_lent:
             await self.run.keep_slot()
@@ -267,7 +267,7 @@ class Journal(Entries):
             if not self.leaving.locked():
                 return
 
-    async def _require_fit(self, call: JournalCall, gate: Gate) -> None:
+    async def _require_fit(self, call: JournalCall, gate: Gate, *, is_wait: bool) -> None:
         """Hold the execution back if the code does not match the journal or needs a broken asyncio hook."""
         journal_key, call.new_key = call.new_key, None
         # If the handler has run steps in its own threads, the check for skipped steps needs the stored event
@@ -275,7 +275,7 @@ class Journal(Entries):
         is_checked = call.branch.is_calling and not call.branch.is_in_step
         is_checked = is_checked and (not self._used_once or bool(gate.order.optional))
         if journal_key is not None and self.guard.has_records and is_checked and not gate.has_history_ready:
-            await self.guard.verify(journal_key, call.branch)
+            await self.guard.verify(journal_key, call.branch, is_wait=is_wait)
         if not self._broken_hooks:
             return
         is_concurrent = gate.has_branches or gate.has_missed_timer or gate.order.delivered or gate.order.ahead

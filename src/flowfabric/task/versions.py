@@ -134,7 +134,7 @@ class JournalGuard:
         if recorded:
             self._misdelivered[recorded] = journal_key
 
-    async def verify(self, journal_key: JournalKey, branch: Branch) -> None:
+    async def verify(self, journal_key: JournalKey, branch: Branch, *, is_wait: bool) -> None:
         """Check that no recorded step was skipped before a new call starts.
 
         Raises:
@@ -142,7 +142,7 @@ class JournalGuard:
         """
         if _split(journal_key[0])[1].startswith(_MAY_BE_ADDED) or self.may_diverge():
             return
-        if self._version and any(isinstance(scope, Member) and scope.has_won for scope in branch.scopes):
+        if self._version and _is_in_winner(branch, is_wait=is_wait):
             self._leased.hold_back(
                 f"{_shown(journal_key)} would begin in a branch that has already won its race"
             )
@@ -337,6 +337,18 @@ def _parent_of(path: str) -> str:
 def _split(name: str) -> tuple[str, str]:
     parts = _NAME.fullmatch(name)
     return ("", name) if parts is None else (parts["path"], parts["own"])
+
+
+def _is_in_winner(branch: Branch, *, is_wait: bool) -> bool:
+    """Return whether a new call is part of a recorded winner of a race, which should need no new calls.
+
+    An asyncio task that the winner leaves running may make new calls. Its steps start after the winner has
+    returned, but its waits can start earlier, so only the winner's own waits count.
+    """
+    scopes = branch.scopes
+    if is_wait:
+        scopes = scopes[-1:] if branch.is_member else ()
+    return any(isinstance(scope, Member) and scope.has_won for scope in scopes)
 
 
 def _shown(journal_key: JournalKey) -> str:
