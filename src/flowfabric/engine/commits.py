@@ -84,6 +84,8 @@ def build_commit(works: Sequence[Work], working_set: WorkingSet) -> Commit | Non
     for key, record in final.items():
         before, version = loaded.get(key), versions.get(key, 0)
         if before is None and record is None:
+            # The batch has created and deleted the record, which is valid only if it is still absent.
+            commit.relied_on.append((key, version))
             continue
         new = index_rows(record)
         commit.changes.append(Change(key, version, record, new))
@@ -100,7 +102,7 @@ def build_commit(works: Sequence[Work], working_set: WorkingSet) -> Commit | Non
             and versions.get(payload_key := f"{Payload.KIND}/{before.execution_id}") == version
         ):
             read.discard(payload_key)
-    commit.relied_on = [(key, versions[key]) for key in read.difference(final)]
+    commit.relied_on += [(key, versions[key]) for key in read.difference(final)]
     return commit
 
 
