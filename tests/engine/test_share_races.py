@@ -12,8 +12,14 @@ from flowfabric.contracts.branches import SuspendBranchesArgs
 from flowfabric.contracts.budgets import UsageApplied
 from flowfabric.contracts.children import SubmitChildrenArgs
 from flowfabric.contracts.policy import ExecutionPolicy
-from flowfabric.contracts.quotas import AdmissionGranted, CheckAdmissionArgs
-from flowfabric.contracts.spending import ReadCostArgs, RecordCostArgs
+from flowfabric.contracts.quotas import AdmissionGranted, CheckAdmissionArgs, ReleaseAdmissionArgs
+from flowfabric.contracts.spending import (
+    OverLimit,
+    ReadCostArgs,
+    RecordCostArgs,
+    ReserveUsageArgs,
+    SettleUsageArgs,
+)
 from flowfabric.core.records import child_id
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing import Bed, ManualClock, StoreAround
@@ -126,3 +132,38 @@ async def test_a_parent_counts_the_cost_of_every_child(rivals):
     await rivals.each(record, range(LIMIT))
     cost = await rivals[0].execute(ReadCostArgs(execution_id=parent.execution_id))
     assert cost.tree == {"tokens": LIMIT}
+
+
+async def test_a_quota_whose_slots_are_released_meanwhile_is_never_exceeded(rivals):
+    quota_id, holders = await new_quota(rivals[0], cap=8), set()
+
+    async def occupy(bed, execution_id):
+        slot = {"quota_policy_id": quota_id, "execution_id": execution_id}
+        if isinstance(await bed.execute(CheckAdmissionArgs(**slot)), AdmissionGranted):
+            holders.add(execution_id)
+            assert len(holders) <= 8
+            await pause(rivals.random, 60)
+            holders.remove(execution_id)
+            await rivals.random.choice(rivals).execute(ReleaseAdmissionArgs(**slot))
+
+    await rivals.each(occupy, [await rivals[0].create() for _ in range(LIMIT)])
+
+
+@pytest.mark.parametrize("limit", ["budget", "cost"])
+async def test_reservations_that_are_settled_meanwhile_add_up(rivals, limit):
+    budget_id = await new_budget(rivals[0], hard=LIMIT) if limit == "budget" else None
+    parent, children = await start_family(rivals[0], 4, policy=ExecutionPolicy(limits={"tokens": LIMIT}))
+
+    async def pay(bed, number):
+        child = children[number % len(children)]
+        name = {"execution_id": child.execution_id, "reservation_id": str(number), "budget_id": budget_id}
+        reserved = await bed.execute(ReserveUsageArgs(**name, fence=child.fence, amounts={"tokens": 2}))
+        if isinstance(reserved, OverLimit):
+            return 0
+        await rivals.random.choice(rivals).execute(SettleUsageArgs(**name, spent={"tokens": 1}))
+        return 1
+
+    paid = sum(await rivals.each(pay, range(LIMIT)))
+    cost = await rivals[0].execute(ReadCostArgs(execution_id=parent.execution_id))
+    counted = await tokens_used(rivals[0], budget_id) if budget_id else cost.tree["tokens"]
+    assert 1 < paid == counted < LIMIT
