@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from flowfabric.client.updates import Update
     from flowfabric.contracts.policy import ExponentialBackoff, FixedBackoff
     from flowfabric.errors import FlowFabricError, RunCancelled, RunExpired, RunFailed, RunSkipped
-    from flowfabric.handlers import Handler
+    from flowfabric.handlers import BoundCall, Handler
     from flowfabric.handlers.dependencies import Depends
     from flowfabric.handlers.exceptions import Fatal, Retry
     from flowfabric.task import PublishedWaitpoint, ReceivedSignal, SignalTimeout, SyncTask, Task
@@ -36,6 +36,7 @@ __all__ = [
     "Answer",
     "Approval",
     "ApprovalRequest",
+    "BoundCall",
     "Budget",
     "Cron",
     "Decision",

@@ -39,7 +39,7 @@ from flowfabric.contracts.ids import DEFAULT_NAMESPACE, Name
 from flowfabric.contracts.lanes import SetLaneStateArgs
 from flowfabric.contracts.limits import FAILED_RETENTION_MS, RETENTION_MS, SAFE_INTEGER_MAX
 from flowfabric.contracts.states import LaneState
-from flowfabric.handlers import Handler
+from flowfabric.handlers import Handler, Target, unbound
 from flowfabric.settings import DEFAULT_URL, empty_setting_error, variable
 from flowfabric.util import constants
 from flowfabric.util.arguments import milliseconds, require
@@ -245,7 +245,7 @@ class FlowFabric(HandlerRegistry):
 
     @overload
     async def submit(
-        self, handler: Handler[..., R], input: Any = None, **options: Unpack[SubmitOptions]
+        self, handler: Target[R], input: Any = None, **options: Unpack[SubmitOptions]
     ) -> Run[R]: ...
 
     @overload
@@ -253,7 +253,7 @@ class FlowFabric(HandlerRegistry):
 
     async def submit(
         self,
-        handler: Handler[..., Any] | str,
+        handler: Target[Any] | str,
         input: Any = None,  # noqa: A002 - the natural name for users
         **options: Unpack[SubmitOptions],
     ) -> Run[Any]:
@@ -262,8 +262,9 @@ class FlowFabric(HandlerRegistry):
         In a handler that takes a ``Task``, the call is journalled, so a re-run does not submit again.
 
         Args:
-            handler: a registered handler, or the name of an execution kind. For a kind that this app has no
-                handler for, the input schema and options come from the declaration that workers published.
+            handler: a registered handler, a call from ``handler.bind(...)``, or the name of an execution
+                kind. For a kind that this app has no handler for, the input schema and options come from
+                the declaration that workers published.
             input: the handler's input: any JSON-serialisable value, or bytes.
             **options: see ``SubmitOptions``.
 
@@ -273,12 +274,13 @@ class FlowFabric(HandlerRegistry):
             Unencodable: the input cannot be serialised; nothing was submitted.
         """
         engine = self.engine
+        handler, value = unbound(handler, input)
         if (calls := handler_calls()) is not None:
             [run] = await self._submissions.submit_once(
-                calls, self._engine_of_runs, handler, [input], options
+                calls, self._engine_of_runs, handler, [value], options
             )
             return run
-        [command] = await self._submissions.creations(engine, handler, [input], options)
+        [command] = await self._submissions.creations(engine, handler, [value], options)
         return self._submissions.run(self._engine_of_runs, handler, await engine.execute(command))
 
     @overload
@@ -294,7 +296,7 @@ class FlowFabric(HandlerRegistry):
     async def submit_many(
         self, handler: Handler[..., Any] | str, inputs: Sequence[Any], **options: Unpack[SubmitOptions]
     ) -> list[Run[Any]]:
-        """Submit one execution per input, all of the same kind, in one call; see ``submit``.
+        """Submit one execution per input or bound call, all of the same kind; see ``submit``.
 
         If the call fails, repeating it on this app within 15 minutes submits only the missing executions.
         With an ``idempotency_key``, any process can repeat it safely: the inputs get the keys ``key/0``,
@@ -552,7 +554,7 @@ class FlowFabric(HandlerRegistry):
         self,
         name: str,
         when: Cron | Every,
-        handler: Handler[..., Any] | str,
+        handler: Target[Any] | str,
         input: Any = None,  # noqa: A002 - the natural name for users
         **options: Unpack[SubmitOptions],
     ) -> Schedule:
@@ -561,7 +563,7 @@ class FlowFabric(HandlerRegistry):
         Args:
             name: the schedule's name, which is unique in the namespace.
             when: the times at which to submit, as a ``Cron`` or an ``Every``.
-            handler: a registered handler, or the name of an execution kind that a worker handles.
+            handler: a registered handler, a bound call, or the name of a kind that a worker handles.
             input: the input of each scheduled execution.
             **options: the options of ``submit``, except ``execution_id``, ``idempotency_key`` and
                 ``deadline``.
@@ -570,10 +572,11 @@ class FlowFabric(HandlerRegistry):
             ScheduleConflict: outside ``on_start``, a schedule with this name has different declared values.
             InvalidInput: the input or an option is invalid.
         """
+        handler, value = unbound(handler, input)
         if isinstance(handler, str):
             handler = self.handlers.get(handler, handler)
         creation = await schedule_creation(
-            self.engine, self.namespace, name, when, handler=handler, value=input, options=options
+            self.engine, self.namespace, name, when, handler=handler, value=value, options=options
         )
         await self._declarations.create(self.engine, creation)
         return self.schedule(name)

@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from flowfabric.contracts.events import AnyEvent, Family
     from flowfabric.engine.operations.events import Feed as AsyncFeed
     from flowfabric.engine.operations.events import FeedOptions
-    from flowfabric.handlers import Handler
+    from flowfabric.handlers import Handler, Target
     from flowfabric.worker import Worker
 
 __all__ = ["Budget", "Each", "Engine", "Feed", "FlowFabric", "FlowRun", "Quota", "Run", "Runs", "Schedule"]
@@ -129,16 +129,14 @@ class FlowFabric(HandlerRegistry):
         self.stop()
 
     @overload
-    def submit(
-        self, handler: Handler[..., R], input: Any = None, **options: Unpack[SubmitOptions]
-    ) -> Run[R]: ...
+    def submit(self, handler: Target[R], input: Any = None, **options: Unpack[SubmitOptions]) -> Run[R]: ...
 
     @overload
     def submit(self, handler: str, input: Any = None, **options: Unpack[SubmitOptions]) -> Run[Any]: ...
 
     def submit(
         self,
-        handler: Handler[..., Any] | str,
+        handler: Target[Any] | str,
         input: Any = None,  # noqa: A002 - the natural name for users
         **options: Unpack[SubmitOptions],
     ) -> Run[Any]:

@@ -400,7 +400,7 @@ async def test_what_a_handler_takes_for_no_input_is_accepted_by_name(apps):
     await publish(ff)
     for kind, value in (("optional", None), ("keywords", None), ("keywords", {}), ("nothing", 7)):
         await web.submit(kind, value)
-    for kind, value in (("fulfil", None), ("fulfil", b"\x89PNG"), ("optional", 7), ("keywords", GOOD)):
+    for kind, value in (("fulfil", None), ("fulfil", b"\x89PNG"), ("optional", 7), ("keywords", {"size": 1})):
         with pytest.raises(errors.InvalidInput):
             await web.submit(kind, value)
 

@@ -22,8 +22,6 @@ from flowfabric.codec import (
     encode_result,
     encode_value,
 )
-from flowfabric.contracts.explaining import ExplainExecutionArgs
-from flowfabric.errors import InvalidInput
 from flowfabric.testing import simulate
 from tests.codec.samples import (
     SELF_DESCRIBING,
@@ -322,21 +320,6 @@ class Order:
 def test_a_dataclass_that_was_read_is_written_with_its_defaults():
     orders = decode_value(b'{"a":[{"cents":1}]}', "json", dict[str, list[Order]])
     assert encode_value(orders)[0] == b'{"a":[{"cents":1,"currency":"EUR"}]}'
-
-
-async def purge(*, dry_run: bool = False) -> bool:
-    return dry_run
-
-
-async def test_an_input_that_would_fill_no_parameter_is_refused_or_held_back(ff, sim):
-    unknown = await ff.submit("purge", {"dry_run": True}, delay=1)
-    handler = ff.handler(purge)
-    with pytest.raises(InvalidInput, match="an input does not fill dry_run"):
-        await ff.submit(handler, {"dry_run": True})
-    assert await (await ff.submit(handler)).result() is False
-    await sim.advance(2)
-    found = await ff.engine.execute(ExplainExecutionArgs(execution_id=unknown.execution_id))
-    assert "an input does not fill dry_run" in found.sentence
 
 
 async def test_an_input_for_a_handler_without_parameters_is_reported_once(ff, sim, caplog):

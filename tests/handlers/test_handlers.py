@@ -169,10 +169,7 @@ def yielding_plain() -> Iterator[int]:
     yield 1
 
 
-async def too_many(task: Task, first: int, second: int) -> None: ...
-
-
-async def by_keyword(task: Task, *, value: int) -> None: ...
+async def second_unreadable(task: Task, first: int, second: "Callables") -> None: ...
 
 
 async def holds_sync(task: SyncTask) -> None: ...
@@ -195,8 +192,7 @@ async def gives_unreadable() -> list[Callables]: ...  # type: ignore[empty-body]
     [
         (yielding, "cannot yield"),
         (yielding_plain, "cannot yield"),
-        (too_many, "got first, second. Combine"),
-        (by_keyword, "one positional input, got value"),
+        (second_unreadable, "the parameter 'second' of handler 'second_unreadable' cannot be Callables"),
         (holds_sync, "an async handler takes a Task, not a SyncTask"),
         (holds_async, "a sync handler takes a SyncTask, not a Task"),
         (unresolved, "import them at module level"),

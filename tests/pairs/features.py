@@ -232,6 +232,13 @@ async def child(task, world):
 
 
 @feature
+async def bound_calls(task, world):
+    child = world.handler("child")
+    calls = [child.bind(world.job(name, HOUR), label=name) for name in ("crop", "tint")]
+    return [await task.call(child.bind(world.job("scale"), label="scale")), *await task.map(child, calls)]
+
+
+@feature
 async def failed_child(task, world):
     try:
         return await task.call("child", world.job("scan", fails=True))

@@ -80,10 +80,12 @@ def deployment(trial, version=1, fits=True):
             connection.is_open = False
 
     def register(kind, code, **options):
-        async def in_loop(task: Task, job: dict, connection: Connection = Depends(connect)):
+        async def in_loop(task: Task, job: dict, connection: Connection = Depends(connect), label: str = ""):
+            assert label in ("", job["name"])
             return await code(task, World(trial, task, ff, job, connection), job)
 
-        def in_thread(task: SyncTask, job: dict, connection: Connection = Depends(connect)):
+        def in_thread(task: SyncTask, job: dict, connection: Connection = Depends(connect), label: str = ""):
+            assert label in ("", job["name"])
             own = PlainTask(task)
             return finish(code(own, World(trial, own, Awaitable(ff), job, connection), job))
 

@@ -75,6 +75,9 @@ class World:
         """The input of another handler: it has two effects, between which it sleeps or fails."""
         return {"name": name, "part": self.part, "duration": duration, "fails": fails}
 
+    def handler(self, kind):
+        return self.ff.handlers[kind]
+
     def join_worker(self):
         """Let a simulated crash reach this thread, which has none of the handler's context variables."""
         current_worker.set(self._worker)

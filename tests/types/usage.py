@@ -7,6 +7,7 @@ import apsw
 import psycopg
 
 from flowfabric import (
+    BoundCall,
     ExponentialBackoff,
     FlowFabric,
     Member,
@@ -115,6 +116,59 @@ async def submits() -> None:
     await ff.submit(bare, priority="high")  # type: ignore[call-overload]
     ff.handler(retry=3)  # type: ignore[call-overload]
     ff.handler(priority="high")  # type: ignore[call-overload]
+
+
+@ff.handler(retries=3)
+async def send(task: Task, to: str, size: int, *, priority: str = "normal") -> str:
+    """Several parameters after the task."""
+    return to * size + priority
+
+
+@ff.handler
+def add(a: int, b: int) -> int:
+    """Several parameters without a task."""
+    return a + b
+
+
+@ff.handler
+def loose(data: dict[str, Any], limit: int) -> int:
+    """A first parameter that is partly untyped."""
+    return len(data) + limit
+
+
+@ff.handler
+async def any_first(value: object, limit: int) -> int:
+    """A first parameter that would accept the task, but is an argument."""
+    return limit
+
+
+@ff.handler
+async def untyped_later(task: Task, value: dict[str, Any]) -> int:
+    """A partly untyped parameter after the task leaves ``bind`` unchecked, but the result typed."""
+    return len(value)
+
+
+async def binds(task: Task, blocking_task: SyncTask) -> None:
+    """The arguments of a bound call are checked, and its run has the handler's result type."""
+    call = send.bind("ada", 3, priority="low")
+    assert_type(call, BoundCall[str])
+    assert_type(await ff.submit(call, priority=9), Run[str])
+    assert_type(await ff.submit_many(send, [call]), list[Run[str]])
+    assert_type(await task.call(add.bind(1, b=2)), int)
+    assert_type(await task.submit(call), Run[str])
+    assert_type(blocking_task.call(counted.bind(Document())), int)
+    assert_type(blocking.submit(call), sync.Run[str])
+    assert_type(ff.flow("kind").add(call), Member[str])
+    assert_type(loose.bind({}, 1), BoundCall[int])
+    assert_type(any_first.bind(None, 1), BoundCall[int])
+    assert_type(await ff.submit(untyped_later, {}), Run[int])
+    await ff.submit(untyped_later.bind({}))
+    send.bind("ada")  # type: ignore[call-arg]
+    send.bind("ada", "3")  # type: ignore[arg-type]
+    send.bind("ada", 3, colour="red")  # type: ignore[call-arg]
+    add.bind(1)  # type: ignore[call-arg]
+    loose.bind({})  # type: ignore[call-arg]
+    counted.bind(5)  # type: ignore[arg-type]
 
 
 async def within(

@@ -63,13 +63,13 @@ from flowfabric.contracts.states import PublicState
 from flowfabric.core.topics import flow_topic
 from flowfabric.engine.ids import deterministic_execution_id, new_execution_id, new_flow_id, new_uuid4
 from flowfabric.errors import FlowNotFound, FlowRunCancelled, FlowRunFailed, IdempotencyConflict, InvalidInput
-from flowfabric.handlers import require_handler
+from flowfabric.handlers import require_handler, unbound
 from flowfabric.handlers.branches import waiting_for_others
 from flowfabric.util.arguments import refusal, require, seconds
 
 if TYPE_CHECKING:
     from flowfabric.engine.interface import AnyEngine, Clock
-    from flowfabric.handlers import Handler
+    from flowfabric.handlers import Handler, Target
 
 R = TypeVar("R")
 
@@ -196,7 +196,7 @@ class Flow:
     @overload
     def add(
         self,
-        handler: Handler[..., R],
+        handler: Target[R],
         input: Any = None,
         *,
         after: After = (),
@@ -217,7 +217,7 @@ class Flow:
 
     def add(
         self,
-        handler: Handler[..., Any] | str,
+        handler: Target[Any] | str,
         input: Any = None,  # noqa: A002 - the natural name for users
         *,
         after: After = (),
@@ -227,7 +227,7 @@ class Flow:
         """Add a member to the flow, and return it.
 
         Args:
-            handler: a registered handler, or the name of an execution kind that a worker handles.
+            handler: a registered handler, a bound call, or the name of a kind that a worker handles.
             input: the handler's input: any JSON-serialisable value, or bytes.
             after: the members that must succeed first. ``task.inputs()`` returns their results.
             name: the member's name in this flow. Defaults to its kind, with a number appended if another
@@ -240,6 +240,7 @@ class Flow:
             InvalidInput: the value of an option is invalid.
             ValueError: the name is taken or empty, or ``after`` contains a member of another flow.
         """
+        handler, value = unbound(handler, input)
         require_handler(handler)
         require_options(options)
         if {"idempotency_key", "execution_id"} & options.keys():
@@ -254,7 +255,7 @@ class Flow:
                 raise ValueError(f"{upstream!r} is not a member of this flow")
         member: Member[Any] = Member(self, self._name(handler, name), handler)
         self.members[member.name] = member
-        self._parts.append(_MemberSpec(member, input, join, options))
+        self._parts.append(_MemberSpec(member, value, join, options))
         return member
 
     def _name(self, handler: Handler[..., Any] | str, requested: str | None) -> str:

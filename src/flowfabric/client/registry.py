@@ -58,8 +58,8 @@ class HandlerOptions(TypedDict, total=False):
     """The usage limits, by dimension, that apply to each execution together with its children."""
     quota: str | None
     """The name of the quota policy that limits the rate and concurrency of the handler's executions."""
-    quota_key: Callable[[Any], str | int | UUID | None] | None
-    """A function that returns the quota key of an input, such as its customer id.
+    quota_key: Callable[..., str | int | UUID | None] | None
+    """A function that returns the quota key, such as a customer id, from the handler's arguments.
 
     The quota's limits apply to each key separately. The function is called in the submitting process.
     """
@@ -157,8 +157,8 @@ class HandlerRegistry(Registering):
         Use it as a decorator, either bare (``@ff.handler``) or with options (``@ff.handler(retries=3)``).
 
         Args:
-            function: an async or sync function. It may take a ``Task``, an input, both or neither, and any
-                number of ``Depends`` parameters.
+            function: an async or sync function. Its first parameter may be a ``Task``; the others are its
+                arguments and its ``Depends`` parameters.
             options: the handler's lane, retries, timeouts and other options; see ``HandlerOptions``.
 
         Raises:

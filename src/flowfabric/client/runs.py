@@ -36,6 +36,7 @@ from flowfabric.contracts.suspensions import ListPendingWaitpointsArgs, ReadWait
 from flowfabric.core.topics import ended_topic
 from flowfabric.engine.ids import new_signal_id
 from flowfabric.errors import RunCancelled, RunExpired, RunFailed, RunSkipped
+from flowfabric.handlers import encode_by_name
 from flowfabric.handlers.branches import waiting_for_others
 from flowfabric.handlers.calls import engine_code
 from flowfabric.util.arguments import amounts, require, seconds
@@ -281,13 +282,13 @@ class Run(Generic[T]):
         Args:
             step: the name of the first step to run again. The copy reuses the journal entries recorded before
                 that step's first use.
-            input: the copy's input. Defaults to this execution's input.
+            input: the copy's input, or a bound call of its handler. Defaults to this execution's input.
 
         Raises:
             InvalidInput: the execution has no such step; the message lists its steps.
             ReplayNotAllowed: a rollback has undone the steps before ``step``.
         """
-        data, encoding = (None, None) if input is None else encode_message(input)
+        data, encoding = (None, None) if input is None else encode_by_name(None, input)
         fork = ForkExecutionArgs(
             execution_id=await self._id(), step=step, input_payload=data, payload_encoding=encoding
         )

@@ -13,7 +13,6 @@ from msgspec.structs import replace
 from flowfabric.client.batches import FailedBatches
 from flowfabric.client.run_calls import RunCalls, Sender
 from flowfabric.client.runs import Run
-from flowfabric.codec import encode_message
 from flowfabric.contracts.executions import (
     CreateExecutionArgs,
     CreateExecutionResult,
@@ -26,7 +25,7 @@ from flowfabric.core.policies import SUBMISSION_TIME_FIELDS, with_early_parts
 from flowfabric.engine.ids import StickyIds, execution_id_of
 from flowfabric.engine.outages import may_pass
 from flowfabric.errors import FlowFabricError, InvalidInput
-from flowfabric.handlers import Handler, require_handler
+from flowfabric.handlers import Handler, encode_by_name, require_handler
 from flowfabric.util import constants
 from flowfabric.util.arguments import (
     amounts,
@@ -159,6 +158,7 @@ class Submissions:
             if (wait_ms := delay_ms(options.get("delay"))) is not None:
                 delay_until = await clock.now() + wait_ms
         registered = self._known(handler)
+        kind = handler if isinstance(handler, str) else handler.kind
         if registered is not None and registered.policy is not None:
             policy = with_early_parts(policy, registered.policy)
         priority, execution_id = options.get("priority"), options.get("execution_id")
@@ -170,7 +170,7 @@ class Submissions:
         commands = []
         for value in inputs:
             payload, encoding = (
-                encode_message(value) if registered is None else registered.encode_input(value)
+                encode_by_name(kind, value) if registered is None else registered.encode_input(value)
             )
             quota_key = options.get("quota_key")
             if registered is not None and quota_key is None:
@@ -181,7 +181,7 @@ class Submissions:
                 execution_id=_ids.mint(quota_key) if execution_id is None else execution_id,
                 namespace=self.namespace,
                 lane_id=options.get("lane") or (registered.lane if registered else constants.DEFAULT_LANE),
-                execution_kind=handler if isinstance(handler, str) else handler.kind,
+                execution_kind=kind,
                 input_payload=payload,
                 payload_encoding=encoding,
                 priority=priority if priority is not None else (registered.priority if registered else 0),

@@ -16,11 +16,12 @@ from flowfabric.client.flows import Flow, FlowRun, require_flow
 from flowfabric.client.runs import Run, send_signal
 from flowfabric.client.submissions import Submissions, SubmitOptions, require_options_for_many, with_own_keys
 from flowfabric.engine.transactions import InlineEngine
+from flowfabric.handlers import unbound
 
 if TYPE_CHECKING:
     from flowfabric.contracts.signals import DeliverSignalResult
     from flowfabric.engine.interface import AnyEngine
-    from flowfabric.handlers import Handler
+    from flowfabric.handlers import Handler, Target
     from flowfabric.stores.base import Borrowed
 
 R = TypeVar("R")
@@ -69,6 +70,12 @@ class TransactionCore:
             commands = await self._submissions.creations(self._store, handler, inputs, options)
             outcomes = await self._inline.execute_many(with_own_keys(commands) if is_many else commands)
         return [self._submissions.run(self._engine, handler, outcome) for outcome in outcomes]
+
+    async def submit_one(self, target: Target[Any] | str, value: Any, options: SubmitOptions) -> Run[Any]:
+        """Submit one execution."""
+        handler, value = unbound(target, value)
+        [run] = await self.submit(handler, [value], options)
+        return run
 
     async def submit_flow(self, flow: Flow, idempotency_key: str | None) -> FlowRun:
         """Submit a flow atomically."""
@@ -119,7 +126,7 @@ class Transaction:
 
     @overload
     async def submit(
-        self, handler: Handler[..., R], input: Any = None, **options: Unpack[SubmitOptions]
+        self, handler: Target[R], input: Any = None, **options: Unpack[SubmitOptions]
     ) -> Run[R]: ...
 
     @overload
@@ -127,14 +134,14 @@ class Transaction:
 
     async def submit(
         self,
-        handler: Handler[..., Any] | str,
+        handler: Target[Any] | str,
         input: Any = None,  # noqa: A002 - the natural name for users
         **options: Unpack[SubmitOptions],
     ) -> Run[Any]:
         """Submit one execution, which exists once the transaction has committed.
 
         Args:
-            handler: a registered handler, or the name of an execution kind that a worker handles.
+            handler: a registered handler, a bound call, or the name of a kind that a worker handles.
             input: the handler's input: any JSON-serialisable value, or bytes.
             **options: see ``SubmitOptions``.
 
@@ -146,8 +153,7 @@ class Transaction:
             UnusableConnection: the connection does not lead to the store's database.
             StoreError: the connection is unsuitable for the store, or the store failed.
         """
-        [run] = await self._core.submit(handler, [input], options)
-        return run
+        return await self._core.submit_one(handler, input, options)
 
     @overload
     async def submit_many(
@@ -213,22 +219,19 @@ class SyncTransaction:
         self._core = inside
 
     @overload
-    def submit(
-        self, handler: Handler[..., R], input: Any = None, **options: Unpack[SubmitOptions]
-    ) -> Run[R]: ...
+    def submit(self, handler: Target[R], input: Any = None, **options: Unpack[SubmitOptions]) -> Run[R]: ...
 
     @overload
     def submit(self, handler: str, input: Any = None, **options: Unpack[SubmitOptions]) -> Run[Any]: ...
 
     def submit(
         self,
-        handler: Handler[..., Any] | str,
+        handler: Target[Any] | str,
         input: Any = None,  # noqa: A002 - the natural name for users
         **options: Unpack[SubmitOptions],
     ) -> Run[Any]:
         """Submit one execution; see ``Transaction.submit``."""
-        [run] = _finish(self._core.submit(handler, [input], options))
-        return run
+        return _finish(self._core.submit_one(handler, input, options))
 
     @overload
     def submit_many(

@@ -43,6 +43,7 @@ from flowfabric.codec.roundtrip import (
     lost_part,
     parts_in,
     restored,
+    with_zones,
     zone_label,
 )
 from flowfabric.codec.type_hints import name_of, union_members
@@ -135,7 +136,7 @@ def encode_message(value: Any) -> tuple[bytes, str]:
     if _has_private_part(value):
         with suppress(*_ENCODE_ERRORS):
             data = add_marks(write_json(expanded(value)), value)
-    return (_with_zones(data, value) if _TIME.search(data) and has_zone(value) else data), JSON
+    return (with_zones(data, value) if _TIME.search(data) and has_zone(value) else data), JSON
 
 
 def _has_private_part(value: Any) -> bool:
@@ -213,7 +214,7 @@ def _encode_lossless(value: Any, expected: Any, *, result_of: str | None) -> byt
         is_same = is_equal(value, decoded) or (not is_result and is_equal(value, parse_json(form)))
         data, changed = form, None
         if is_same and not (is_result and reader.shape.has_equal_members):
-            data = _with_zones(form, value) if reader.may_have_times() and has_zone(value) else form
+            data = with_zones(form, value) if reader.may_have_times() and has_zone(value) else form
         elif is_unvalidated or _may_need_labels(value, reader, is_result=is_result):
             with suppress(RecursionError):
                 data, decoded, changed = _labelled(form, value, decoded, reader.shape, is_result=is_result)
@@ -260,14 +261,6 @@ def _report_change(sent: Any, read: Any, reader: Reader, result_of: str | None) 
             f"{change}, because both have the same JSON form; use only one of the two classes in the "
             "type annotation"
         )
-
-
-def _with_zones(data: bytes, value: Any) -> bytes:
-    """Append a time zone label to the JSON for each datetime or time in the value that has a ``ZoneInfo``."""
-    with suppress(RecursionError):
-        parts = parts_in(value, parse_json(without_class_tags(data)), shape_of(Any))
-        return with_labels(data, [zone_label(part.value) for part in parts])
-    return data
 
 
 def _may_need_labels(value: Any, reader: Reader, *, is_result: bool) -> bool:

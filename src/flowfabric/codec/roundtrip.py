@@ -21,11 +21,13 @@ from flowfabric.codec.json_form import (
     is_json_key,
     is_root_model,
     is_sequence,
+    parse_json,
     with_fields,
     write_json,
     zone_class,
 )
 from flowfabric.codec.type_shapes import Form, Shape, collection_of, shape_of
+from flowfabric.core.payload_marks import with_labels, without_class_tags
 
 _STANDARD_SUBCLASSES: Final = (datetime, bool, IPv4Interface, IPv6Interface)
 """The standard library classes that are encoded differently from their base classes."""
@@ -146,6 +148,14 @@ def zone_label(value: Any) -> str:
     """
     zone: Any = value.tzinfo if isinstance(value, (datetime, time)) else None
     return f"@{zone.key}" if isinstance(zone, zone_class() or ()) and zone.key else ""
+
+
+def with_zones(data: bytes, value: Any) -> bytes:
+    """Append a time zone label to the JSON for each datetime or time in the value that has a ``ZoneInfo``."""
+    with suppress(RecursionError):
+        parts = parts_in(value, parse_json(without_class_tags(data)), shape_of(Any))
+        return with_labels(data, [zone_label(part.value) for part in parts])
+    return data
 
 
 def class_label(sent: Part, read: Any) -> str:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import functools
 import inspect
+from collections.abc import Mapping, Sequence
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
@@ -23,7 +24,13 @@ from flowfabric.codec.json_readers import reader_of
 from flowfabric.codec.type_hints import name_of, union_members
 from flowfabric.codec.type_shapes import UNTYPED, Form, Shape, shape_of, subclasses_of
 from flowfabric.contracts.limits import JSON_CHARS_MAX
-from flowfabric.core.payload_schemas import COERCING, UNCHECKED, VALIDATED, unchecked_keywords
+from flowfabric.core.payload_schemas import (
+    COERCING,
+    LISTS_ARGUMENTS,
+    UNCHECKED,
+    VALIDATED,
+    unchecked_keywords,
+)
 
 _CHECKED_SCALARS: Final = (
     str, int, float, bool, None, NoneType, Literal, date, datetime, time, timedelta, Decimal, UUID,
@@ -53,6 +60,44 @@ def input_schema(kind: Any) -> str:
         is_certain = False
     if not is_certain:
         text = msgspec.json.encode({**msgspec.json.decode(text), UNCHECKED: True}).decode()
+    return text if len(text) <= JSON_CHARS_MAX else ""
+
+
+def arguments_schema(
+    schemas: Mapping[str, str], *, positional: Sequence[str], required: Sequence[str], others: str | None
+) -> str:
+    """Return the schema of an input that lists arguments, as an object by name or an array by position.
+
+    Args:
+        schemas: the ``input_schema`` of each parameter, by name.
+        positional: the names of the parameters that can be given by position.
+        required: the names of the parameters without a default.
+        others: the schema of the arguments with other names, or None if there may be none.
+    """
+    top: dict[str, Any] = {LISTS_ARGUMENTS: True}
+    definitions: dict[str, Any] = {}
+
+    def embedded(text: str) -> dict[str, Any]:
+        part: dict[str, Any] = msgspec.json.decode(text or "{}")
+        top.update({keyword: part.pop(keyword) for keyword in (COERCING, VALIDATED) if keyword in part})
+        own = part.pop("$defs", {})
+        if any(definitions.get(name, definition) != definition for name, definition in own.items()):
+            return {}  # Two different classes have the same name.
+        definitions.update(own)
+        return part
+
+    properties = {name: embedded(text) for name, text in schemas.items()}
+    schema: dict[str, Any] = {
+        "type": "object",
+        "properties": properties,
+        "required": required,
+        "additionalProperties": False if others is None else embedded(others),
+    }
+    if positional and set(required) <= set(positional):
+        items = [properties[name] for name in positional]
+        schema |= {"type": ["object", "array"], "prefixItems": items}
+        schema |= {"minItems": len(required), "maxItems": len(positional)}
+    text = msgspec.json.encode({**schema, **({"$defs": definitions} if definitions else {}), **top}).decode()
     return text if len(text) <= JSON_CHARS_MAX else ""
 
 

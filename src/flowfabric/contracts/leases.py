@@ -33,6 +33,7 @@ from flowfabric.contracts.ids import (
 from flowfabric.contracts.journal import JournalEntry
 from flowfabric.contracts.limits import (
     CLAIM_BATCH_MAX,
+    ENCODINGS_MAX,
     GRANT_TTL_MS_MAX,
     LEASE_HISTORY_GRACE_MS,
     LEASE_TTL_MS_MAX,
@@ -360,6 +361,11 @@ class ClaimBatchArgs(Command[ClaimBatchResult]):
     """Whether the worker reports, with ``ReportStopArgs``, when a handler stops after losing its lease.
 
     If true, the execution can keep its quota slot after the lease is lost, until the handler has stopped.
+    """
+    encodings: Annotated[frozenset[Name], Meta(max_length=ENCODINGS_MAX)] = frozenset()
+    """The input encodings that the worker can read, among those that it could mistake for a plain value.
+
+    An execution whose input has the encoding ``json+arguments`` is claimed only by a worker that lists it.
     """
 
     def validate(self) -> None:

@@ -126,6 +126,8 @@ class ClaimCandidateArgs(Command[ClaimCandidateResult]):
 
     Only for such a worker does a quota slot stay occupied after the lease is lost.
     """
+    encodings: frozenset[str] = frozenset()
+    """See ``ClaimBatchArgs.encodings``."""
 
 
 class TickScheduleArgs(Command[ScheduleUpdated]):

@@ -11,6 +11,9 @@ import re
 import zlib
 from typing import Final
 
+ARGUMENTS: Final = "json+arguments"
+"""The encoding of an input that is a JSON object of a handler's arguments by name."""
+
 UNSET: Final = b"\t \t"
 """The whitespace, placed between a key and its colon, that marks a Pydantic field as not explicitly set.
 
@@ -91,6 +94,6 @@ def without_marks(data: bytes, encoding: str | None) -> bytes:
 
     The result is used in digests and comparisons.
     """
-    if encoding != "json":
+    if encoding not in ("json", ARGUMENTS):
         return data
     return without_class_tags(split_labels(data)[0].replace(UNSET + b":", b":"))

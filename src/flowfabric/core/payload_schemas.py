@@ -17,7 +17,7 @@ from uuid import UUID
 
 import msgspec
 
-from flowfabric.core.payload_marks import without_class_tags
+from flowfabric.core.payload_marks import ARGUMENTS, without_class_tags
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -38,6 +38,9 @@ VALIDATED: Final = "x-validated"
 
 ALIASES: Final = "x-aliases"
 """An object schema keyword that maps field names to the aliases under which they may also be sent."""
+
+LISTS_ARGUMENTS: Final = "x-arguments"
+"""A top-level schema keyword meaning that the input lists the handler's arguments."""
 
 CHECKED_KEYWORDS: Final = frozenset({
     "$ref", "additionalProperties", "allOf", "anyOf", "const", "enum", "exclusiveMaximum", "exclusiveMinimum",
@@ -96,7 +99,7 @@ def input_misfit(schema: str, payload: bytes, encoding: str | None) -> str | Non
 
     If the input's encoding is not JSON, the handler decodes it according to its own type, as text or as JSON.
     """
-    if not schema:
+    if not schema or (encoding == ARGUMENTS and f'"{LISTS_ARGUMENTS}"' not in schema):
         return None
     if encoding is None or "json" in encoding.lower():
         misfit = payload_misfit(schema, without_class_tags(payload), "json")

@@ -1,27 +1,19 @@
-"""``Handler``: a registered function together with the options of its decorator."""
+"""``Handler``, a registered function with the options of its decorator, and ``BoundCall``, a call of it."""
 
 from __future__ import annotations
 
 import functools
 import inspect
-import logging
 import typing
-from collections.abc import Awaitable, Callable, Container, Coroutine, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from datetime import timedelta
-from typing import Any, ClassVar, Final, Generic, ParamSpec, TypeVar
-from uuid import UUID
+from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Protocol, TypeAlias, TypeVar, overload
 
 import msgspec
 
-from flowfabric.codec import Undecodable, decode_accepted, decode_value, encode_value, require_type
+from flowfabric.codec import Undecodable, encode_message, require_type
 from flowfabric.codec.schemas import declared_schemas
-from flowfabric.codec.type_hints import (
-    annotations_of,
-    function_scope,
-    resolve,
-    signature_of,
-    without_metadata,
-)
+from flowfabric.codec.type_hints import signature_of
 from flowfabric.contracts.limits import RETRIES_DEFAULT
 from flowfabric.contracts.policy import (
     Backoff,
@@ -36,25 +28,63 @@ from flowfabric.contracts.policy import (
 )
 from flowfabric.contracts.schedules import ScheduleTiming
 from flowfabric.errors import InvalidInput
-from flowfabric.handlers.dependencies import dependencies_of, underlying_function
+from flowfabric.handlers.branches import active_branch
+from flowfabric.handlers.dependencies import dependencies_of
 from flowfabric.handlers.exceptions import Fatal
+from flowfabric.handlers.key_functions import KeyFunction, KeyOption
+from flowfabric.handlers.parameters import Parameters
+from flowfabric.handlers.signatures import TaskParameter, type_of
 from flowfabric.util.arguments import amounts, milliseconds, names, refusal
 
-__all__ = ["RETRIES_DEFAULT", "Handler", "P", "R", "handler_policy", "milliseconds", "require_handler"]
+__all__ = [
+    "RETRIES_DEFAULT",
+    "BoundCall",
+    "Handler",
+    "P",
+    "R",
+    "handler_policy",
+    "milliseconds",
+    "require_handler",
+]
 
 P = ParamSpec("P")
 R = TypeVar("R")
 
-_NO_INPUT: Final = (b"null", b"", b"{}")
-"""The payloads that mean "no input", which clients send to a handler that takes none."""
 
-log = logging.getLogger("flowfabric.worker")
+if TYPE_CHECKING:
+    T = TypeVar("T", bound=TaskParameter)
+    First_contra = TypeVar("First_contra", contravariant=True)
+    Result_co = TypeVar("Result_co", covariant=True)
 
+    class _WithFirst(Protocol[First_contra, P, Result_co]):
+        """A handler, seen as its first parameter, its other parameters and its result."""
 
-class TaskParameter:
-    """The base class of ``Task`` and ``SyncTask``, used to recognise a handler's task parameter."""
+        def __call__(self, first: First_contra, /, *args: P.args, **kwargs: P.kwargs) -> object: ...
 
-    _is_async: ClassVar[bool]
+        def _result(self) -> Result_co: ...
+
+    class _AnyValue:
+        """A type that only a parameter annotated ``Any`` or ``object`` accepts, which may not be the task."""
+
+    class _BindMethod:
+        """The static type of ``Handler.bind``: the function's parameters without the task.
+
+        Overloads of the method itself would accept a call if any of them did. Overloads of the decorator
+        would make the whole handler ``Any`` if a parameter's type contains ``Any``.
+        """
+
+        @overload
+        def __get__(
+            self, handler: _WithFirst[_AnyValue, ..., R], _: object
+        ) -> Callable[..., BoundCall[R]]: ...
+
+        @overload
+        def __get__(self, handler: _WithFirst[T, P, R], _: object) -> Callable[P, BoundCall[R]]: ...
+
+        @overload
+        def __get__(self, handler: Handler[P, R], _: object) -> Callable[P, BoundCall[R]]: ...
+
+        def __get__(self, handler: Any, _: object) -> Any: ...
 
 
 class Handler(Generic[P, R]):
@@ -76,7 +106,7 @@ class Handler(Generic[P, R]):
         priority: int,
         policy: ExecutionPolicy | None,
         version: int | None = None,
-        quota_key: Callable[[Any], str | int | UUID | None] | None = None,
+        quota_key: KeyOption | None = None,
         schedule: ScheduleTiming | None = None,
         process: bool = False,
         resident: bool | None = None,
@@ -95,7 +125,8 @@ class Handler(Generic[P, R]):
         self.retried_classes = tuple(condition for condition in retry_on if not isinstance(condition, str))
         self.dependencies = dependencies_of(function)
         self.is_async = _is_async(function)
-        self.takes_task, parameter, others = _parameters(function, self.dependencies, is_async=self.is_async)
+        self.parameters = Parameters(function, kind, self.dependencies, is_async=self.is_async)
+        self.takes_task = self.parameters.takes_task
         if process and self.takes_task:
             raise TypeError(
                 f"handler {kind!r} cannot take a task parameter when it runs in another process. Remove "
@@ -107,21 +138,10 @@ class Handler(Generic[P, R]):
                 f"handler {kind!r} has process=True, but another process cannot import its function. Define "
                 "the function at the top of a module"
             )
-        self.takes_input = parameter is not None
-        self.input_type = Any if parameter is None else _type_of(function, parameter.name)
-        self._options = others if parameter is None else ()
-        """The names of the function's parameters, or an empty tuple if the function has an input parameter.
-
-        The names are kept for an error message, since a submitter might wrongly expect the input to fill
-        these parameters.
-        """
-        self._has_warned = False
-        self.has_default = parameter is not None and parameter.default is not parameter.empty
-        self.result_type = _type_of(function, "return")
+        self._quota_key = None if quota_key is None else KeyFunction("quota_key", quota_key, self.parameters)
+        self.result_type = type_of(function, "return")
         if typing.get_origin(self.result_type) in (Awaitable, Coroutine):
             self.result_type = typing.get_args(self.result_type)[-1]
-        if self.takes_input and not self.has_default:
-            require_type(self.input_type, f"the input of handler {kind!r}")
         require_type(self.result_type, f"the result of handler {kind!r}")
         if schedule is not None:
             try:
@@ -129,7 +149,7 @@ class Handler(Generic[P, R]):
             except InvalidInput:
                 raise TypeError(
                     f"handler {kind!r} requires an input, but schedule= gives it no input. Add a default "
-                    "value to the input parameter, or use ff.create_schedule to pass an input"
+                    "value to each parameter, or use ff.create_schedule to pass an input"
                 ) from None
         self.__doc__ = function.__doc__
         self.__name__ = getattr(function, "__name__", kind)
@@ -141,26 +161,35 @@ class Handler(Generic[P, R]):
     def __repr__(self) -> str:
         return f"<Handler {self.kind!r} on lane {self.lane!r}>"
 
-    @property
-    def refuses_input(self) -> bool:
-        """Whether the handler refuses any input, because it has parameters but none of them takes the input.
+    if TYPE_CHECKING:
+        bind = _BindMethod()
 
-        A function without any parameters ignores an input instead of refusing it.
-        """
-        return bool(self._options)
+        def _result(self) -> R: ...
+
+    else:
+
+        def bind(self, /, *args: Any, **kwargs: Any) -> BoundCall[R]:
+            """Return a call of this handler, to pass wherever a handler and its input are accepted.
+
+            Give the function's arguments, except its task and its dependencies. Nothing is submitted yet.
+
+            Raises:
+                InvalidInput: an argument is missing, unknown or of the wrong type.
+                Unencodable: an argument cannot be stored, or part of it would be lost.
+            """
+            return BoundCall(self, args, kwargs)
 
     def quota_key_of(self, payload: bytes, encoding: str) -> str | None:
-        """Return the quota key for an encoded input. The key function receives the decoded input.
+        """Return the quota key for an encoded input. The key function receives the decoded arguments.
 
         Raises:
             InvalidInput: the key function did not return a str, an int, a UUID or None.
         """
-        if self.quota_key is None or (self.has_default and payload == b"null"):
+        function, parameters = self._quota_key, self.parameters
+        is_omitted = payload == b"null" and parameters.single is not None and not parameters.required
+        if function is None or (function.takes_first and is_omitted):
             return None
-        key: object = self.quota_key(decode_value(payload, encoding, self.input_type))
-        if key is not None and not isinstance(key, (str, int, UUID)):
-            raise refusal("quota_key", key, "its function returns a str, an int, a UUID or None")
-        return None if key is None else str(key)
+        return function.key_of(payload, encoding)
 
     def bound(self, arguments: Iterable[Any], provided: Mapping[str, Any]) -> functools.partial[Any]:
         """Return the function with its task, input and dependencies bound to the right parameters."""
@@ -171,55 +200,90 @@ class Handler(Generic[P, R]):
         return functools.partial(self.function, *positional, **named)
 
     def encode_input(self, value: Any) -> tuple[bytes, str]:
-        """Validate and encode an input, and return its bytes and their encoding.
+        """Validate and encode a plain input or a bound call, and return its bytes and their encoding.
 
         Raises:
-            InvalidInput: the input has the wrong type, or the handler has no parameter that can take it.
+            InvalidInput: the input does not fit the handler's parameters.
             Unencodable: the input cannot be stored, or part of it would be lost.
         """
         try:
-            if self.takes_input and not (value is None and self.has_default):
-                return encode_value(value, self.input_type)
-            payload, encoding = encode_value(value)
-            self.decode_input(payload, encoding, has_begun=False)
+            return value.encoded(self.kind) if type(value) is BoundCall else self.parameters.encode(value)
         except Undecodable as error:
-            raise InvalidInput(field="input", rule=f"handler {self.kind!r} cannot take it: {error}") from None
-        return payload, encoding
+            raise _misfit(self.kind, error) from None
 
-    def decode_input(self, payload: bytes, encoding: str | None, *, has_begun: bool) -> list[Any]:
-        """Decode an input into a list of arguments for the function.
 
-        The list is empty if the function takes no input, or if the input parameter's default applies.
+class BoundCall(Generic[R]):
+    """A handler together with its arguments, as returned by ``Handler.bind``.
 
-        Args:
-            payload: the encoded input.
-            encoding: the payload's encoding.
-            has_begun: whether an earlier run has already accepted the input. If so, the input type's
-                validators cannot reject the input, so that the execution is not stopped half-way.
+    Attributes:
+        handler: the handler.
+        arguments: the arguments that were given, by name.
+    """
+
+    __slots__ = ("_encoded", "arguments", "handler")
+
+    def __init__(self, handler: Handler[..., R], args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+        self.handler = handler
+        try:
+            self.arguments = handler.parameters.bind(args, kwargs)
+        except Undecodable as error:
+            raise _misfit(handler.kind, error) from None
+        self._encoded: tuple[bytes, str] | None = None
+        # A handler binds again in every re-run, when a validator may reject a value that it has accepted
+        # before. So there the types are checked only by the submission, whose outcome is journalled.
+        if active_branch.get() is None:
+            self._encoded = self.encoded()
+
+    def __repr__(self) -> str:
+        return f"<BoundCall {self.handler.kind}({', '.join(self.arguments)})>"
+
+    def encoded(self, kind: str | None = None) -> tuple[bytes, str]:
+        """Return the bytes and the encoding of the input, for a submission of ``kind`` if that is given.
 
         Raises:
-            Undecodable: the input has the wrong type, or the handler has no parameter that can take it.
+            InvalidInput: the call belongs to another kind, or an argument has the wrong type.
+            Unencodable: an argument cannot be stored.
         """
-        if self.takes_input:
-            if self.has_default and payload == b"null":
-                return []
-            return [(decode_accepted if has_begun else decode_value)(payload, encoding, self.input_type)]
-        if payload in _NO_INPUT or has_begun:
-            return []
-        if self._options:
-            raise Undecodable(
-                f"an input does not fill {', '.join(self._options)}, because it is passed only to a "
-                "positional parameter. Give the handler one positional parameter, such as a dataclass with "
-                "these fields"
-            )
-        if not self._has_warned:
-            self._has_warned = True
-            log.warning("handler %r takes no input, so the submitted input is ignored", self.kind)
-        return []
+        if kind not in (None, self.handler.kind):
+            raise refusal("input", self, f"a call of the handler {kind!r}")
+        try:
+            return self._encoded or self.handler.parameters.encode_call(self.arguments)
+        except Undecodable as error:
+            raise _misfit(self.handler.kind, error) from None
+
+
+Target: TypeAlias = "Handler[..., R] | BoundCall[R]"
+"""A handler, or a call of a handler."""
+
+
+def unbound(target: Target[R] | str, value: Any) -> tuple[Handler[..., R] | str, Any]:
+    """Return the handler and the input of a submission. A bound call is its own input.
+
+    Raises:
+        TypeError: there is both a bound call and an input.
+    """
+    if not isinstance(target, BoundCall):
+        return target, value
+    if value is not None:
+        raise TypeError(
+            f"{target!r} already has its arguments; pass the input to bind, and options by keyword"
+        )
+    return target.handler, target
+
+
+def encode_by_name(kind: str | None, value: Any) -> tuple[bytes, str]:
+    """Encode a plain input or a bound call without having the handler. ``kind`` is None if it is unknown."""
+    return value.encoded(kind) if isinstance(value, BoundCall) else encode_message(value)
+
+
+def _misfit(kind: str, error: Undecodable) -> InvalidInput:
+    return InvalidInput(field="input", rule=f"handler {kind!r} cannot take it: {error}")
 
 
 def require_handler(handler: Any) -> None:
     """Raise ``TypeError`` unless the argument is a handler or the name of a kind."""
+    if isinstance(handler, BoundCall):
+        raise TypeError(f"{handler!r} is one call; pass its handler here, and the calls as the items")
     if not isinstance(handler, (Handler, str)):
         raise TypeError(
             f"{handler!r} is not a handler: decorate the function with @ff.handler, or pass a kind name"
@@ -233,65 +297,6 @@ def _is_async(function: Callable[..., Any]) -> bool:
             "a handler cannot yield. Return the result instead, and use task.emit to stream output"
         )
     return any(map(inspect.iscoroutinefunction, candidates))
-
-
-def _parameters(
-    function: Callable[..., Any], dependencies: Container[str], *, is_async: bool
-) -> tuple[bool, inspect.Parameter | None, tuple[str, ...]]:
-    """Classify the parameters of a handler function.
-
-    Return whether the function takes a task, the parameter that receives the input, and the names of the
-    parameters that receive no argument.
-    """
-    parameters = [p for p in signature_of(function).parameters.values() if p.name not in dependencies]
-    takes_task = bool(parameters) and _is_task(function, parameters[0], is_async=is_async)
-    rest = parameters[1:] if takes_task else parameters
-    positional = [p for p in rest if p.kind in (p.POSITIONAL_ONLY, p.POSITIONAL_OR_KEYWORD)]
-    required = [
-        p.name for p in rest if p.default is p.empty and p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD)
-    ]
-    if len(required) > 1 or set(required) - {p.name for p in positional}:
-        names = ", ".join(required)
-        raise TypeError(
-            f"a handler takes a task and one positional input, got {names}. Combine these parameters into "
-            "one dataclass"
-        )
-    filled = {*getattr(function, "keywords", ()), *(p.name for p in positional[:1])}
-    return (
-        takes_task,
-        positional[0] if positional else None,
-        tuple(p.name for p in rest if p.name not in filled),
-    )
-
-
-def _is_task(function: Callable[..., Any], parameter: inspect.Parameter, *, is_async: bool) -> bool:
-    is_positional = parameter.kind in (parameter.POSITIONAL_ONLY, parameter.POSITIONAL_OR_KEYWORD)
-    hint = _type_of(function, parameter.name, None) if is_positional else None
-    if not (isinstance(hint, type) and issubclass(hint, TaskParameter)):
-        return hint is None and parameter.name == "task"
-    # `_is_async` has a leading underscore only to keep it out of the public API of `Task`.
-    if hint._is_async is not is_async:  # noqa: SLF001
-        expected = "an async handler takes a Task" if is_async else "a sync handler takes a SyncTask"
-        raise TypeError(f"{expected}, not a {hint.__name__}")
-    return True
-
-
-def _type_of(function: Callable[..., Any], name: str, default: Any = Any) -> Any:
-    """Resolve the annotation of one parameter, or the return annotation.
-
-    The function's other annotations are not evaluated, so they may contain undefined names.
-    """
-    written = underlying_function(function)
-    annotations = annotations_of(written) or annotations_of(inspect.unwrap(written))
-    if name not in annotations:
-        return default
-    try:
-        return without_metadata(resolve(annotations[name], function_scope(written)))
-    except NameError as error:
-        raise TypeError(
-            f"the type annotations of {getattr(function, '__name__', function)!r} cannot be resolved "
-            f"({error}). Define the types or import them at module level, above the handler"
-        ) from error
 
 
 def retry_conditions(retry_on: Iterable[str | type[Exception]] | None) -> tuple[str | type[Exception], ...]:

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import functools
 import inspect
 from collections.abc import Callable, Iterable
 from typing import Any, Literal, TypeAlias
 
 from flowfabric.codec.type_hints import function_scope, resolve, signature_of
+from flowfabric.handlers.signatures import underlying_function
 from flowfabric.util.arguments import refusal
 
 Provider: TypeAlias = Callable[..., Any]
@@ -85,16 +85,6 @@ def dependencies_of(function: Callable[..., Any]) -> dict[str, Dependency]:
                     )
                 dependencies[parameter.name] = mark
     return dependencies
-
-
-def underlying_function(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Return the function that is called by a partial, a class or a callable object."""
-    while isinstance(function, functools.partial):
-        function = function.func
-    if inspect.isclass(function):
-        return function.__init__
-    is_written = inspect.isroutine(function) or hasattr(function, "__wrapped__")
-    return function if is_written else type(function).__call__
 
 
 def _parameters(function: Callable[..., Any]) -> Iterable[inspect.Parameter]:

@@ -17,9 +17,9 @@ from flowfabric.contracts.executions import DelayExecutionArgs
 from flowfabric.contracts.limits import EARLIER_REQUESTS_MAX, NAME_CHARS_MAX
 from flowfabric.contracts.schedules import SCHEDULED_AT_TAG
 from flowfabric.core.merge_patch import EMPTY_DOCUMENT
-from flowfabric.handlers import TaskParameter
 from flowfabric.handlers.activity import NoSlot
 from flowfabric.handlers.branches import BranchingRun, Try, current_tries, is_inside_step
+from flowfabric.handlers.signatures import TaskParameter
 from flowfabric.task.budgets import Spending
 from flowfabric.task.child_groups import Children
 from flowfabric.task.deployment import Deployment

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from flowfabric.client.runs import Run
 from flowfabric.contracts.children import CancelChildrenArgs
+from flowfabric.handlers import unbound
 from flowfabric.handlers.branches import current_branch
 from flowfabric.task.children import Group
 from flowfabric.task.deadlines import Deadline
@@ -29,7 +30,7 @@ if TYPE_CHECKING:
 
     from flowfabric.client.submissions import SubmitOptions
     from flowfabric.contracts.runs import RunView
-    from flowfabric.handlers import Handler
+    from flowfabric.handlers import Target
     from flowfabric.task.base import TaskBase
     from flowfabric.task.entries import JournalKey
 
@@ -37,9 +38,10 @@ T = TypeVar("T")
 
 
 def submit_child(
-    task: TaskBase, handler: Handler[..., Any] | str, value: Any, options: SubmitOptions, *, detach: bool
+    task: TaskBase, handler: Target[Any] | str, value: Any, options: SubmitOptions, *, detach: bool
 ) -> Coroutine[Any, Any, Run[Any]]:
     """Implement ``Task.submit``."""
+    handler, value = unbound(handler, value)
     group = Group(task, handler, [value], options, is_single=True, is_detached=detach)
 
     async def start() -> Run[Any]:

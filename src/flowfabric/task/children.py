@@ -28,6 +28,7 @@ from flowfabric.contracts.children import (
 from flowfabric.contracts.journal import JournalKind
 from flowfabric.contracts.limits import CHILDREN_MAX, CHILDREN_PER_COMMIT, NAME_CHARS_MAX, PAYLOAD_BYTES_MAX
 from flowfabric.contracts.states import PublicState
+from flowfabric.handlers import unbound
 from flowfabric.handlers.branches import current_lineage, is_inside_step
 from flowfabric.task.entries import companion_key
 from flowfabric.task.fingerprints import fingerprint_of_inputs, is_reordered
@@ -40,7 +41,7 @@ if TYPE_CHECKING:
     from flowfabric.client.submissions import SubmitOptions
     from flowfabric.contracts.journal import JournalEntry
     from flowfabric.contracts.runs import RunView
-    from flowfabric.handlers import Handler
+    from flowfabric.handlers import Handler, Target
     from flowfabric.task.base import TaskBase
     from flowfabric.task.deadlines import Deadline
     from flowfabric.task.journal import JournalCall
@@ -64,9 +65,10 @@ Polling is needed because a child that ends wakes only its own parent.
 
 
 def call_child(
-    task: TaskBase, handler: Handler[..., Any] | str, value: Any, options: SubmitOptions
+    task: TaskBase, handler: Target[Any] | str, value: Any, options: SubmitOptions
 ) -> Coroutine[Any, Any, Any]:
     """Implement ``Task.call``."""
+    handler, value = unbound(handler, value)
     return Group(task, handler, [value], options, is_single=True).call()
 
 

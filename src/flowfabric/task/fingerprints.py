@@ -15,6 +15,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from flowfabric.handlers import BoundCall
+
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
@@ -24,7 +26,10 @@ _ITEMS_MAX: Final = 100
 
 
 def _plain(value: Any) -> Any:
-    """Return a Pydantic model's fields, or None for any other object, such as a client."""
+    """Return a Pydantic model's fields or a bound call's input, or None for an object such as a client."""
+    if isinstance(value, BoundCall):
+        is_plain = value.handler.parameters.is_plain(value.arguments)
+        return next(iter(value.arguments.values()), None) if is_plain else value.arguments
     return vars(value) if hasattr(type(value), "__pydantic_fields__") else None
 
 

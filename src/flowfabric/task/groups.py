@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric.contracts.journal import JournalKind
 from flowfabric.core.order import Flag
-from flowfabric.handlers import Handler
+from flowfabric.handlers import BoundCall, Handler
 from flowfabric.handlers.activity import GRACE_S
 from flowfabric.handlers.awaits import Join
 from flowfabric.handlers.branches import Member, begin_member, journal_name
@@ -125,8 +125,8 @@ async def map_items(
 
 
 def is_handler(value: object) -> bool:
-    """Return whether a value is a ``Handler``, or a string that names a handler's kind."""
-    return isinstance(value, (Handler, str))
+    """Return whether a value is a ``Handler``, a call of one, or a string that names a handler's kind."""
+    return isinstance(value, (Handler, str, BoundCall))
 
 
 def in_order(values: Iterable[Any], name: str) -> list[Any]:

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from flowfabric.client.submissions import SubmitOptions
     from flowfabric.client.sync.runs import Run
     from flowfabric.contracts.suspensions import FreshWaitpoint, UsePendingWaitpoint
-    from flowfabric.handlers import Handler
+    from flowfabric.handlers import Target
     from flowfabric.task.options import (
         ApprovalKwargs,
         LinkKwargs,
@@ -196,14 +196,14 @@ class SyncTask(Claimed):
         return self._wait(self._task.report_usage(budget, *others, **amounts))
 
     @overload
-    def call(self, handler: Handler[..., T], input: Any = None, **options: Unpack[SubmitOptions]) -> T: ...
+    def call(self, handler: Target[T], input: Any = None, **options: Unpack[SubmitOptions]) -> T: ...
 
     @overload
     def call(self, handler: str, input: Any = None, **options: Unpack[SubmitOptions]) -> Any: ...
 
     def call(
         self,
-        handler: Handler[..., Any] | str,
+        handler: Target[Any] | str,
         input: Any = None,  # noqa: A002 - `input` is the public parameter name
         **options: Unpack[SubmitOptions],
     ) -> Any:
@@ -213,7 +213,7 @@ class SyncTask(Claimed):
     @overload
     def submit(
         self,
-        handler: Handler[..., T],
+        handler: Target[T],
         input: Any = None,
         *,
         detach: bool = False,
@@ -227,7 +227,7 @@ class SyncTask(Claimed):
 
     def submit(
         self,
-        handler: Handler[..., Any] | str,
+        handler: Target[Any] | str,
         input: Any = None,  # noqa: A002 - `input` is the public parameter name
         *,
         detach: bool = False,

@@ -52,7 +52,7 @@ if TYPE_CHECKING:
 
     from flowfabric.client.runs import Run
     from flowfabric.client.submissions import SubmitOptions
-    from flowfabric.handlers import Handler
+    from flowfabric.handlers import Target
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -564,7 +564,7 @@ class Task(Claimed):
 
     @overload
     def call(
-        self, handler: Handler[..., T], input: Any = None, **options: Unpack[SubmitOptions]
+        self, handler: Target[T], input: Any = None, **options: Unpack[SubmitOptions]
     ) -> Coroutine[Any, Any, T]: ...
 
     @overload
@@ -574,7 +574,7 @@ class Task(Claimed):
 
     def call(
         self,
-        handler: Handler[..., Any] | str,
+        handler: Target[Any] | str,
         input: Any = None,  # noqa: A002 - `input` is the public parameter name
         **options: Unpack[SubmitOptions],
     ) -> Coroutine[Any, Any, Any]:
@@ -584,7 +584,7 @@ class Task(Claimed):
         limits, and is cancelled if the parent is cancelled, fails permanently or expires.
 
         Args:
-            handler: a handler, or the kind of a handler that is defined in another program.
+            handler: a handler, a bound call, or the kind of a handler that is defined in another program.
             input: the child's input.
             **options: the options of ``FlowFabric.submit``, except ``idempotency_key`` and ``execution_id``.
 
@@ -598,7 +598,7 @@ class Task(Claimed):
     @overload
     def submit(
         self,
-        handler: Handler[..., T],
+        handler: Target[T],
         input: Any = None,
         *,
         detach: bool = False,
@@ -612,7 +612,7 @@ class Task(Claimed):
 
     def submit(
         self,
-        handler: Handler[..., Any] | str,
+        handler: Target[Any] | str,
         input: Any = None,  # noqa: A002 - `input` is the public parameter name
         *,
         detach: bool = False,
@@ -623,7 +623,7 @@ class Task(Claimed):
         The child keeps running if its parent completes first.
 
         Args:
-            handler: a handler, or the kind of a handler that is defined in another program.
+            handler: a handler, a bound call, or the kind of a handler that is defined in another program.
             input: the child's input.
             detach: whether to make the new execution independent, so that it is not cancelled with this
                 execution and shares none of its budgets or limits.

@@ -8,7 +8,8 @@ import logging
 from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric import errors
-from flowfabric.codec.type_schemas import input_schema, schema_of
+from flowfabric.codec import Undecodable
+from flowfabric.codec.type_schemas import arguments_schema, input_schema, schema_of
 from flowfabric.contracts.declarations import (
     DeclarationPublished,
     HandlerDeclaration,
@@ -18,7 +19,7 @@ from flowfabric.contracts.declarations import (
 from flowfabric.contracts.limits import JSON_CHARS_MAX, TEXT_CHARS_MAX
 from flowfabric.core.rules.submissions import clamp_priority
 from flowfabric.engine.outages import LOCKED_RETRY_S, FaultLog, is_locked
-from flowfabric.handlers.dependencies import underlying_function
+from flowfabric.handlers.signatures import underlying_function
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
     from flowfabric.contracts.base import Command
     from flowfabric.engine.interface import AnyEngine
     from flowfabric.handlers import Handler
+    from flowfabric.handlers.parameters import Parameters
 
 log = logging.getLogger("flowfabric.worker")
 
@@ -37,8 +39,6 @@ declaration.
 """
 LOCKED_TRIES_MAX: Final = 8
 """The maximum number of times that one call sends a declaration that an open transaction has locked."""
-
-_NO_INPUT: Final = '{"enum":[null,{}]}'
 
 
 class Publisher:
@@ -140,10 +140,31 @@ def declaration_of(handler: Handler[..., Any]) -> HandlerDeclaration:
         kind=handler.kind,
         version=handler.version or 1,
         description="".join(filter(str.isprintable, " ".join(paragraph.split())))[:TEXT_CHARS_MAX],
-        input_schema=_NO_INPUT if handler.refuses_input else input_schema(handler.input_type),
-        input_is_optional=handler.has_default or not handler.takes_input,
+        input_schema=_input_schema(handler.parameters),
+        input_is_optional=not handler.parameters.required,
         result_schema=result_schema if len(result_schema) <= JSON_CHARS_MAX else "",
         lane_id=handler.lane,
         priority=clamp_priority(handler.priority),
         policy=handler.policy,
+    )
+
+
+def _input_schema(parameters: Parameters) -> str:
+    """Return the JSON Schema of a handler's plain input."""
+
+    def schema_for(name: str) -> str:
+        try:
+            return input_schema(parameters.type_of(name))
+        except Undecodable:
+            return ""
+
+    if parameters.is_empty:
+        return ""
+    if parameters.single is not None:
+        return schema_for(parameters.single)
+    return arguments_schema(
+        {name: schema_for(name) for name in parameters.named},
+        positional=parameters.positional,
+        required=parameters.required,
+        others=None if parameters.others is None else schema_for(parameters.others),
     )

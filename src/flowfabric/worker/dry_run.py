@@ -27,7 +27,7 @@ from flowfabric.handlers.awaits import Join
 from flowfabric.handlers.branches import current_branch
 from flowfabric.task.outages import Outage
 from flowfabric.worker.heartbeat import HeldLease
-from flowfabric.worker.runner import Runner
+from flowfabric.worker.runner import Runner, arguments_of
 from flowfabric.worker.slots import Slots
 
 if TYPE_CHECKING:
@@ -77,7 +77,7 @@ async def dry_run(
         ReadJournalArgs(execution_id=execution_id, with_order=True), namespace=namespace
     )
     try:
-        handler.decode_input(claim.input_payload, claim.payload_encoding, has_begun=bool(journal.entries))
+        arguments_of(handler, claim, has_begun=bool(journal.entries))
     except Undecodable as error:
         return Finding(f"the input does not fit the handler's type: {error}", held_back=True)
     if claim.rollback or not (claim.version and journal.entries and handler.takes_task):

@@ -320,9 +320,7 @@ class Runner:
         """
         claim = lease.claim
         try:
-            arguments = handler.decode_input(
-                claim.input_payload, claim.payload_encoding, has_begun=bool(journal)
-            )
+            arguments, named = arguments_of(handler, claim, has_begun=bool(journal))
         except Undecodable as error:
             leased.has_begun = bool(journal)
             leased.hold_back(f"the input does not fit the handler's type: {error}")
@@ -330,11 +328,11 @@ class Runner:
             handler.takes_task or handler.dependencies or handler.process or claim.rollback
         ):
             with BranchingRun(slot, lease.run, lease.threads):
-                value = handler.function(*arguments)
+                value = handler.function(*arguments, **named)
                 value = await value if inspect.isawaitable(value) else value
         elif not handler.dependencies:
             value = await self._call_with(
-                lease, leased, slot, journal, arguments, provided={}, resident=resident
+                lease, leased, slot, journal, arguments, provided=named, resident=resident
             )
         else:
             name = f"flowfabric-handler {claim.execution_id}"
@@ -342,7 +340,13 @@ class Runner:
                 async with self.providers.opened(handler.dependencies, thread) as provided:
                     try:
                         value = await self._call_with(
-                            lease, leased, slot, journal, arguments, provided=provided, resident=resident
+                            lease,
+                            leased,
+                            slot,
+                            journal,
+                            arguments,
+                            provided=named | provided,
+                            resident=resident,
                         )
                     finally:
                         # If the handler has given up its lease, mark it as ended, so that the worker does not
@@ -448,6 +452,22 @@ class Runner:
             retry_after_ms=retry_after_ms,
             source=LEASE_HOLDER,
         )
+
+
+def arguments_of(
+    handler: Handler[..., Any], claim: ClaimedWork, *, has_begun: bool
+) -> tuple[list[Any], dict[str, Any]]:
+    """Decode a claim's input into positional and keyword arguments.
+
+    Raises:
+        Undecodable: the input does not fit the handler's parameters.
+    """
+    parameters = handler.parameters
+    if has_begun and claim.journal_format < JOURNAL_FORMAT and not (parameters.single or parameters.required):
+        # An earlier release began this run, and gave such a handler no arguments.
+        return [], {}
+    values = parameters.decode(claim.input_payload, claim.payload_encoding, has_begun=has_begun)
+    return parameters.arranged(values)
 
 
 async def _invoke(

@@ -24,6 +24,7 @@ from flowfabric.contracts.check import check
 from flowfabric.contracts.leases import ClaimBatchArgs, LeaseTtlMs
 from flowfabric.contracts.limits import CLAIM_BATCH_MAX, WORKER_TTL_MS
 from flowfabric.contracts.workers import RegisterWorkerArgs
+from flowfabric.core.payload_marks import ARGUMENTS
 from flowfabric.engine.claims.scopes import QueueMatcher
 from flowfabric.engine.event_loop import running_loop
 from flowfabric.engine.ids import new_uuid4
@@ -453,6 +454,7 @@ class Worker:
             policies=policies,
             with_journals=True,
             reports_stops=True,
+            encodings=frozenset({ARGUMENTS}),
             kinds=frozenset(handlers) or NO_KINDS,
             versions={kind: handler.version for kind, handler in handlers.items() if handler.version},
         )

@@ -41,6 +41,20 @@ async def children(case):
 
 
 @handler()
+async def scaled(task: Task, job: Job, factor: int, *, offset: int = 0) -> int:
+    if factor > 1:
+        return await task.call(scaled.bind(Job(job.case, "inner", job.number * factor), 1, offset=offset))
+    return await step(task, "add", job.number + offset)
+
+
+@feature()
+async def bound_calls(case):
+    call = scaled.bind(case.job("outer", 7), 3, offset=2)
+    run = await case.call(ff.submit, call, idempotency_key=case.name)
+    await case.completes(case.acknowledge(run), 23)
+
+
+@handler()
 async def echo(task: Task, job: Job) -> int:
     return (await task.wait_for_signal("number")).payload
 

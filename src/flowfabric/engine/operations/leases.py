@@ -276,6 +276,7 @@ def _claims_of(candidates: list[Candidate], args: ClaimBatchArgs) -> list[ClaimC
             versions=offer.versions,
             policies=offer.policies,
             reports_stops=args.reports_stops,
+            encodings=args.encodings,
         )
         for candidate in candidates
     ]

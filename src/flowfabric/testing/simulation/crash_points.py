@@ -16,7 +16,7 @@ from flowfabric.testing.simulation.runner import Simulation, Stuck
 if TYPE_CHECKING:
     from flowfabric.app import FlowFabric
     from flowfabric.contracts.base import Command
-    from flowfabric.handlers import Handler
+    from flowfabric.handlers import Target
 
 # ruff: noqa: SLF001 - this module is part of the simulation
 
@@ -39,7 +39,7 @@ class Crash:
 @overload
 def crash_at_each_step(
     ff: FlowFabric,
-    handler: Handler[..., Any] | str,
+    handler: Target[Any] | str,
     input: Any = None,
     *,
     answers: Mapping[str, Any] | None = None,
@@ -51,7 +51,7 @@ def crash_at_each_step(
 @overload
 def crash_at_each_step(
     ff: sync.FlowFabric,
-    handler: Handler[..., Any] | str,
+    handler: Target[Any] | str,
     input: Any = None,
     *,
     answers: Mapping[str, Any] | None = None,
@@ -62,7 +62,7 @@ def crash_at_each_step(
 
 def crash_at_each_step(
     ff: FlowFabric | sync.FlowFabric,
-    handler: Handler[..., Any] | str,
+    handler: Target[Any] | str,
     input: Any = None,  # noqa: A002 - the name that users know from `submit`
     *,
     answers: Mapping[str, Any] | None = None,

@@ -25,6 +25,7 @@ from flowfabric.core.commands import (
     ClaimCandidateArgs,
     ClaimCandidateResult,
 )
+from flowfabric.core.payload_marks import ARGUMENTS
 from flowfabric.core.policies import adopt_policy
 from flowfabric.core.records import (
     Attempt,
@@ -146,8 +147,7 @@ def claim_candidate(work: Work, args: ClaimCandidateArgs) -> ClaimCandidateResul
         return CandidateLeft()
     if execution.rollback is not None and block_for_child_rollbacks(work, execution):
         return CandidateLeft()
-    if required := execution.capabilities:
-        require_capabilities(required, args.worker_capabilities)
+    _require_able(execution, args)
     if execution.grant is not None:
         refuse_granted(work, execution)
     claimant = Claimant(
@@ -179,6 +179,14 @@ def claim_candidate(work: Work, args: ClaimCandidateArgs) -> ClaimCandidateResul
     payload = work.read(Payload, args.execution_id)
     assert payload is not None
     return CandidateClaimed(work=claimed_work(work, execution, payload, resumed=resumed))
+
+
+def _require_able(execution: Execution, args: ClaimCandidateArgs) -> None:
+    """Raise ``CapabilityMismatch`` if the worker lacks a capability, or would misread the input."""
+    if required := execution.capabilities:
+        require_capabilities(required, args.worker_capabilities)
+    if execution.payload_encoding == ARGUMENTS and ARGUMENTS not in args.encodings:
+        raise errors.CapabilityMismatch(execution_id=execution.execution_id, encoding=ARGUMENTS)
 
 
 @rule(ReadNextClaimArgs, reads=lambda args: (key_for(Payload, args.execution_id),), query=True)

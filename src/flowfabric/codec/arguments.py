@@ -1,0 +1,111 @@
+"""The stored form of a call's arguments: a JSON object with one member for each argument.
+
+Each argument is encoded and decoded with its own type, exactly as a handler's single input is.
+"""
+
+from __future__ import annotations
+
+from collections import abc
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+from flowfabric.codec import JSON, Undecodable, Unencodable, decode_accepted, decode_value, encode_value
+from flowfabric.codec.json_form import has_zone, parse_json, split_array, split_object, write_json
+from flowfabric.codec.roundtrip import restored, with_zones
+from flowfabric.codec.type_shapes import shape_of
+from flowfabric.core.payload_marks import split_labels, without_class_tags
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping, Sequence
+
+
+def encode_arguments(values: Mapping[str, Any], type_of: Callable[[str], Any]) -> bytes:
+    """Encode arguments, sorted by name so that equal calls have equal bytes.
+
+    Raises:
+        Undecodable: an argument does not have its parameter's type.
+        Unencodable: an argument is not JSON-serialisable, or part of it would be lost.
+    """
+    ordered, members = dict(sorted(values.items())), []
+    for name, value in ordered.items():
+        try:
+            members.append(write_json(name) + b":" + _encode_member(value, type_of(name)))
+        except (Undecodable, Unencodable) as error:
+            raise type(error)(f"argument {name!r}: {error}") from None
+    data = b"{" + b",".join(members) + b"}"
+    return with_zones(data, ordered) if has_zone(ordered) else data
+
+
+def _encode_member(value: Any, expected: Any) -> bytes:
+    data, encoding = encode_value(value, expected)
+    if encoding == JSON:
+        return split_labels(data)[0]
+    # Inside JSON, bytes are base64, which only a type that asks for bytes turns back.
+    text = write_json(data)
+    with suppress(Undecodable):
+        if decode_value(text, JSON, expected) == data:
+            return text
+    raise Unencodable("bytes would come back as text; annotate the parameter as bytes")
+
+
+def split_arguments(data: bytes, positional: Sequence[str]) -> dict[str, bytes]:
+    """Return the JSON of each argument in an object, or in an array of the ``positional`` parameters.
+
+    Raises:
+        Undecodable: the data is neither an object nor an array, or the array is too long.
+    """
+    try:
+        if not data.lstrip().startswith(b"["):
+            return split_object(data)
+        items = split_array(data)
+    except (ValueError, RecursionError):
+        raise Undecodable("expected an object of arguments by name, or an array of them in order") from None
+    return by_position(items, positional)
+
+
+def by_position(values: Sequence[Any], positional: Sequence[str]) -> dict[str, Any]:
+    """Name each value after the parameter at its position.
+
+    Raises:
+        Undecodable: there are more values than parameters.
+    """
+    if len(values) > len(positional):
+        listed = f" ({', '.join(positional)})" if positional else ""
+        raise Undecodable(
+            f"expected at most {len(positional)} positional arguments{listed}, got {len(values)}"
+        )
+    return dict(zip(positional, values, strict=False))
+
+
+def decode_arguments(
+    data: bytes, members: Mapping[str, bytes], type_of: Callable[[str], Any], *, is_accepted: bool
+) -> dict[str, Any]:
+    """Decode the members that ``split_arguments`` found in ``data``.
+
+    With ``is_accepted``, validators that accepted an argument earlier cannot reject it now.
+
+    Raises:
+        Undecodable: an argument does not have its parameter's type.
+    """
+    values, decode = {}, decode_accepted if is_accepted else decode_value
+    for name, member in members.items():
+        try:
+            values[name] = decode(member, JSON, type_of(name))
+        except Undecodable as error:
+            raise Undecodable(f"argument {name!r}: {error}") from None
+    document, labels = split_labels(data)
+    if not labels:
+        return values
+    parsed = parse_json(without_class_tags(document))
+    whole = values if isinstance(parsed, dict) else list(values.values())
+    zoned = restored(whole, parsed, shape_of(Any), labels, None)
+    return zoned if isinstance(zoned, dict) else dict(zip(values, zoned, strict=True))
+
+
+def reusable(value: Any, expected: Any) -> Any:
+    """Return the items of an iterator that was given for ``Iterable[T]``, or else the value itself."""
+    if isinstance(value, abc.Iterator) and any(
+        member.origin is abc.Iterable for member in shape_of(expected).members
+    ):
+        return list(value)
+    return value

@@ -1,0 +1,95 @@
+"""Handler options that compute a key from the handler's arguments, such as ``quota_key``."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, TypeAlias
+from uuid import UUID
+
+from flowfabric.codec import decode_value
+from flowfabric.codec.type_hints import signature_of
+from flowfabric.handlers.signatures import POSITIONAL, VARIADIC
+from flowfabric.util.arguments import refusal
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from flowfabric.handlers.parameters import Parameters
+
+KeyOption: TypeAlias = "Callable[..., str | int | UUID | None]"
+
+
+class KeyFunction:
+    """A user's function, matched to a handler's parameters.
+
+    A function that needs a single argument gets the first. Any other function gets the arguments that it
+    has parameters for: by name if the handler has all those names, and otherwise by position.
+
+    Attributes:
+        takes_first: whether the function gets only the first argument.
+
+    Raises:
+        TypeError: the handler's arguments cannot fill the function's parameters.
+    """
+
+    def __init__(self, option: str, function: KeyOption, parameters: Parameters) -> None:
+        self._option, self._function, self._parameters = option, function, parameters
+        try:
+            self._signature = signature_of(function)
+        except ValueError:  # some built-ins, such as `str`, have no signature
+            self.takes_first = True
+            return
+        listed = self._signature.parameters.values()
+        named = [parameter for parameter in listed if parameter.kind not in VARIADIC]
+        required = [parameter for parameter in named if parameter.default is parameter.empty]
+        self.takes_first = len(required) == 1 and required[0].kind in POSITIONAL
+        if self.takes_first:
+            self._require_first(required[0].name)
+            return
+        kinds = {parameter.kind for parameter in listed}
+        self._names = None if VARIADIC[1] in kinds else {parameter.name for parameter in named}
+        is_by_name = kinds.isdisjoint((POSITIONAL[0], VARIADIC[0])) and all(
+            parameter.name in parameters.named for parameter in named if parameter.kind in POSITIONAL
+        )
+        count = None if VARIADIC[0] in kinds else sum(parameter.kind in POSITIONAL for parameter in named)
+        self._by_position = [] if is_by_name else parameters.positional[:count]
+        try:
+            possible = [*parameters.named, *(parameter.name for parameter in named if parameters.others)]
+            args, kwargs = self._arguments(dict.fromkeys(possible))
+            self._signature.bind(*args, **kwargs)
+        except TypeError as error:
+            raise TypeError(
+                f"the {option} function cannot be called with the handler's arguments ({error}). Give it "
+                f"parameters with the handler's names: {', '.join(parameters.named) or 'none'}"
+            ) from None
+
+    def _require_first(self, name: str) -> None:
+        names = list(self._parameters.named)
+        # A `quota_key` function of a handler with a single input has always been free to use any name.
+        is_established = self._option == "quota_key" and self._parameters.single is not None
+        if name in names[1:] and not is_established:
+            raise TypeError(
+                f"a {self._option} function with one parameter gets the handler's first argument, "
+                f"{names[0]!r}. To get {name!r}, ask for it by keyword: lambda *, {name}: ..."
+            )
+
+    def _arguments(self, values: dict[str, Any]) -> tuple[list[Any], dict[str, Any]]:
+        args = [values.pop(name) for name in self._by_position]
+        return args, {name: values[name] for name in values if self._names is None or name in self._names}
+
+    def key_of(self, payload: bytes, encoding: str | None) -> str | None:
+        """Call the function with the arguments that the handler will get, including defaults.
+
+        Raises:
+            InvalidInput: the function did not return a str, an int, a UUID or None.
+        """
+        values = self._parameters.with_defaults(self._parameters.decode(payload, encoding))
+        if not self.takes_first:
+            args, kwargs = self._arguments(values)
+            key: object = self._function(*args, **kwargs)
+        elif self._parameters.named:
+            key = self._function(next(iter(values.values())))
+        else:
+            key = self._function(decode_value(payload, encoding))
+        if key is not None and not isinstance(key, (str, int, UUID)):
+            raise refusal(self._option, key, "its function returns a str, an int, a UUID or None")
+        return None if key is None else str(key)

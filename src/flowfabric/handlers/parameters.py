@@ -1,0 +1,243 @@
+"""A handler's parameters, and the conversion between its arguments and a stored input.
+
+An input has one of two forms. A *plain input* is one value: if the handler can be called with one positional
+argument, the value is that argument, and otherwise it is an object or an array of arguments. A bound call
+is stored as an object with the encoding ``json+arguments``, which always means arguments by name.
+"""
+
+from __future__ import annotations
+
+import inspect
+import logging
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final
+
+from flowfabric.codec import (
+    BYTES,
+    Undecodable,
+    Unencodable,
+    decode_accepted,
+    decode_value,
+    encode_message,
+    encode_value,
+    require_type,
+)
+from flowfabric.codec.arguments import (
+    by_position,
+    decode_arguments,
+    encode_arguments,
+    reusable,
+    split_arguments,
+)
+from flowfabric.codec.json_form import fields_of
+from flowfabric.codec.type_hints import signature_of
+from flowfabric.core.payload_marks import ARGUMENTS
+from flowfabric.handlers.signatures import POSITIONAL, VARIADIC, task_class_of, type_of
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Container, Sequence
+
+_NO_INPUT: Final = (b"null", b"", b"{}")
+"""The payloads that mean "no arguments"."""
+
+log = logging.getLogger("flowfabric.worker")
+
+
+class Parameters:
+    """The parameters of a handler's function that an input fills.
+
+    These are all its parameters except the task, the dependencies and the keywords of a ``partial``.
+
+    Attributes:
+        takes_task: whether the function's first parameter is the task.
+        named: the parameters by name, in order, without ``*args`` and ``**kwargs``.
+        positional: the names of the parameters that can be given by position.
+        required: the names of the parameters without a default.
+        single: the parameter that takes a plain input, or None if a plain input lists the arguments.
+        others: the name of the ``**kwargs`` parameter, if there is one.
+        is_empty: whether there are no parameters at all. Such a handler ignores a plain input.
+
+    Raises:
+        TypeError: the task parameter has the wrong class, or a required argument could never be decoded.
+    """
+
+    def __init__(
+        self, function: Callable[..., Any], kind: str, dependencies: Container[str], *, is_async: bool
+    ) -> None:
+        self._function, self._kind = function, kind
+        listed = signature_of(function).parameters
+        rest = [parameter for parameter in listed.values() if parameter.name not in dependencies]
+        self.takes_task = bool(rest) and _is_task(function, rest[0], is_async=is_async)
+        rest = [p for p in rest[self.takes_task :] if p.name not in getattr(function, "keywords", ())]
+        self.named = {parameter.name: parameter for parameter in rest if parameter.kind not in VARIADIC}
+        self.positional = [parameter.name for parameter in rest if parameter.kind in POSITIONAL]
+        self.required = [name for name, p in self.named.items() if p.default is p.empty]
+        first = self.positional[:1]
+        self.single = first[0] if first and self.required in ([], first) else None
+        self.others = next((p.name for p in rest if p.kind is p.VAR_KEYWORD), None)
+        self.is_empty = not rest
+        self._has_varargs = any(parameter.kind is parameter.VAR_POSITIONAL for parameter in rest)
+        self._reserved = {*listed, *getattr(function, "keywords", ())} - {p.name for p in rest}
+        # The types of optional parameters are resolved on first use, because a parameter that no input ever
+        # fills may have any annotation.
+        self._types = {name: type_of(function, name) for name in (*first, *self.required)}
+        for name in self.required:
+            label = "the input" if name == self.single else f"the parameter {name!r}"
+            require_type(self._types[name], f"{label} of handler {kind!r}")
+        self._has_warned = False
+
+    def type_of(self, name: str) -> Any:
+        """Return the type of an argument.
+
+        Raises:
+            Undecodable: the parameter's annotation cannot be resolved.
+        """
+        parameter = name if name in self.named else self.others or name
+        if parameter not in self._types:
+            try:
+                self._types[parameter] = type_of(self._function, parameter)
+            except TypeError as error:
+                raise Undecodable(str(error)) from None
+        return self._types[parameter]
+
+    def bind(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
+        """Return a call's arguments by name.
+
+        Raises:
+            Undecodable: an argument is missing, unknown or given twice.
+        """
+        if self._has_varargs and len(args) > len(self.positional):
+            raise Undecodable("arguments are stored by name, so *args cannot be filled; take a list instead")
+        values = by_position(args, self.positional)
+        if twice := values.keys() & kwargs.keys():
+            raise Undecodable(f"argument {min(twice)!r} is given twice")
+        values.update(kwargs)
+        self._require_names(values)
+        for name, value in values.items():
+            if isinstance(value, Iterator):
+                values[name] = reusable(value, self.type_of(name))
+        return values
+
+    def _require_names(self, names: Collection[str]) -> None:
+        for name in names:
+            if name not in self.named and (self.others is None or name in self._reserved):
+                known = (
+                    f"its parameters are {', '.join(self.named)}" if self.named else "it has no parameters"
+                )
+                raise Undecodable(f"argument {name!r} is unknown; {known}")
+        if missing := [repr(name) for name in self.required if name not in names]:
+            subject = "argument {} is" if len(missing) == 1 else "arguments {} are"
+            raise Undecodable(f"{subject.format(', '.join(missing))} missing")
+
+    def is_plain(self, values: Mapping[str, Any]) -> bool:
+        """Return whether a call is stored as a plain input, which every release and language can send."""
+        return not values or (len(values) == 1 and values.get(self.single or "") is not None)
+
+    def encode_call(self, values: Mapping[str, Any]) -> tuple[bytes, str]:
+        """Encode the arguments that ``bind`` returned, and return the bytes with their encoding.
+
+        Raises:
+            Undecodable, Unencodable: an argument has the wrong type, or cannot be stored.
+        """
+        if not self.is_plain(values):
+            return encode_arguments(values, self.type_of), ARGUMENTS
+        try:
+            return self.encode(next(iter(values.values()), None))
+        except (Undecodable, Unencodable) as error:
+            raise type(error)(f"argument {self.single!r}: {error}") from None
+
+    def encode(self, value: Any) -> tuple[bytes, str]:
+        """Encode a plain input, and return the bytes with their encoding.
+
+        Raises:
+            Undecodable, Unencodable: the input does not fit the parameters, or cannot be stored.
+        """
+        if self.single is not None and (self.required or value is not None):
+            expected = self._types[self.single]
+            return encode_value(reusable(value, expected), expected)
+        if self.is_empty or value is None:
+            payload, encoding = encode_value(value)
+            self.decode(payload, encoding)
+            return payload, encoding
+        if isinstance(value, (list, tuple)):
+            values = self.bind(value, {})
+        elif isinstance(value, Mapping) and all(isinstance(name, str) for name in value):
+            values = self.bind((), value)
+        elif (fields := fields_of(value)) is not None:
+            values = self.bind((), fields)
+        else:
+            raise Undecodable(f"one value does not fill {self._listed()}; use {self._kind}.bind(...)")
+        payload = encode_arguments(values, self.type_of)
+        # A submitter without the handler sends the value as it is. Store the same bytes if nothing is lost,
+        # so that both can use one idempotency key.
+        with suppress(Unencodable, Undecodable):
+            sent, encoding = encode_message(value)
+            if split_arguments(sent, self.positional) == split_arguments(payload, ()):
+                return sent, encoding
+        return payload, ARGUMENTS
+
+    def _listed(self) -> str:
+        return f"the parameters {', '.join(self.named)}" if self.named else "any parameter"
+
+    def decode(self, payload: bytes, encoding: str | None, *, has_begun: bool = False) -> dict[str, Any]:
+        """Decode an input into arguments by name. Arguments that were omitted are left out.
+
+        Args:
+            payload: the encoded input.
+            encoding: the payload's encoding.
+            has_begun: whether an earlier run has already accepted the input. If so, validators cannot reject
+                it, so that the execution is not stopped half-way.
+
+        Raises:
+            Undecodable: the input does not fit the parameters.
+        """
+        if encoding != ARGUMENTS:
+            if self.single is not None:
+                if payload == b"null" and not self.required:
+                    return {}
+                decode = decode_accepted if has_begun else decode_value
+                return {self.single: decode(payload, encoding, self._types[self.single])}
+            if payload in _NO_INPUT:
+                self._require_names(())
+                return {}
+            if self.is_empty:
+                self._warn_of_ignored_input()
+                return {}
+            if encoding == BYTES and payload.lstrip()[:1] not in (b"{", b"["):
+                raise Undecodable(f"raw bytes do not fill {self._listed()}")
+        members = split_arguments(payload, self.positional)
+        self._require_names(members)
+        return decode_arguments(payload, members, self.type_of, is_accepted=has_begun)
+
+    def _warn_of_ignored_input(self) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            log.warning("handler %r takes no input, so the submitted input is ignored", self._kind)
+
+    def arranged(self, values: dict[str, Any]) -> tuple[list[Any], dict[str, Any]]:
+        """Split decoded arguments into those to pass by position and those to pass by keyword."""
+        args, kwargs = [], dict(values)
+        for name in self.positional:
+            if name in kwargs:
+                args.append(kwargs.pop(name))
+            elif kwargs and (parameter := self.named[name]).kind is parameter.POSITIONAL_ONLY:
+                args.append(parameter.default)
+            else:
+                break
+        return args, kwargs
+
+    def with_defaults(self, values: Mapping[str, Any]) -> dict[str, Any]:
+        """Return decoded arguments in the order of the parameters, with the defaults of omitted arguments."""
+        return {name: parameter.default for name, parameter in self.named.items()} | dict(values)
+
+
+def _is_task(function: Callable[..., Any], parameter: inspect.Parameter, *, is_async: bool) -> bool:
+    hint = type_of(function, parameter.name, None) if parameter.kind in POSITIONAL else None
+    if (task_class := task_class_of(hint)) is None:
+        return hint is None and parameter.name == "task"
+    # `_is_async` has a leading underscore only to keep it out of the public API of `Task`.
+    if task_class._is_async is not is_async:  # noqa: SLF001
+        expected = "an async handler takes a Task" if is_async else "a sync handler takes a SyncTask"
+        raise TypeError(f"{expected}, not a {task_class.__name__}")
+    return True
