@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from flowfabric.contracts.policy import ExponentialBackoff, FixedBackoff
     from flowfabric.errors import FlowFabricError, RunCancelled, RunExpired, RunFailed, RunSkipped
     from flowfabric.handlers import BoundCall, Handler
+    from flowfabric.handlers.carried import Carried
     from flowfabric.handlers.dependencies import Depends
     from flowfabric.handlers.exceptions import Fatal, Retry
     from flowfabric.task import PublishedWaitpoint, ReceivedSignal, SignalTimeout, SyncTask, Task
@@ -38,6 +39,7 @@ __all__ = [
     "ApprovalRequest",
     "BoundCall",
     "Budget",
+    "Carried",
     "Cron",
     "Decision",
     "Declaration",
@@ -89,6 +91,7 @@ if not TYPE_CHECKING:
         "handlers",
         "client.updates",
         "handlers.dependencies",
+        "handlers.carried",
         "client.runs",
         "client.bulk",
         "client.submissions",

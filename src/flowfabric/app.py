@@ -40,6 +40,8 @@ from flowfabric.contracts.lanes import SetLaneStateArgs
 from flowfabric.contracts.limits import FAILED_RETENTION_MS, RETENTION_MS, SAFE_INTEGER_MAX
 from flowfabric.contracts.states import LaneState
 from flowfabric.handlers import Handler, Target, unbound
+from flowfabric.handlers.carried import CarriedVariables, Carry
+from flowfabric.handlers.dependencies import app_dependencies
 from flowfabric.settings import DEFAULT_URL, empty_setting_error, variable
 from flowfabric.util import constants
 from flowfabric.util.arguments import milliseconds, require
@@ -83,6 +85,9 @@ class FlowFabric(HandlerRegistry):
         metrics: the collector of this process's metrics; see ``flowfabric.observability.metrics``.
         tracing: the tracer of this process's operations; see ``flowfabric.observability.tracing``.
         store: a store object to use instead of a URL, for tests.
+        dependencies: ``Depends(...)`` values to open around every handler, before its own dependencies.
+        carry: context variables by tag, as in ``{"app.tenant": tenant}``. A submission stores their values as
+            tags, and its handler runs with the variables set to them.
 
     Attributes:
         dependency_overrides: replacements for ``Depends`` providers, as in
@@ -102,6 +107,8 @@ class FlowFabric(HandlerRegistry):
         metrics: Metrics | None = None,
         tracing: Tracing | None = None,
         store: Store | None = None,
+        dependencies: Iterable[Any] = (),
+        carry: Carry | None = None,
     ) -> None:
         for name, value in (("url", url), ("namespace", namespace)):
             if value is not None and not value.strip():
@@ -109,7 +116,9 @@ class FlowFabric(HandlerRegistry):
         self.url = url or variable("FF_URL") or DEFAULT_URL
         self.namespace = namespace or variable("FF_NAMESPACE") or DEFAULT_NAMESPACE
         super().__init__()
-        self._submissions = Submissions(self.handlers, self.namespace, self._trace_tags)
+        self._dependencies = app_dependencies(dependencies)
+        self._carried = CarriedVariables(carry)
+        self._submissions = Submissions(self.handlers, self.namespace, self._trace_tags, self._carried)
         self._reclaim_grace_ms = milliseconds(reclaim_grace, "reclaim_grace") or 0
         self._retention_ms = retention_ms_of(retention)
         self._failed_retention_ms = failed_retention_ms_of(failed_retention, retention)
@@ -650,6 +659,8 @@ class FlowFabric(HandlerRegistry):
             tracing=self.tracing,
             dependency_overrides=self.dependency_overrides,
             declarations=self._declarations,
+            dependencies=self._dependencies,
+            carried=self._carried,
             open_engine=self._open_second_engine
             if self._store is None and self._engines.simulated is None
             else None,

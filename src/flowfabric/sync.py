@@ -62,6 +62,7 @@ class FlowFabric(HandlerRegistry):
         self._app = self._inner = AsyncFlowFabric(url, **options)
         self._portal = Portal(self.start)
         super().__init__(self._app.handlers)
+        self._carried = self._app._carried  # noqa: SLF001 - the two apps are one to their users
         self.url = self._app.url
         self.namespace = self._app.namespace
         self.dependency_overrides = self._app.dependency_overrides

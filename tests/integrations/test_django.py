@@ -4,6 +4,7 @@ import math
 import sys
 import threading
 from contextlib import suppress
+from contextvars import ContextVar
 from datetime import timedelta
 from importlib import import_module
 
@@ -24,7 +25,12 @@ from flowfabric.integrations.django import FlowFabricBackend, backend
 from tests.postgres import PORT, server
 
 tasks = import_module("django.tasks" if django.VERSION >= (6, 0) else "django_tasks")
-ff = sync.FlowFabric("memory://")
+tenant = ContextVar("tenant")
+ff = sync.FlowFabric("memory://", carry={"app.tenant": tenant})
+
+
+def current_tenant():
+    return tenant.get(None)
 
 
 def divide(a, *, by):
@@ -208,3 +214,18 @@ def test_wrong_options_are_refused(options):
 def test_the_worker_refuses_an_unknown_backend():
     with pytest.raises(CommandError, match="--backend"):
         call_command("flowfabric_worker", backend="other")
+
+
+def test_a_task_carries_the_values_of_its_enqueue_and_not_of_the_commit():
+    task = tasks.task(current_tenant)
+    with transaction.atomic():
+        without = task.enqueue()
+        token = tenant.set("acme")
+        carrying = task.enqueue()
+        tenant.set(5)
+        with pytest.raises(InvalidInput, match="a str in the context variable"):
+            task.enqueue()
+        tenant.set("later")
+    tenant.reset(token)
+    finish(without, carrying)
+    assert (without.return_value, carrying.return_value) == (None, "acme")

@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 
 from flowfabric import RunFailed, SignalTimeout
-from tests.pairs.world import HOUR, LEFT_RUNNING, NEVER, PRICE, RESERVED, YEAR, Declined
+from tests.pairs.world import HOUR, LEFT_RUNNING, NEVER, PRICE, RESERVED, YEAR, Declined, tenant
 
 
 @dataclass(frozen=True)
@@ -236,6 +236,16 @@ async def bound_calls(task, world):
     child = world.handler("child")
     calls = [child.bind(world.job(name, HOUR), label=name) for name in ("crop", "tint")]
     return [await task.call(child.bind(world.job("scale"), label="scale")), *await task.map(child, calls)]
+
+
+@feature
+async def carried_value(task, world):
+    """Every handler checks its value, and that the app's dependency has run."""
+    token = tenant.set("acme")
+    try:
+        return await task.call("child", world.job("for acme", HOUR))
+    finally:
+        tenant.reset(token)
 
 
 @feature

@@ -5,7 +5,7 @@ from contextlib import contextmanager
 from flowfabric import Depends, Fatal, FlowFabric, SignalTimeout, SyncTask, Task, sync
 from flowfabric.contracts import FixedBackoff
 from tests.pairs.plain import Awaitable, PlainTask, finish
-from tests.pairs.world import YEAR, Connection, World
+from tests.pairs.world import YEAR, Connection, World, name_run, tenant
 
 BUDGET = "team"
 GATE = "go on"
@@ -93,7 +93,8 @@ def deployment(trial, version=1, fits=True):
         ff.handler(name=kind, version=version, resident=True, **options)(in_thread if is_plain else in_loop)
 
     is_plain = trial.case.style == "plain"
-    ff = sync.FlowFabric("memory://") if is_plain else FlowFabric("memory://")
+    app_class = sync.FlowFabric if is_plain else FlowFabric
+    ff = app_class("memory://", dependencies=[Depends(name_run)], carry={"pairs.tenant": tenant})
     register(
         "main",
         lambda task, world, _: main(trial, task, world, version, fits),

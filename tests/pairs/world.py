@@ -1,5 +1,7 @@
 """The outside as handlers see it: services that write every call to the ledger."""
 
+from contextvars import ContextVar
+
 from flowfabric.handlers.branches import current_tries
 from flowfabric.testing.simulation.crashes import current_worker
 from tests.pairs.ledger import Effect, Execution
@@ -11,6 +13,14 @@ NEVER = "never"
 LEFT_RUNNING = {"pairs.left_running": "yes"}
 """The tags of a child that is meant to outlive a parent that completes."""
 PRICE, RESERVED = 4, 10
+
+
+tenant, running = ContextVar("tenant"), ContextVar("running")
+
+
+def name_run(task):
+    """A dependency of the whole app."""
+    running.set(task.execution_id)
 
 
 class Declined(Exception):
@@ -41,6 +51,8 @@ class World:
     def __init__(self, trial, task, ff, job, connection):
         self.ff, self.connection, self.part = ff, connection, job["part"]
         self._trial, self._task, self._worker = trial, task, current_worker.get()
+        assert (running.get(), tenant.get(None)) == (task.execution_id, task.tags.get("pairs.tenant"))
+        assert tenant.get(None) == ("acme" if job["name"] == "for acme" else None)
         first = Execution(task.kind, job["name"], trial.life)
         self.execution = trial.ledger.executions.setdefault(task.idempotency_key, first)
 

@@ -17,6 +17,7 @@ import secrets
 import time
 import traceback
 from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any
 
@@ -36,7 +37,14 @@ LOST_LEASE = (
     errors.StaleOwnerCannotAppend,
 )
 
-ff = FlowFabric()
+tenant, running = ContextVar("tenant"), ContextVar("running")
+
+
+def name_run(task: Task):
+    running.set(task.execution_id)
+
+
+ff = FlowFabric(carry={"soak.tenant": tenant})
 
 
 @ff.on_start

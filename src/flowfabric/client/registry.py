@@ -14,6 +14,7 @@ from flowfabric.contracts.ids import LaneId, Name, Version
 from flowfabric.contracts.limits import LANE_BYTES_MAX, NAME_CHARS_MAX
 from flowfabric.contracts.policy import Backoff
 from flowfabric.handlers import Handler, handler_policy, retry_conditions
+from flowfabric.handlers.carried import Carrier
 from flowfabric.util.arguments import refusal, require, require_known
 from flowfabric.util.constants import DEFAULT_LANE
 
@@ -129,7 +130,7 @@ class Registering:
     """
 
 
-class HandlerRegistry(Registering):
+class HandlerRegistry(Registering, Carrier):
     """An app's registered handlers.
 
     Attributes:

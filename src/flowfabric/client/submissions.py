@@ -26,6 +26,7 @@ from flowfabric.engine.ids import StickyIds, execution_id_of
 from flowfabric.engine.outages import may_pass
 from flowfabric.errors import FlowFabricError, InvalidInput
 from flowfabric.handlers import Handler, encode_by_name, require_handler
+from flowfabric.handlers.carried import CarriedVariables
 from flowfabric.util import constants
 from flowfabric.util.arguments import (
     amounts,
@@ -134,10 +135,12 @@ class Submissions:
         self,
         handlers: Mapping[str, Handler[..., Any]],
         namespace: str,
-        carried: Callable[[], Mapping[str, str]] = dict,
+        trace_tags: Callable[[], Mapping[str, str]] = dict,
+        carried: CarriedVariables | None = None,
     ) -> None:
         self._handlers = handlers
-        self._carried = carried
+        self._trace_tags = trace_tags
+        self.carried = carried or CarriedVariables()
         self._failed_batches = FailedBatches()
         self.namespace = namespace
 
@@ -163,9 +166,7 @@ class Submissions:
             policy = with_early_parts(policy, registered.policy)
         priority, execution_id = options.get("priority"), options.get("execution_id")
         declared_parts = parts_left_open(options.get("lane"), priority) if registered is None else ()
-        tags, carried = options.get("tags") or {}, self._carried()
-        if carried and len(tags) + len(carried) <= TAGS_MAX:
-            tags = {**carried, **tags}
+        tags = self._tags(options)
 
         commands = []
         for value in inputs:
@@ -195,7 +196,16 @@ class Submissions:
                 declared_parts=declared_parts,
             )
             commands.append(command)
+        if uncompared := self.carried.uncompared:
+            return [replace(command, uncompared_tags=uncompared) for command in commands]
         return commands
+
+    def _tags(self, options: SubmitOptions) -> dict[str, str]:
+        """Return the explicit and carried tags, and the trace context if there is room for it."""
+        tags, trace = options.get("tags") or {}, self._trace_tags()
+        if self.carried.variables:
+            tags = self.carried.tags(tags)
+        return {**trace, **tags} if trace and len(tags) + len(trace) <= TAGS_MAX else tags
 
     async def submit_many(
         self,

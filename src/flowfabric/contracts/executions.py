@@ -35,7 +35,7 @@ from flowfabric.contracts.ids import (
     Text,
     TimestampMs,
 )
-from flowfabric.contracts.limits import PAYLOAD_BYTES_MAX, RESULT_BYTES_MAX, TRACEBACK_BYTES_MAX
+from flowfabric.contracts.limits import PAYLOAD_BYTES_MAX, RESULT_BYTES_MAX, TAGS_MAX, TRACEBACK_BYTES_MAX
 from flowfabric.contracts.partitions import PartitionIndex
 from flowfabric.contracts.policy import ExecutionPolicy, check_capabilities
 from flowfabric.contracts.states import LifecyclePhase, PublicState
@@ -111,6 +111,8 @@ class CreateExecutionArgs(Command[CreateExecutionResult]):
 
     Empty if the submitting process has the handler's code, and so needs no declaration.
     """
+    uncompared_tags: Annotated[tuple[TagKey, ...], Meta(max_length=TAGS_MAX)] = ()
+    """The tags, such as a request id, that may differ when the idempotency key is repeated."""
 
     def validate(self) -> None:
         """Check the required capabilities."""

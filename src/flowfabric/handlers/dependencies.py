@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 from typing import Any, Literal, TypeAlias
 
 from flowfabric.codec.type_hints import function_scope, resolve, signature_of
-from flowfabric.handlers.signatures import underlying_function
+from flowfabric.handlers.signatures import task_class_of, type_of, underlying_function
 from flowfabric.util.arguments import refusal
 
 Provider: TypeAlias = Callable[..., Any]
@@ -21,20 +21,25 @@ def Depends(provider: Provider, *, scope: Literal["run", "worker"] = "run") -> A
 
     Args:
         provider: a sync or async function, or a generator that yields the value once and then cleans up.
+            A required ``Task`` or ``SyncTask`` parameter gets the attributes of the running execution.
         scope: ``run`` creates a value for each run of the handler, and closes it when the handler ends or
             starts to wait. ``worker`` creates one value for all runs, and closes it when the worker has
             drained.
 
     Raises:
-        TypeError: the provider has a required parameter that is not a dependency, or would outlive one of its
-            own dependencies.
+        TypeError: the provider has a required parameter that is neither a dependency nor the task, or would
+            outlive the task or one of its own dependencies.
         InvalidInput: the scope is neither ``run`` nor ``worker``.
     """
     return Dependency(provider, scope)
 
 
 class Dependency:
-    """A provider function, together with its scope and the dependencies of its own parameters."""
+    """A provider function, together with its scope and the dependencies of its own parameters.
+
+    Attributes:
+        task_parameter: the parameter that gets the task, if there is one.
+    """
 
     def __init__(self, provider: Provider, scope: str) -> None:
         if scope not in ("run", "worker"):
@@ -45,13 +50,21 @@ class Dependency:
         self.scope = scope
         self.name: str = getattr(provider, "__name__", type(provider).__name__)
         self.needs = dependencies_of(provider)
+        self.task_parameter: inspect.Parameter | None = None
         for parameter in _parameters(provider):
             needed = self.needs.get(parameter.name)
             is_optional = parameter.default is not parameter.empty or parameter.kind in (
                 parameter.VAR_POSITIONAL,
                 parameter.VAR_KEYWORD,
             )
-            if needed is None and not is_optional:
+            if needed is None and not is_optional and _is_task(provider, parameter):
+                if scope == "worker":
+                    raise TypeError(
+                        f"{self.name} lives as long as the worker, so it cannot take the task of one run. "
+                        "Remove the parameter, or use the scope 'run'"
+                    )
+                self.task_parameter = parameter
+            elif needed is None and not is_optional:
                 raise TypeError(
                     f"nothing provides {parameter.name!r}, which is a required parameter of {self.name}. "
                     "Give the parameter a default value, or declare it with Depends(...)"
@@ -85,6 +98,26 @@ def dependencies_of(function: Callable[..., Any]) -> dict[str, Dependency]:
                     )
                 dependencies[parameter.name] = mark
     return dependencies
+
+
+def app_dependencies(dependencies: Iterable[Any]) -> tuple[Dependency, ...]:
+    """Validate the ``dependencies`` of an app, and return them as a tuple.
+
+    Raises:
+        TypeError: the value is not a list of ``Depends(...)``.
+    """
+    listed = tuple(dependencies) if isinstance(dependencies, Iterable) else (None,)
+    if not all(isinstance(dependency, Dependency) for dependency in listed):
+        raise TypeError("dependencies must be a list such as [Depends(provider)]")
+    return listed
+
+
+def _is_task(provider: Provider, parameter: inspect.Parameter) -> bool:
+    try:
+        hint = type_of(provider, parameter.name, None)
+    except TypeError:
+        return False
+    return parameter.name == "task" if hint is None else task_class_of(hint) is not None
 
 
 def _parameters(function: Callable[..., Any]) -> Iterable[inspect.Parameter]:

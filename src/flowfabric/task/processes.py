@@ -18,8 +18,9 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
+from contextvars import copy_context
 from dataclasses import dataclass
 from functools import partial
 from multiprocessing.reduction import ForkingPickler
@@ -35,6 +36,8 @@ from flowfabric.task.exceptions import StepFailure, error_of, failure_of, summar
 
 if TYPE_CHECKING:
     from multiprocessing.connection import Connection
+
+    from flowfabric.handlers.carried import SentValue
 
 POLL_S: Final = 0.2
 """How often to check that a pool process is still alive while it sends no messages.
@@ -77,6 +80,7 @@ class ProcessPool:
         function: partial[Any],
         timeout_ms: int | None = None,
         in_trace: Callable[[], AbstractContextManager[object]] = nullcontext,
+        carried: Sequence[SentValue] = (),
     ) -> Answer:
         """Call a function in a pool process. Cancelling the call kills the process.
 
@@ -87,6 +91,7 @@ class ProcessPool:
             timeout_ms: the time after which the process is killed. Waiting for a process and starting it do
                 not count.
             in_trace: a function that continues the caller's trace in the process.
+            carried: the values of the app's carried variables.
 
         Raises:
             Unencodable: the function or an argument cannot be pickled. The function has not run.
@@ -96,7 +101,7 @@ class ProcessPool:
             "a function that runs in a process must be defined at the top of a module, "
             "and its arguments must be picklable",
         )
-        call_context = bytes(ForkingPickler.dumps((LogContext.current(), in_trace)))
+        call_context = bytes(ForkingPickler.dumps((LogContext.current(), in_trace, carried)))
         async with self._room:
             while self._idle and not self._idle[-1].is_alive:
                 self._idle.pop().close()
@@ -215,7 +220,7 @@ def _serve(pipe: Connection) -> None:
     threading.Thread(target=_end_with_worker, daemon=True).start()
     with suppress(EOFError, OSError):
         while True:
-            _answer(pipe)
+            copy_context().run(_answer, pipe)
 
 
 def _end_with_worker() -> None:
@@ -245,8 +250,10 @@ def _answer(pipe: Connection) -> None:
             try:
                 # Load the function first, because its module may configure logging and tracing.
                 function = ForkingPickler.loads(request)
-                logs, in_trace = ForkingPickler.loads(call_context)
+                logs, in_trace, carried = ForkingPickler.loads(call_context)
                 stack.enter_context(in_trace())
+                for sent in carried:
+                    sent.set()
             finally:
                 pipe.send(None)
             with logs.applied(send_record):

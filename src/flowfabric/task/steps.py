@@ -293,7 +293,8 @@ async def call_in_process(task: TaskBase, journal_key: JournalKey, function: fun
     """Run one try of a step in the worker's process pool, and record the try's resource usage."""
     journal = task._journal
     in_trace = nullcontext if journal.tracing is None else journal.tracing.for_process()
-    answer = await task._processes.call(function, task._options.timeout_ms, in_trace)
+    carried = task._submissions.carried.for_process(str(getattr(function.func, "__module__", "")))
+    answer = await task._processes.call(function, task._options.timeout_ms, in_trace, carried)
     await journal.record_sleep(
         companion_key(journal_key, PROCESS, journal.count(journal_key, PROCESS)), 0, process=answer.usage
     )

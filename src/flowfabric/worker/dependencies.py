@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from contextvars import copy_context
 from functools import partial
@@ -13,8 +13,10 @@ from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric.handlers.dependencies import Dependency, Provider
 from flowfabric.handlers.interrupts import ExecutionSuspendedInterrupt
+from flowfabric.task.provider_task import ProviderTask
 
 if TYPE_CHECKING:
+    from flowfabric.contracts.leases import ClaimedWork
     from flowfabric.handlers.threads import HandlerThread
 
 log = logging.getLogger("flowfabric.worker")
@@ -31,10 +33,12 @@ class Providers:
 
     Args:
         overrides: replacement providers, keyed by the provider that they replace.
+        common: the app's dependencies, which are opened before those of each handler.
     """
 
-    def __init__(self, overrides: Mapping[Provider, Provider]) -> None:
+    def __init__(self, overrides: Mapping[Provider, Provider], common: Sequence[Dependency] = ()) -> None:
         self.overrides = overrides
+        self.common = {str(position): dependency for position, dependency in enumerate(common)}
         self.context = copy_context()
         """The ``contextvars`` context in which worker-scoped dependencies are opened.
 
@@ -52,13 +56,14 @@ class Providers:
 
     @asynccontextmanager
     async def opened(
-        self, needs: Mapping[str, Dependency], thread: HandlerThread | None = None
+        self, needs: Mapping[str, Dependency], claim: ClaimedWork, thread: HandlerThread | None = None
     ) -> AsyncIterator[dict[str, Any]]:
-        """Yield the dependency values for one run of a handler.
+        """Open the app's dependencies and then a handler's for one run, and yield the values of the latter.
 
         If the handler runs in a thread, sync providers are called in that thread too.
         """
-        async with _Scope(self, thread) as scope:
+        async with _Scope(self, thread, claim) as scope:
+            await scope.values(self.common, ())
             yield await scope.values(needs, ())
 
     async def shared(self, dependency: Dependency, within: tuple[Provider, ...]) -> Any:
@@ -117,8 +122,11 @@ class Providers:
 class _Scope(AsyncExitStack):
     """A group of dependencies that are opened and closed together."""
 
-    def __init__(self, providers: Providers, thread: HandlerThread | None) -> None:
+    def __init__(
+        self, providers: Providers, thread: HandlerThread | None, claim: ClaimedWork | None = None
+    ) -> None:
         super().__init__()
+        self._claim = claim
         self._providers = providers
         self._thread = thread
         self._values: dict[Provider, Any] = {}
@@ -148,9 +156,12 @@ class _Scope(AsyncExitStack):
         A generator provider is run up to its ``yield``.
         """
         provider = dependency.provider
-        result = await self._call(
-            partial(provider, **await self.values(dependency.needs, (*within, provider)))
-        )
+        args, kwargs = [], await self.values(dependency.needs, (*within, provider))
+        if (parameter := dependency.task_parameter) is not None:
+            assert self._claim is not None
+            kwargs[parameter.name] = ProviderTask(self._claim)
+            args = [kwargs.pop(parameter.name)] if parameter.kind is parameter.POSITIONAL_ONLY else []
+        result = await self._call(partial(provider, *args, **kwargs))
         if inspect.iscoroutine(result):
             return await result
         manager, inner = result, inspect.unwrap(provider)

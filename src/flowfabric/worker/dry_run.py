@@ -31,11 +31,13 @@ from flowfabric.worker.runner import Runner, arguments_of
 from flowfabric.worker.slots import Slots
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Mapping, Sequence
 
     from flowfabric.contracts.base import Command
     from flowfabric.engine.interface import AnyEngine
     from flowfabric.handlers import Handler
+    from flowfabric.handlers.carried import CarriedVariables
+    from flowfabric.handlers.dependencies import Dependency
 
 READS: Final = ("Describe", "Get", "List", "Observe", "Read", "ServerTime")
 """The name prefixes of read-only commands."""
@@ -58,7 +60,13 @@ class Finding(NamedTuple):
 
 
 async def dry_run(
-    engine: AnyEngine, handlers: Mapping[str, Handler[..., Any]], namespace: str, execution_id: str
+    engine: AnyEngine,
+    handlers: Mapping[str, Handler[..., Any]],
+    namespace: str,
+    execution_id: str,
+    *,
+    dependencies: Sequence[Dependency] = (),
+    carried: CarriedVariables | None = None,
 ) -> Finding | None:
     """Check whether these handlers can continue an execution. Return the problem, or None if they can.
 
@@ -93,9 +101,11 @@ async def dry_run(
         Outage(),
         instance_id="check",
         release="",
+        dependencies=dependencies,
+        carried=carried,
     )
     await runner.start()
-    running = asyncio.create_task(runner.run(lease, Slots(1, lambda: None).take()))
+    running = runner.run(lease, Slots(1, lambda: None).take())
     try:
         until = time.monotonic() + PATIENCE_S
         while not running.done() and time.monotonic() < until:

@@ -57,9 +57,10 @@ class CacheLimits(NamedTuple):
     idle_s: float = 0.0
 
 
-def may_reside(handler: Handler[..., Any], claim: ClaimedWork) -> bool:
+def may_reside(handler: Handler[..., Any], claim: ClaimedWork, providers: Providers) -> bool:
     """Return whether this run of a handler may be kept in memory when it waits."""
-    has_own_dependency = any(dependency.scope == "run" for dependency in handler.dependencies.values())
+    dependencies = (*providers.common.values(), *handler.dependencies.values())
+    has_own_dependency = any(dependency.scope == "run" for dependency in dependencies)
     is_allowed = not has_own_dependency if handler.resident is None else handler.resident
     is_ordinary = claim.rollback is None and not (claim.lost_leases or claim.closed_budget_ids)
     return is_allowed and is_ordinary and handler.is_async and handler.takes_task
@@ -231,7 +232,8 @@ class Resident:
         # The epoch alone is not enough: after a failover has lost this worker's lease, another worker gets a
         # lease with the same epoch.
         is_next = claim.lease_epoch == last.lease_epoch + 1 and claim.cached_by == instance_id
-        if not is_next or (self.handler.dependencies and self._providers.closed != self._providers_closed):
+        has_dependencies = self.handler.dependencies or self._providers.common
+        if not is_next or (has_dependencies and self._providers.closed != self._providers_closed):
             return False
         return last == replace(
             claim,

@@ -35,6 +35,7 @@ from flowfabric.engine.outages import current_guard
 from flowfabric.handlers import hooks
 from flowfabric.handlers.activity import STEPS_S
 from flowfabric.handlers.branches import BranchingRun, call_as_branch_owner
+from flowfabric.handlers.carried import CarriedVariables
 from flowfabric.handlers.interrupts import HeldBackInterrupt, Interrupt
 from flowfabric.handlers.threads import HandlerThread, run_in_thread
 from flowfabric.observability.logs import bind
@@ -64,13 +65,14 @@ from flowfabric.worker.journals import JournalCopy
 from flowfabric.worker.residents import CacheLimits, Resident, may_reside
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine, Mapping, Sequence
+    from collections.abc import Callable, Mapping, Sequence
     from contextlib import AbstractContextManager
 
     from flowfabric.contracts.base import Command
     from flowfabric.contracts.leases import ClaimedWork
     from flowfabric.engine.interface import AnyEngine
     from flowfabric.handlers import Handler
+    from flowfabric.handlers.dependencies import Dependency
     from flowfabric.task.outages import Outage
     from flowfabric.worker.slots import Slot
 
@@ -113,6 +115,8 @@ class Runner:
         processes: int | None = None,
         dependency_overrides: Mapping[Any, Any] | None = None,
         cache_limits: CacheLimits | None = None,
+        dependencies: Sequence[Dependency] = (),
+        carried: CarriedVariables | None = None,
     ) -> None:
         self.loop: asyncio.AbstractEventLoop | None = None
         """The event loop.
@@ -120,7 +124,8 @@ class Runner:
         It is cached at start-up, because looking it up takes a system call on Python 3.11.
         """
         self.processes = ProcessPool(processes)
-        self.providers = Providers({} if dependency_overrides is None else dependency_overrides)
+        self.providers = Providers({} if dependency_overrides is None else dependency_overrides, dependencies)
+        self._carried = carried or CarriedVariables()
         self.cache = RunCache(cache_limits or CacheLimits())
         self._hooks: hooks.LoopHooks | None = None
         self._broken_hooks: tuple[str, ...] = ()
@@ -131,11 +136,14 @@ class Runner:
         self._instance_id = instance_id
         self._release = release
         self._tracing = tracing
-        self._submissions = Submissions(handlers, namespace, dict if tracing is None else tracing.carried)
+        self._submissions = Submissions(
+            handlers, namespace, dict if tracing is None else tracing.carried, self._carried
+        )
 
     async def start(self) -> None:
         """Install FlowFabric's asyncio hooks, and check that they work."""
         self.loop = asyncio.get_running_loop()
+        self.providers.context = self._carried.context_for({})
         self._hooks = hooks.install(self.loop)
         self._broken_hooks = await hooks.verify()
         if self._broken_hooks:
@@ -159,16 +167,19 @@ class Runner:
         self.stop()
         await self.providers.close()
 
-    def run(self, lease: HeldLease, slot: Slot) -> Coroutine[Any, Any, object]:
-        """Run a claimed execution until it ends, suspends or loses its lease.
-
-        The returned coroutine must run in an asyncio task of its own.
+    def run(self, lease: HeldLease, slot: Slot) -> asyncio.Task[object]:
+        """Start the asyncio task that runs a claimed execution until it ends, suspends or loses its lease.
 
         Args:
             lease: the lease of the claimed execution.
             slot: the handler's slot, which is released when the handler ends, before the outcome is reported.
         """
-        return self._run(lease, slot) if self._tracing is None else self._trace(self._tracing, lease, slot)
+        assert self.loop is not None
+        run = self._run(lease, slot) if self._tracing is None else self._trace(self._tracing, lease, slot)
+        name = f"flowfabric {lease.claim.execution_id}"
+        if not self._carried.variables:
+            return self.loop.create_task(run, name=name)
+        return self._carried.context_for(lease.claim.tags).run(self.loop.create_task, run, name=name)
 
     async def _trace(self, tracing: RunTracing, lease: HeldLease, slot: Slot) -> None:
         with tracing.running(lease.claim, self._instance_id) as mark_failed:
@@ -281,7 +292,7 @@ class Runner:
         lease.is_cached = copy is not None
         limits = self.cache.limits
         keeps_handlers = limits.residents and limits.journal_bytes and not self._broken_hooks
-        if not (keeps_handlers and may_reside(handler, claim)):
+        if not (keeps_handlers and may_reside(handler, claim, self.providers)):
             return await self._start(handler, lease, leased, slot, journal)
         copy = copy or JournalCopy(claim.generation, journal)
         own = LeasedEngine(self._engine, self._namespace, lease, self._outage)
@@ -324,20 +335,21 @@ class Runner:
         except Undecodable as error:
             leased.has_begun = bool(journal)
             leased.hold_back(f"the input does not fit the handler's type: {error}")
+        has_dependencies = handler.dependencies or self.providers.common
         if handler.is_async and not (
-            handler.takes_task or handler.dependencies or handler.process or claim.rollback
+            handler.takes_task or has_dependencies or handler.process or claim.rollback
         ):
             with BranchingRun(slot, lease.run, lease.threads):
                 value = handler.function(*arguments, **named)
                 value = await value if inspect.isawaitable(value) else value
-        elif not handler.dependencies:
+        elif not has_dependencies:
             value = await self._call_with(
                 lease, leased, slot, journal, arguments, provided=named, resident=resident
             )
         else:
             name = f"flowfabric-handler {claim.execution_id}"
             with nullcontext() if handler.is_async else HandlerThread(name) as thread:
-                async with self.providers.opened(handler.dependencies, thread) as provided:
+                async with self.providers.opened(handler.dependencies, claim, thread) as provided:
                     try:
                         value = await self._call_with(
                             lease,

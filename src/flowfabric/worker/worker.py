@@ -13,7 +13,6 @@ import os
 import socket
 import time
 from contextlib import suppress
-from contextvars import copy_context
 from typing import TYPE_CHECKING, Annotated, Final, Protocol, Self
 
 import msgspec
@@ -41,13 +40,15 @@ from flowfabric.worker.stopped import report_when_stopped
 from flowfabric.worker.watchdog import OpenEngine, Watchdog
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Iterable, Mapping, Sequence
     from typing import Any
 
     from flowfabric.client.declared_settings import Declaration
     from flowfabric.engine.interface import AnyEngine
     from flowfabric.engine.notifications.notifier import Subscription
     from flowfabric.handlers import Handler
+    from flowfabric.handlers.carried import CarriedVariables
+    from flowfabric.handlers.dependencies import Dependency
 
 log = logging.getLogger("flowfabric.worker")
 
@@ -120,6 +121,8 @@ class Worker:
         open_engine: opens a second engine on the same store, to renew leases while a handler blocks the
             event loop.
         dependency_overrides: replacement dependency providers, keyed by the provider that they replace.
+        dependencies: the dependencies that are opened around every handler.
+        carried: the context variables that are set from each execution's tags.
 
     Raises:
         InvalidInput: an option is invalid.
@@ -137,6 +140,8 @@ class Worker:
         open_engine: OpenEngine | None = None,
         dependency_overrides: Mapping[Any, Any] | None = None,
         declarations: Iterable[Declaration] = (),
+        dependencies: Sequence[Dependency] = (),
+        carried: CarriedVariables | None = None,
     ) -> None:
         self.options = _validated(options or WorkerOptions())
         self.instance_id = f"{socket.gethostname()}-{os.getpid()}-{new_uuid4()[:8]}"
@@ -161,6 +166,8 @@ class Worker:
             tracing=tracing,
             processes=self.options.processes,
             dependency_overrides=dependency_overrides,
+            dependencies=dependencies,
+            carried=carried,
             cache_limits=CacheLimits(
                 journal_bytes=self.options.journal_cache_mb << 20,
                 min_entries=self.options.journal_cache_min_entries,
@@ -257,7 +264,6 @@ class Worker:
         If this call is cancelled, running executions are returned to the queue immediately.
         """
         self._loop = asyncio.get_running_loop()
-        self._runner.providers.context = copy_context()
         topics = [claimable_topic(self._namespace, lane) for lane in self.options.lanes]
         heartbeat = asyncio.create_task(self._heartbeat.run(), name="flowfabric heartbeat")
         registration = asyncio.create_task(self._registration.run(), name="flowfabric registration")
@@ -379,14 +385,12 @@ class Worker:
 
         Executions claimed during shutdown return to the queue without being started.
         """
-        loop, is_stopping = asyncio.get_running_loop(), self._stopping.is_set()
+        is_stopping = self._stopping.is_set()
         for lease in leases:
             if is_stopping:
                 lease.stop(Stop.GIVE_BACK)
             slot = self._slots.take()
-            task = loop.create_task(
-                self._runner.run(lease, slot), name=f"flowfabric {lease.claim.execution_id}"
-            )
+            task = self._runner.run(lease, slot)
             self._running[task] = lease, slot
             task.add_done_callback(self._finished)
 

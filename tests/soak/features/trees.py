@@ -1,7 +1,7 @@
 """Children, calls to other runs, and flows."""
 
-from flowfabric import Fatal, RunFailed, Task, quorum
-from tests.soak.app import Job, ff, handler, step
+from flowfabric import Depends, Fatal, RunFailed, Task, quorum
+from tests.soak.app import Job, ff, handler, name_run, running, step, tenant
 from tests.soak.cases import KEPT, feature
 from tests.soak.tries import check_concurrency, recorded_spans
 
@@ -52,6 +52,23 @@ async def bound_calls(case):
     call = scaled.bind(case.job("outer", 7), 3, offset=2)
     run = await case.call(ff.submit, call, idempotency_key=case.name)
     await case.completes(case.acknowledge(run), 23)
+
+
+@handler()
+async def of_tenant(task: Task, job: Job, _=Depends(name_run)) -> list:
+    await task.sleep(0.2)
+    inner = await task.call(of_tenant, Job(job.case, "inner")) if job.number else []
+    return [tenant.get(None), running.get() == task.execution_id, *inner]
+
+
+@feature()
+async def carried_values(case):
+    without = await case.submit(of_tenant, "without")
+    token = tenant.set(case.name)
+    run = await case.submit(of_tenant, "outer", 1)
+    tenant.reset(token)
+    await case.completes(run, [case.name, True] * 2)
+    await case.completes(without, [None, True])
 
 
 @handler()

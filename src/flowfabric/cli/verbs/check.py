@@ -49,7 +49,14 @@ async def _check_all(app: FlowFabric, arguments: Namespace) -> int:
     async def check_one(engine: AnyEngine, row: ExecutionSummary) -> Finding | None:
         try:
             async with slots:
-                return await dry_run(engine, app.handlers, arguments.namespace, row.execution_id)
+                return await dry_run(
+                    engine,
+                    app.handlers,
+                    arguments.namespace,
+                    row.execution_id,
+                    dependencies=app._dependencies,  # noqa: SLF001
+                    carried=app._carried,  # noqa: SLF001
+                )
         except ExecutionNotFound:  # The execution was deleted after it was listed.
             return None
 

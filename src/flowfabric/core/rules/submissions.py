@@ -206,7 +206,7 @@ def request_digest(args: CreateExecutionArgs) -> bytes:
         without_marks(args.input_payload, args.payload_encoding),
         args.payload_encoding,
         args.priority,
-        _own_tags(args.tags),
+        _own_tags(args),
         *_digested_policy(args.policy),
         *([args.quota_key] if args.quota_key else []),
     )
@@ -236,10 +236,10 @@ def _digested_policy(policy: ExecutionPolicy | None) -> tuple[object, ...]:
     return always, *sorted((name, part) for name, part in parts.items() if part != getattr(default, name))
 
 
-def _own_tags(tags: dict[str, str]) -> dict[str, str]:
-    """Return the tags without trace context, which is not part of a submission's identity."""
-    trace_keys = TRACE_TAGS.values()
-    return {key: value for key, value in tags.items() if key not in trace_keys} if tags else tags
+def _own_tags(args: CreateExecutionArgs) -> dict[str, str]:
+    """Return the tags that are part of a submission's identity, which trace context is not."""
+    left_out = (*TRACE_TAGS.values(), *args.uncompared_tags)
+    return {key: value for key, value in args.tags.items() if key not in left_out}
 
 
 def reservation_identity(namespace: str, idempotency_key: str) -> str:

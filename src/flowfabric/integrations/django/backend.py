@@ -7,8 +7,10 @@ from __future__ import annotations
 
 import threading
 import traceback
+from contextvars import copy_context
 from dataclasses import replace
 from datetime import datetime
+from functools import partial
 from typing import Any, Final, TypedDict
 
 import django
@@ -150,8 +152,11 @@ class FlowFabricBackend(BaseTaskBackend):
         )
         ff, database = self.started(), self._options.database
         if database is None:
+            # The carried variables may change before the commit, so their values are checked and kept now.
+            options["tags"] = ff._carried.tags({})  # noqa: SLF001
             _require_submittable(ff.namespace, task.module_path, call, options)
-            transaction.on_commit(_unjournalled(lambda: ff.submit(task.module_path, call, **options)))
+            submit = _unjournalled(lambda: ff.submit(task.module_path, call, **options))
+            transaction.on_commit(partial(copy_context().run, submit))
         else:
             with transaction.atomic(using=database):
                 ff.within(connections[database].connection).submit(task.module_path, call, **options)
@@ -242,6 +247,7 @@ def _require_submittable(namespace: str, kind: str, call: TaskArguments, options
             payload_encoding=encoding,
             priority=options["priority"] or 0,
             creator_identity="",
+            tags=options["tags"] or {},
         )
     )
 

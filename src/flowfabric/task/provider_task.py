@@ -1,0 +1,46 @@
+"""The task that a dependency provider gets: the attributes of the running execution, without its calls."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from typing import TYPE_CHECKING, Any, NoReturn
+
+import msgspec
+
+from flowfabric.contracts.schedules import SCHEDULED_AT_TAG
+from flowfabric.core.merge_patch import EMPTY_DOCUMENT
+from flowfabric.errors import InvalidInput
+from flowfabric.task.task import Task
+
+if TYPE_CHECKING:
+    from flowfabric.contracts.leases import ClaimedWork
+
+
+class ProviderTask:
+    """The attributes of ``Task`` as they are when the handler starts.
+
+    A provider runs outside the handler's event order, so a call of it could not be journalled.
+    """
+
+    def __init__(self, claim: ClaimedWork) -> None:
+        self.execution_id, self.kind, self.lane = claim.execution_id, claim.execution_kind, claim.lane_id
+        self.tags, self.version = claim.tags, claim.version
+        self.attempt, self.resumed = claim.attempt_index, claim.resumed
+        self.idempotency_key = f"{claim.execution_id}/{claim.generation}"
+        self.fence = claim.lease_id, claim.lease_epoch, claim.attempt_id
+        scheduled_at = claim.tags.get(SCHEDULED_AT_TAG)
+        self.scheduled_at = None if scheduled_at is None else datetime.fromisoformat(scheduled_at)
+        self.notes = msgspec.json.decode(claim.notes or EMPTY_DOCUMENT, type=dict[str, Any])
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_") or not hasattr(Task, name):
+            raise AttributeError(f"the task has no attribute {name!r}")
+
+        def refuse(*_args: object, **_kwargs: object) -> NoReturn:
+            raise InvalidInput(
+                f"task.{name} cannot be used through a provider's task, which has only attributes such as "
+                "execution_id and tags. Use the handler's own task instead.",
+                field="task",
+            )
+
+        return refuse if callable(getattr(Task, name)) else refuse()
