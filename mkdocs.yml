@@ -64,6 +64,7 @@ nav:
   - Integrations:
       - Frameworks: integrations.md
       - transactions.md
+      - database-steps.md
       - declarations.md
       - server.md
   - Operating:

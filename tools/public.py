@@ -24,8 +24,10 @@ PUBLIC = {
     "flowfabric.testing": Module("simulations, and helpers for testing stores", API),
     "flowfabric.worker": Module("the worker and its options", API),
     "flowfabric.integrations.fastapi": Module("FastAPI and Starlette", API),
-    "flowfabric.integrations.sqlalchemy": Module("submitting in a SQLAlchemy session", API),
-    "flowfabric.integrations.django": Module("the backend for Django's Tasks framework", API),
+    "flowfabric.integrations.sqlalchemy": Module(
+        "SQLAlchemy: submitting in a session, and exactly-once steps", API
+    ),
+    "flowfabric.integrations.django": Module("Django: the backend for tasks, and exactly-once steps", API),
     "flowfabric.integrations.pydantic_ai": Module("durable Pydantic AI agents", API),
     "flowfabric.observability.metrics": Module("Prometheus metrics", API, "Metrics"),
     "flowfabric.observability.tracing": Module("OpenTelemetry traces", API, "Tracing"),

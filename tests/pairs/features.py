@@ -11,7 +11,9 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 
 from flowfabric import RunFailed, SignalTimeout
-from tests.pairs.world import HOUR, LEFT_RUNNING, NEVER, PRICE, RESERVED, YEAR, Declined, tenant
+from flowfabric.integrations.sqlalchemy import once
+from tests.databases import write
+from tests.pairs.world import HOUR, LEFT_RUNNING, NEVER, PRICE, RESERVED, YEAR, Declined, database, tenant
 
 
 @dataclass(frozen=True)
@@ -75,6 +77,15 @@ async def step_with_timeout(task, world):
         return await task.with_options(timeout=0.001).step("hang", asyncio.sleep, HOUR)
     except TimeoutError:
         return await task.with_options(timeout=HOUR).step("fallback", world.effect, "fallback")
+
+
+@feature
+async def database_step(task, world):
+    def post():
+        count = once(getattr(task, "blocking", task), database(), write)(task.step_key)
+        return [count, world.effect("post")]
+
+    return await task.step("post", post)
 
 
 @feature

@@ -1,9 +1,13 @@
 """The outside as handlers see it: services that write every call to the ledger."""
 
+import atexit
+import tempfile
 from contextvars import ContextVar
+from functools import cache
 
 from flowfabric.handlers.branches import current_tries
 from flowfabric.testing.simulation.crashes import current_worker
+from tests.databases import sessions_of
 from tests.pairs.ledger import Effect, Execution
 
 HOUR = 3_600
@@ -21,6 +25,14 @@ tenant, running = ContextVar("tenant"), ContextVar("running")
 def name_run(task):
     """A dependency of the whole app."""
     running.set(task.execution_id)
+
+
+@cache
+def database():
+    """The sessions of a database that all trials of this process share."""
+    folder = tempfile.TemporaryDirectory()
+    atexit.register(folder.cleanup)
+    return sessions_of(f"{folder.name}/pairs.db")
 
 
 class Declined(Exception):

@@ -5,6 +5,7 @@ from typing import Any, assert_type
 
 import apsw
 import psycopg
+from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker
 
 from flowfabric import (
     BoundCall,
@@ -28,6 +29,7 @@ from flowfabric.contracts import (
     ResumeCondition,
     flow_partition,
 )
+from flowfabric.integrations.sqlalchemy import once
 
 ff = FlowFabric("memory://")
 blocking = sync.FlowFabric("memory://")
@@ -169,6 +171,17 @@ async def binds(task: Task, blocking_task: SyncTask) -> None:
     add.bind(1)  # type: ignore[call-arg]
     loose.bind({})  # type: ignore[call-arg]
     counted.bind(5)  # type: ignore[arg-type]
+
+
+async def extend(session: AsyncSession, user: int) -> list[int]:
+    """A database step."""
+    return [user]
+
+
+async def database_steps(task: Task, sessions: async_sessionmaker[AsyncSession]) -> None:
+    """A function of ``once`` keeps its other parameters and its result."""
+    assert_type(await task.step("extend", once(task, sessions, extend), 7), list[int])
+    await once(task, sessions, extend)("7")  # type: ignore[arg-type]
 
 
 async def within(

@@ -98,7 +98,11 @@ class Try(CancelScope):
         journal_key: the step's journal key.
         index: the number of the step's failed tries that were recorded before this try.
         names: the journal names that this try has used.
+        in_transaction: whether a function of ``once`` is running in this try.
+        has_committed: whether a function of ``once`` has succeeded in this try.
     """
+
+    in_transaction = has_committed = False
 
     def __init__(self, journal_key: tuple[str, int], index: int) -> None:
         super().__init__()

@@ -154,8 +154,17 @@ class Journal(Entries):
 
         Raises:
             JournalMismatch: the name was already used, and a re-run may make those uses in another order.
+            InvalidInput: the call is inside the transaction of a database step.
         """
         branch = self.branch()
+        if branch.is_in_step and any(
+            isinstance(scope, Try) and scope.in_transaction for scope in branch.scopes
+        ):
+            raise errors.InvalidInput(
+                f"{name!r} was called inside the transaction of once(...), which may still roll back and "
+                "must not stay open during a wait. Make the call before or after that step.",
+                field="once",
+            )
         is_in_order = branch.is_calling
         if alike and not is_in_order:
             name = f"{name} {alike}"

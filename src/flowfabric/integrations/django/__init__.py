@@ -1,5 +1,6 @@
-"""Django integration: a backend for the Tasks framework, and the ``flowfabric_worker`` command."""
+"""Django integration: a backend for the Tasks framework, a worker command, and exactly-once steps."""
 
 from flowfabric.integrations.django.backend import FlowFabricBackend
+from flowfabric.integrations.django.steps import once
 
-__all__ = ["FlowFabricBackend"]
+__all__ = ["FlowFabricBackend", "once"]

@@ -1,0 +1,83 @@
+"""Steps whose writes through Django's ORM are committed exactly once."""
+
+from __future__ import annotations
+
+import inspect
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
+
+from django.db import DEFAULT_DB_ALIAS, IntegrityError, connections, transaction
+from django.utils import timezone
+
+from flowfabric.errors import InvalidInput
+from flowfabric.task.database_steps import TABLE, DatabaseStep, ends_transaction
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from flowfabric import SyncTask, Task
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+# The statements do not use the model, so that they work without the app in `INSTALLED_APPS`.
+_INSERT = f"INSERT INTO {TABLE} (step_key, created_at) VALUES (%s, %s)"  # noqa: S608 - the name is a constant
+_SELECT = f"SELECT result FROM {TABLE} WHERE step_key = %s"  # noqa: S608
+_UPDATE = f"UPDATE {TABLE} SET result = %s WHERE step_key = %s"  # noqa: S608
+
+
+def once(task: Task | SyncTask, function: Callable[P, R], *, using: str = DEFAULT_DB_ALIAS) -> Callable[P, R]:
+    """Return a step function whose database writes are committed exactly once, even after a crash.
+
+    Use it as ``task.step("extend", once(task, extend), user)``, and in an async handler inside
+    ``sync_to_async``. The function runs in ``transaction.atomic``. Its writes, the step's key and its result
+    are committed together, so a later try of the step returns that result without calling the function.
+
+    Args:
+        task: the handler's task.
+        function: a sync function. It must not commit, roll back, wait or make steps.
+        using: the alias of the database, in which ``manage.py migrate`` has created the table.
+
+    Raises:
+        TypeError: the function is async.
+    """
+    step = DatabaseStep(task, function)
+    if inspect.iscoroutinefunction(function):
+        raise TypeError("Django has no async transactions; use a sync function and sync_to_async(once(...))")
+
+    def run(*args: P.args, **kwargs: P.kwargs) -> Any:
+        connection = connections[using]
+        with step.running() as key:
+            if not connection.get_autocommit():
+                raise InvalidInput(
+                    "A function of once(...) cannot run inside an open transaction, which could roll back "
+                    "after the step is recorded. Move the step out of the atomic block.",
+                    field="once",
+                )
+            is_inserted = False
+            try:
+                with transaction.atomic(using=using):
+                    _execute(
+                        connection, _INSERT, key, connection.ops.adapt_datetimefield_value(timezone.now())
+                    )
+                    is_inserted = True
+                    data = step.encode(function(*args, **kwargs))
+                    if connection.needs_rollback or _execute(connection, _UPDATE, data, key) != 1:
+                        raise ends_transaction()
+            except IntegrityError:
+                if is_inserted:
+                    raise
+                with connection.cursor() as cursor:
+                    cursor.execute(_SELECT, [key])
+                    if (row := cursor.fetchone()) is None:
+                        raise
+                [data] = row
+            return step.decode(data)
+
+    return step.wrap(run)
+
+
+def _execute(connection: Any, statement: str, *parameters: Any) -> int:
+    with connection.cursor() as cursor:
+        cursor.execute(statement, parameters)
+        count: int = cursor.rowcount
+        return count
