@@ -52,6 +52,7 @@ nav:
   - Coordinating work:
       - branches.md
       - children.md
+      - locks.md
       - flows.md
       - signals.md
       - approvals.md

@@ -32,6 +32,7 @@ NAMES = (
     "latency",
     "steps",
     "flows",
+    "locks",
     "server",
     "crowd",
     "retention",

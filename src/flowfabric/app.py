@@ -28,6 +28,7 @@ from flowfabric.client.declarations import Declaration, declaration_view, read_d
 from flowfabric.client.declared_settings import StartDeclarations, inside_on_start
 from flowfabric.client.engines import Engines
 from flowfabric.client.flows import Flow, FlowRun, require_flow
+from flowfabric.client.locks import read_state
 from flowfabric.client.registry import HandlerRegistry
 from flowfabric.client.run_calls import Sender, handler_calls, journalled, send
 from flowfabric.client.runs import Run
@@ -417,6 +418,23 @@ class FlowFabric(HandlerRegistry):
             idempotency_key=idempotency_key or "",
             result_type=result_type,
         )
+
+    @overload
+    async def state(self, lock: str, state_type: type[R]) -> R | None: ...
+
+    @overload
+    async def state(self, lock: str, state_type: Any = Any) -> Any: ...
+
+    async def state(self, lock: str, state_type: Any = Any) -> Any:
+        """Return the state of a lock, or None if it has none. This needs no worker and does not wait.
+
+        The state includes the write of every execution that has completed.
+
+        Raises:
+            Undecodable: the state does not fit ``state_type``.
+        """
+        _ = self.engine
+        return await read_state(Sender(self._engine_of_runs, self.namespace), lock, state_type)
 
     def approvals(self, *, of: str | None = None) -> AsyncIterator[OpenApproval]:
         """Iterate over the open approvals, earliest deadline first: ``async for approval in ff.approvals()``.

@@ -43,6 +43,9 @@ from flowfabric.core.records import (
     FlowProgress,
     Key,
     Keyring,
+    Lock,
+    LockState,
+    LockWaiter,
     MailboxPage,
     Message,
     PastAttempt,
@@ -263,6 +266,7 @@ class _Auditor:
         if owner is None and checks.owner_id(record) is not None and not await self._is_being_removed(record):
             findings.append(("no_orphans", "its execution is missing"))
         findings += await self._check_invariants(record, owner)
+        findings += await self._check_lock(record)
         unseen = sorted(row for row in _rows_or_none(record) if row not in self._rows_seen)
         findings += [checks.missing_row(row) for row in unseen if not await self._has_row(row)]
         return [Violation(invariant=name, subject=record.key, detail=detail) for name, detail in findings]
@@ -295,6 +299,19 @@ class _Auditor:
             case StreamMeta() if owner is not None:
                 findings += await self._check_stream(record, owner)
         return findings
+
+    async def _check_lock(self, record: Record) -> Iterable[Finding]:
+        """Check a lock, or an unfinished execution that has one."""
+        if isinstance(record, Lock):
+            has_state = await self._find(LockState, record.identity) is not None
+            return checks.check_lock(
+                record, await self._all(LockWaiter, record.identity), has_state=has_state
+            )
+        if not isinstance(record, Execution) or record.lock is None or record.completed_at is not None:
+            return ()
+        keys = key_for(Lock, record.lock_id), key_for(LockWaiter, f"{record.lock_id}/{record.ticket}")
+        records = await self._load(keys)
+        return checks.check_lock_use(record, records.get(keys[0]), is_waiter=keys[1] in records)
 
     async def _check_budget(self, budget: Budget) -> list[Finding]:
         stored = await self._find(BudgetUsage, budget.identity)

@@ -202,6 +202,16 @@ class FlowFabric(HandlerRegistry):
             self._app.run(execution_id, idempotency_key=idempotency_key, result_type=result_type),
         )
 
+    @overload
+    def state(self, lock: str, state_type: type[R]) -> R | None: ...
+
+    @overload
+    def state(self, lock: str, state_type: Any = Any) -> Any: ...
+
+    def state(self, lock: str, state_type: Any = Any) -> Any:
+        """Return the state of a lock, or None if it has none; see ``flowfabric.FlowFabric.state``."""
+        return self._portal.call_journalled(lambda: self._app.state(lock, state_type))
+
     def approvals(self, *, of: str | None = None) -> Each[OpenApproval]:
         """Iterate over the open approvals, earliest deadline first.
 

@@ -260,6 +260,13 @@ async def carried_value(task, world):
 
 
 @feature
+async def locked_children(task, world):
+    """Each child returns the state that it found, and adds one after a wait."""
+    jobs = [world.job(name, HOUR) | {"lock": task.idempotency_key} for name in ("debit", "credit")]
+    return sorted(await task.map("child", jobs))
+
+
+@feature
 async def failed_child(task, world):
     try:
         return await task.call("child", world.job("scan", fails=True))

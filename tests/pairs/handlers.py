@@ -48,7 +48,7 @@ async def main(trial, task, world, version, fits):
 
 async def work(task, world, job):
     """It may be cancelled at any moment, so it registers each compensation before its step."""
-    receipts = []
+    receipts, before = [], task.lock and (await task.state(int) or 0)
     for part in ("begun", "ended"):
         name = f"{job['name']} {part}"
         await world.on_rollback(name)
@@ -57,6 +57,9 @@ async def work(task, world, job):
             raise Fatal(name)
         if job["duration"] and part == "begun":
             await task.sleep(job["duration"])
+    if task.lock:
+        await task.set_state(before + 1)
+        return before
     return receipts
 
 
@@ -102,7 +105,7 @@ def deployment(trial, version=1, fits=True):
         backoff=FixedBackoff(delay_ms=1_000),
         budgets=[BUDGET],
     )
-    register("child", work)
+    register("child", work, lock=lambda job: job.get("lock"))
     register("independent", work)
     register("listener", listen)
     if not is_plain:

@@ -37,6 +37,7 @@ from flowfabric.contracts.leases import (
     LeaseWasRevoked,
     RevokeLeaseArgs,
 )
+from flowfabric.contracts.locks import ReadLockArgs
 from flowfabric.contracts.policy import ExecutionPolicy
 from flowfabric.contracts.questions import (
     AnswerQuestionArgs,
@@ -321,6 +322,32 @@ def creation(execution_id: str, **fields: Any) -> CreateExecutionArgs:
 def create(round_: Round, number: int) -> Asked:
     """Under one key, each with an id of its own."""
     return creation(new_execution_id(), idempotency_key=round_["execution_id"])
+
+
+async def own_ids(engine: Engine, count: int) -> list[Round]:
+    """A lock, and an id for each contestant, one of them in the lock's partition."""
+    names = [new_uuid4() for _ in range(count)]
+    others = range(CONTESTANTS - 1)
+    return [
+        {"lock": name, "ids": [new_execution_id(quota_key=name), *(new_execution_id() for _ in others)]}
+        for name in names
+    ]
+
+
+def create_locked(round_: Round, number: int) -> Asked:
+    """Each its own, under one lock."""
+    return creation(round_["ids"][number], lock=round_["lock"])
+
+
+def claim_own(round_: Round, number: int) -> Asked:
+    """The execution that the contestant has created."""
+    return claim({"execution_id": round_["ids"][number]}, number)
+
+
+async def the_others_are_queued(engine: Engine, rounds: list[Round]) -> None:
+    """No contestant was lost from the lock's queue."""
+    locks = await all_of(engine, [ReadLockArgs(namespace=NAMESPACE, lock=found["lock"]) for found in rounds])
+    assert {lock.waiting for lock in locks} == {CONTESTANTS - 1}
 
 
 def worker(number: int) -> dict[str, Any]:
@@ -619,6 +646,12 @@ KINDS: dict[str, Kind] = {
     "revoke": Kind(prepare=claimed, steps=(revoke,), wins=is_a(LeaseWasRevoked)),
     "grant": Kind(prepare=created, steps=(grant,), wins=is_a(ClaimGrantIssued)),
     "create": Kind(prepare=nothing, steps=(create,), wins=is_a(ExecutionCreated)),
+    "lock": Kind(
+        prepare=own_ids,
+        steps=(create_locked, claim_own),
+        wins=is_a(CandidateClaimed),
+        check=the_others_are_queued,
+    ),
     "admission": Kind(
         prepare=limited, steps=(admission,), wins=is_a(AdmissionGranted), check=one_is_admitted
     ),

@@ -173,6 +173,7 @@ def _running_verbs(verbs: Any) -> None:
     text = "how long the idempotency key stays in effect after the execution ends"
     verb.add("--key-window TIME", text, values.duration_ms, shown=f"{constants.DEFAULT_KEY_WINDOW_DAYS}d")
     verb.add("--quota-key KEY", "quota key, such as a customer id; the quota's limits apply per key")
+    verb.add("--lock NAME", "lock that the execution holds while it runs", shown="the handler's lock")
     verb.add("--delay TIME", "how long to wait before a worker may claim the execution", values.duration_ms)
     verb.add("--tag KEY=VALUE...", "tag for the execution; repeatable", values.tag)
     verb.add("--wait", "wait for the execution and print its result; exit with 1 if it does not complete")
@@ -180,6 +181,11 @@ def _running_verbs(verbs: Any) -> None:
 
 
 def _reading_verbs(verbs: Any) -> None:
+    verb = _verb(
+        verbs, "lock", "show a lock's holder, the length of its queue and its state", "locks:show_lock"
+    )
+    verb.add("NAME", "the lock's name")
+
     verb = _verb(verbs, "list", "list executions, newest first", "lists:list_executions")
     _filter_options(verb, by_reason=True)
     _page_options(verb)

@@ -35,6 +35,8 @@ class Declaration(msgspec.Struct, frozen=True, kw_only=True):
     capabilities: list[str]
     policy: ExecutionPolicy | None
     """The handler's retries, timeouts, budgets, quota and limits."""
+    lock: str | None = None
+    """The handler's lock, if its name is fixed."""
     published_at: datetime
     is_served: bool
     """Whether any running worker has this version of the handler.
@@ -75,6 +77,7 @@ def declaration_view(info: DeclarationInfo) -> Declaration:
         priority=declared.priority,
         capabilities=list(policy.required_capabilities),
         policy=None if rest == ExecutionPolicy() else rest,
+        lock=declared.lock,
         published_at=datetime.fromtimestamp(info.published_at / 1_000, UTC),
         is_served=info.is_served,
         is_current=info.is_current,

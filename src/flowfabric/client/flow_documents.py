@@ -50,6 +50,7 @@ class MemberDocument(msgspec.Struct, forbid_unknown_fields=True):
     delay: str | None = None
     tags: dict[str, str] | None = None
     quota_key: str | None = None
+    lock: str | None = None
 
     @property
     def upstreams(self) -> list[str]:
@@ -103,6 +104,7 @@ def build_flow(document: FlowDocument, creator: str) -> Flow:
             delay=None if member.delay is None else parse_duration_ms(member.delay) / 1_000,
             tags=member.tags,
             quota_key=member.quota_key,
+            lock=member.lock,
             creator=creator,
         )
     return flow

@@ -15,6 +15,7 @@ from flowfabric.contracts.limits import LANE_BYTES_MAX, NAME_CHARS_MAX
 from flowfabric.contracts.policy import Backoff
 from flowfabric.handlers import Handler, handler_policy, retry_conditions
 from flowfabric.handlers.carried import Carrier
+from flowfabric.handlers.key_functions import lock_name
 from flowfabric.util.arguments import refusal, require, require_known
 from flowfabric.util.constants import DEFAULT_LANE
 
@@ -63,6 +64,11 @@ class HandlerOptions(TypedDict, total=False):
     """A function that returns the quota key, such as a customer id, from the handler's arguments.
 
     The quota's limits apply to each key separately. The function is called in the submitting process.
+    """
+    lock: str | Callable[..., str | int | UUID | None] | None
+    """The name of a lock, or a function that returns it from the handler's arguments.
+
+    Executions with the same lock run one at a time, in order, and share ``task.state``.
     """
     max_frames: int | None
     """How many of an attempt's most recent stream frames to keep: 10,000 by default, or 0 for all.
@@ -182,6 +188,7 @@ class HandlerRegistry(Registering, Carrier):
             raise refusal(
                 "quota_key", quota_key, "a function of the input, such as lambda order: order.customer"
             )
+        lock = given if callable(given := values.pop("lock")) else lock_name(given)
         timing = None if schedule is None else timing_of(schedule, "schedule")
         retry_on = retry_conditions(values.pop("retry_on"))
         policy = handler_policy(retry_on=retry_on, **values)
@@ -210,6 +217,7 @@ class HandlerRegistry(Registering, Carrier):
                 process=process,
                 resident=resident,
                 retry_on=retry_on,
+                lock=lock,
             )
             self.handlers[kind] = handler
             return handler

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import copy
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, Final, TypedDict
+from uuid import UUID
 
 from msgspec.structs import replace
 
@@ -25,8 +27,9 @@ from flowfabric.core.policies import SUBMISSION_TIME_FIELDS, with_early_parts
 from flowfabric.engine.ids import StickyIds, execution_id_of
 from flowfabric.engine.outages import may_pass
 from flowfabric.errors import FlowFabricError, InvalidInput
-from flowfabric.handlers import Handler, encode_by_name, require_handler
+from flowfabric.handlers import BoundCall, Handler, encode_by_name, require_handler
 from flowfabric.handlers.carried import CarriedVariables
+from flowfabric.handlers.key_functions import KeyFunction, lock_name
 from flowfabric.util import constants
 from flowfabric.util.arguments import (
     amounts,
@@ -85,6 +88,8 @@ class SubmitOptions(TypedDict, total=False):
 
     Defaults to the result of the handler's ``quota_key`` function.
     """
+    lock: str | Callable[..., str | int | UUID | None] | None
+    """The name of the execution's lock, or a function that returns it, replacing the handler's lock."""
     key_window: timedelta | float | None
     """How long the idempotency key stays in effect after the run ends, in seconds or as a timedelta.
 
@@ -120,6 +125,8 @@ def require_options(options: SubmitOptions) -> None:
         kind, rule = _RULES.get(name, (object, ""))
         if value is not None and not isinstance(value, kind):
             raise refusal(name, value, rule)
+    if not callable(lock := options.get("lock")):
+        lock_name(lock)
     names(options.get("budgets"), "budgets")
     amounts(options.get("limits"), "limits")
     delay_ms(options.get("delay"))
@@ -178,8 +185,9 @@ class Submissions:
                 quota_key = registered.quota_key_of(payload, encoding)
             if registered is not None and quota_key and (policy is None or policy.quota_policy_id is None):
                 raise refusal("quota_key", quota_key, "given together with a quota, here or at the handler")
+            lock = lock_for(registered, options, value, payload, encoding)
             command = CreateExecutionArgs(
-                execution_id=_ids.mint(quota_key) if execution_id is None else execution_id,
+                execution_id=_ids.mint(lock or quota_key) if execution_id is None else execution_id,
                 namespace=self.namespace,
                 lane_id=options.get("lane") or (registered.lane if registered else constants.DEFAULT_LANE),
                 execution_kind=kind,
@@ -195,6 +203,8 @@ class Submissions:
                 execution_deadline_at=deadline,
                 declared_parts=declared_parts,
             )
+            if lock is not None:
+                command = replace(command, lock=lock, is_handler_lock=options.get("lock") is None)
             commands.append(command)
         if uncompared := self.carried.uncompared:
             return [replace(command, uncompared_tags=uncompared) for command in commands]
@@ -218,7 +228,7 @@ class Submissions:
         creations = with_own_keys(await self.creations(engine(), handler, inputs, options))
         commands = self._failed_batches.resume(creations)
         try:
-            outcomes = await engine().execute_many(commands)
+            outcomes = await _execute_in_order(engine().execute_many, commands)
         except FlowFabricError as error:
             outcomes = [error] * len(commands)
         except BaseException:
@@ -259,7 +269,7 @@ class Submissions:
             commands = await self.creations(sender, handler, inputs, options)
             commands = with_own_keys(commands) if is_many else commands
             own_ids = [
-                execution_id_of(sender.uuid(index), command.quota_key)
+                execution_id_of(sender.uuid(index), command.lock or command.quota_key)
                 for index, command in enumerate(commands)
             ]
             if options.get("execution_id") is None:
@@ -267,7 +277,7 @@ class Submissions:
                     replace(command, execution_id=own_id)
                     for command, own_id in zip(commands, own_ids, strict=True)
                 ]
-            created, outcomes = [], await sender.execute_many(commands)
+            created, outcomes = [], await _execute_in_order(sender.execute_many, commands)
             for outcome, own_id in zip(outcomes, own_ids, strict=True):
                 if isinstance(outcome, FlowFabricError) and is_many:
                     # Put the execution ids in the error's details. The journal stores the details, so a
@@ -343,6 +353,14 @@ class Submissions:
                     name, value, "absent: a child is identified by its position in its parent's journal"
                 )
 
+    def lock_of(self, handler: Handler[..., Any] | str, value: Any, options: SubmitOptions) -> str | None:
+        """Return the lock that a submission has, as far as this process knows."""
+        registered = self._known(handler)
+        if options.get("lock") is None and (registered is None or registered.lock is None):
+            return None
+        encoded = encode_by_name(None, value) if registered is None else registered.encode_input(value)
+        return lock_for(registered, options, value, *encoded)
+
     def result_type(self, handler: Handler[..., Any] | str) -> Any:
         """Return a handler's result type, or ``Any`` for a kind that this app has no handler for."""
         registered = self._known(handler)
@@ -351,6 +369,44 @@ class Submissions:
     def _known(self, handler: Handler[..., Any] | str) -> Handler[..., Any] | None:
         require_handler(handler)
         return self._handlers.get(handler) if isinstance(handler, str) else handler
+
+
+def lock_for(
+    handler: Handler[..., Any] | None, options: SubmitOptions, value: Any, payload: bytes, encoding: str
+) -> str | None:
+    """Return the lock of one submission, or None if it has none or only a worker can compute it."""
+    given = options.get("lock")
+    if handler is None and isinstance(value, BoundCall):
+        handler = value.handler
+    if given is None:
+        return None if handler is None or handler.lock is None else handler.lock_of(payload, encoding)
+    if not callable(given):
+        return lock_name(given)
+    if handler is None:
+        return lock_name(given(value))
+    return lock_name(KeyFunction("lock", given, handler.parameters).key_of(payload, encoding))
+
+
+async def _execute_in_order(
+    execute_many: Callable[[list[CreateExecutionArgs]], Awaitable[list[Any]]],
+    commands: list[CreateExecutionArgs],
+) -> list[Any]:
+    """Execute submissions so that those with the same lock join its queue in the given order.
+
+    Submissions with idempotency keys take two commits and can overtake each other, so each round has only one
+    of them for each lock.
+    """
+    if not any(command.lock and command.idempotency_key for command in commands):
+        return await execute_many(commands)
+    rounds: defaultdict[int, list[int]] = defaultdict(list)
+    turns: Counter[str | int] = Counter()
+    for index, command in enumerate(commands):
+        rounds[turns[command.lock or index]].append(index)
+        turns[command.lock or index] += 1
+    outcomes: dict[int, Any] = {}
+    for indexes in rounds.values():
+        outcomes.update(zip(indexes, await execute_many([commands[index] for index in indexes]), strict=True))
+    return [outcomes[index] for index in range(len(commands))]
 
 
 def parts_left_open(lane: str | None, priority: int | None) -> tuple[DeclaredPart, ...]:

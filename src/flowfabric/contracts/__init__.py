@@ -40,6 +40,7 @@ if TYPE_CHECKING:
     from flowfabric.contracts.lanes import *
     from flowfabric.contracts.leases import *
     from flowfabric.contracts.limits import *
+    from flowfabric.contracts.locks import *
     from flowfabric.contracts.notes import *
     from flowfabric.contracts.overrides import *
     from flowfabric.contracts.partitions import *

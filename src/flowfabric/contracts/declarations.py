@@ -37,6 +37,8 @@ class HandlerDeclaration(Value):
     priority: Priority = 0
     policy: ExecutionPolicy | None = None
     """The handler's policy, including its required capabilities and signal schemas."""
+    lock: Name | None = None
+    """The handler's lock, if its name is fixed."""
 
 
 class DeclarationPublished(Value):

@@ -113,6 +113,10 @@ class CreateExecutionArgs(Command[CreateExecutionResult]):
     """
     uncompared_tags: Annotated[tuple[TagKey, ...], Meta(max_length=TAGS_MAX)] = ()
     """The tags, such as a request id, that may differ when the idempotency key is repeated."""
+    lock: Name | None = None
+    """The lock that the execution holds from its first claim to its end."""
+    is_handler_lock: bool = False
+    """Whether ``lock`` comes from the handler, so that it is not part of the submission's content."""
 
     def validate(self) -> None:
         """Check the required capabilities."""
@@ -144,6 +148,10 @@ class CompleteExecutionArgs(Command[CompleteExecutionResult]):
     now: TimestampMs | None = None
     unreached_steps: Text = ""
     """The names of journalled steps that the handler's final run did not reach, reported in an event."""
+    writes_state: bool = False
+    """Whether ``state_payload`` replaces the state of the execution's lock. None deletes the state."""
+    state_payload: ResultPayload | None = None
+    state_encoding: OptionalName | None = None
 
 
 class RetryScheduled(Outcome, tag="RetryScheduled"):

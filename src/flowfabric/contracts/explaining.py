@@ -35,6 +35,7 @@ class WaitingReason(Word):
     CLAIMABLE = "claimable"
     SUSPENDED = "suspended"
     LEASE_LAPSED = "lease_lapsed"
+    LOCK_HELD = "lock_held"
 
 
 class Explanation(Value):

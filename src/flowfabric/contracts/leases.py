@@ -312,6 +312,10 @@ class ClaimedWork(Value):
     """
     cached_by: str = ""
     """The instance id of the worker that released the previous lease, if that worker caches the journal."""
+    lock: str | None = None
+    """The lock that the execution holds."""
+    state_revision: str = ""
+    """The revision of the lock's state, or an empty string if the lock has no state."""
 
     @property
     def fence(self) -> LeaseFence:

@@ -37,6 +37,7 @@ class EligibilityState(Word):
     BLOCKED_BY_LANE_STATE = "blocked_by_lane_state"
     BLOCKED_BY_OPERATOR = "blocked_by_operator"
     NOT_APPLICABLE = "not_applicable"
+    BLOCKED_BY_LOCK = "blocked_by_lock"
 
 
 class BlockingReason(Word):
@@ -59,6 +60,7 @@ class BlockingReason(Word):
     PAUSED_BY_OPERATOR = "paused_by_operator"
     PAUSED_BY_POLICY = "paused_by_policy"
     PAUSED_BY_FLOW_CANCEL = "paused_by_flow_cancel"
+    WAITING_FOR_LOCK = "waiting_for_lock"
 
 
 class TerminalOutcome(Word):

@@ -576,3 +576,17 @@ class ReleaseBlockedWorkArgs(Command[Settled]):
     subject: str
     """The key of the budget or quota policy."""
     pages: int
+
+
+class UpdateLockArgs(Command[Settled]):
+    """Add a ticket to its lock or withdraw it, according to the current state of the ticket's execution."""
+
+    lock_id: str
+    ticket: str
+
+
+class FollowLockArgs(Command[Settled]):
+    """Record in the execution's partition that a ticket is queued, holds its lock, or was withdrawn."""
+
+    lock_id: str
+    ticket: str

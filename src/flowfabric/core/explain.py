@@ -29,11 +29,13 @@ from flowfabric.core.records import (
     Flow,
     JournalRecord,
     Lane,
+    Lock,
     Question,
     Suspension,
     Waitpoint,
     WorkerRegistration,
     child_id,
+    execution_of_ticket,
 )
 from flowfabric.core.rules.flows.graph import cancels
 from flowfabric.core.rules.lanes import GIVES_NO_WORK
@@ -80,6 +82,9 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     """The live registered workers that claim from the execution's lane, up to a limit."""
     quota: QuotaPolicyLimits | None = None
     """The limits and usage of the execution's quota key, if it is waiting for that quota."""
+    lock: Lock | None = None
+    deadlock: tuple[str, ...] = ()
+    """The ids of the executions through which this execution waits for itself."""
     ahead: int = 0
     """The number of executions ahead of this execution in its lane, up to a limit."""
     ahead_is_all: bool = True
@@ -103,6 +108,8 @@ def explain(facts: Facts) -> Explanation:
         reason = _with_next_try(reason, facts.next_try)
     if execution.rollback is not None:
         reason = _with_rollback(reason, execution)
+    if execution.lock is not None:
+        reason = _with_lock(reason, facts)
     return Explanation(
         execution_id=execution.execution_id,
         public_state=public_state(execution),
@@ -131,6 +138,26 @@ def _with_next_try(reason: Reason, entry: JournalRecord) -> Reason:
             "next_try_at": entry.wake_at,
         },
     )
+
+
+def _with_lock(reason: Reason, facts: Facts) -> Reason:
+    execution, lock = facts.execution, facts.lock
+    assert execution.lock is not None
+    holder = execution_of_ticket(lock.holder) if lock is not None and lock.holder else None
+    sentence, change, waiting = reason.sentence, reason.would_change_it, 0 if lock is None else lock.waiting
+    details: dict[str, Detail] = {"lock": execution.lock.name, "lock_holder": holder, "lock_waiting": waiting}
+    if lock is not None and lock.holder == execution.ticket:
+        sentence += (
+            f" It holds the lock {lock.name!r}{f', for which {waiting} more wait' if waiting else ''}."
+        )
+    if facts.deadlock:
+        chain = ", which waits for ".join(facts.deadlock)
+        sentence += f" This is a deadlock: it waits for {chain}, which waits for this execution."
+        change, details["deadlock"] = (
+            "One of these executions is cancelled or reaches its deadline.",
+            facts.deadlock,
+        )
+    return Reason(reason.code, sentence, change, {**reason.details, **details})
 
 
 def _with_rollback(reason: Reason, execution: Execution) -> Reason:
@@ -488,9 +515,26 @@ def _blocked(facts: Facts, blocker: Blocker) -> Reason:
                 f"A quota's limit has been reached{detail_text}.",
             )
             change = "The rate window frees up, or running work ends." if blocker.waits_for else UNBLOCK_IT
-        case BlockerKind.ROUTE:
-            return _by_route(facts, blocker, details)
+        case BlockerKind.ROUTE | BlockerKind.LOCK:
+            is_lock = blocker.kind is BlockerKind.LOCK
+            return _by_lock(facts, details) if is_lock else _by_route(facts, blocker, details)
     return Reason(code, sentence, change, details)
+
+
+def _by_lock(facts: Facts, details: dict[str, Detail]) -> Reason:
+    execution, lock = facts.execution, facts.lock
+    assert execution.lock is not None
+    name = execution.lock.name
+    if lock is None or lock.holder in ("", execution.ticket):
+        change = "A worker or a server grants the lock within a second. Make sure that one is running."
+        return Reason(WaitingReason.LOCK_HELD, f"It is about to get the lock {name!r}.", change, details)
+    return Reason(
+        WaitingReason.LOCK_HELD,
+        f"It waits for the lock {name!r}, which {execution_of_ticket(lock.holder)} holds; {lock.waiting} in "
+        "the queue.",
+        "The holder ends and its handler stops, and so do the executions ahead in the queue.",
+        details,
+    )
 
 
 def _by_dependencies(facts: Facts) -> Reason:

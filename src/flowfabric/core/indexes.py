@@ -37,6 +37,8 @@ from flowfabric.core.records import (
     JournalRecord,
     KindDeclarations,
     Lane,
+    Lock,
+    LockRelease,
     Message,
     PendingRelease,
     Question,
@@ -53,7 +55,7 @@ from flowfabric.core.records import (
     kept_until,
 )
 from flowfabric.core.state import PUBLIC_OF_OUTCOME, first_blocker
-from flowfabric.core.vocabulary import BlockerKind, Continuation, LeaseState
+from flowfabric.core.vocabulary import BlockerKind, Continuation, LeaseState, LockPhase
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -167,6 +169,8 @@ DUE_RESERVED: Final = "due_reserved"
 DUE_HEADROOM: Final = "due_headroom"
 DUE_ADMISSION: Final = "due_admission"
 DUE_PENDING_RELEASE: Final = "due_given_back"
+DUE_LOCK: Final = "due_lock"
+"""The index of changes that a lock and an execution have yet to agree on; see ``lock_row``."""
 RETENTION: Final = "retention"
 """The index of finished executions by end time, used to delete them after their retention period.
 
@@ -186,7 +190,9 @@ DUE_SCHEDULE: Final = "due_schedule"
 DUE_WORKER: Final = "due_worker"
 DUE_WORKER_DEATH: Final = "due_worker_death"
 
-OUTBOX: Final = frozenset({DUE_MESSAGE, DUE_MEMBER_CANCEL, DUE_PENDING_RELEASE, DUE_HEADROOM, DUE_WAITERS})
+OUTBOX: Final = frozenset(
+    {DUE_MESSAGE, DUE_MEMBER_CANCEL, DUE_PENDING_RELEASE, DUE_HEADROOM, DUE_WAITERS, DUE_LOCK}
+)
 """The indexes that list follow-up work left by a commit (the outbox).
 
 The process that commits a row dispatches the work itself. Background duties handle only the rows that are
@@ -246,6 +252,7 @@ NAMES: Final = PRIMARY | {
     DUE_HEADROOM,
     DUE_ADMISSION,
     DUE_PENDING_RELEASE,
+    DUE_LOCK,
     RETENTION,
     FLOW_RETENTION,
     DECLARATIONS,
@@ -354,6 +361,29 @@ def quota_queue_row(execution: Execution) -> IndexRow | None:
         return None
     scope = hashlib.sha256((eligible_scope(execution) + execution.quota_key).encode()).hexdigest()[:32]
     return QUOTA_QUEUE, scope, claim_order(execution.priority, execution.created_at), execution.execution_id
+
+
+def lock_row(record: Record | None) -> IndexRow | None:
+    """Return the outbox row of a lock that is requested, granted or released, or None if there is no change.
+
+    The member consists of the kind of the record, the ticket and the lock's identity.
+    """
+    if type(record) is Execution:
+        use = record.lock
+        if use is None or use.phase is not LockPhase.NEW or len(record.blockers) != 1:
+            return None
+        at, ticket, lock_id = use.due_since or record.last_transition_at, record.ticket, record.lock_id
+    elif type(record) is LockRelease:
+        at, ticket, lock_id = record.due_at, record.ticket, record.lock_id
+    elif type(record) is Lock and record.granting_at is not None:
+        at, ticket, lock_id = record.granting_at, record.holder, record.identity
+    else:
+        return None
+    return DUE_LOCK, "", at, f"{record.KIND} {ticket} {lock_id}"
+
+
+def _lock_rows(record: Record) -> set[IndexRow]:
+    return set() if (row := lock_row(record)) is None else {row}
 
 
 def timers_of(execution: Execution) -> list[tuple[int, str]]:
@@ -467,7 +497,7 @@ def _blocked_rows(execution: Execution, lane: str) -> set[IndexRow]:
             order = claim_order(execution.priority, execution.created_at)
             resumes = not execution.counts_in_window and other.waits_for == execution.quota_id
             rows.add((WAITING, other.waits_for + (RESUMING if resumes else ""), order, member))
-    return rows
+    return rows if execution.lock is None else rows | _lock_rows(execution)
 
 
 def _active_rows(execution: Execution, lane: str) -> set[IndexRow]:
@@ -689,6 +719,8 @@ _ROWS: Final[dict[type, Callable[..., set[IndexRow]]]] = {
     QuotaPolicy: _quota_rows,
     Admission: _admission_rows,
     PendingRelease: _pending_release_rows,
+    Lock: _lock_rows,
+    LockRelease: _lock_rows,
     FlowProgress: _progress_rows,
     KindDeclarations: _declaration_rows,
     Lane: _lane_rows,

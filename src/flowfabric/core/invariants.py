@@ -37,6 +37,8 @@ from flowfabric.core.records import (
     JournalRecord,
     KindDeclarations,
     Lane,
+    Lock,
+    LockWaiter,
     MailboxPage,
     Message,
     PastAttempt,
@@ -53,6 +55,7 @@ from flowfabric.core.records import (
     Waitpoint,
     WorkerDeath,
     WorkerRegistration,
+    execution_of_ticket,
     key_for,
 )
 from flowfabric.core.rules.budgets.manage import exhausted_dimension
@@ -72,7 +75,7 @@ from flowfabric.core.rules.rollback.compensations import CHILDREN_FIRST
 from flowfabric.core.rules.shared.mailbox_pages import summary_of
 from flowfabric.core.rules.submissions import reservation_identity
 from flowfabric.core.state import situation_of
-from flowfabric.core.vocabulary import BlockerKind, GrantKind, LeaseState
+from flowfabric.core.vocabulary import BlockerKind, GrantKind, LeaseState, LockPhase
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
@@ -680,6 +683,31 @@ def check_mailbox(mailbox: Waitpoint, pages: Iterable[MailboxPage]) -> Iterator[
         yield "mailbox_matches", f"its pages {numbers} differ from their summaries"
 
 
+def check_lock(lock: Lock, waiters: Iterable[LockWaiter], *, has_state: bool) -> Iterator[Finding]:
+    """Check that a lock's queue links all its waiters, and that the lock is in use."""
+    by_ticket, count = {waiter.ticket: waiter for waiter in waiters}, 0
+    previous, ticket = "", lock.first
+    while (waiter := by_ticket.pop(ticket, None)) is not None and waiter.previous == previous:
+        previous, ticket, count = ticket, waiter.next, count + 1
+    if ticket or by_ticket or (previous, count) != (lock.last, lock.waiting):
+        yield "locks", f"the queue links {count} of {lock.waiting} waiters, and {len(by_ticket)} are unlinked"
+    if not lock.holder and (lock.waiting or not lock.revision):
+        yield "locks", "the lock has no holder, although it has waiters or no state"
+    if has_state is not bool(lock.revision):
+        yield "locks", "the lock's state does not match its revision"
+
+
+def check_lock_use(execution: Execution, lock: Lock | None, *, is_waiter: bool) -> Iterator[Finding]:
+    """Check that an unfinished execution agrees with its lock, and runs only while it holds it."""
+    assert execution.lock is not None
+    phase, is_holder = execution.lock.phase, lock is not None and lock.holder == execution.ticket
+    is_blocked = any(blocker.kind is BlockerKind.LOCK for blocker in execution.blockers)
+    if is_blocked is (phase is LockPhase.HELD):
+        yield "locks", f"its lock is {phase}, which does not match its blockers"
+    if phase is not LockPhase.NEW and not (is_holder or (is_waiter and phase is LockPhase.QUEUED)):
+        yield "locks", f"its lock is {phase}, but the lock does not list it"
+
+
 def check_keyring(ring: Keyring) -> Iterator[Finding]:
     """Check that key ids are unique, and that every key except the current signing key has an expiry."""
     kids = [key.kid for key in ring.keys]
@@ -818,6 +846,10 @@ def owner_key(row: IndexRow) -> Key:
     index, scope, _, member = row
     if index in (indexes.SCHEDULES, indexes.QUOTAS, indexes.DECLARATIONS):
         member = member.rpartition(" ")[2]
+    if index == indexes.DUE_LOCK:
+        kind, ticket, lock_id = member.split(" ")
+        identities = {Lock.KIND: lock_id, Execution.KIND: execution_of_ticket(ticket)}
+        return f"{kind}/{identities.get(kind, ticket)}"
     if index == indexes.WAITPOINTS:
         return key_for(Waitpoint, f"{scope}/{member}")
     if index == indexes.DUE_HEADROOM:

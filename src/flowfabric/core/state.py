@@ -43,6 +43,7 @@ ELIGIBILITY_OF_BLOCKER: Final = {
     BlockerKind.QUOTA: EligibilityState.BLOCKED_BY_QUOTA,
     BlockerKind.SIBLINGS: EligibilityState.BLOCKED_BY_QUOTA,
     BlockerKind.ROUTE: EligibilityState.BLOCKED_BY_ROUTE,
+    BlockerKind.LOCK: EligibilityState.BLOCKED_BY_LOCK,
 }
 
 PUBLIC_OF_OUTCOME: Final = {
@@ -62,6 +63,7 @@ PUBLIC_OF_ELIGIBILITY: Final = {
     EligibilityState.BLOCKED_BY_ROUTE: PublicState.WAITING,
     EligibilityState.BLOCKED_BY_LANE_STATE: PublicState.WAITING,
     EligibilityState.BLOCKED_BY_OPERATOR: PublicState.WAITING,
+    EligibilityState.BLOCKED_BY_LOCK: PublicState.WAITING,
 }
 
 OWNERSHIP_OF_LEASE: Final = {

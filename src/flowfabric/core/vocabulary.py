@@ -17,6 +17,15 @@ class BlockerKind(StrEnum):
     QUOTA = "quota"
     SIBLINGS = "siblings"
     ROUTE = "route"
+    LOCK = "lock"
+
+
+class LockPhase(StrEnum):
+    """An execution's progress towards its lock, as its own record knows it."""
+
+    NEW = "new"
+    QUEUED = "queued"
+    HELD = "held"
 
 
 class LeaseState(StrEnum):

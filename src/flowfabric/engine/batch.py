@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric import errors
 from flowfabric.core.commands import ClaimCandidateArgs
-from flowfabric.core.records import Execution, key_for
+from flowfabric.core.records import Execution, Lock, key_for
 from flowfabric.core.work import WorkingSet
 from flowfabric.engine.commits import affected_by, build_commit
 from flowfabric.engine.decisions import Request, decide, freezes_for, load, run_rule, try_to_decide
@@ -56,8 +56,11 @@ BATCH_LOADS_MAX: Final = 16
 
 A command or message that needs more loads is committed separately.
 """
+LOCK_ROUNDS: Final = 2
+"""The number of changes of a lock that one commit can chain: a request or a release, and then the grant."""
 EXAMINED_MAX: Final = 4 * BATCH_MAX
 """The number of queued commands that are examined to form the next batch."""
+_LOCK_PREFIX: Final = key_for(Lock, "")
 DATA_FAULTS: Final = (errors.StoreCorrupt, errors.StoreFull, errors.StoreRejected)
 """The store errors that one command's data may cause.
 
@@ -167,6 +170,10 @@ class Batcher:
             while batch := self._next_batch():
                 self._start()
                 subjects = {request.subject for request in batch if request.subject is not None}
+                # A lock counts as a subject too, so that its submissions join its queue in order.
+                subjects.update(
+                    key for request in batch for key in request.reads[1:] if key.startswith(_LOCK_PREFIX)
+                )
                 self._subjects |= subjects
                 try:
                     await self._run(batch)
@@ -224,6 +231,7 @@ class Batcher:
                     slow = await try_to_decide(store, batch, working_set, cache, BATCH_LOADS_MAX)
                     if not slow:
                         decided = batch + await self._decide_messages(batch, working_set)
+                        decided += await self._decide_lock_changes(decided, working_set, shard)
                         if offered := self._planner.arrivals.wanted_of(working_set):
                             claims = await self._decide_claims(offered, working_set)
                             batch, decided = batch + claims, decided + claims
@@ -296,8 +304,31 @@ class Batcher:
             The delivery requests that change at least one record.
         """
         commands = outbox.local_deliveries([request.work for request in batch], working_set.now)
-        if not commands or not self.dispatches:
-            return []
+        return await self._decide_follow_ups(commands, working_set) if commands and self.dispatches else []
+
+    async def _decide_lock_changes(
+        self, decided: list[Request], working_set: WorkingSet, shard: int
+    ) -> list[Request]:
+        """Queue, grant and release locks in the commit that causes it, if they stay within the shard."""
+        changing: list[Request] = []
+        for _ in range(LOCK_ROUNDS if self.dispatches else 0):
+            members = outbox.local_lock_changes(
+                [request.work for request in decided],
+                working_set,
+                lambda key: self._store.place_of(key) == shard,
+            )
+            if not members:
+                break
+            decided = []
+            for command_of in (outbox.start_lock_change, outbox.finish_lock_change):
+                decided += await self._decide_follow_ups([*map(command_of, members)], working_set)
+            changing += decided
+        return changing
+
+    async def _decide_follow_ups(
+        self, commands: Sequence[Command[Any]], working_set: WorkingSet
+    ) -> list[Request]:
+        """Run the rules of outbox commands after their batch, and return the requests that change records."""
         waiting = [Request(command, self._envelope(outbox.ACTOR)) for command in commands[:BATCH_MAX]]
         changing: list[Request] = []
         for _ in range(BATCH_LOADS_MAX):

@@ -69,7 +69,8 @@ def new_execution_id(
 
     By default the partition is derived from the id's own UUID. Pass ``flow_id`` to use that flow's partition,
     ``lane`` to use that lane's partition, or ``partition`` to choose the partition explicitly. Ids with the
-    same ``quota_key`` share a partition, so that they sort in the order in which they were generated.
+    same ``quota_key`` share a partition, so that they sort in the order in which they were generated. The
+    name of a lock is used in the same way, which puts an execution into its lock's partition.
     """
     uuid = new_uuid7(now_ms)
     if partition is None and quota_key:

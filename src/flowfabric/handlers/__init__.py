@@ -31,7 +31,7 @@ from flowfabric.errors import InvalidInput
 from flowfabric.handlers.branches import active_branch
 from flowfabric.handlers.dependencies import dependencies_of
 from flowfabric.handlers.exceptions import Fatal
-from flowfabric.handlers.key_functions import KeyFunction, KeyOption
+from flowfabric.handlers.key_functions import KeyFunction, KeyOption, lock_name
 from flowfabric.handlers.parameters import Parameters
 from flowfabric.handlers.signatures import TaskParameter, type_of
 from flowfabric.util.arguments import amounts, milliseconds, names, refusal
@@ -111,6 +111,7 @@ class Handler(Generic[P, R]):
         process: bool = False,
         resident: bool | None = None,
         retry_on: tuple[str | type[Exception], ...] = (),
+        lock: str | KeyOption | None = None,
     ) -> None:
         self.function = function
         self.kind = kind
@@ -139,6 +140,7 @@ class Handler(Generic[P, R]):
                 "the function at the top of a module"
             )
         self._quota_key = None if quota_key is None else KeyFunction("quota_key", quota_key, self.parameters)
+        self.lock = KeyFunction("lock", lock, self.parameters) if callable(lock) else lock
         self.result_type = type_of(function, "return")
         if typing.get_origin(self.result_type) in (Awaitable, Coroutine):
             self.result_type = typing.get_args(self.result_type)[-1]
@@ -190,6 +192,18 @@ class Handler(Generic[P, R]):
         if function is None or (function.takes_first and is_omitted):
             return None
         return function.key_of(payload, encoding)
+
+    def lock_of(self, payload: bytes, encoding: str | None) -> str | None:
+        """Return the name of the lock for an encoded input, or None if it needs no lock.
+
+        Raises:
+            InvalidInput: the lock function did not return a valid name or None.
+        """
+        return (
+            lock_name(self.lock.key_of(payload, encoding))
+            if isinstance(self.lock, KeyFunction)
+            else self.lock
+        )
 
     def bound(self, arguments: Iterable[Any], provided: Mapping[str, Any]) -> functools.partial[Any]:
         """Return the function with its task, input and dependencies bound to the right parameters."""

@@ -1,4 +1,4 @@
-"""Handler options that compute a key from the handler's arguments, such as ``quota_key``."""
+"""Handler options that compute a key from the handler's arguments: ``lock`` and ``quota_key``."""
 
 from __future__ import annotations
 
@@ -7,8 +7,10 @@ from uuid import UUID
 
 from flowfabric.codec import decode_value
 from flowfabric.codec.type_hints import signature_of
+from flowfabric.contracts.ids import Name
+from flowfabric.contracts.limits import NAME_CHARS_MAX
 from flowfabric.handlers.signatures import POSITIONAL, VARIADIC
-from flowfabric.util.arguments import refusal
+from flowfabric.util.arguments import refusal, require
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -93,3 +95,16 @@ class KeyFunction:
         if key is not None and not isinstance(key, (str, int, UUID)):
             raise refusal(self._option, key, "its function returns a str, an int, a UUID or None")
         return None if key is None else str(key)
+
+
+def lock_name(key: object) -> str | None:
+    """Return the name of a lock, given as an option or by a function.
+
+    Raises:
+        InvalidInput: the value is not None, a valid name, an int or a UUID.
+    """
+    if key is None:
+        return None
+    name = str(key) if isinstance(key, (int, UUID)) else key
+    require(name, Name, "lock", f"1 to {NAME_CHARS_MAX} characters without control characters")
+    return str(name)

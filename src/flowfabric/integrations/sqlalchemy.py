@@ -82,7 +82,7 @@ def once(
     task: Task | SyncTask,
     sessions: async_sessionmaker[A],
     function: Callable[Concatenate[A, P], Awaitable[R]],
-) -> Callable[P, Coroutine[Any, Any, R]]: ...
+) -> Callable[P, Coroutine[object, None, R]]: ...
 
 
 @overload

@@ -28,6 +28,7 @@ from flowfabric.task.journal import Journal
 from flowfabric.task.lease import LeasedEngine, Window
 from flowfabric.task.processes import ProcessPool
 from flowfabric.task.reserved_blocks import enclosing_reservations
+from flowfabric.task.state import RunState
 from flowfabric.task.step_options import NO_OPTIONS, StepOptions
 from flowfabric.task.waits import Wait, Waits
 
@@ -73,6 +74,7 @@ class TaskBase(TaskParameter):
         tags: the execution's tags.
         kind: the execution's kind.
         lane: the lane that the execution was claimed from.
+        lock: the name of the lock that the execution holds, or None.
         version: the version of the handler that first ran the execution.
     """
 
@@ -80,6 +82,7 @@ class TaskBase(TaskParameter):
     _frames = lazy(lambda _: Window(EARLIER_REQUESTS_MAX))
     _notes = lazy(lambda task: TaskNotes(task._claim.notes))
     _spending = lazy(lambda task: Spending(task._journal, lambda: task._waits))
+    _state = lazy(lambda task: RunState(task._journal))
     _waits = lazy(lambda task: Waits(task._journal))
 
     def __init__(
@@ -97,6 +100,7 @@ class TaskBase(TaskParameter):
         self.tags = claim.tags
         self.kind = claim.execution_kind
         self.lane = claim.lane_id
+        self.lock = claim.lock
         self.version = claim.version
         self._leased = leased
         self._run = run or BranchingRun(NoSlot())

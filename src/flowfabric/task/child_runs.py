@@ -74,6 +74,7 @@ class ChildRun(Run[T]):
         """
         if not self._is_in_parent:
             return await super().result(timeout)
+        self._group.refuse_wait_for_own_lock()
         journal, group, timeout_ms = self._task._journal, self._group, milliseconds(timeout, "timeout")
         alike = str(None if timeout_ms is None else timeout_ms / 1_000)
         journal_key = journal.next_key(f"result of child {group.entry.group}", alike=alike)
@@ -91,6 +92,7 @@ class ChildRun(Run[T]):
         """Wait for the child to end; see ``Run.wait``."""
         if not self._is_in_parent:
             return await super().wait()
+        self._group.refuse_wait_for_own_lock()
         journal, group = self._task._journal, self._group
         journal_key = journal.next_key(f"end of child {group.entry.group}", alike="awaited")
         # Earlier releases journalled this wait as a failed call if the child did not succeed.

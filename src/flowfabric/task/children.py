@@ -240,6 +240,16 @@ class Group:
                     results.append(error)
             return results
 
+    def refuse_wait_for_own_lock(self) -> None:
+        """Raise ``InvalidInput`` if the single child is queued for the lock that its submitter holds."""
+        lock = self._task.lock
+        if lock and self._submissions.lock_of(self._handler, self._inputs[0], self._options) == lock:
+            raise errors.InvalidInput(
+                f"The child {self._kind!r} begins only after this execution has released the lock {lock!r}, "
+                "so waiting for it would never end. Return without waiting.",
+                field="lock",
+            )
+
     @property
     def has_recorded_result(self) -> bool:
         """Whether the engine has copied the single child's result into the journal."""

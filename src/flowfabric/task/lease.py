@@ -145,6 +145,8 @@ class LeasedEngine:
         """The name of the step whose error ended the handler, if any."""
         self.unreached_steps = ""
         """A description of the recorded steps that the handler did not reach before it returned."""
+        self.new_state: tuple[bytes | None, str | None] | None = None
+        """The encoded state that the handler has set for its lock, or None if it has set none."""
         self.held_back: str | None = None
         self.has_begun = True
         self.sent: set[type] = set()

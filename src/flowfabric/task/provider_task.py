@@ -24,7 +24,7 @@ class ProviderTask:
 
     def __init__(self, claim: ClaimedWork) -> None:
         self.execution_id, self.kind, self.lane = claim.execution_id, claim.execution_kind, claim.lane_id
-        self.tags, self.version = claim.tags, claim.version
+        self.tags, self.version, self.lock = claim.tags, claim.version, claim.lock
         self.attempt, self.resumed = claim.attempt_index, claim.resumed
         self.idempotency_key = f"{claim.execution_id}/{claim.generation}"
         self.fence = claim.lease_id, claim.lease_epoch, claim.attempt_id

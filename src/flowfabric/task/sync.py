@@ -181,6 +181,20 @@ class SyncTask(Claimed):
         """Update the execution's notes; see ``Task.note``."""
         self._wait(self._task.note(**notes))
 
+    @overload
+    def state(self, state_type: type[T]) -> T | None: ...
+
+    @overload
+    def state(self, state_type: Any = Any) -> Any: ...
+
+    def state(self, state_type: Any = Any) -> Any:
+        """Return the state of the execution's lock, or None if it has none; see ``Task.state``."""
+        return self._wait(self._task.state(state_type))
+
+    def set_state(self, value: Any) -> None:
+        """Replace the state of the execution's lock when the execution completes; see ``Task.set_state``."""
+        self._wait(self._task.set_state(value))
+
     def progress(self, percent: int | None = None, message: str | None = None) -> None:
         """Report the execution's progress; see ``Task.progress``."""
         self._wait(self._task.progress(percent, message))

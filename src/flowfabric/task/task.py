@@ -496,6 +496,32 @@ class Task(Claimed):
         """
         await write_notes(self, notes)
 
+    @overload
+    async def state(self, state_type: type[T]) -> T | None: ...
+
+    @overload
+    async def state(self, state_type: Any = Any) -> Any: ...
+
+    async def state(self, state_type: Any = Any) -> Any:
+        """Return the state of the execution's lock, or None if it has none.
+
+        Every run gets the same value, including what this run has set. If the state does not fit
+        ``state_type``, the execution is held back.
+
+        Raises:
+            InvalidInput: the execution has no lock.
+        """
+        return await self._state.read(state_type)
+
+    async def set_state(self, value: Any) -> None:
+        """Replace the state of the execution's lock, if and when the execution completes. None deletes it.
+
+        Raises:
+            InvalidInput: the execution has no lock, or the call is inside a step.
+            Unencodable: the value cannot be stored, or is larger than 1 MiB.
+        """
+        await self._state.write(value)
+
     async def progress(self, percent: int | None = None, message: str | None = None) -> None:
         """Report the execution's progress. If an argument is None, its previously reported value is kept."""
         update = UpdateProgressArgs(

@@ -146,6 +146,7 @@ def declaration_of(handler: Handler[..., Any]) -> HandlerDeclaration:
         lane_id=handler.lane,
         priority=clamp_priority(handler.priority),
         policy=handler.policy,
+        lock=handler.lock if isinstance(handler.lock, str) else None,
     )
 
 

@@ -59,7 +59,7 @@ class HeldLease(Lease):
         stopped: the reason why the handler was stopped, or None.
         error: the exception that the handler raised, if it failed.
         timer: the timer that stops the handler at its attempt timeout or deadline, whichever is earlier.
-        threads: the handler's threads that are still running, or None if the execution has no quota policy.
+        threads: the handler's threads that are still running, or None if the execution has no quota or lock.
     """
 
     def __init__(self, claim: ClaimedWork, asked_at: float) -> None:
@@ -69,7 +69,7 @@ class HeldLease(Lease):
         self.error: BaseException | None = None
         self.timer: asyncio.TimerHandle | None = None
         has_quota = claim.policy is not None and claim.policy.quota_policy_id is not None
-        self.threads: set[object] | None = set() if has_quota else None
+        self.threads: set[object] | None = set() if has_quota or claim.lock else None
         timeout_at, deadline_at = claim.attempt_timeout_at, claim.execution_deadline_at
         if timeout_at is not None and (deadline_at is None or timeout_at <= deadline_at):
             self._stop_at(timeout_at, Stop.ATTEMPT_TIMEOUT)

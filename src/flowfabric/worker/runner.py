@@ -14,6 +14,8 @@ from contextlib import nullcontext, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
 
+from msgspec.structs import replace
+
 from flowfabric import errors
 from flowfabric.client.submissions import Submissions
 from flowfabric.codec import Undecodable, Unencodable, encode_result, encode_value, require_size
@@ -29,6 +31,7 @@ from flowfabric.contracts.executions import (
 )
 from flowfabric.contracts.journal import JOURNAL_FORMAT, JournalEntry
 from flowfabric.contracts.limits import RESULT_BYTES_MAX
+from flowfabric.contracts.locks import RequestLockArgs
 from flowfabric.contracts.rollback import BeginRollbackArgs
 from flowfabric.core.rules.shared.transitions import SUSPECT_LOSSES
 from flowfabric.engine.outages import current_guard
@@ -36,7 +39,7 @@ from flowfabric.handlers import hooks
 from flowfabric.handlers.activity import STEPS_S
 from flowfabric.handlers.branches import BranchingRun, call_as_branch_owner
 from flowfabric.handlers.carried import CarriedVariables
-from flowfabric.handlers.interrupts import HeldBackInterrupt, Interrupt
+from flowfabric.handlers.interrupts import ExecutionSuspendedInterrupt, HeldBackInterrupt, Interrupt
 from flowfabric.handlers.threads import HandlerThread, run_in_thread
 from flowfabric.observability.logs import bind
 from flowfabric.task import SyncTask, Task
@@ -283,6 +286,8 @@ class Runner:
         if handler is None:
             known = ", ".join(sorted(self._handlers)) or "none"
             leased.hold_back(f"no handler for kind {claim.execution_kind!r}; there are: {known}")
+        if handler.lock is not None and claim.lock is None:
+            await _request_lock(handler, leased)
         if self._hooks is not None:
             self._hooks.keep_factory()
         resident = self.cache.take_resident(claim.execution_id)
@@ -366,7 +371,11 @@ class Runner:
                         leased.lease.has_ended = leased.gone
         if lease.is_cached and not leased.gone:
             self.cache.discard(claim.execution_id)
-        return _completed(leased.lease.claim, value, handler.result_type, leased.unreached_steps)
+        completed = _completed(leased.lease.claim, value, handler.result_type, leased.unreached_steps)
+        if leased.new_state is None or claim.rollback is not None:
+            return completed
+        data, encoding = leased.new_state
+        return replace(completed, writes_state=True, state_payload=data, state_encoding=encoding)
 
     async def _call_with(
         self,
@@ -464,6 +473,25 @@ class Runner:
             retry_after_ms=retry_after_ms,
             source=LEASE_HOLDER,
         )
+
+
+async def _request_lock(handler: Handler[..., Any], leased: LeasedEngine) -> None:
+    """Queue an execution that was submitted without its lock, and end this run, unless it needs no lock."""
+    claim = leased.lease.claim
+    try:
+        lock = handler.lock_of(claim.input_payload, claim.payload_encoding)
+    except Undecodable as error:
+        leased.has_begun = claim.lease_epoch > 1
+        leased.hold_back(f"the input does not fit the handler's type: {error}")
+    if lock is None:
+        return
+    request = RequestLockArgs(
+        execution_id=claim.execution_id, fence=claim.fence, attempt_index=claim.attempt_index, lock=lock
+    )
+    async with leased.lease.leaving():
+        await leased.execute(request)
+        leased.gone = leased.lease.is_given_up = True
+    raise ExecutionSuspendedInterrupt
 
 
 def arguments_of(

@@ -1,4 +1,4 @@
-"""Releasing the quota slot of a stopped handler once its threads have ended too."""
+"""Releasing the quota slot and the lock of a stopped handler once its threads have ended too."""
 
 from __future__ import annotations
 
@@ -40,7 +40,9 @@ async def report_when_stopped(engine: AnyEngine, namespace: str, lease: HeldLeas
             )
 
     if lease.threads:
-        log.warning("a thread of %s is still running and keeps its quota slot", lease.claim.execution_id)
+        log.warning(
+            "a thread of %s is still running and keeps its quota slot or lock", lease.claim.execution_id
+        )
     report_at = 0.0
     while lease.threads:
         if time.monotonic() >= report_at:

@@ -64,6 +64,7 @@ async def _show(arguments: Namespace) -> int:
             ("lane", declaration.lane),
             ("priority", str(declaration.priority)),
             ("capabilities", ", ".join(declaration.capabilities)),
+            ("lock", declaration.lock),
             (
                 "input",
                 json.dumps(declaration.input_schema)

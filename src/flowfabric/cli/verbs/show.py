@@ -195,6 +195,8 @@ def _fields(report: Report, now: int) -> list[tuple[str, object]]:
         ("priority", info.priority),
         ("capabilities", ", ".join(report.snapshot.required_capabilities)),
         ("tags", ", ".join(f"{key}={value}" for key, value in sorted(report.snapshot.tags.items()))),
+        ("lock", report.explanation.details.get("lock")),
+        ("lock holder", report.explanation.details.get("lock_holder")),
         ("parent", report.parent_id),
         ("children", _counted(report.children)),
         ("cost", _counted(report.cost.own)),

@@ -110,6 +110,7 @@ async def _creations(
         tags=dict(arguments.tag),
         policy=None if window_ms is None else ExecutionPolicy(dedup_window_ms=window_ms),
         quota_key=quota_key,
+        lock=arguments.lock,
         delay_until=None if delay_ms is None else await engine.now() + delay_ms,
         declared_parts=parts_left_open(
             arguments.lane if "--lane" in given_options(arguments) else None,
@@ -117,7 +118,9 @@ async def _creations(
         ),
     )
     return [
-        replace(first, execution_id=new_execution_id(quota_key=quota_key), input_payload=payload)
+        replace(
+            first, execution_id=new_execution_id(quota_key=first.lock or quota_key), input_payload=payload
+        )
         for payload in payloads
     ]
 

@@ -20,6 +20,7 @@ from flowfabric.contracts.states import (
     TerminalOutcome,
 )
 from flowfabric.core.records.base import SHORT_NAMES, Record, in_order
+from flowfabric.core.records.locks import LockUse, lock_identity
 from flowfabric.core.vocabulary import BlockerKind, Continuation, GrantKind, LeaseState
 
 
@@ -466,6 +467,7 @@ class Execution(Record, rename=SHORT_NAMES):
     """
     cached_by: str = ""
     """The instance id of the worker that released the latest lease, if that worker caches the journal."""
+    lock: LockUse | None = None
 
     def __post_init__(self) -> None:
         if self.tags:
@@ -525,6 +527,16 @@ class Execution(Record, rename=SHORT_NAMES):
         """
         policy_id = None if self.policy is None else self.policy.quota_policy_id
         return None if policy_id is None else quota_key_id_of(policy_id, self.quota_key)
+
+    @property
+    def lock_id(self) -> str:
+        """The identity of the execution's lock, or an empty string if it has none."""
+        return "" if self.lock is None else lock_identity(self.namespace, self.lock.name)
+
+    @property
+    def ticket(self) -> str:
+        """The ticket of the execution's latest request for its lock, or an empty string."""
+        return "" if self.lock is None else f"{self.execution_id}~{self.lock.turn}"
 
     @property
     def counts_in_window(self) -> bool:

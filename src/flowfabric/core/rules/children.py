@@ -66,6 +66,7 @@ from flowfabric.core.rules.executions.read import read_run
 from flowfabric.core.rules.journal import journal_once
 from flowfabric.core.rules.replays import replay_execution
 from flowfabric.core.rules.shared.fencing import fenced
+from flowfabric.core.rules.shared.locks import refuse_lock_of_ancestor
 from flowfabric.core.rules.shared.shares import ENDED, count_in_share, gather, should_split, split
 from flowfabric.core.rules.shared.transitions import (
     add_blocker,
@@ -217,7 +218,10 @@ def _create(work: Work, parent: Execution, creation: CreateExecutionArgs, *, det
     """Create a child. Unless detached, it inherits its parent's budgets in addition to its own."""
     if creation.namespace != parent.namespace:
         raise errors.InvalidInput(field="namespace", value=creation.namespace, rule="that of the parent")
-    child = add_execution(work, with_declaration(work, creation))
+    creation = with_declaration(work, creation)
+    if creation.lock is not None and not detach:
+        refuse_lock_of_ancestor(work, parent, creation.lock)
+    child = add_execution(work, creation)
     if not detach and parent.policy is not None and parent.policy.budget_ids:
         policy = child.policy or ExecutionPolicy()
         budget_ids = tuple(dict.fromkeys((*parent.policy.budget_ids, *(policy.budget_ids or ()))))
@@ -238,7 +242,7 @@ def _replay(work: Work, group: ChildGroup, child: Execution) -> None:
         try:
             replay_execution(work, ReplayExecutionArgs(execution_id=child.execution_id, keep_journal=True))
         except errors.ReplayNotAllowed:
-            # A rollback has undone the journalled steps, so replay the child without its journal.
+            # A rollback has undone the journalled steps, or the state of the child's lock has changed.
             replay_execution(work, ReplayExecutionArgs(execution_id=child.execution_id))
 
 

@@ -74,7 +74,7 @@ def declarations_in_force(work: Work, namespace: str, kind: str) -> Sequence[Han
 
 
 def with_declaration(work: Work, args: CreateExecutionArgs) -> CreateExecutionArgs:
-    """Fill in a submission's lane, priority and policy from the newest handler declaration.
+    """Fill in a submission's lane, priority, policy and lock from the newest handler declaration.
 
     The submission's input is validated too.
 
@@ -89,6 +89,8 @@ def with_declaration(work: Work, args: CreateExecutionArgs) -> CreateExecutionAr
     if DeclaredPart.INPUT in parts:
         require_fitting_input(declarations, args)
     newest = declarations[0]
+    if newest.lock is not None and args.lock is None and DeclaredPart.POLICY in parts:
+        args = replace(args, lock=newest.lock, is_handler_lock=True)
     return replace(
         args,
         lane_id=newest.lane_id if DeclaredPart.LANE in parts else args.lane_id,

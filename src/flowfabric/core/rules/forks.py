@@ -18,6 +18,7 @@ from flowfabric.core.registry import no_subject, rule
 from flowfabric.core.rules.executions.cancel import cancel
 from flowfabric.core.rules.notes import notes_of
 from flowfabric.core.rules.rollback.forks import share_compensations
+from flowfabric.core.rules.shared.locks import refuse_changed_state
 from flowfabric.core.rules.shared.operator_log import log_action
 from flowfabric.core.rules.shared.transitions import (
     add_blocker,
@@ -51,7 +52,7 @@ def copy_journal(work: Work, args: CopyJournalArgs) -> bool:
         ExecutionNotFound: the original execution does not exist.
         Contention: the original was replayed during the copy.
         LaneClosed: the original's lane does not accept submissions.
-        ReplayNotAllowed: see ``refuse_undone``.
+        ReplayNotAllowed: see ``refuse_undone`` and ``refuse_changed_state``.
     """
     original = work.execution(args.request.execution_id)
     fork = work.read(Execution, args.fork_id)
@@ -62,6 +63,7 @@ def copy_journal(work: Work, args: CopyJournalArgs) -> bool:
         raise errors.Contention(execution_id=original.execution_id)
     if fork is None:
         refuse_undone(original, entries, args.request.step)
+        refuse_changed_state(work, original, "Submit it again instead of forking it.")
         fork = _create_fork(work, original, args)
     elif _is_undone(original, entries):
         cancel(work, work.edit(fork), "its original was rolled back while its journal was copied", "fork")
@@ -134,8 +136,14 @@ def _create_fork(work: Work, original: Execution, args: CopyJournalArgs) -> Exec
         quota_key=original.quota_key or None,
         declared_parts=() if request.input_payload is None else (DeclaredPart.INPUT,),
     )
+    use = original.lock
+    # A handler may derive another lock from a new input, so its worker requests that lock.
+    if use is not None and not (use.is_handler_lock and request.input_payload is not None):
+        creation = replace(creation, lock=use.name, is_handler_lock=use.is_handler_lock)
     create_execution(work, creation)
     fork = work.edit(work.execution(args.fork_id))
+    if use is not None and fork.lock is not None and args.entries:
+        fork.lock = replace(fork.lock, revision=use.revision)
     # Copy the priority again. An operator may have set it to 0, and ``create_execution`` replaces 0 with the
     # policy's priority.
     fork.priority = original.priority

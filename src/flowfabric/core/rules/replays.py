@@ -14,6 +14,7 @@ from flowfabric.core.records import ChildSuccess, Execution
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.budgets.costs import change_limits
 from flowfabric.core.rules.flows.joins import reopen_join
+from flowfabric.core.rules.shared.locks import refuse_changed_state
 from flowfabric.core.rules.shared.operator_log import format_amounts, log_action
 from flowfabric.core.rules.shared.transitions import reopen_execution
 from flowfabric.core.rules.suspensions.waitpoints import reopen_published
@@ -30,7 +31,8 @@ def replay_execution(work: Work, args: ReplayExecutionArgs) -> ReplayExecutionRe
     Raises:
         ExecutionNotFound, ExecutionNotTerminal, ExecutionNotEligible, MaxReplaysExhausted: checked in this
         order.
-        ReplayNotAllowed: ``keep_journal`` is set, but a rollback has undone the journalled steps.
+        ReplayNotAllowed: ``keep_journal`` is set, but a rollback has undone the journalled steps, or the
+            state of the execution's lock has changed.
         FlowAlreadyTerminal, DepsNotSatisfied: the execution's flow was cancelled, or its join would skip it
         again.
     """
@@ -53,6 +55,8 @@ def replay_execution(work: Work, args: ReplayExecutionArgs) -> ReplayExecutionRe
             "A rollback has undone the execution's recorded steps. Replay it without the journal.",
             execution_id=args.execution_id,
         )
+    if args.keep_journal:
+        refuse_changed_state(work, execution, "Replay it without the journal.")
     execution = work.edit(execution)
     outcome = execution.outcome
     _keep_success_for_parent(execution)

@@ -37,11 +37,22 @@ from flowfabric.core.events import Family
 from flowfabric.core.indexes import requirement_of
 from flowfabric.core.payload_marks import without_marks
 from flowfabric.core.policies import idempotency_window_ms, resolve_names
-from flowfabric.core.records import Execution, Key, Payload, Reservation, handler_for, key_for
+from flowfabric.core.records import (
+    Execution,
+    Key,
+    Lock,
+    LockUse,
+    Payload,
+    Reservation,
+    handler_for,
+    key_for,
+    lock_identity,
+)
 from flowfabric.core.registry import execution_subject, no_subject, rule
 from flowfabric.core.rules.admission import require_budgets_and_quota
 from flowfabric.core.rules.declarations import declarations_key, with_declaration, without_input_check
 from flowfabric.core.rules.lanes import find_lane, lane_subject, refuse_submission_in_lane, under_lane
+from flowfabric.core.rules.shared.locks import lock_blocker
 from flowfabric.core.rules.shared.transitions import add_blocker, publish, publish_tags, time_blocker
 from flowfabric.core.state import is_terminal, public_state
 
@@ -68,7 +79,14 @@ def _reservation_keys(args: CreateExecutionArgs) -> tuple[Key, ...]:
     return (key_for(Reservation, reservation_identity(args.namespace, args.idempotency_key)),)
 
 
-@rule(CreateExecutionArgs, reads=_reservation_keys, creates=lambda args: (execution_subject(args),))
+def _first_reads(args: CreateExecutionArgs) -> tuple[Key, ...]:
+    """Return the keys of the reservation and the lock. Listing the lock keeps its submissions in order."""
+    if args.lock is None:
+        return _reservation_keys(args)
+    return *_reservation_keys(args), key_for(Lock, lock_identity(args.namespace, args.lock))
+
+
+@rule(CreateExecutionArgs, reads=_first_reads, creates=lambda args: (execution_subject(args),))
 def create_execution(work: Work, args: CreateExecutionArgs) -> CreateExecutionResult:
     """Create an execution, which is claimable immediately or delayed until its start time.
 
@@ -116,6 +134,9 @@ def add_execution(work: Work, args: CreateExecutionArgs) -> Execution:
     delay_until = _delay_until(args)
     if delay_until is not None and delay_until > work.now:
         add_blocker(execution, time_blocker(delay_until, BlockingReason.WAITING_FOR_DELAY))
+    if args.lock is not None:
+        execution.lock = LockUse(name=args.lock, turn=work.now, is_handler_lock=args.is_handler_lock)
+        execution.blockers += tuple(filter(None, [lock_blocker(execution)]))
     work.add(execution)
     work.add(Payload(execution_id=args.execution_id, data=args.input_payload))
     publish(work, execution, Family.EXECUTION, "created", lane_id=args.lane_id, kind=args.execution_kind)
@@ -209,6 +230,7 @@ def request_digest(args: CreateExecutionArgs) -> bytes:
         _own_tags(args),
         *_digested_policy(args.policy),
         *([args.quota_key] if args.quota_key else []),
+        *([{"lock": args.lock}] if args.lock and not args.is_handler_lock else []),
     )
     return hashlib.sha256(_encode_sorted(content)).digest()
 

@@ -20,7 +20,9 @@ from flowfabric.engine.operations.outbox import (
     apply_pending_release,
     cancel_member,
     deliver,
+    finish_lock_change,
     forget_pending_release,
+    start_lock_change,
 )
 from flowfabric.engine.operations.reindex import backfill_indexes
 from flowfabric.engine.operations.retention import PAGE as RETENTION_PAGE
@@ -133,6 +135,8 @@ _ALWAYS: Final = (
     Duty(
         "admission_return", indexes.DUE_PENDING_RELEASE, 15_000, apply_pending_release, forget_pending_release
     ),
+    # Submissions of `ff.within` are not dispatched, so they join their locks through this duty.
+    Duty("lock_changes", indexes.DUE_LOCK, 1_000, start_lock_change, finish_lock_change),
     Duty("schedules", indexes.DUE_SCHEDULE, 1_000, _each(commands.TickScheduleArgs)),
     Duty("worker_registry_ttl_sweep", indexes.DUE_WORKER, 30_000, _each(commands.ExpireWorkerArgs)),
     Duty("worker_death", indexes.DUE_WORKER_DEATH, 5_000, _each(commands.SettleWorkerDeathArgs)),

@@ -25,6 +25,7 @@ from flowfabric.core.records import (
     JournalRecord,
     KindDeclarations,
     Lane,
+    Lock,
     Suspension,
     Waitpoint,
     WorkerRegistration,
@@ -39,6 +40,7 @@ from flowfabric.core.rules.shared.mailbox import mailbox_identity
 from flowfabric.core.vocabulary import BlockerKind, Continuation
 from flowfabric.engine.claims.scopes import QueueMatcher
 from flowfabric.engine.operations.lists import load_all, load_executions, load_one, members
+from flowfabric.engine.operations.locks import find_deadlock
 from flowfabric.engine.operations.registry import operation
 from flowfabric.engine.shares import add_shares
 
@@ -90,6 +92,7 @@ async def explain_execution(
     )
     child_groups = await add_shares(store, child_groups)
     waits_for_children = CHILDREN_FIRST in execution.blockers
+    uses_lock = execution.lock is not None and execution.phase is not LifecyclePhase.TERMINAL
     return explain(
         Facts(
             execution=under_lane(await _with_declared_capabilities(engine, execution), lane),
@@ -107,6 +110,8 @@ async def explain_execution(
             else None,
             quota=await _quota_of_key(engine, execution),
             next_try=await _next_try(engine, execution, suspension),
+            lock=await load_one(store, Lock, execution.lock_id) if uses_lock else None,
+            deadlock=await find_deadlock(store, execution) if uses_lock else (),
             workers=workers,
             ahead=ahead,
             ahead_is_all=ahead_is_all,

@@ -83,7 +83,7 @@ LAST: Final = "\U0010ffff"
 """A string that sorts after every id and name that can occur in an index."""
 
 BLOCKERS_OF_STATE: Final = {
-    PublicState.WAITING: (BlockerKind.OPERATOR, BlockerKind.LANE, BlockerKind.ROUTE),
+    PublicState.WAITING: (BlockerKind.OPERATOR, BlockerKind.LANE, BlockerKind.ROUTE, BlockerKind.LOCK),
     PublicState.RATE_LIMITED: (BlockerKind.BUDGET, BlockerKind.QUOTA, BlockerKind.SIBLINGS),
     PublicState.WAITING_CHILDREN: (BlockerKind.DEPENDENCIES, BlockerKind.CHILDREN),
 }

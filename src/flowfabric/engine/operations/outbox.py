@@ -1,8 +1,8 @@
 """The outbox, which delivers a commit's effects on other records and partitions.
 
-These effects are messages, cancellations of flow members, and wake-ups when a budget or quota has capacity
-again. The rows of the outbox indexes are the durable queue. The engine dispatches a commit's new entries
-before it responds; background duties handle the rest, including entries left by a crash.
+These effects are messages, cancellations of flow members, changes of locks, and wake-ups when a budget or
+quota has capacity again. The rows of the outbox indexes are the durable queue. The engine dispatches a
+commit's new entries before it responds; background duties handle the rest, including those left by a crash.
 """
 
 from __future__ import annotations
@@ -18,19 +18,23 @@ from flowfabric.core.commands import (
     ApplyPendingReleaseArgs,
     CancelFlowMemberArgs,
     DeliverMessageArgs,
+    FollowLockArgs,
     ForgetPendingReleaseArgs,
     ReleaseBlockedWorkArgs,
+    UpdateLockArgs,
     WakeWaitersArgs,
 )
 from flowfabric.core.indexes import (
     DUE_HEADROOM,
+    DUE_LOCK,
     DUE_MEMBER_CANCEL,
     DUE_MESSAGE,
     DUE_PENDING_RELEASE,
     DUE_WAITERS,
     OUTBOX,
+    lock_row,
 )
-from flowfabric.core.records import Message
+from flowfabric.core.records import Execution, Key, Lock, LockRelease, Message, key_for
 from flowfabric.core.rules.shared.transitions import CHANGED
 from flowfabric.core.work import Envelope
 from flowfabric.engine.operations.unblock import release_blocked_work
@@ -42,7 +46,7 @@ from flowfabric.stores.base import Store
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from flowfabric.core.work import Work
+    from flowfabric.core.work import Work, WorkingSet
     from flowfabric.stores.base import Commit
 
 ACTOR: Final = "engine"
@@ -105,12 +109,25 @@ def wake_first_page(member: str) -> WakeWaitersArgs:
     return WakeWaitersArgs(ended_id=member, first_page_only=True)
 
 
+def start_lock_change(member: str) -> UpdateLockArgs | FollowLockArgs:
+    """Build the command that applies a change of a lock, or of its execution, to the other side."""
+    kind, ticket, lock_id = member.split(" ")
+    return (FollowLockArgs if kind == Lock.KIND else UpdateLockArgs)(lock_id=lock_id, ticket=ticket)
+
+
+def finish_lock_change(member: str) -> UpdateLockArgs | FollowLockArgs:
+    """Build the command that records, where a change of a lock began, that the other side has it."""
+    kind, ticket, lock_id = member.split(" ")
+    return (UpdateLockArgs if kind == Lock.KIND else FollowLockArgs)(lock_id=lock_id, ticket=ticket)
+
+
 DELIVERIES: Final[dict[str, Delivery]] = {
     DUE_MESSAGE: Delivery(deliver),
     DUE_MEMBER_CANCEL: Delivery(cancel_member),
     DUE_PENDING_RELEASE: Delivery(apply_pending_release, forget_pending_release),
     DUE_HEADROOM: Delivery(release_first_page, operation=release_blocked_work),
     DUE_WAITERS: Delivery(wake_first_page, operation=wake_waiters),
+    DUE_LOCK: Delivery(start_lock_change, finish_lock_change),
 }
 
 
@@ -136,6 +153,25 @@ def local_deliveries(works: Iterable[Work], now: int) -> list[DeliverMessageArgs
         for record in work.writes.values()
         if isinstance(record, Message) and record.about == CHANGED and record.due_at <= now
     ]
+
+
+def local_lock_changes(
+    works: Iterable[Work], working_set: WorkingSet, is_local: Callable[[Key], bool]
+) -> list[str]:
+    """Return the due changes of locks that a batch has made, if both of their sides are local."""
+    keys = [
+        key
+        for work in works
+        for key, record in work.writes.items()
+        if (record.lock is not None if type(record) is Execution else type(record) in (Lock, LockRelease))
+    ]
+    members = []
+    for key in dict.fromkeys(keys):
+        if (row := lock_row(working_set.current[key])) is not None and row[2] <= working_set.now:
+            _, ticket, lock_id = row[3].split(" ")
+            if is_local(key_for(Lock, lock_id)) and is_local(key_for(LockRelease, ticket)):
+                members.append(row[3])
+    return members
 
 
 def entries_of(commit: Commit) -> list[Entry]:

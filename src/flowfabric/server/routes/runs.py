@@ -60,6 +60,7 @@ class RunDocument(msgspec.Struct, forbid_unknown_fields=True):
     budgets: list[str] | None = None
     quota: str | None = None
     quota_key: str | None = None
+    lock: str | None = None
     key_window_ms: DurationMs | None = None
 
 
@@ -254,7 +255,7 @@ async def submission_of(
     request: ApiRequest, document: Any, value: Any, **options: Unpack[SubmitOptions]
 ) -> CreateExecutionArgs:
     """Build the command that submits ``value`` with the options in a run or schedule document."""
-    for name in ("lane", "priority", "tags", "budgets", "quota", "quota_key"):
+    for name in ("lane", "priority", "tags", "budgets", "quota", "quota_key", "lock"):
         options[name] = getattr(document, name)
     submissions = Submissions({}, request.own_namespace)
     try:

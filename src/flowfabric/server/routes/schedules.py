@@ -66,6 +66,7 @@ class ScheduleDocument(TimingDocument):
     budgets: list[str] | None = None
     quota: str | None = None
     quota_key: str | None = None
+    lock: str | None = None
 
 
 class ScheduleChange(TimingDocument):

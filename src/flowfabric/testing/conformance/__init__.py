@@ -23,6 +23,7 @@ from flowfabric.testing.conformance.events import FeedConformance  # noqa: E402
 from flowfabric.testing.conformance.fences import FenceConformance  # noqa: E402
 from flowfabric.testing.conformance.flows import FlowConformance  # noqa: E402
 from flowfabric.testing.conformance.lanes import LaneConformance  # noqa: E402
+from flowfabric.testing.conformance.locks import LockConformance  # noqa: E402
 from flowfabric.testing.conformance.model import ModelConformance  # noqa: E402
 from flowfabric.testing.conformance.outbox import FlowNewsConformance  # noqa: E402
 from flowfabric.testing.conformance.overrides import OverrideConformance  # noqa: E402
@@ -47,6 +48,7 @@ __all__ = [
     "FlowConformance",
     "FlowNewsConformance",
     "LaneConformance",
+    "LockConformance",
     "ModelConformance",
     "OverrideConformance",
     "ProtocolConformance",
@@ -73,6 +75,7 @@ class StoreConformance(
     RetentionConformance,
     RouteBlockerConformance,
     LaneConformance,
+    LockConformance,
     FeedConformance,
     FlowNewsConformance,
     ScheduleConformance,

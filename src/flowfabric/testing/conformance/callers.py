@@ -172,6 +172,7 @@ _VALUES_BY_OPERATION: Final[dict[str, dict[str, Any]]] = {
     "request_approval": {"journal_name": "approval"},
     "answer_question": {"payload": b"{}"},
     "revoke_answer": {"person": "ada"},
+    "request_lock": {"lock": "lock"},
     "write_notes": {"notes": b"{}"},
     "append_frame": {"payload": b"frame"},
     "record_spend": {"deltas": {"tokens": 1}},

@@ -27,6 +27,7 @@ from flowfabric.core.records import Execution, ExecutionResult, Traceback
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.rollback.compensations import fail_without_retry, finish_rollback
 from flowfabric.core.rules.shared.fencing import fenced, store_release_result, stored_release_result
+from flowfabric.core.rules.shared.locks import write_state
 from flowfabric.core.rules.shared.mailbox import find_mailbox, unread_names
 from flowfabric.core.rules.shared.transitions import (
     delay_blocker,
@@ -62,6 +63,8 @@ def complete_execution(work: Work, args: CompleteExecutionArgs) -> CompleteExecu
         publish(work, execution, Family.EXECUTION, "steps_unreached", steps=args.unreached_steps)
     if execution.rollback is None:
         end_execution(work, execution, TerminalOutcome.SUCCESS, release_reason=COMPLETED)
+        if args.writes_state:
+            write_state(work, execution, args.state_payload, args.state_encoding)
     else:
         finish_rollback(work, execution)
     if args.result_payload is not None and execution.rollback is None:

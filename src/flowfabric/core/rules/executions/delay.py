@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from msgspec.structs import replace
+
 from flowfabric.contracts.executions import (
     DelayedNotPromoted,
     DelayedPromoted,
@@ -35,7 +37,7 @@ from flowfabric.core.rules.shared.transitions import (
     remove_blocker,
 )
 from flowfabric.core.state import public_state
-from flowfabric.core.vocabulary import BlockerKind
+from flowfabric.core.vocabulary import BlockerKind, LockPhase
 
 if TYPE_CHECKING:
     from flowfabric.core.work import Work
@@ -130,6 +132,8 @@ def promote_delayed(work: Work, args: PromoteDelayedArgs) -> PromoteDelayedResul
     execution.blockers = tuple(
         blocker for blocker in execution.blockers if blocker.until_ms is None or blocker.until_ms > work.now
     )
+    if execution.lock is not None and execution.lock.phase is LockPhase.NEW and len(execution.blockers) == 1:
+        execution.lock = replace(execution.lock, due_since=max(*instants, execution.last_transition_at))
     mark_transition(work, execution)
     return DelayedPromoted(execution_id=args.execution_id)
 

@@ -1,4 +1,4 @@
-"""Quota slots of handlers that have lost their lease but have not stopped yet.
+"""Quota slots and locks of handlers that have lost their lease but have not stopped yet.
 
 When a cancellation, a timeout or an operator ends a lease, the worker finds out only later, and a thread may
 keep running for a long time. ``release_quota_slot`` therefore delays the release of the slot until the lease
@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from flowfabric.contracts.leases import ReportStopArgs, ReportStopResult, StopReported
 from flowfabric.core.records import PendingRelease, key_for
 from flowfabric.core.registry import execution_subject, no_subject, rule
+from flowfabric.core.rules.shared.locks import report_lock_stop
 
 if TYPE_CHECKING:
     from flowfabric.core.records import Key
@@ -31,12 +32,13 @@ def _reads(args: ReportStopArgs) -> tuple[Key, ...]:
 
 @rule(ReportStopArgs, subject=no_subject, reads=_reads)
 def report_stop(work: Work, args: ReportStopArgs) -> ReportStopResult:
-    """Extend or free the quota slot still held for a lost lease. Do nothing for any other lease.
+    """Extend or free the quota slot and the lock still held for a lost lease. Ignore any other lease.
 
     Raises:
         ExecutionNotFound: the execution does not exist.
     """
     execution = work.execution(args.execution_id)
+    report_lock_stop(work, execution, args.fence.lease_id, has_stopped=args.has_stopped)
     release = work.read(PendingRelease, _release_identity(args))
     held_for = None if release is None else release.held_for
     if release is None or held_for is None or held_for.lease_id != args.fence.lease_id:

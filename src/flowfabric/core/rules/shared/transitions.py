@@ -35,6 +35,7 @@ from flowfabric.core.records import (
     in_order,
     schedule_identity,
 )
+from flowfabric.core.rules.shared.locks import lock_blocker, note_stopping, release_lock, request_again
 from flowfabric.core.rules.shared.mailbox import find_mailbox, move_to_mailbox, unread_names
 from flowfabric.core.rules.shared.mailbox_pages import count_by_name
 from flowfabric.core.vocabulary import BlockerKind, Continuation, LeaseState
@@ -346,6 +347,8 @@ def release_lease(work: Work, execution: Execution, reason: str) -> None:
     publish_lease(work, execution, "released", reason=reason)
     if execution.admitted_round is not None:
         release_quota_slot(work, execution)
+    if execution.lock is not None:
+        note_stopping(work, execution)
     execution.lease = None
     execution.held_back_count, execution.cached_by = 0, ""
     if attempt.timeout_at is not None:
@@ -456,7 +459,7 @@ def make_runnable(work: Work, execution: Execution, blocker: Blocker | None = No
     """
     execution.phase = LifecyclePhase.RUNNABLE
     execution.suspended_reason = BlockingReason.NONE
-    for new_blocker in (blocker, dependency_blocker(execution)):
+    for new_blocker in (blocker, dependency_blocker(execution), lock_blocker(execution)):
         if new_blocker is not None:
             add_blocker(execution, new_blocker)
     if execution.pause_reason is not None:
@@ -477,9 +480,9 @@ def end_execution(
 ) -> None:
     """End the execution. This is the only way into the terminal phase.
 
-    Release the lease, clear the grant and blockers, close the open waitpoints and the attempt, and publish
-    the completion event, all in one commit. For a flow member, an outbox message resolves its outgoing edges.
-    The caller must close any suspension, because only the caller has the close reason.
+    Release the lease and the lock, clear the grant and blockers, close the open waitpoints and the attempt,
+    and publish the completion event, all in one commit. For a flow member, an outbox message resolves its
+    outgoing edges. The caller must close any suspension, because only the caller has the close reason.
     """
     state, default_reason = ENDED[outcome]
     stream_reason = stream_reason or default_reason
@@ -524,6 +527,8 @@ def end_execution(
         failure_category=failure_category or None,
     )
     queue_status_message(work, execution, MEMBER_ENDED)
+    if execution.lock is not None:
+        release_lock(work, execution)
     clear_wake_conditions(execution)
     execution.retained_executions = ()
     if execution.is_awaited:
@@ -564,6 +569,8 @@ def reopen_execution(work: Work, execution: Execution, *, keep_journal: bool) ->
     execution.reason_id, execution.restarted_at = "", None
     execution.progress_pct = execution.progress_message = execution.progress_updated_at = None
     execution.has_result = False
+    if execution.lock is not None:
+        request_again(work, execution, keep_journal=keep_journal)
     if not keep_journal:
         execution.journal_generation = execution.replay_count
         execution.child_count = 0

@@ -1,0 +1,25 @@
+"""The ``lock`` subcommand, which shows a lock and its state."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from msgspec.structs import asdict
+
+from flowfabric.cli.output import field_lines, print_result, shown_payload
+from flowfabric.cli.session import execute
+from flowfabric.cli.values import decoded_json
+from flowfabric.contracts.locks import ReadLockArgs
+
+if TYPE_CHECKING:
+    from argparse import Namespace
+
+
+async def show_lock(arguments: Namespace) -> int:
+    """Run ``flowfabric lock``."""
+    info = await execute(arguments, ReadLockArgs(namespace=arguments.namespace, lock=arguments.name))
+    fields = [("lock", info.name), ("holder", info.holder_id or "none"), ("waiting", str(info.waiting))]
+    lines = field_lines([*fields, ("state", shown_payload(info.state) or "none")])
+    return print_result(
+        arguments, asdict(info) | {"state": decoded_json(info.state, info.state_encoding)}, *lines
+    )

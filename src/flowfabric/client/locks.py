@@ -1,0 +1,22 @@
+"""Reading the state of a lock."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from flowfabric.client.run_calls import send
+from flowfabric.codec import decode_accepted
+from flowfabric.contracts.locks import ReadLockArgs
+from flowfabric.handlers.key_functions import lock_name
+from flowfabric.util.arguments import refusal
+
+if TYPE_CHECKING:
+    from flowfabric.client.run_calls import Sender
+
+
+async def read_state(sender: Sender, lock: str, state_type: Any) -> Any:
+    """Implement ``FlowFabric.state``."""
+    if (name := lock_name(lock)) is None:
+        raise refusal("lock", lock, "the name of a lock")
+    info = await send(sender, ("state", name), ReadLockArgs(namespace=sender.namespace, lock=name))
+    return None if info.state is None else decode_accepted(info.state, info.state_encoding, state_type)

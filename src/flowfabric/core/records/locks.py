@@ -1,0 +1,130 @@
+"""Records of locks, their queues and their state.
+
+A *ticket* names one request of one execution for a lock. A replay makes a new request, with a new ticket.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from binascii import crc_hqx
+from functools import lru_cache
+
+import msgspec
+
+from flowfabric.contracts.partitions import FLOW_PARTITIONS
+from flowfabric.core.records.base import Record
+from flowfabric.core.vocabulary import LockPhase
+
+
+class StoppingHandler(msgspec.Struct, frozen=True, kw_only=True, gc=False):
+    """A handler that may still be running, although its lease was taken away."""
+
+    ticket: str
+    lease_id: str
+    ttl_ms: int
+    until: int
+    """The time from which the handler counts as stopped, unless its worker reports otherwise."""
+
+
+class LockUse(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
+    """The part of an execution's record that describes its request for a lock."""
+
+    name: str
+    turn: int
+    """A number that differs for each request of this execution, and of others that had the same id."""
+    phase: LockPhase = LockPhase.NEW
+    is_handler_lock: bool = False
+    due_since: int | None = None
+    """The end of the execution's delay, which may be earlier than the transition that noticed it."""
+    revision: str | None = None
+    """The revision of the state on which the journal is based, or None if it is not based on any."""
+    stopping: StoppingHandler | None = None
+
+
+class Lock(Record):
+    """A lock, with the ends of its queue. It exists only while it has a holder or a state."""
+
+    KIND = "lock"
+
+    namespace: str
+    name: str
+    holder: str = ""
+    """The holder's ticket."""
+    first: str = ""
+    last: str = ""
+    waiting: int = 0
+    revision: str = ""
+    """A digest of the state, or an empty string if there is none."""
+    granting_at: int | None = None
+    """The time at which the holder was chosen, until its execution is known to have been unblocked."""
+
+    @property
+    def identity(self) -> str:
+        return lock_identity(self.namespace, self.name)
+
+
+class LockWaiter(Record):
+    """One entry of a lock's queue, which is a doubly linked list so that any entry can leave it."""
+
+    KIND = "lock_waiter"
+
+    namespace: str
+    lock_id: str
+    ticket: str
+    due_since: int
+    previous: str = ""
+    next: str = ""
+
+    @property
+    def identity(self) -> str:
+        return f"{self.lock_id}/{self.ticket}"
+
+
+class LockState(Record):
+    """The state of a lock, or the state that a completed execution has yet to deliver to its lock."""
+
+    KIND = "lock_state"
+    LARGE = True
+
+    namespace: str
+    owner: str
+    """The lock's identity, or the ticket of the execution's ``LockRelease``."""
+    data: bytes
+    encoding: str | None = None
+
+    @property
+    def identity(self) -> str:
+        return self.owner
+
+
+class LockRelease(Record):
+    """An outbox entry that withdraws a ticket from its lock, together with any change of the state.
+
+    It is in the execution's partition but does not belong to the execution, so retention cannot delete it.
+    """
+
+    KIND = "lock_release"
+
+    namespace: str
+    ticket: str
+    lock_id: str
+    due_at: int
+    revision: str | None = None
+    """The revision of the new state: empty to delete the state, or None to leave it unchanged."""
+
+    @property
+    def identity(self) -> str:
+        return self.ticket
+
+
+@lru_cache(4_096)
+def lock_identity(namespace: str, name: str) -> str:
+    """Return a lock's identity. It is in the partition that ``new_execution_id`` chooses for its name."""
+    encoded = name.encode(errors="replace")
+    digest = hashlib.sha256(f"{len(namespace)}/{namespace}/".encode() + encoded).hexdigest()[:32]
+    return f"{{fp:{crc_hqx(encoded, 0) % FLOW_PARTITIONS}}}:{digest}"
+
+
+def execution_of_ticket(ticket: str) -> str:
+    """Return the id of the execution that a ticket belongs to."""
+    return ticket.partition("~")[0]

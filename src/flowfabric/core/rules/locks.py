@@ -1,0 +1,227 @@
+"""Locks: a queue of tickets, one holder, and a state that only the holder's completion changes.
+
+A lock and its executions may be in different partitions, so two rules keep them in agreement. ``update_lock``
+writes the lock's side and ``follow_lock`` the execution's side. Each acts on the current state of the other
+side, so it can be repeated at any time, and an outbox row lists the pair until both sides agree.
+
+Invariants:
+
+- An execution is claimable only after ``follow_lock`` has seen its ticket as the holder. The ticket stays the
+  holder until the execution has ended and its handler has stopped.
+- The new state and the release reach the lock in one commit, so the next holder sees the state.
+- An execution joins the queue only when nothing else blocks it, so a delayed execution blocks no other.
+- A ticket whose execution no longer wants the lock is dropped, at the latest when it becomes the holder.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from msgspec.structs import replace
+
+from flowfabric import errors
+from flowfabric.contracts.locks import LockRequested, RequestLockArgs
+from flowfabric.core.commands import FollowLockArgs, Settled, UpdateLockArgs
+from flowfabric.core.indexes import lock_row
+from flowfabric.core.records import (
+    Execution,
+    Lock,
+    LockRelease,
+    LockState,
+    LockUse,
+    LockWaiter,
+    execution_of_ticket,
+    key_for,
+)
+from flowfabric.core.registry import no_subject, rule
+from flowfabric.core.rules.executions.cancel import cancel
+from flowfabric.core.rules.executions.delay import yield_lease
+from flowfabric.core.rules.shared.fencing import fenced, store_release_result, stored_release_result
+from flowfabric.core.rules.shared.locks import refuse_lock_of_ancestor
+from flowfabric.core.rules.shared.transitions import mark_transition, remove_blocker
+from flowfabric.core.state import is_terminal
+from flowfabric.core.vocabulary import BlockerKind, LockPhase
+
+if TYPE_CHECKING:
+    from flowfabric.core.records import Key
+    from flowfabric.core.work import Work
+
+OVERTAKEN_MAX: Final = 32
+"""The maximum number of waiters that a ticket passes because its execution became due before theirs."""
+
+LOCK: Final = "lock"
+"""The reason for releasing a lease, and the source of a cancellation, that a lock has caused."""
+
+_DONE, _KEPT = Settled(action="done"), Settled(action="kept")
+
+
+@rule(RequestLockArgs)
+def request_lock(work: Work, args: RequestLockArgs) -> LockRequested:
+    """Give a claimed execution a lock, and release its lease until it holds the lock.
+
+    Raises:
+        ExecutionNotFound, ExecutionNotActive, LeaseRevoked, StaleLease: checked in this order.
+        InvalidInput: the execution has a lock already, or one of its ancestors holds this lock.
+    """
+    execution = work.execution(args.execution_id)
+    if (stored_result := stored_release_result(execution, args.fence, args)) is not None:
+        return stored_result
+    lease, attempt = fenced(work, execution, args.fence, attempt_index=args.attempt_index)
+    if execution.lock is not None:
+        raise errors.InvalidInput(field="lock", value=args.lock, rule="one lock for each execution")
+    if execution.parent_id is not None:
+        refuse_lock_of_ancestor(work, work.read_unchecked(Execution, execution.parent_id), args.lock)
+    execution = work.edit(execution)
+    # A run that has never begun keeps the place that its submitter would have given it.
+    due_since = execution.created_at if execution.lease_epoch == 1 and not execution.replay_count else None
+    execution.lock = LockUse(name=args.lock, turn=work.now, is_handler_lock=True, due_since=due_since)
+    yield_lease(work, execution, LOCK)
+    outcome = LockRequested(execution_id=args.execution_id)
+    store_release_result(execution, lease, attempt, args, outcome)
+    return outcome
+
+
+def _lock_key(args: UpdateLockArgs | FollowLockArgs) -> Key:
+    return key_for(Lock, args.lock_id)
+
+
+def _execution_key(args: UpdateLockArgs | FollowLockArgs) -> Key:
+    return key_for(Execution, execution_of_ticket(args.ticket))
+
+
+def _read_both(work: Work, args: UpdateLockArgs | FollowLockArgs) -> tuple[Lock | None, Execution | None]:
+    """Return the lock, and the ticket's execution if it is unfinished and the ticket is still its own."""
+    work.load(_lock_key(args), _execution_key(args))
+    execution = work.read(Execution, execution_of_ticket(args.ticket))
+    if execution is not None and (is_terminal(execution) or execution.ticket != args.ticket):
+        execution = None
+    return work.read(Lock, args.lock_id), execution
+
+
+def _waiter(work: Work, lock: Lock | None, ticket: str) -> LockWaiter | None:
+    if lock is None or not (lock.waiting and ticket):
+        return None
+    return work.read(LockWaiter, f"{lock.identity}/{ticket}")
+
+
+# The lock's side
+
+
+@rule(UpdateLockArgs, subject=no_subject, reads=lambda args: (_lock_key(args), _execution_key(args)))
+def update_lock(work: Work, args: UpdateLockArgs) -> Settled:
+    """Queue a ticket, confirm that it holds the lock, or withdraw it and pass the lock on."""
+    lock, execution = _read_both(work, args)
+    if lock is None or lock.holder != args.ticket:
+        waiter = _waiter(work, lock, args.ticket)
+        if execution is None and lock is not None and waiter is not None:
+            _leave_queue(work, work.edit(lock), waiter)
+        elif execution is not None and waiter is None and (row := lock_row(execution)) is not None:
+            _join(work, lock, execution, due_since=row[2])
+        return _DONE
+    if execution is None:
+        release = work.read(LockRelease, args.ticket)
+        if release is None or release.due_at <= work.now:
+            _pass_on(work, work.edit(lock), release)
+            return _DONE
+    elif execution.lock is not None and execution.lock.phase is not LockPhase.HELD:
+        return _KEPT
+    if lock.granting_at is not None:
+        work.edit(lock).granting_at = None
+    return _DONE
+
+
+def _join(work: Work, lock: Lock | None, execution: Execution, *, due_since: int) -> None:
+    assert execution.lock is not None
+    ticket = execution.ticket
+    if lock is None:
+        work.add(lock := Lock(namespace=execution.namespace, name=execution.lock.name))
+    lock = work.edit(lock)
+    if not lock.holder:
+        lock.holder, lock.granting_at = ticket, work.now
+        return
+    before, after = _waiter(work, lock, lock.last), None
+    for _ in range(OVERTAKEN_MAX):
+        if before is None or before.due_since <= due_since:
+            break
+        before, after = _waiter(work, lock, before.previous), before
+    waiter = LockWaiter(namespace=lock.namespace, lock_id=lock.identity, ticket=ticket, due_since=due_since)
+    work.read_new(LockWaiter, waiter.identity)
+    work.add(waiter)
+    _link(work, lock, before, waiter)
+    _link(work, lock, waiter, after)
+    lock.waiting += 1
+
+
+def _leave_queue(work: Work, lock: Lock, waiter: LockWaiter) -> None:
+    _link(work, lock, _waiter(work, lock, waiter.previous), _waiter(work, lock, waiter.next))
+    work.remove(waiter)
+    lock.waiting -= 1
+
+
+def _link(work: Work, lock: Lock, before: LockWaiter | None, after: LockWaiter | None) -> None:
+    """Make two waiters adjacent. None stands for an end of the queue. ``lock`` must be an editable copy."""
+    if before is None:
+        lock.first = "" if after is None else after.ticket
+    else:
+        work.edit(before).next = "" if after is None else after.ticket
+    if after is None:
+        lock.last = "" if before is None else before.ticket
+    else:
+        work.edit(after).previous = "" if before is None else before.ticket
+
+
+def _pass_on(work: Work, lock: Lock, release: LockRelease | None) -> None:
+    """Store the holder's new state, and make the first waiter the holder. ``lock`` must be editable."""
+    if release is not None and release.revision not in (None, lock.revision):
+        stored = (
+            work.read(LockState, lock.identity) if lock.revision else work.read_new(LockState, lock.identity)
+        )
+        if release.revision and (pending := work.read(LockState, release.ticket)) is not None:
+            work.add(replace(pending, owner=lock.identity))
+        elif stored is not None:
+            work.remove(stored)
+        lock.revision = release.revision or ""
+    first = _waiter(work, lock, lock.first)
+    lock.holder, lock.granting_at = ("", None) if first is None else (first.ticket, work.now)
+    if first is not None:
+        _leave_queue(work, lock, first)
+    elif not lock.revision:
+        work.remove(lock)
+
+
+# The execution's side
+
+
+@rule(FollowLockArgs, subject=no_subject, reads=lambda args: (_execution_key(args), _lock_key(args)))
+def follow_lock(work: Work, args: FollowLockArgs) -> Settled:
+    """Unblock the execution that holds the lock, note that it is queued, or delete a delivered release."""
+    lock, execution = _read_both(work, args)
+    is_holder = lock is not None and lock.holder == args.ticket
+    if execution is None:
+        release = work.read(LockRelease, args.ticket)
+        if release is None or is_holder or _waiter(work, lock, args.ticket) is not None:
+            return _KEPT
+        work.remove(release)
+        if release.revision and (pending := work.read(LockState, args.ticket)) is not None:
+            work.remove(pending)
+        return _DONE
+    use = execution.lock
+    assert use is not None
+    if lock is not None and is_holder and use.phase is not LockPhase.HELD:
+        _grant(work, work.edit(execution), use, lock.revision)
+    elif use.phase is LockPhase.NEW and _waiter(work, lock, args.ticket) is not None:
+        work.edit(execution).lock = replace(use, phase=LockPhase.QUEUED)
+    return _DONE
+
+
+def _grant(work: Work, execution: Execution, use: LockUse, revision: str) -> None:
+    if use.revision not in (None, revision):
+        reason = (
+            f"the state of the lock {use.name!r} changed while it waited, so its journal is out of date; "
+            "replay it without the journal"
+        )
+        cancel(work, execution, reason, LOCK, rollback=False)
+        return
+    execution.lock = replace(use, phase=LockPhase.HELD, revision=revision)
+    remove_blocker(execution, BlockerKind.LOCK)
+    mark_transition(work, execution)

@@ -1,0 +1,106 @@
+"""Reading locks, and finding executions that wait for each other's locks."""
+
+from __future__ import annotations
+
+from itertools import islice
+from typing import TYPE_CHECKING, Final
+
+from flowfabric import errors
+from flowfabric.contracts.locks import LockInfo, ReadLockArgs
+from flowfabric.core.records import (
+    ChildGroup,
+    Execution,
+    Lock,
+    LockRelease,
+    LockState,
+    execution_of_ticket,
+    key_for,
+    lock_identity,
+)
+from flowfabric.core.state import is_terminal
+from flowfabric.core.vocabulary import LockPhase
+from flowfabric.engine.operations.lists import load_all, load_one, load_records
+from flowfabric.engine.operations.registry import operation
+
+if TYPE_CHECKING:
+    from flowfabric.core.work import Envelope
+    from flowfabric.engine.context import Context
+    from flowfabric.stores.base import Store
+
+SEARCHED_MAX: Final = 50
+"""The maximum number of executions that the search for a deadlock examines."""
+
+
+@operation(ReadLockArgs)
+async def read_lock(engine: Context, args: ReadLockArgs, envelope: Envelope) -> LockInfo:
+    """Return a lock's holder and its latest state.
+
+    The state of a completed holder may still be on its way to the lock. It is deleted from the holder's
+    partition only after it has arrived, so the lock is read again if the holder's partition has none.
+
+    Raises:
+        InvalidInput: the namespace is not the caller's.
+    """
+    if envelope.namespace not in (None, args.namespace):
+        raise errors.InvalidInput(
+            field="namespace", value=args.namespace, rule=f"must be {envelope.namespace!r}"
+        )
+    store, identity = engine.store, lock_identity(args.namespace, args.lock)
+    keys = [key_for(Lock, identity), key_for(LockState, identity)]
+    lock, state = await load_records(store, keys)
+    release = None
+    if isinstance(lock, Lock) and lock.holder:
+        release, pending = await load_records(
+            store, [key_for(LockRelease, lock.holder), key_for(LockState, lock.holder)]
+        )
+        if isinstance(release, LockRelease) and release.revision is not None:
+            state = pending
+        elif release is None:
+            lock, state = await load_records(store, keys)
+    if not isinstance(lock, Lock):
+        return LockInfo(name=args.lock)
+    revision = release.revision if isinstance(release, LockRelease) else None
+    return LockInfo(
+        name=args.lock,
+        holder_id=execution_of_ticket(lock.holder) or None,
+        waiting=lock.waiting,
+        state=state.data if isinstance(state, LockState) else None,
+        state_encoding=state.encoding if isinstance(state, LockState) else None,
+        state_revision=lock.revision if revision is None else revision,
+    )
+
+
+async def find_deadlock(store: Store, execution: Execution) -> tuple[str, ...]:
+    """Return the ids of the executions through which an execution waits for itself, or an empty tuple."""
+    paths: dict[str, tuple[str, ...]] = {execution.execution_id: ()}
+    pending = [execution]
+    for waiting in islice(pending, SEARCHED_MAX):
+        awaited = await _awaited_by(store, waiting)
+        if execution.execution_id in awaited:
+            return paths[waiting.execution_id]
+        new = [execution_id for execution_id in awaited if execution_id not in paths][:SEARCHED_MAX]
+        paths |= {execution_id: (*paths[waiting.execution_id], execution_id) for execution_id in new}
+        others = await load_all(store, Execution, new)
+        pending += [
+            other for other in others if other.namespace == execution.namespace and not is_terminal(other)
+        ]
+    return ()
+
+
+async def _awaited_by(store: Store, execution: Execution) -> list[str]:
+    if execution.lock is not None and execution.lock.phase is LockPhase.QUEUED:
+        lock = await load_one(store, Lock, execution.lock_id)
+        return (
+            []
+            if lock is None or lock.holder in ("", execution.ticket)
+            else [execution_of_ticket(lock.holder)]
+        )
+    identities = [f"{execution.execution_id}/{group}" for group in execution.awaited_groups]
+    groups = await load_all(store, ChildGroup, identities)
+    children = (
+        group.child_id(position)
+        for group in groups
+        for position in range(group.submitted)
+        if not group.has_ended(position)
+    )
+    return [*execution.awaited_executions, *islice(children, SEARCHED_MAX)]

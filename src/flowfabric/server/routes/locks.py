@@ -1,0 +1,43 @@
+"""The route that reads a lock and its state."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+from starlette.responses import Response
+
+from flowfabric import errors
+from flowfabric.codec import JSON, decode_value
+from flowfabric.contracts.locks import ReadLockArgs
+from flowfabric.server.routing import plain_route, text
+
+if TYPE_CHECKING:
+    from flowfabric.server.request import ApiRequest
+
+
+class LockAnswer(msgspec.Struct):
+    """A lock's holder, the number of runs in its queue, and its state."""
+
+    name: str
+    holder_id: str | None
+    waiting: int
+    state: Any = None
+    """The state, if it is JSON."""
+    state_base64: bytes | None = None
+    """The state, if it has another encoding."""
+    state_encoding: str | None = None
+
+
+@plain_route("GET", "/v1/locks", "read_lock", returns=LockAnswer, query={"name": text("the lock's name")})
+async def read_lock(request: ApiRequest) -> Response:
+    """Read a lock and its state. The name is a query parameter, because it usually contains slashes."""
+    if not (name := request.query("name")):
+        raise errors.InvalidInput(field="name", rule="the name of a lock, as in /v1/locks?name=cart/7")
+    info = await request.execute(ReadLockArgs(namespace=request.own_namespace, lock=name))
+    answer = LockAnswer(info.name, info.holder_id, info.waiting, state_encoding=info.state_encoding)
+    if info.state is not None and info.state_encoding == JSON:
+        answer.state = decode_value(info.state, JSON)
+    else:
+        answer.state_base64 = info.state
+    return request.respond(answer)

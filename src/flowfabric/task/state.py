@@ -1,0 +1,94 @@
+"""A handler's access to the state of its execution's lock.
+
+The execution holds the lock from its first claim to its end, so the stored state is the same in every run. A
+new state stays in memory, where each re-run sets it again, and is stored by the commit that completes the
+execution.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+from flowfabric.codec import (
+    Undecodable,
+    Unencodable,
+    decode_accepted,
+    encode_message,
+    encode_value,
+    require_size,
+)
+from flowfabric.contracts.limits import RESULT_BYTES_MAX
+from flowfabric.contracts.locks import ReadLockArgs
+from flowfabric.errors import InvalidInput
+
+if TYPE_CHECKING:
+    from flowfabric.task.journal import Journal
+
+
+class RunState:
+    """The state as one run of a handler sees it."""
+
+    def __init__(self, journal: Journal) -> None:
+        self._journal = journal
+        self._stored: tuple[bytes | None, str | None] | None = None
+        self._type: Any = Any
+        """The type with which the state was last read, which also lets a new state keep its classes."""
+
+    def _lock(self, method: str) -> str:
+        if (lock := self._journal.claim.lock) is None:
+            raise InvalidInput(
+                f"task.{method} needs a lock, which protects the state. Give the handler or the submission "
+                "lock=, or use task.note for values that belong to one execution.",
+                field="lock",
+            )
+        return lock
+
+    async def read(self, state_type: Any) -> Any:
+        """Implement ``Task.state``."""
+        lock, leased = self._lock("state"), self._journal.leased
+        async with self._journal.unjournalled("state"):
+            if self._stored is None and leased.new_state is None:
+                self._stored = await self._load(lock)
+        # The value is chosen after the call's turn in the event order, which a re-run repeats.
+        data, encoding = leased.new_state or self._stored or (None, None)
+        self._type = state_type
+        try:
+            return None if data is None else decode_accepted(data, encoding, state_type)
+        except Undecodable as error:
+            leased.hold_back(f"the state of the lock {lock!r} does not fit its type: {error}")
+
+    async def _load(self, lock: str) -> tuple[bytes | None, str | None]:
+        leased, revision = self._journal.leased, self._journal.claim.state_revision
+        if not revision:
+            return None, None
+        info = await leased.execute(ReadLockArgs(namespace=leased.namespace, lock=lock))
+        if info.state_revision != revision:
+            # The execution has ended elsewhere and the lock has moved on, so this renewal is refused.
+            await leased.execute(leased.lease.renewal())
+            leased.hold_back(f"the state of the lock {lock!r} has changed while the execution held the lock")
+        return info.state, info.state_encoding
+
+    async def write(self, value: Any) -> None:
+        """Implement ``Task.set_state``."""
+        self._lock("set_state")
+        if self._journal.branch().is_in_step:
+            raise InvalidInput(
+                "task.set_state was called inside a step, which a re-run skips. Return the value from the "
+                "step, and set the state after it.",
+                field="set_state",
+            )
+        encoded = (None, None) if value is None else self._encode(value)
+        async with self._journal.unjournalled("set_state"):
+            self._journal.require_unstopped(self._journal.branch())
+        self._journal.leased.new_state = encoded
+
+    def _encode(self, value: Any) -> tuple[bytes, str]:
+        encoded = None
+        if self._type is not Any:
+            # The handler may be converting the state to another type.
+            with suppress(Undecodable, Unencodable):
+                encoded = encode_value(value, self._type)
+        encoded = encoded or encode_message(value)
+        require_size(encoded[0], RESULT_BYTES_MAX, "the state")
+        return encoded

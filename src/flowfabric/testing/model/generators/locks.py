@@ -1,0 +1,60 @@
+"""Generators for locks and their state."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from flowfabric.contracts.executions import CompleteExecutionArgs, CreateExecutionArgs
+from flowfabric.contracts.locks import ReadLockArgs, RequestLockArgs
+from flowfabric.core.commands import FollowLockArgs, UpdateLockArgs
+from flowfabric.core.state import Situation
+from flowfabric.testing.harness import NAMESPACE
+from flowfabric.testing.model.draw import Draw, generator
+
+LOCKS: Final = ("cart/1", "cart/2")
+
+
+@generator(CreateExecutionArgs)
+def create_execution_with_a_lock(draw: Draw) -> CreateExecutionArgs:
+    """Create an execution with one of a few shared locks, sometimes with a delay."""
+    return draw.creation(lock=draw.pick(LOCKS), delay_until=draw.later() if draw.chance(0.2) else None)
+
+
+@generator(RequestLockArgs)
+def request_lock(draw: Draw) -> RequestLockArgs:
+    """Request a lock for a running execution, which may have one already."""
+    return RequestLockArgs(**draw.fenced(draw.running()), lock=draw.pick(LOCKS))
+
+
+@generator(CompleteExecutionArgs)
+def complete_execution_with_a_state(draw: Draw) -> CompleteExecutionArgs:
+    """Complete an execution and replace or delete the state. An execution without a lock is refused."""
+    holders = [execution for execution in draw.executions(Situation.RUNNING) if execution.lock is not None]
+    return CompleteExecutionArgs(
+        **draw.fenced(draw.pick(holders) if holders else draw.running()),
+        source="lease_holder",
+        writes_state=True,
+        state_payload=draw.payload() if draw.chance(0.8) else None,
+    )
+
+
+@generator(ReadLockArgs)
+def read_lock(draw: Draw) -> ReadLockArgs:
+    return ReadLockArgs(namespace=NAMESPACE, lock=draw.pick(LOCKS))
+
+
+def _any_ticket(draw: Draw) -> dict[str, str]:
+    execution = draw.one_of([one for one in draw.executions() if one.lock is not None], RequestLockArgs)
+    return {"lock_id": execution.lock_id, "ticket": execution.ticket}
+
+
+@generator(UpdateLockArgs)
+def update_lock(draw: Draw) -> UpdateLockArgs:
+    """Deliver an execution's change to its lock again."""
+    return UpdateLockArgs(**_any_ticket(draw))
+
+
+@generator(FollowLockArgs)
+def follow_lock(draw: Draw) -> FollowLockArgs:
+    """Deliver a lock's change to one of its executions again."""
+    return FollowLockArgs(**_any_ticket(draw))

@@ -1,0 +1,37 @@
+"""Lost calls while executions queue for a lock, hold it and write its state."""
+
+import pytest
+
+from flowfabric.contracts.executions import CancelExecutionArgs, CompleteExecutionArgs
+from flowfabric.contracts.locks import ReadLockArgs, RequestLockArgs
+from flowfabric.testing.harness import NAMESPACE
+from tests.engine.lost_calls import STORES, claimed, created, held, lost, started
+
+LOCK = "cart/7"
+
+
+async def passing_a_state_along(caller):
+    ids = [await created(caller, lock=LOCK) for _ in range(3)]
+    await caller.ask(CancelExecutionArgs(execution_id=ids.pop(1), reason="unwanted"))
+    for execution_id in ids:
+        await caller.bed.settle()
+        claim = await claimed(caller, execution_id)
+        state = (await caller.ask(ReadLockArgs(namespace=NAMESPACE, lock=LOCK))).state or b""
+        await caller.ask(CompleteExecutionArgs(**held(claim), writes_state=True, state_payload=state + b"x"))
+
+
+async def requesting_a_lock_after_the_claim(caller):
+    claim = await started(caller)
+    await caller.ask(RequestLockArgs(**held(claim), lock=LOCK))
+    await caller.bed.settle()
+    await caller.ask(CompleteExecutionArgs(**held(await claimed(caller, claim.execution_id))))
+
+
+SCENARIOS = [passing_a_state_along, requesting_a_lock_after_the_claim]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda scenario: scenario.__name__)
+@pytest.mark.parametrize("store", STORES)
+async def test_a_lost_call_around_locks_leaves_what_no_lost_call_leaves(tmp_path, store, scenario):
+    assert not await lost(store, tmp_path, scenario)
