@@ -14,7 +14,7 @@ async def passing_a_state_along(caller):
     ids = [await created(caller, lock=LOCK) for _ in range(3)]
     await caller.ask(CancelExecutionArgs(execution_id=ids.pop(1), reason="unwanted"))
     for execution_id in ids:
-        await caller.bed.settle()
+        await caller.pass_time(0)
         claim = await claimed(caller, execution_id)
         state = (await caller.ask(ReadLockArgs(namespace=NAMESPACE, lock=LOCK))).state or b""
         await caller.ask(CompleteExecutionArgs(**held(claim), writes_state=True, state_payload=state + b"x"))
@@ -23,7 +23,7 @@ async def passing_a_state_along(caller):
 async def requesting_a_lock_after_the_claim(caller):
     claim = await started(caller)
     await caller.ask(RequestLockArgs(**held(claim), lock=LOCK))
-    await caller.bed.settle()
+    await caller.pass_time(0)
     await caller.ask(CompleteExecutionArgs(**held(await claimed(caller, claim.execution_id))))
 
 
