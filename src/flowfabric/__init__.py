@@ -31,16 +31,19 @@ if TYPE_CHECKING:
     from flowfabric.handlers.carried import Carried
     from flowfabric.handlers.dependencies import Depends
     from flowfabric.handlers.exceptions import Fatal, Retry
+    from flowfabric.handlers.overlap import Batch, Debounce
     from flowfabric.task import PublishedWaitpoint, ReceivedSignal, SignalTimeout, SyncTask, Task
 
 __all__ = [
     "Answer",
     "Approval",
     "ApprovalRequest",
+    "Batch",
     "BoundCall",
     "Budget",
     "Carried",
     "Cron",
+    "Debounce",
     "Decision",
     "Declaration",
     "Depends",
@@ -92,6 +95,7 @@ if not TYPE_CHECKING:
         "client.updates",
         "handlers.dependencies",
         "handlers.carried",
+        "handlers.overlap",
         "client.runs",
         "client.bulk",
         "client.submissions",

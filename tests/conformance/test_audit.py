@@ -682,7 +682,9 @@ async def test_what_changes_while_it_is_looked_at_is_looked_at_again(bed):
 
 def test_every_index_knows_what_its_rows_are_derived_from():
     for index in indexes.NAMES:
-        member = "budget/member" if index == indexes.DUE_HEADROOM else "member"
+        member = {indexes.DUE_HEADROOM: "budget/member", indexes.DUE_LOCK: "lock ticket id"}.get(
+            index, "member"
+        )
         assert owner_key((index, "scope", 1, member)).count("/") >= 1
     assert owner_key((indexes.JOURNAL, "scope", 1, "m")) == key_for(JournalRecord, "m")
 

@@ -8,6 +8,7 @@ from flowfabric.testing.distance import DistantStore
 from flowfabric.testing.harness import Bed, SteadyEngine
 
 EXACT_INSTANTS = {
+    "test_the_lock_of_a_cancelled_holder_is_kept_while_its_worker_reports",
     "test_a_budget_keeps_its_override_and_takes_the_other_declared_values",
     "test_a_changed_rate_counts_the_admissions_before_it",
     "test_a_created_flow_goes_after_thirty_idle_days",

@@ -4,6 +4,7 @@ import pytest
 
 from flowfabric.contracts.executions import CancelExecutionArgs, CompleteExecutionArgs
 from flowfabric.contracts.locks import ReadLockArgs, RequestLockArgs
+from flowfabric.contracts.overlap import OverlapAction, OverlapPolicy
 from flowfabric.testing.harness import NAMESPACE
 from tests.engine.lost_calls import STORES, claimed, created, held, lost, started
 
@@ -27,7 +28,26 @@ async def requesting_a_lock_after_the_claim(caller):
     await caller.ask(CompleteExecutionArgs(**held(await claimed(caller, claim.execution_id))))
 
 
-SCENARIOS = [passing_a_state_along, requesting_a_lock_after_the_claim]
+async def joining_batches(caller):
+    overlap = OverlapPolicy(action=OverlapAction.BATCH, size=3, wait_ms=1_000)
+    for items, key in ((b"[1]", None), (b"[2]", None), (b"[3]", "key"), (b"[4]", None)):
+        fields = {"input_payload": items, "payload_encoding": "json", "idempotency_key": key}
+        await created(caller, lock=LOCK, overlap=overlap, **fields)
+
+
+async def skipping_and_cancelling(caller):
+    await created(caller, lock=LOCK)
+    for action in (OverlapAction.SKIP, OverlapAction.CANCEL, OverlapAction.CANCEL):
+        await caller.pass_time(1)
+        await created(caller, lock=LOCK, overlap=OverlapPolicy(action=action))
+
+
+SCENARIOS = [
+    passing_a_state_along,
+    requesting_a_lock_after_the_claim,
+    joining_batches,
+    skipping_and_cancelling,
+]
 
 
 @pytest.mark.slow

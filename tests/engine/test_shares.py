@@ -106,6 +106,7 @@ USERS = {
     "engine/operations/budgets.py": "adds shares up",
     "engine/operations/children.py": "adds shares up",
     "engine/operations/explain.py": "adds shares up",
+    "engine/operations/locks.py": "reads no counter; an unnoticed end of a child only lengthens its search",
     "engine/operations/quotas.py": "reads counters only of quota keys, which are never split",
     "engine/operations/unblock.py": "adds shares up; in a split budget every waiter has room",
     "stores/topics.py": "reads no counter",

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 
-from flowfabric import RunFailed, SignalTimeout
+from flowfabric import Debounce, RunFailed, SignalTimeout
 from flowfabric.integrations.sqlalchemy import once
 from tests.databases import write
 from tests.pairs.world import HOUR, LEFT_RUNNING, NEVER, PRICE, RESERVED, YEAR, Declined, database, tenant
@@ -291,6 +291,16 @@ async def detached_child(task, world):
     run = await task.submit("independent", world.job("archive"), detach=True)
     await task.wait_for_signal("archived?")
     return [await run.result(), await run.state()]
+
+
+@feature
+async def overlap(task, world):
+    """The second submission replaces the input of the first, whose run is still waiting."""
+    options = {"lock": task.idempotency_key, "overlap": Debounce(YEAR), "detach": True}
+    first = await task.submit("independent", world.job("draft"), **options)
+    second = await task.submit("independent", world.job("final"), **options)
+    await first.cancel()
+    return [second.duplicate, (await second.wait()).public_state]
 
 
 @feature

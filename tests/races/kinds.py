@@ -38,6 +38,7 @@ from flowfabric.contracts.leases import (
     RevokeLeaseArgs,
 )
 from flowfabric.contracts.locks import ReadLockArgs
+from flowfabric.contracts.overlap import OverlapAction, OverlapPolicy
 from flowfabric.contracts.policy import ExecutionPolicy
 from flowfabric.contracts.questions import (
     AnswerQuestionArgs,
@@ -337,6 +338,13 @@ async def own_ids(engine: Engine, count: int) -> list[Round]:
 def create_locked(round_: Round, number: int) -> Asked:
     """Each its own, under one lock."""
     return creation(round_["ids"][number], lock=round_["lock"])
+
+
+def create_or_skip(round_: Round, number: int) -> Asked:
+    """Each its own, unless one with the lock is open."""
+    return creation(
+        round_["ids"][number], lock=round_["lock"], overlap=OverlapPolicy(action=OverlapAction.SKIP)
+    )
 
 
 def claim_own(round_: Round, number: int) -> Asked:
@@ -652,6 +660,7 @@ KINDS: dict[str, Kind] = {
         wins=is_a(CandidateClaimed),
         check=the_others_are_queued,
     ),
+    "skip": Kind(prepare=own_ids, steps=(create_or_skip,), wins=is_a(ExecutionCreated)),
     "admission": Kind(
         prepare=limited, steps=(admission,), wins=is_a(AdmissionGranted), check=one_is_admitted
     ),

@@ -9,7 +9,7 @@ import apsw
 import httpx
 import pytest
 
-from flowfabric import Every, Fatal, FlowFabric, RunCancelled, RunFailed, SyncTask, Task, sync
+from flowfabric import Every, Fatal, FixedBackoff, FlowFabric, RunCancelled, RunFailed, SyncTask, Task, sync
 from flowfabric.codec import Undecodable
 from flowfabric.contracts import ExplainExecutionArgs
 from flowfabric.errors import IdempotencyConflict, InvalidInput, ReplayNotAllowed
@@ -502,3 +502,132 @@ async def test_the_routes_and_the_page_show_a_lock(ff, simulating):
         service.close()
     assert (lock["holder_id"], lock["waiting"], lock["state"]) == (first.execution_id, 1, [1])
     assert ("&lt;b&gt;/7" in page, "<b>/7" in page, "Show holder" in page) == (True, False, True)
+
+
+# Locks with replays, forks and rollbacks
+
+
+async def test_a_fork_with_a_new_input_never_overwrites_a_newer_state(ff, sim):
+    @ff.handler(lock=lambda account, note: account)
+    async def add_interest(task: Task, account: str, note: int) -> None:
+        total = await task.step("interest", (await task.state(int) or 0).__add__, 10)
+        await task.step("mail", int)
+        await task.sleep(60)
+        await task.set_state(total)
+
+    first, _ = [await ff.submit(add_interest.bind("a", note)) for note in (1, 2)]
+    await sim.advance(1)
+    fork = await first.fork("mail", input=add_interest.bind("a", 3))
+    with pytest.raises(RunCancelled, match="changed while it waited"):
+        await fork.result()
+    assert await ff.state("a") == 20
+
+
+def payment(ff, ledger, ship):
+    """Register a handler whose compensation depends on the state that it found."""
+
+    def refund(state):
+        ship()
+        ledger.append(("refund", state))
+
+    @ff.handler(lock="account")
+    async def pay(task: Task) -> None:
+        state = await task.state(list)
+        await task.step("charge", ledger.append, ("charge", state))
+        await task.on_rollback("refund", refund, state)
+        await task.step("ship", ship)
+        await task.sleep(600)
+
+    return pay
+
+
+@everywhere
+@pytest.mark.parametrize("first", [None, ["first"]])
+async def test_a_failed_rollback_is_finished_with_its_own_state_after_the_state_has_changed(
+    ff, simulating, first
+):
+    ledger, faults = [], [Fatal("down")]
+
+    def ship():
+        if faults:
+            raise faults[0]
+
+    pay, appender = payment(ff, ledger, ship), ff.handler(lock="account")(append)
+    async with simulating(ff):
+        await ff.submit_many(appender, first or [])
+        run = await ff.submit(pay)
+        assert (await run.wait()).failure_category == "rollback_failed"
+        await (await ff.submit(appender, "later")).result()
+        faults.clear()
+        await run.replay(keep_journal=True)
+        await run.wait()
+    assert ledger == [("charge", first), ("refund", first)]
+
+
+async def test_a_fork_that_a_changed_state_cancels_runs_the_compensations_that_were_left_to_it(ff, sim):
+    ledger = []
+    pay, appender = payment(ff, ledger, int), ff.handler(lock="account")(append)
+    run = await ff.submit(pay)
+    await ff.submit(appender, "later")
+    await sim.advance(1)
+    fork = await run.fork("ship")
+    await run.cancel()
+    with pytest.raises(RunCancelled, match="changed while it waited"):
+        await fork.result()
+    assert ledger == [("charge", None), ("refund", None)]
+
+
+async def test_a_replayed_parent_does_not_repeat_the_steps_of_a_child_whose_state_has_changed(ff, sim):
+    charges = []
+
+    @ff.handler(lock="account")
+    async def pay(task: Task) -> None:
+        await task.step("charge", charges.append, 100)
+        raise Fatal("no stock")
+
+    @ff.handler
+    async def parent(task: Task) -> None:
+        await task.call(pay)
+
+    run = await ff.submit(parent)
+    await run.wait()
+    await (await ff.submit(ff.handler(lock="account")(append))).result()
+    await run.replay(keep_journal=True)
+    with pytest.raises(RunFailed, match="no stock"):
+        await run.result()
+    assert charges == [100]
+
+
+@pytest.mark.parametrize("limit", ["step", "two attempts"])
+async def test_the_next_run_waits_for_every_thread_that_a_timeout_has_left(limit):
+    ff, events, release = FlowFabric("memory://"), [], threading.Event()
+
+    def work(is_long):
+        release.wait(30 if is_long else 0.4)
+        events.append("long" if is_long else "short")
+
+    @ff.handler(
+        lock="a",
+        **({} if limit == "step" else {"timeout": 0.2, "retries": 1, "backoff": FixedBackoff(delay_ms=10)}),
+    )
+    def slow(task: SyncTask) -> None:
+        task.with_options(timeout=0.2 if limit == "step" else None).step("work", work, task.attempt == 0)
+
+    following = ff.handler(lock="a", name="following")(lambda: events.append("next"))
+    async with ff, ff.worker():
+        run, later = await ff.submit(slow), await ff.submit(following)
+        await run.wait()
+        await asyncio.sleep(0.8)
+        release.set()
+        await later.result(timeout=30)
+    assert events[-2:] == ["long", "next"]
+
+
+async def test_a_lock_function_gets_optional_arguments_and_cannot_swap_names(ff, sim):
+    @ff.handler(lock=lambda doc, page=1: f"{doc}/{page}")
+    async def render(task: Task, doc: str, page: int = 1) -> str:
+        return task.lock
+
+    assert await (await ff.submit(render.bind("d", 7))).result() == "d/7"
+    with pytest.raises(TypeError, match="'cents'"):
+        ff.handler(lock=lambda cents, who: who)(deposit)

@@ -31,14 +31,15 @@ async def test_a_fork_keeps_every_option_that_does_not_name_or_delay_one_submiss
         "limits": {"tokens": 5},
         "quota": "api",
         "quota_key": "customer 7",
+        "lock": "account 7",
     }
-    own = {"idempotency_key", "key_window", "execution_id", "creator", "delay"}
+    own = {"idempotency_key", "key_window", "execution_id", "creator", "delay", "overlap"}
     assert kept.keys() | own == SubmitOptions.__annotations__.keys()
     run = await ff.submit(stepping, idempotency_key="once", delay=1, **kept)
     await sim.advance(2)
     fork = await run.fork("first")
     original, copy = [await load_one(sim.engine.store, Execution, one.execution_id) for one in (run, fork)]
-    for name in ("lane_id", "priority", "deadline_at", "policy", "quota_key", "capabilities"):
+    for name in ("lane_id", "priority", "deadline_at", "policy", "quota_key", "capabilities", "lock_id"):
         assert getattr(copy, name) == getattr(original, name), name
     assert original.tags.items() < copy.tags.items()
     assert (copy.keyed_until, copy.blockers) == (None, ())

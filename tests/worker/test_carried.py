@@ -1,6 +1,7 @@
 """Context variables that an app carries from the submitter to the handler."""
 
 import asyncio
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from contextvars import ContextVar
 
@@ -206,3 +207,17 @@ async def test_a_value_that_cannot_be_carried_is_refused_and_never_dropped(ff, s
 def test_an_invalid_carry_is_refused_when_the_app_is_created(carry):
     with pytest.raises(InvalidInput, match="carry"):
         FlowFabric("memory://", carry=carry)
+
+
+async def test_a_child_that_a_handlers_own_thread_submits_keeps_the_carried_value():
+    variable = ContextVar("variable")
+    ff = FlowFabric(carry={"app.tenant": variable})
+    child = ff.handler(name="child")(lambda: variable.get(None))
+
+    @ff.handler
+    def parent(task: SyncTask) -> str:
+        with ThreadPoolExecutor() as pool:
+            return pool.submit(task.call, child).result()
+
+    async with simulate(ff):
+        assert await (await ff.submit(parent, tags={"app.tenant": "acme"})).result() == "acme"

@@ -174,6 +174,8 @@ def _running_verbs(verbs: Any) -> None:
     verb.add("--key-window TIME", text, values.duration_ms, shown=f"{constants.DEFAULT_KEY_WINDOW_DAYS}d")
     verb.add("--quota-key KEY", "quota key, such as a customer id; the quota's limits apply per key")
     verb.add("--lock NAME", "lock that the execution holds while it runs", shown="the handler's lock")
+    text = "if a run with the same lock and kind is open: queue, skip, cancel, debounce:WAIT[:AT_MOST] or "
+    verb.add("--overlap POLICY", text + "batch:SIZE:WITHIN", values.overlap, shown="the handler's policy")
     verb.add("--delay TIME", "how long to wait before a worker may claim the execution", values.duration_ms)
     verb.add("--tag KEY=VALUE...", "tag for the execution; repeatable", values.tag)
     verb.add("--wait", "wait for the execution and print its result; exit with 1 if it does not complete")

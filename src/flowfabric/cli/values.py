@@ -35,6 +35,29 @@ def duration_ms(text: str) -> int:
         raise ArgumentTypeError(str(error)) from error
 
 
+def overlap(text: str) -> Any:
+    """Parse an overlap policy, such as ``skip``, ``debounce:10s:1m`` or ``batch:100:5s``.
+
+    >>> overlap("batch:100:5s").size, overlap("debounce:10s").wait_ms
+    (100, 10000)
+    """
+    from flowfabric.contracts.overlap import OverlapAction, OverlapPolicy
+
+    match text.split(":"):
+        case ["queue" | "skip" | "cancel" as action]:
+            return OverlapPolicy(action=OverlapAction(action))
+        case ["debounce", wait, *at_most] if len(at_most) <= 1:
+            at_most_ms = duration_ms(at_most[0]) if at_most else None
+            return OverlapPolicy(
+                action=OverlapAction.DEBOUNCE, wait_ms=duration_ms(wait), at_most_ms=at_most_ms
+            )
+        case ["batch", size, within]:
+            return OverlapPolicy(action=OverlapAction.BATCH, wait_ms=duration_ms(within), size=positive(size))
+    raise ArgumentTypeError(
+        f"{text!r} is not queue, skip, cancel, debounce:WAIT[:AT_MOST] or batch:SIZE:WITHIN"
+    )
+
+
 def since(text: str) -> str:
     """Validate a ``--since`` value: a duration before now, or a time with a UTC offset."""
     from flowfabric.contracts.filters import parse_since

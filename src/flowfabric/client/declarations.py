@@ -10,6 +10,7 @@ import msgspec
 from msgspec.structs import replace
 
 from flowfabric.contracts.declarations import DeclarationInfo, ListDeclarationsArgs
+from flowfabric.contracts.overlap import OverlapPolicy
 from flowfabric.contracts.policy import ExecutionPolicy
 
 if TYPE_CHECKING:
@@ -37,6 +38,7 @@ class Declaration(msgspec.Struct, frozen=True, kw_only=True):
     """The handler's retries, timeouts, budgets, quota and limits."""
     lock: str | None = None
     """The handler's lock, if its name is fixed."""
+    overlap: OverlapPolicy | None = None
     published_at: datetime
     is_served: bool
     """Whether any running worker has this version of the handler.
@@ -78,6 +80,7 @@ def declaration_view(info: DeclarationInfo) -> Declaration:
         capabilities=list(policy.required_capabilities),
         policy=None if rest == ExecutionPolicy() else rest,
         lock=declared.lock,
+        overlap=declared.overlap,
         published_at=datetime.fromtimestamp(info.published_at / 1_000, UTC),
         is_served=info.is_served,
         is_current=info.is_current,

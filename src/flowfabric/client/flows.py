@@ -65,6 +65,7 @@ from flowfabric.engine.ids import deterministic_execution_id, new_execution_id, 
 from flowfabric.errors import FlowNotFound, FlowRunCancelled, FlowRunFailed, IdempotencyConflict, InvalidInput
 from flowfabric.handlers import require_handler, unbound
 from flowfabric.handlers.branches import waiting_for_others
+from flowfabric.handlers.overlap import require_queued
 from flowfabric.util.arguments import refusal, require, seconds
 
 if TYPE_CHECKING:
@@ -243,6 +244,7 @@ class Flow:
         handler, value = unbound(handler, input)
         require_handler(handler)
         require_options(options)
+        require_queued(options.get("overlap"), "for a member of a flow")
         if {"idempotency_key", "execution_id"} & options.keys():
             raise TypeError(
                 "a flow member cannot have an idempotency_key or an execution_id; give the flow a key instead"
@@ -322,7 +324,9 @@ class Flow:
         }
         executions = []
         for part in self._parts:
-            options = SubmitOptions(**{**part.options, "execution_id": ids[part.member.name]})
+            options = SubmitOptions(
+                **{**part.options, "execution_id": ids[part.member.name], "overlap": "queue"}
+            )
             executions += await submissions.creations(clock, part.member.handler, [part.value], options)
         joins = [(ids[part.member.name], part.join) for part in self._parts if part.join.upstreams]
         command = SubmitFlowArgs(

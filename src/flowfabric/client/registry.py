@@ -16,6 +16,7 @@ from flowfabric.contracts.policy import Backoff
 from flowfabric.handlers import Handler, handler_policy, retry_conditions
 from flowfabric.handlers.carried import Carrier
 from flowfabric.handlers.key_functions import lock_name
+from flowfabric.handlers.overlap import OverlapOption, overlap_policy
 from flowfabric.util.arguments import refusal, require, require_known
 from flowfabric.util.constants import DEFAULT_LANE
 
@@ -69,6 +70,11 @@ class HandlerOptions(TypedDict, total=False):
     """The name of a lock, or a function that returns it from the handler's arguments.
 
     Executions with the same lock run one at a time, in order, and share ``task.state``.
+    """
+    overlap: OverlapOption | None
+    """What a submission does if a run with the same lock and kind is open.
+
+    It is ``"queue"`` (the default), ``"skip"``, ``"cancel"``, a ``Debounce`` or a ``Batch``.
     """
     max_frames: int | None
     """How many of an attempt's most recent stream frames to keep: 10,000 by default, or 0 for all.
@@ -189,6 +195,7 @@ class HandlerRegistry(Registering, Carrier):
                 "quota_key", quota_key, "a function of the input, such as lambda order: order.customer"
             )
         lock = given if callable(given := values.pop("lock")) else lock_name(given)
+        overlap = overlap_policy(values.pop("overlap"))
         timing = None if schedule is None else timing_of(schedule, "schedule")
         retry_on = retry_conditions(values.pop("retry_on"))
         policy = handler_policy(retry_on=retry_on, **values)
@@ -218,6 +225,7 @@ class HandlerRegistry(Registering, Carrier):
                 resident=resident,
                 retry_on=retry_on,
                 lock=lock,
+                overlap=overlap,
             )
             self.handlers[kind] = handler
             return handler

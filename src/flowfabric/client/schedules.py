@@ -27,6 +27,7 @@ from flowfabric.contracts.schedules import (
 )
 from flowfabric.core.cron import local_time
 from flowfabric.core.projection import project
+from flowfabric.handlers.overlap import require_queued
 from flowfabric.util.arguments import delay_ms, refusal, require
 
 if TYPE_CHECKING:
@@ -252,6 +253,7 @@ async def schedule_creation(
     for option in ("execution_id", "idempotency_key", "deadline"):
         if options.get(option):
             raise refusal(option, options.get(option), "absent: a schedule submits many executions")
+    require_queued(options.get("overlap"), "for a schedule, whose own rule is Cron(..., overlap=...)")
     [submission] = await Submissions({}, namespace).creations(
         clock, handler, [value], {**options, "delay": None}
     )

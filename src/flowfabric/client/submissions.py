@@ -25,11 +25,12 @@ from flowfabric.contracts.limits import SAFE_INTEGER_MAX, TAGS_MAX
 from flowfabric.contracts.policy import ExecutionPolicy
 from flowfabric.core.policies import SUBMISSION_TIME_FIELDS, with_early_parts
 from flowfabric.engine.ids import StickyIds, execution_id_of
-from flowfabric.engine.outages import may_pass
+from flowfabric.engine.outages import current_guard, may_pass
 from flowfabric.errors import FlowFabricError, InvalidInput
 from flowfabric.handlers import BoundCall, Handler, encode_by_name, require_handler
 from flowfabric.handlers.carried import CarriedVariables
 from flowfabric.handlers.key_functions import KeyFunction, lock_name
+from flowfabric.handlers.overlap import OverlapOption, is_queued, overlap_policy, require_queued
 from flowfabric.util import constants
 from flowfabric.util.arguments import (
     amounts,
@@ -90,6 +91,8 @@ class SubmitOptions(TypedDict, total=False):
     """
     lock: str | Callable[..., str | int | UUID | None] | None
     """The name of the execution's lock, or a function that returns it, replacing the handler's lock."""
+    overlap: OverlapOption | None
+    """What to do if a run with the same lock and kind is open, replacing the handler's ``overlap``."""
     key_window: timedelta | float | None
     """How long the idempotency key stays in effect after the run ends, in seconds or as a timedelta.
 
@@ -127,6 +130,7 @@ def require_options(options: SubmitOptions) -> None:
             raise refusal(name, value, rule)
     if not callable(lock := options.get("lock")):
         lock_name(lock)
+    overlap_policy(options.get("overlap"))
     names(options.get("budgets"), "budgets")
     amounts(options.get("limits"), "limits")
     delay_ms(options.get("delay"))
@@ -206,9 +210,43 @@ class Submissions:
             if lock is not None:
                 command = replace(command, lock=lock, is_handler_lock=options.get("lock") is None)
             commands.append(command)
+        if registered is None or registered.overlap is not None or "overlap" in options:
+            commands = self._with_overlap(commands, registered, options)
         if uncompared := self.carried.uncompared:
             return [replace(command, uncompared_tags=uncompared) for command in commands]
         return commands
+
+    def _with_overlap(
+        self, commands: list[CreateExecutionArgs], handler: Handler[..., Any] | None, options: SubmitOptions
+    ) -> list[CreateExecutionArgs]:
+        """Add the overlap policy to submissions. Those by name may yet get one from their declaration."""
+        given = overlap_policy(options.get("overlap"))
+        policy = given or (None if handler is None else handler.overlap)
+        if handler is not None:
+            handler.require_fit_for(given)
+            if not is_queued(given) and options.get("lock") is None and handler.lock is None:
+                raise refusal(
+                    "overlap", options.get("overlap"), "given together with a lock, here or at the handler"
+                )
+        if options.get("execution_id") is not None:
+            if not is_queued(policy):
+                rule = 'absent unless overlap="queue": the submission may get a run that exists'
+                raise refusal("execution_id", options.get("execution_id"), rule)
+            policy = overlap_policy("queue")
+        guard = current_guard.get()
+        parts = {"carried_tags": self.carried.compared, "submitted_by": guard and guard.submitter_id}
+        # If a lock function returns None, there is nothing to overlap with.
+        is_function = callable(options.get("lock")) or handler is not None
+        return [
+            command if is_function and command.lock is None else replace(command, overlap=policy, **parts)
+            for command in commands
+        ]
+
+    def overlaps(self, handler: Handler[..., Any] | str, options: SubmitOptions) -> bool:
+        """Return whether a submission does anything but queue for its lock, as far as this process knows."""
+        registered = self._known(handler)
+        declared = None if registered is None else registered.overlap
+        return not is_queued(overlap_policy(options.get("overlap")) or declared)
 
     def _tags(self, options: SubmitOptions) -> dict[str, str]:
         """Return the explicit and carried tags, and the trace context if there is room for it."""
@@ -291,7 +329,9 @@ class Submissions:
                 if isinstance(outcome, Exception):
                     raise outcome
                 # An execution that this same call submitted before a crash is not a duplicate.
-                is_duplicate = isinstance(outcome, ExecutionDuplicate) and outcome.execution_id != own_id
+                # An overlap policy may have moved it to another partition.
+                is_own = outcome.execution_id.endswith(own_id.rpartition(":")[2])
+                is_duplicate = isinstance(outcome, ExecutionDuplicate) and not is_own
                 created.append((outcome.execution_id, is_duplicate))
             return created
 
@@ -352,6 +392,7 @@ class Submissions:
                 raise refusal(
                     name, value, "absent: a child is identified by its position in its parent's journal"
                 )
+        require_queued(options.get("overlap"), "for a child; use task.submit(..., detach=True)")
 
     def lock_of(self, handler: Handler[..., Any] | str, value: Any, options: SubmitOptions) -> str | None:
         """Return the lock that a submission has, as far as this process knows."""

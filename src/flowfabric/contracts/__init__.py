@@ -42,6 +42,7 @@ if TYPE_CHECKING:
     from flowfabric.contracts.limits import *
     from flowfabric.contracts.locks import *
     from flowfabric.contracts.notes import *
+    from flowfabric.contracts.overlap import *
     from flowfabric.contracts.overrides import *
     from flowfabric.contracts.partitions import *
     from flowfabric.contracts.policy import *

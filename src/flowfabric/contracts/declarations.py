@@ -13,12 +13,14 @@ from flowfabric.contracts.ids import (
     Name,
     Namespace,
     Priority,
+    TagKey,
     Text,
     TimestampMs,
     Version,
     WorkerInstanceId,
 )
-from flowfabric.contracts.limits import PAGE_ROWS_MAX
+from flowfabric.contracts.limits import PAGE_ROWS_MAX, TAGS_MAX
+from flowfabric.contracts.overlap import OverlapPolicy
 from flowfabric.contracts.policy import ExecutionPolicy, check_capabilities
 
 
@@ -39,6 +41,10 @@ class HandlerDeclaration(Value):
     """The handler's policy, including its required capabilities and signal schemas."""
     lock: Name | None = None
     """The handler's lock, if its name is fixed."""
+    overlap: OverlapPolicy | None = None
+    """The handler's overlap policy. It applies to a submission by name whose lock is known."""
+    carried_tags: Annotated[tuple[TagKey, ...], Meta(max_length=TAGS_MAX)] = ()
+    """The tags that the handler's app carries and compares; see ``CreateExecutionArgs.carried_tags``."""
 
 
 class DeclarationPublished(Value):
@@ -60,7 +66,9 @@ class PublishDeclarationArgs(Command[DeclarationPublished]):
     declaration: HandlerDeclaration
 
     def validate(self) -> None:
-        """Check the required capabilities."""
+        """Check the required capabilities and the overlap policy."""
+        if self.declaration.overlap is not None:
+            self.declaration.overlap.validate()
         if self.declaration.policy is not None:
             check_capabilities(self.declaration.policy.required_capabilities)
 

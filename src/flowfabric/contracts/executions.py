@@ -36,6 +36,7 @@ from flowfabric.contracts.ids import (
     TimestampMs,
 )
 from flowfabric.contracts.limits import PAYLOAD_BYTES_MAX, RESULT_BYTES_MAX, TAGS_MAX, TRACEBACK_BYTES_MAX
+from flowfabric.contracts.overlap import OverlapAction, OverlapPolicy
 from flowfabric.contracts.partitions import PartitionIndex
 from flowfabric.contracts.policy import ExecutionPolicy, check_capabilities
 from flowfabric.contracts.states import LifecyclePhase, PublicState
@@ -117,9 +118,25 @@ class CreateExecutionArgs(Command[CreateExecutionResult]):
     """The lock that the execution holds from its first claim to its end."""
     is_handler_lock: bool = False
     """Whether ``lock`` comes from the handler, so that it is not part of the submission's content."""
+    overlap: OverlapPolicy | None = None
+    """What to do if open executions have the same lock and kind. Children, flow members and schedules queue.
+
+    With any action but ``queue``, the result may name another id than ``execution_id``.
+    """
+    carried_tags: Annotated[tuple[TagKey, ...], Meta(max_length=TAGS_MAX)] = ()
+    """The tags, such as a tenant, whose values must be equal for ``overlap`` to return another execution."""
+    submitted_by: ExecutionId | None = None
+    """The execution whose handler submits this one. ``overlap`` ignores that execution."""
+
+    @property
+    def overlaps(self) -> bool:
+        """Whether the submission does anything but queue for its lock."""
+        return self.overlap is not None and self.overlap.action is not OverlapAction.QUEUE
 
     def validate(self) -> None:
-        """Check the required capabilities."""
+        """Check the required capabilities and the overlap policy."""
+        if self.overlap is not None:
+            self.overlap.validate()
         if self.policy is not None and self.policy.routing_requirements is not None:
             check_capabilities(self.policy.routing_requirements.required_capabilities)
 

@@ -10,7 +10,7 @@ from typing import TypeAlias
 import msgspec
 
 from flowfabric.contracts.base import Command, Outcome
-from flowfabric.contracts.executions import CreateExecutionArgs
+from flowfabric.contracts.executions import CreateExecutionArgs, CreateExecutionResult
 from flowfabric.contracts.forks import ForkExecutionArgs
 from flowfabric.contracts.ids import (
     BudgetId,
@@ -590,3 +590,28 @@ class FollowLockArgs(Command[Settled]):
 
     lock_id: str
     ticket: str
+
+
+class Overlapped(Outcome, tag="Overlapped"):
+    """The result of a submission with an overlap policy."""
+
+    result: CreateExecutionResult
+    to_cancel: tuple[ExecutionId, ...] = ()
+    """The executions that the submission supersedes, but that its commit could not cancel."""
+
+
+class SubmitOverlappingArgs(Command[Overlapped]):
+    """Apply a submission's overlap policy. The handler declaration must have been applied already."""
+
+    submission: CreateExecutionArgs
+    open_ids: tuple[ExecutionId, ...] = ()
+    """The executions with the submission's lock and kind that were recently found to be unfinished."""
+
+
+class RebindIdempotencyKeyArgs(Command[Settled]):
+    """Bind an idempotency key to the execution that its submission got instead of the reserved id."""
+
+    namespace: str
+    idempotency_key: str
+    reserved_id: ExecutionId
+    execution_id: ExecutionId

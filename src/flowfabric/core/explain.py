@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from flowfabric.contracts.conditions import OperatorOnly, TimeoutOnly
 from flowfabric.contracts.explaining import Detail, Explanation, WaitingReason
 from flowfabric.contracts.flows import EdgeSnapshot
+from flowfabric.contracts.overlap import OverlapAction
 from flowfabric.contracts.policy import missing_capabilities
 from flowfabric.contracts.quotas import QuotaPolicyLimits
 from flowfabric.contracts.states import LifecyclePhase
@@ -110,6 +111,8 @@ def explain(facts: Facts) -> Explanation:
         reason = _with_rollback(reason, execution)
     if execution.lock is not None:
         reason = _with_lock(reason, facts)
+    if execution.overlap is not None:
+        reason = _with_overlap(reason, execution)
     return Explanation(
         execution_id=execution.execution_id,
         public_state=public_state(execution),
@@ -158,6 +161,24 @@ def _with_lock(reason: Reason, facts: Facts) -> Reason:
             facts.deadlock,
         )
     return Reason(reason.code, sentence, change, {**reason.details, **details})
+
+
+def _with_overlap(reason: Reason, execution: Execution) -> Reason:
+    use = execution.overlap
+    assert use is not None
+    policy, sentence, change = use.policy, reason.sentence, reason.would_change_it
+    summary = str(policy.action)
+    if policy.action is OverlapAction.BATCH:
+        summary = f"batch with {use.items} of {policy.size} items"
+    elif policy.action is OverlapAction.DEBOUNCE:
+        summary = f"debounce of {use.submissions} submission{'s' * (use.submissions > 1)}"
+    if reason.code == WaitingReason.NOT_DUE and not execution.lease_epoch:
+        if use.items < policy.size:
+            sentence += f" It is a {summary}."
+            change = f"{change} It is due earlier if {policy.size - use.items} more arrive."
+        elif policy.action is OverlapAction.DEBOUNCE:
+            sentence += f" It is a {summary}; another one replaces the input and restarts the wait."
+    return Reason(reason.code, sentence, change, {**reason.details, "overlap": summary})
 
 
 def _with_rollback(reason: Reason, execution: Execution) -> Reason:

@@ -16,7 +16,7 @@ the executions that wait for headroom in a budget or quota policy. Both use the 
 from __future__ import annotations
 
 import hashlib
-from functools import cache
+from functools import cache, lru_cache
 from typing import TYPE_CHECKING, Final
 
 from flowfabric.contracts.ids import flow_partition
@@ -111,6 +111,8 @@ ANYBODY: Final = ""
 LANES: Final = "lanes"
 JOURNAL: Final = "journal"
 CHILDREN: Final = "children"
+LOCKED: Final = "locked"
+"""The index of unfinished executions that have a lock, by lock and kind; see ``locked_scope``."""
 WAITERS: Final = "waiters"
 """The index of executions that await another execution or have yet to read its result.
 
@@ -216,6 +218,7 @@ NAMES: Final = PRIMARY | {
     LANES,
     JOURNAL,
     CHILDREN,
+    LOCKED,
     WAITERS,
     ATTACHED,
     WAITING,
@@ -363,6 +366,12 @@ def quota_queue_row(execution: Execution) -> IndexRow | None:
     return QUOTA_QUEUE, scope, claim_order(execution.priority, execution.created_at), execution.execution_id
 
 
+@lru_cache(4_096)
+def locked_scope(namespace: str, lock: str, kind: str) -> str:
+    """Return the scope of the ``locked`` index for one lock and kind."""
+    return scope_of(namespace, digest(lock, kind))
+
+
 def lock_row(record: Record | None) -> IndexRow | None:
     """Return the outbox row of a lock that is requested, granted or released, or None if there is no change.
 
@@ -438,8 +447,17 @@ def _execution_rows(execution: Execution) -> set[IndexRow]:
             rows.add(queued)
     if timers := timers_of(execution):
         rows.add((DUE_EXECUTION, "", min(timers)[0], member))
+    return rows if execution.policy is None and execution.lock is None else rows | _attached_rows(execution)
+
+
+def _attached_rows(execution: Execution) -> set[IndexRow]:
+    """Return the rows that list an unfinished execution under its budgets and its lock."""
+    member, rows = execution.execution_id, set[IndexRow]()
     if execution.policy is not None and execution.policy.budget_ids and not execution.is_undoing:
         rows |= {(ATTACHED, budget, execution.created_at, member) for budget in execution.policy.budget_ids}
+    if execution.lock is not None:
+        scope = locked_scope(execution.namespace, execution.lock.name, execution.execution_kind)
+        rows.add((LOCKED, scope, execution.created_at, member))
     return rows
 
 

@@ -70,6 +70,7 @@ from flowfabric.core.rules.flows.joins import (
     open_dependencies,
     verdict_of,
 )
+from flowfabric.core.rules.overlap import ALIASES
 from flowfabric.core.rules.replays import replay_cap
 from flowfabric.core.rules.rollback.compensations import CHILDREN_FIRST
 from flowfabric.core.rules.shared.mailbox_pages import summary_of
@@ -918,7 +919,8 @@ def in_namespace(row: IndexRow, namespace: str) -> bool:
 def owner_id(record: Record) -> str | None:
     """Return the id of the execution that a record belongs to, or None for a standalone record."""
     if isinstance(record, Dedup):
-        return record.scope.partition("/")[0] if record.scope.startswith("{fp:") else None
+        is_owned = record.scope.startswith("{fp:") and not record.scope.endswith(ALIASES)
+        return record.scope.partition("/")[0] if is_owned else None
     if isinstance(record, (Execution, Reservation)):
         return None
     if isinstance(record, Message) and record.about == "cancelled":

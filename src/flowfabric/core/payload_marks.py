@@ -7,6 +7,7 @@ key stored by an earlier release still matches.
 
 from __future__ import annotations
 
+import json
 import re
 import zlib
 from typing import Final
@@ -82,6 +83,30 @@ def split_labels(data: bytes) -> tuple[bytes, list[str]]:
     except (ValueError, OverflowError, zlib.error):
         return data, []
     return document + end, labels.split(",")
+
+
+def joined_arrays(first: bytes, second: bytes) -> bytes:
+    """Return the concatenation of two JSON arrays, with the marks of their items.
+
+    >>> joined_arrays(b"[1, 2]", b' [ "a" ] '), joined_arrays(b"[]", b"[1]")
+    (b'[1, 2,"a"]', b'[1]')
+    """
+    arrays = [split_labels(data) for data in (first, second)]
+    joined = b"[" + b",".join(filter(None, (array.strip()[1:-1].strip() for array, _ in arrays))) + b"]"
+    if not any(labels for _, labels in arrays):
+        return joined
+    all_labels = [""]
+    for array, labels in arrays:
+        count = _count_parts(json.loads(without_class_tags(array)))
+        all_labels += labels[1:] if len(labels) == count else [""] * (count - 1)
+    return with_labels(joined, all_labels)
+
+
+def _count_parts(parsed: object) -> int:
+    """Return the number of values and keys in a parsed document, which is its number of labels."""
+    if isinstance(parsed, dict):
+        return 1 + len(parsed) + sum(map(_count_parts, parsed.values()))
+    return 1 + sum(map(_count_parts, parsed)) if isinstance(parsed, list) else 1
 
 
 def without_class_tags(data: bytes) -> bytes:

@@ -95,8 +95,8 @@ def build_commit(works: Sequence[Work], working_set: WorkingSet) -> Commit | Non
         old = index_rows(before)
         commit.rows_removed += old - new
         commit.rows_added += new - old
-        # An execution's input is written only once. If the input has the same version as the execution, the
-        # commit's version check on the execution covers the input too.
+        # An input is never written without its execution. If the input has the same version as the execution,
+        # the commit's version check on the execution covers the input too.
         if (
             type(before) is Execution
             and versions.get(payload_key := f"{Payload.KIND}/{before.execution_id}") == version

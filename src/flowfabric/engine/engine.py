@@ -20,6 +20,7 @@ from flowfabric.contracts.check import check
 from flowfabric.contracts.handles import BackendTag
 from flowfabric.contracts.limits import NAME_CHARS_MAX
 from flowfabric.core.registry import RULES
+from flowfabric.core.rules.submissions import NeedsOverlap
 from flowfabric.core.work import Envelope
 from flowfabric.engine.batch import Batcher
 from flowfabric.engine.cache import RecordCache
@@ -31,6 +32,7 @@ from flowfabric.engine.notifications.notifier import Notifier
 from flowfabric.engine.notifications.watches import watch_durability, watch_store
 from flowfabric.engine.operations import catalog as _catalog  # noqa: F401 - registers all rules and operations
 from flowfabric.engine.operations.events import Subscribing
+from flowfabric.engine.operations.overlap import with_overlaps
 from flowfabric.engine.operations.registry import operation_for
 from flowfabric.engine.queries import Queries
 from flowfabric.engine.tallies import Tallies
@@ -231,6 +233,8 @@ class Engine(Subscribing, BaseEngine):
             return result
         path = self._queries if RULES[type(command)].is_query else self._batcher
         decided = await path.submit(command, envelope)
+        if type(decided) is NeedsOverlap:
+            [decided] = await with_overlaps(self, self.store, [(command, envelope)], [decided])
         if isinstance(decided, Exception):
             raise decided
         outcome: R = decided
@@ -265,7 +269,8 @@ class Engine(Subscribing, BaseEngine):
     async def decide(self, requests: Sequence[tuple[Command[Any], Envelope]]) -> list[Any]:
         """Submit commands directly to their rules, in one batch if possible, and return the results."""
         waiters = [self._batcher.submit(command, envelope) for command, envelope in requests]
-        return [await waiter for waiter in waiters]
+        results = [await waiter for waiter in waiters]
+        return await with_overlaps(self, self.store, requests, results)
 
     def require_running(self) -> None:
         """Raise ``Unavailable`` if the engine has not started or is stopping."""

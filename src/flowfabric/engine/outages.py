@@ -90,6 +90,10 @@ def _affects_all_commands(error: BaseException) -> bool:
 class OutageGuard(Protocol):
     """Retries the engine calls that a running handler makes directly, until an outage is over."""
 
+    @property
+    def submitter_id(self) -> str:
+        """The id of the execution whose handler makes the calls."""
+
     def covers(self, engine: object) -> bool:
         """Return whether calls to this engine are currently retried."""
 

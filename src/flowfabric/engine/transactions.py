@@ -18,6 +18,7 @@ from flowfabric.core.work import Envelope, WorkingSet
 from flowfabric.engine.batch import CONFLICTS_MAX
 from flowfabric.engine.commits import build_commit
 from flowfabric.engine.decisions import Request, decide
+from flowfabric.engine.operations.overlap import with_overlaps
 from flowfabric.engine.operations.registry import unwrap
 from flowfabric.engine.operations.submissions import create_once, has_key
 from flowfabric.engine.sizes import batch_size
@@ -89,8 +90,10 @@ class InlineEngine:
             with suppress(Conflict):
                 if commit is not None:
                     await self.store.commit(commit)
-                return [request.answer for request in batch]
-        raise errors.TransactionOutdated(_OUTDATED)
+                break
+        else:
+            raise errors.TransactionOutdated(_OUTDATED)
+        return await with_overlaps(self, None, requests, [request.answer for request in batch])
 
     def _envelope(self) -> Envelope:
         return Envelope(

@@ -6,15 +6,17 @@ import functools
 import inspect
 import typing
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
+from contextlib import suppress
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, TypeAlias, TypeVar, overload
 
 import msgspec
 
-from flowfabric.codec import Undecodable, encode_message, require_type
+from flowfabric.codec import Undecodable, decode_value, encode_message, require_type
 from flowfabric.codec.schemas import declared_schemas
 from flowfabric.codec.type_hints import signature_of
 from flowfabric.contracts.limits import RETRIES_DEFAULT
+from flowfabric.contracts.overlap import OverlapPolicy
 from flowfabric.contracts.policy import (
     Backoff,
     ExecutionPolicy,
@@ -32,6 +34,7 @@ from flowfabric.handlers.branches import active_branch
 from flowfabric.handlers.dependencies import dependencies_of
 from flowfabric.handlers.exceptions import Fatal
 from flowfabric.handlers.key_functions import KeyFunction, KeyOption, lock_name
+from flowfabric.handlers.overlap import is_queued
 from flowfabric.handlers.parameters import Parameters
 from flowfabric.handlers.signatures import TaskParameter, type_of
 from flowfabric.util.arguments import amounts, milliseconds, names, refusal
@@ -112,6 +115,7 @@ class Handler(Generic[P, R]):
         resident: bool | None = None,
         retry_on: tuple[str | type[Exception], ...] = (),
         lock: str | KeyOption | None = None,
+        overlap: OverlapPolicy | None = None,
     ) -> None:
         self.function = function
         self.kind = kind
@@ -141,6 +145,11 @@ class Handler(Generic[P, R]):
             )
         self._quota_key = None if quota_key is None else KeyFunction("quota_key", quota_key, self.parameters)
         self.lock = KeyFunction("lock", lock, self.parameters) if callable(lock) else lock
+        self.overlap = None if is_queued(overlap) else overlap
+        if self.overlap is not None and lock is None:
+            rule = "given together with lock=, which says which runs overlap"
+            raise refusal("overlap", str(self.overlap.action), rule)
+        self.require_fit_for(self.overlap)
         self.result_type = type_of(function, "return")
         if typing.get_origin(self.result_type) in (Awaitable, Coroutine):
             self.result_type = typing.get_args(self.result_type)[-1]
@@ -192,6 +201,18 @@ class Handler(Generic[P, R]):
         if function is None or (function.takes_first and is_omitted):
             return None
         return function.key_of(payload, encoding)
+
+    def require_fit_for(self, overlap: OverlapPolicy | None) -> None:
+        """Raise ``InvalidInput`` if the policy is a batch, but the handler does not take one list."""
+        if overlap is None or not overlap.size:
+            return
+        with suppress(Undecodable):
+            if self.parameters.single is not None:
+                expected = self.parameters.type_of(self.parameters.single)
+                is_constrained = typing.get_origin(expected) is typing.Annotated
+                decode_value(b"[]", "json", typing.get_args(expected)[0] if is_constrained else expected)
+                return
+        raise refusal("overlap", "Batch", f"used with a handler that takes one list, unlike {self.kind!r}")
 
     def lock_of(self, payload: bytes, encoding: str | None) -> str | None:
         """Return the name of the lock for an encoded input, or None if it needs no lock.

@@ -45,6 +45,7 @@ class CarriedVariables:
     Attributes:
         variables: the variables, by tag.
         uncompared: the tags that idempotency keys ignore.
+        compared: the other tags.
 
     Raises:
         InvalidInput: a tag is invalid or reserved, or a variable is not a ``ContextVar``.
@@ -64,6 +65,7 @@ class CarriedVariables:
                 raise refusal("carry", tag, "a ContextVar of its own for each tag")
             self.variables[tag] = carried.variable
             self.uncompared += () if carried.compared else (tag,)
+        self.compared = tuple(tag for tag in self.variables if tag not in self.uncompared)
         self._homes: dict[tuple[str, str], tuple[str, str] | None] = {}
 
     def tags(self, explicit: dict[str, str]) -> dict[str, str]:
@@ -84,6 +86,11 @@ class CarriedVariables:
             rule = f"at most {TAGS_MAX}, including the carried tags {', '.join(tags)}"
             raise InvalidInput(field="tags", value=len(tags) + len(explicit), rule=rule)
         return {**tags, **explicit} if tags else explicit
+
+    def unset_of(self, tags: Mapping[str, str]) -> dict[str, str]:
+        """Return the carried tags whose variables are unset here, as in a thread that a handler started."""
+        context = copy_context()
+        return {tag: tags[tag] for tag, one in self.variables.items() if tag in tags and one not in context}
 
     def context_for(self, tags: Mapping[str, str]) -> Context:
         """Return a copy of the current context, in which each variable has its tag's value or is unset."""

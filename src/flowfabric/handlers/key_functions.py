@@ -43,7 +43,11 @@ class KeyFunction:
         listed = self._signature.parameters.values()
         named = [parameter for parameter in listed if parameter.kind not in VARIADIC]
         required = [parameter for parameter in named if parameter.default is parameter.empty]
-        self.takes_first = len(required) == 1 and required[0].kind in POSITIONAL
+        # A `quota_key` function has always had its optional parameters to itself.
+        wants_more = option == "lock" and any(
+            parameter.name in parameters.named for parameter in named if parameter not in required
+        )
+        self.takes_first = len(required) == 1 and required[0].kind in POSITIONAL and not wants_more
         if self.takes_first:
             self._require_first(required[0].name)
             return
@@ -54,6 +58,12 @@ class KeyFunction:
         )
         count = None if VARIADIC[0] in kinds else sum(parameter.kind in POSITIONAL for parameter in named)
         self._by_position = [] if is_by_name else parameters.positional[:count]
+        for own, given in zip(named, self._by_position, strict=False):
+            if own.name != given and own.name in parameters.named:
+                raise TypeError(
+                    f"the parameter {own.name!r} of the {option} function would get the handler's argument "
+                    f"{given!r}. Give all its parameters the handler's names: {', '.join(parameters.named)}"
+                )
         try:
             possible = [*parameters.named, *(parameter.name for parameter in named if parameters.others)]
             args, kwargs = self._arguments(dict.fromkeys(possible))

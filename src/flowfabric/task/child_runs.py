@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
     from flowfabric.client.submissions import SubmitOptions
     from flowfabric.contracts.runs import RunView
-    from flowfabric.handlers import Target
+    from flowfabric.handlers import Handler, Target
     from flowfabric.task.base import TaskBase
     from flowfabric.task.entries import JournalKey
 
@@ -42,6 +42,9 @@ def submit_child(
 ) -> Coroutine[Any, Any, Run[Any]]:
     """Implement ``Task.submit``."""
     handler, value = unbound(handler, value)
+    submissions = task._children.submissions
+    if detach and submissions.overlaps(handler, options):
+        return _submit_overlapping(task, handler, value, options)
     group = Group(task, handler, [value], options, is_single=True, is_detached=detach)
 
     async def start() -> Run[Any]:
@@ -49,6 +52,15 @@ def submit_child(
         return ChildRun(task, group)
 
     return start()
+
+
+async def _submit_overlapping(
+    task: TaskBase, handler: Handler[..., Any] | str, value: Any, options: SubmitOptions
+) -> Run[Any]:
+    """Submit a detached execution as ``ff.submit`` does, because it may turn out to be an existing one."""
+    calls, engine = JournalledCalls(task), task._leased._engine
+    [run] = await task._children.submissions.submit_once(calls, lambda: engine, handler, [value], options)
+    return run
 
 
 class ChildRun(Run[T]):

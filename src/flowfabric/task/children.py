@@ -180,6 +180,9 @@ class Group:
         submissions.require_child(handler, options)
         self.result_type, self.is_detached = submissions.result_type(handler), is_detached
         self._task, self._submissions = task, submissions
+        if lost := submissions.carried.unset_of(task.tags):
+            options = options.copy()
+            options["tags"] = lost | (options.get("tags") or {})
         self._handler, self._inputs, self._options = handler, inputs, options
         self._kind = handler if isinstance(handler, str) else handler.kind
         self._journal_key = task._journal.next_key(

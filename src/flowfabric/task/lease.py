@@ -190,6 +190,11 @@ class LeasedEngine:
 
         return await self._outage.outlast(self._sender_of(command), should_repeat)
 
+    @property
+    def submitter_id(self) -> str:
+        """The execution's id; see ``OutageGuard``."""
+        return self.lease.claim.execution_id
+
     def covers(self, engine: object) -> bool:
         """Return whether this handler retries calls to ``engine`` in an outage; see ``OutageGuard``."""
         return engine is self._engine and (not self.gone or self._was_stopped())

@@ -58,6 +58,8 @@ async def on_rollback(task: TaskBase, name: str, call: functools.partial[Any]) -
 
     async def register(log: GateLog | None) -> None:
         await journal.save(log)
+        if task.lock is not None:
+            await task._state.copy_to_journal()
         compensations.registered.add(journal_key)
         number = len(compensations.registered)
         await journal.record_value(journal_key, number, int, compensation=CompensationState.REGISTERED)

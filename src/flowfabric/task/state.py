@@ -3,12 +3,15 @@
 The execution holds the lock from its first claim to its end, so the stored state is the same in every run. A
 new state stays in memory, where each re-run sets it again, and is stored by the commit that completes the
 execution.
+
+A rollback may continue after other executions have changed the state. A run that has read the state therefore
+copies it into the journal before it registers a compensation.
 """
 
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric.codec import (
     Undecodable,
@@ -20,10 +23,19 @@ from flowfabric.codec import (
 )
 from flowfabric.contracts.limits import RESULT_BYTES_MAX
 from flowfabric.contracts.locks import ReadLockArgs
+from flowfabric.core.filters import digest
 from flowfabric.errors import InvalidInput
 
 if TYPE_CHECKING:
     from flowfabric.task.journal import Journal
+
+
+_ABSENT: Final = "absent"
+
+
+def _copy_prefix(lock: str) -> str:
+    """Return the name of the journal entry that holds a copy of the state, without the state's encoding."""
+    return f"task.state[0] {digest(lock)} "
 
 
 class RunState:
@@ -60,14 +72,28 @@ class RunState:
 
     async def _load(self, lock: str) -> tuple[bytes | None, str | None]:
         leased, revision = self._journal.leased, self._journal.claim.state_revision
+        is_rollback, prefix = self._journal.claim.rollback is not None, _copy_prefix(lock)
+        for (name, _), entry in self._journal.recorded.items() if is_rollback else ():
+            if name.startswith(prefix):
+                encoding = name.removeprefix(prefix)
+                return (None, None) if encoding == _ABSENT else (entry.value, encoding or None)
         if not revision:
             return None, None
         info = await leased.execute(ReadLockArgs(namespace=leased.namespace, lock=lock))
-        if info.state_revision != revision:
+        if info.state_revision != revision and not is_rollback:
             # The execution has ended elsewhere and the lock has moved on, so this renewal is refused.
             await leased.execute(leased.lease.renewal())
             leased.hold_back(f"the state of the lock {lock!r} has changed while the execution held the lock")
         return info.state, info.state_encoding
+
+    async def copy_to_journal(self) -> None:
+        """Record the state that the run has read, unless it is recorded already or was not read."""
+        if self._stored is None:
+            return
+        journal, (data, encoding) = self._journal, self._stored
+        name = _copy_prefix(self._lock("state")) + (_ABSENT if data is None else encoding or "")
+        if (name, 0) not in journal.recorded:
+            journal.keep(await journal.record_bytes((name, 0), b"null" if data is None else data))
 
     async def write(self, value: Any) -> None:
         """Implement ``Task.set_state``."""

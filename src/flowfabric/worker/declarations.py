@@ -49,12 +49,18 @@ class Publisher:
     """
 
     def __init__(
-        self, engine: AnyEngine, namespace: str, instance_id: str, handlers: Mapping[str, Handler[..., Any]]
+        self,
+        engine: AnyEngine,
+        namespace: str,
+        instance_id: str,
+        handlers: Mapping[str, Handler[..., Any]],
+        carried_tags: tuple[str, ...] = (),
     ) -> None:
         self._engine = engine
         self._namespace = namespace
         self._instance_id = instance_id
         self._handlers = handlers
+        self._carried_tags = carried_tags
         self._commands: dict[str, PublishDeclarationArgs] = {}
         self._settled: set[str] = set()
         """The handler kinds whose declarations need not be sent again before the next periodic refresh."""
@@ -80,7 +86,7 @@ class Publisher:
                 self._commands[kind] = PublishDeclarationArgs(
                     namespace=self._namespace,
                     worker_instance_id=self._instance_id,
-                    declaration=declaration_of(self._handlers[kind]),
+                    declaration=declaration_of(self._handlers[kind], self._carried_tags),
                 )
         results = await self._send([self._commands[kind] for kind in kinds], timeout_s)
         for kind, result in zip(kinds, results, strict=True):
@@ -132,7 +138,7 @@ class Publisher:
         return results
 
 
-def declaration_of(handler: Handler[..., Any]) -> HandlerDeclaration:
+def declaration_of(handler: Handler[..., Any], carried_tags: tuple[str, ...] = ()) -> HandlerDeclaration:
     """Build the declaration that a worker publishes for a handler."""
     paragraph = inspect.cleandoc(underlying_function(handler.function).__doc__ or "").partition("\n\n")[0]
     result_schema = schema_of(handler.result_type)
@@ -147,6 +153,8 @@ def declaration_of(handler: Handler[..., Any]) -> HandlerDeclaration:
         priority=clamp_priority(handler.priority),
         policy=handler.policy,
         lock=handler.lock if isinstance(handler.lock, str) else None,
+        overlap=handler.overlap,
+        carried_tags=carried_tags,
     )
 
 

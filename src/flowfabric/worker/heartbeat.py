@@ -60,7 +60,10 @@ class HeldLease(Lease):
         error: the exception that the handler raised, if it failed.
         timer: the timer that stops the handler at its attempt timeout or deadline, whichever is earlier.
         threads: the handler's threads that are still running, or None if the execution has no quota or lock.
+        is_outlived: whether a thread was still running when the handler ended, and keeps the lock.
     """
+
+    is_outlived = False
 
     def __init__(self, claim: ClaimedWork, asked_at: float) -> None:
         super().__init__(claim, asked_at)
@@ -101,7 +104,7 @@ class HeldLease(Lease):
         """Whether the execution may hold a quota slot until the worker reports that the handler has ended."""
         if self.threads is None or self.is_abandoned:
             return False
-        return self.must_stop or self.stopped not in (None, Stop.GIVE_BACK)
+        return self.must_stop or self.is_outlived or self.stopped not in (None, Stop.GIVE_BACK)
 
     def stop_report(self, *, has_stopped: bool) -> ReportStopArgs:
         """Build the command that reports whether the handler has stopped.

@@ -48,13 +48,16 @@ class Registration:
         worker: RegisterWorkerArgs,
         handlers: Mapping[str, Handler[..., Any]],
         declarations: Iterable[Declaration] = (),
+        carried_tags: tuple[str, ...] = (),
     ) -> None:
         self._engine = engine
         self._renewals = Renewals(
             engine, handlers, declarations, namespace=worker.namespace, instance_id=worker.worker_instance_id
         )
         self._worker = worker
-        self._publisher = Publisher(engine, worker.namespace, worker.worker_instance_id, handlers)
+        self._publisher = Publisher(
+            engine, worker.namespace, worker.worker_instance_id, handlers, carried_tags
+        )
         self._has_published = False
         self._period_s = worker.ttl_ms / 1_000 / HEARTBEATS
         self._changed = asyncio.Event()

@@ -177,12 +177,12 @@ class Runner:
             lease: the lease of the claimed execution.
             slot: the handler's slot, which is released when the handler ends, before the outcome is reported.
         """
-        assert self.loop is not None
+        loop = self.loop or asyncio.get_running_loop()
         run = self._run(lease, slot) if self._tracing is None else self._trace(self._tracing, lease, slot)
         name = f"flowfabric {lease.claim.execution_id}"
         if not self._carried.variables:
-            return self.loop.create_task(run, name=name)
-        return self._carried.context_for(lease.claim.tags).run(self.loop.create_task, run, name=name)
+            return loop.create_task(run, name=name)
+        return self._carried.context_for(lease.claim.tags).run(loop.create_task, run, name=name)
 
     async def _trace(self, tracing: RunTracing, lease: HeldLease, slot: Slot) -> None:
         with tracing.running(lease.claim, self._instance_id) as mark_failed:
@@ -252,6 +252,9 @@ class Runner:
         failing, and is run again later.
         """
         try:
+            if lease.threads and lease.claim.lock:
+                lease.is_outlived = True
+                await leased.report(lease.stop_report(has_stopped=False), lambda: lease.stopped is Stop.LOST)
             return await leased.report(report, lambda: lease.stopped is Stop.LOST)
         except HeldBackInterrupt as refused:
             lease.error, instead = None, self._held_back(lease.claim, refused.reason, has_begun=True)

@@ -155,7 +155,13 @@ class Worker:
         self._outage = Outage()
         self._heartbeat = Heartbeat(engine, namespace, self.options.lease_ttl_ms, self._outage)
         self._watchdog = Watchdog(self._heartbeat, namespace, open_engine)
-        self._registration = Registration(engine, self._make_registration(), handlers, declarations)
+        self._registration = Registration(
+            engine,
+            self._make_registration(),
+            handlers,
+            declarations,
+            () if carried is None else carried.compared,
+        )
         self._runner = Runner(
             engine,
             handlers,

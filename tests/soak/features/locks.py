@@ -1,8 +1,8 @@
-"""Locks and their state."""
+"""Locks, their state, and batches."""
 
 import asyncio
 
-from flowfabric import Task
+from flowfabric import Batch, Task
 from tests.soak.app import Job, ff, handler, step
 from tests.soak.cases import feature
 from tests.soak.tries import check_concurrency
@@ -25,3 +25,20 @@ async def locks(case):
     balances = sorted([(await case.outcome(run))[1] for run in runs])
     case.expect("the balances that the runs found", balances, list(range(DEPOSITS)))
     case.expect("the balance", await case.call(ff.state, case.name), DEPOSITS)
+
+
+@ff.handler(lock=lambda jobs: jobs[0].case, overlap=Batch(4, within=0.2))
+async def collect(jobs: list[Job]) -> list[str]:
+    return [job.part for job in jobs]
+
+
+@feature()
+async def batches(case):
+    async def submit(part):
+        await asyncio.sleep(part * 0.05)
+        run = await case.call(ff.submit, collect, [case.job(part)], idempotency_key=f"{case.name}/{part}")
+        return run.execution_id, await case.call(run.result)
+
+    by_run = dict(await asyncio.gather(*map(submit, range(DEPOSITS))))
+    handled = sorted(str(part) for parts in by_run.values() for part in parts)
+    case.expect("the items that the batches handled", handled, [str(part) for part in range(DEPOSITS)])

@@ -65,6 +65,7 @@ async def _show(arguments: Namespace) -> int:
             ("priority", str(declaration.priority)),
             ("capabilities", ", ".join(declaration.capabilities)),
             ("lock", declaration.lock),
+            ("overlap", declaration.overlap and declaration.overlap.action),
             (
                 "input",
                 json.dumps(declaration.input_schema)

@@ -197,6 +197,7 @@ def _fields(report: Report, now: int) -> list[tuple[str, object]]:
         ("tags", ", ".join(f"{key}={value}" for key, value in sorted(report.snapshot.tags.items()))),
         ("lock", report.explanation.details.get("lock")),
         ("lock holder", report.explanation.details.get("lock_holder")),
+        ("overlap", report.explanation.details.get("overlap")),
         ("parent", report.parent_id),
         ("children", _counted(report.children)),
         ("cost", _counted(report.cost.own)),

@@ -111,6 +111,7 @@ async def _creations(
         policy=None if window_ms is None else ExecutionPolicy(dedup_window_ms=window_ms),
         quota_key=quota_key,
         lock=arguments.lock,
+        overlap=arguments.overlap,
         delay_until=None if delay_ms is None else await engine.now() + delay_ms,
         declared_parts=parts_left_open(
             arguments.lane if "--lane" in given_options(arguments) else None,

@@ -20,7 +20,7 @@ from flowfabric.contracts.states import (
     TerminalOutcome,
 )
 from flowfabric.core.records.base import SHORT_NAMES, Record, in_order
-from flowfabric.core.records.locks import LockUse, lock_identity
+from flowfabric.core.records.locks import LockUse, OverlapUse, lock_identity
 from flowfabric.core.vocabulary import BlockerKind, Continuation, GrantKind, LeaseState
 
 
@@ -468,6 +468,9 @@ class Execution(Record, rename=SHORT_NAMES):
     cached_by: str = ""
     """The instance id of the worker that released the latest lease, if that worker caches the journal."""
     lock: LockUse | None = None
+    forked_lock: LockUse | None = None
+    """The lock that a fork's copied journal is based on, if a worker has yet to compute the fork's own."""
+    overlap: OverlapUse | None = None
 
     def __post_init__(self) -> None:
         if self.tags:
@@ -599,7 +602,10 @@ def kept_until(execution: Execution) -> int:
 
 
 class Payload(Record):
-    """The input of an execution. Written once."""
+    """The input of an execution.
+
+    It changes only before the first claim, and only in a commit that also writes the execution.
+    """
 
     KIND = "payload"
     LARGE = True

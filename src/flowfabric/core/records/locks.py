@@ -11,13 +11,14 @@ from functools import lru_cache
 
 import msgspec
 
+from flowfabric.contracts.overlap import OverlapPolicy
 from flowfabric.contracts.partitions import FLOW_PARTITIONS
 from flowfabric.core.records.base import Record
 from flowfabric.core.vocabulary import LockPhase
 
 
 class StoppingHandler(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """A handler that may still be running, although its lease was taken away."""
+    """A handler that may still be running after the end of its lease."""
 
     ticket: str
     lease_id: str
@@ -38,7 +39,37 @@ class LockUse(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=
     """The end of the execution's delay, which may be earlier than the transition that noticed it."""
     revision: str | None = None
     """The revision of the state on which the journal is based, or None if it is not based on any."""
-    stopping: StoppingHandler | None = None
+    stopping: tuple[StoppingHandler, ...] = ()
+
+
+class OverlapUse(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
+    """The part of an execution's record through which later submissions overlap with it."""
+
+    newest_id: str
+    """The identity of the ``NewestRun`` record that named the execution when it was created."""
+    policy: OverlapPolicy
+    submissions: int = 1
+    items: int = 0
+    """The number of items in a batch."""
+    not_before: int = 0
+    """The end of the delay that the first submitter asked for, which no later submission shortens."""
+
+
+class NewestRun(Record):
+    """The newest open execution that was submitted with an overlap policy, for one lock and kind.
+
+    Concurrent submissions conflict on this record, so each sees the execution that the previous one created.
+    """
+
+    KIND = "newest_run"
+
+    namespace: str
+    newest_id: str
+    run_id: str
+
+    @property
+    def identity(self) -> str:
+        return self.newest_id
 
 
 class Lock(Record):

@@ -64,7 +64,7 @@ from flowfabric.core.rules.declarations import with_declaration
 from flowfabric.core.rules.executions.cancel import cancel
 from flowfabric.core.rules.executions.read import read_run
 from flowfabric.core.rules.journal import journal_once
-from flowfabric.core.rules.replays import replay_execution
+from flowfabric.core.rules.replays import is_undone, replay_execution
 from flowfabric.core.rules.shared.fencing import fenced
 from flowfabric.core.rules.shared.locks import refuse_lock_of_ancestor
 from flowfabric.core.rules.shared.shares import ENDED, count_in_share, gather, should_split, split
@@ -235,15 +235,16 @@ def _create(work: Work, parent: Execution, creation: CreateExecutionArgs, *, det
 
 
 def _replay(work: Work, group: ChildGroup, child: Execution) -> None:
-    """Replay an unsuccessful child. If it has no replays left, the parent sees its existing outcome."""
+    """Replay an unsuccessful child.
+
+    The parent sees the existing outcome if the child has no replays left, or if the state of the child's lock
+    has changed: its journal is then out of date, and a fresh replay would repeat the effects of its steps.
+    """
     if not group.replays_failures and child.cancelled_by != PARENT_CASCADE:
         return
-    with suppress(errors.MaxReplaysExhausted):
-        try:
-            replay_execution(work, ReplayExecutionArgs(execution_id=child.execution_id, keep_journal=True))
-        except errors.ReplayNotAllowed:
-            # A rollback has undone the journalled steps, or the state of the child's lock has changed.
-            replay_execution(work, ReplayExecutionArgs(execution_id=child.execution_id))
+    with suppress(errors.MaxReplaysExhausted, errors.ReplayNotAllowed):
+        args = ReplayExecutionArgs(execution_id=child.execution_id, keep_journal=not is_undone(child))
+        replay_execution(work, args)
 
 
 def _wait_for_turn(group: ChildGroup, child: Execution) -> None:

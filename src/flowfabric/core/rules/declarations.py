@@ -25,7 +25,7 @@ from flowfabric.contracts.declarations import (
     WithdrawDeclarationArgs,
 )
 from flowfabric.contracts.executions import CreateExecutionArgs, DeclaredPart
-from flowfabric.contracts.limits import WORKER_TTL_MS
+from flowfabric.contracts.limits import TAGS_MAX, WORKER_TTL_MS
 from flowfabric.core.payload_schemas import input_misfit
 from flowfabric.core.policies import with_early_parts
 from flowfabric.core.records import (
@@ -74,7 +74,7 @@ def declarations_in_force(work: Work, namespace: str, kind: str) -> Sequence[Han
 
 
 def with_declaration(work: Work, args: CreateExecutionArgs) -> CreateExecutionArgs:
-    """Fill in a submission's lane, priority, policy and lock from the newest handler declaration.
+    """Fill in a submission's lane, priority, policy, lock and overlap from the newest declaration.
 
     The submission's input is validated too.
 
@@ -91,6 +91,9 @@ def with_declaration(work: Work, args: CreateExecutionArgs) -> CreateExecutionAr
     newest = declarations[0]
     if newest.lock is not None and args.lock is None and DeclaredPart.POLICY in parts:
         args = replace(args, lock=newest.lock, is_handler_lock=True)
+    if args.lock is not None and DeclaredPart.POLICY in parts:
+        carried_tags = tuple(dict.fromkeys(newest.carried_tags + args.carried_tags))[:TAGS_MAX]
+        args = replace(args, overlap=args.overlap or newest.overlap, carried_tags=carried_tags)
     return replace(
         args,
         lane_id=newest.lane_id if DeclaredPart.LANE in parts else args.lane_id,

@@ -144,6 +144,8 @@ def _create_fork(work: Work, original: Execution, args: CopyJournalArgs) -> Exec
     fork = work.edit(work.execution(args.fork_id))
     if use is not None and fork.lock is not None and args.entries:
         fork.lock = replace(fork.lock, revision=use.revision)
+    elif args.entries:
+        fork.forked_lock = use or original.forked_lock
     # Copy the priority again. An operator may have set it to 0, and ``create_execution`` replaces 0 with the
     # policy's priority.
     fork.priority = original.priority

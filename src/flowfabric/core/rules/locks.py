@@ -74,7 +74,11 @@ def request_lock(work: Work, args: RequestLockArgs) -> LockRequested:
     execution = work.edit(execution)
     # A run that has never begun keeps the place that its submitter would have given it.
     due_since = execution.created_at if execution.lease_epoch == 1 and not execution.replay_count else None
-    execution.lock = LockUse(name=args.lock, turn=work.now, is_handler_lock=True, due_since=due_since)
+    forked, execution.forked_lock = execution.forked_lock, None
+    revision = forked.revision if forked is not None and forked.name == args.lock else None
+    execution.lock = LockUse(
+        name=args.lock, turn=work.now, is_handler_lock=True, due_since=due_since, revision=revision
+    )
     yield_lease(work, execution, LOCK)
     outcome = LockRequested(execution_id=args.execution_id)
     store_release_result(execution, lease, attempt, args, outcome)
@@ -215,13 +219,15 @@ def follow_lock(work: Work, args: FollowLockArgs) -> Settled:
 
 
 def _grant(work: Work, execution: Execution, use: LockUse, revision: str) -> None:
+    """Unblock the holder. If its journal is based on another state, it may only roll back."""
+    execution.lock = replace(
+        use, phase=LockPhase.HELD, revision=revision if use.revision is None else use.revision
+    )
+    remove_blocker(execution, BlockerKind.LOCK)
+    mark_transition(work, execution)
     if use.revision not in (None, revision):
         reason = (
             f"the state of the lock {use.name!r} changed while it waited, so its journal is out of date; "
             "replay it without the journal"
         )
-        cancel(work, execution, reason, LOCK, rollback=False)
-        return
-    execution.lock = replace(use, phase=LockPhase.HELD, revision=revision)
-    remove_blocker(execution, BlockerKind.LOCK)
-    mark_transition(work, execution)
+        cancel(work, execution, reason, LOCK)

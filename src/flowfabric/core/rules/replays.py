@@ -47,15 +47,13 @@ def replay_execution(work: Work, args: ReplayExecutionArgs) -> ReplayExecutionRe
     cap = replay_cap(execution)
     if execution.replay_count >= cap:
         raise errors.MaxReplaysExhausted(execution_id=args.execution_id, max_replay_count=cap)
-    is_undone = execution.is_undone_elsewhere or (
-        execution.rollback is not None and execution.rollback.is_finished
-    )
-    if args.keep_journal and is_undone:
+    if args.keep_journal and is_undone(execution):
         raise errors.ReplayNotAllowed(
             "A rollback has undone the execution's recorded steps. Replay it without the journal.",
             execution_id=args.execution_id,
         )
-    if args.keep_journal:
+    # An unfinished rollback may always continue: it writes no state, and its journal has the state it read.
+    if args.keep_journal and execution.rollback is None:
         refuse_changed_state(work, execution, "Replay it without the journal.")
     execution = work.edit(execution)
     outcome = execution.outcome
@@ -79,6 +77,13 @@ def replay_execution(work: Work, args: ReplayExecutionArgs) -> ReplayExecutionRe
         limits=format_amounts(args.limits) if args.limits else None,
     )
     return ExecutionReplayed(public_state=public_state(execution))
+
+
+def is_undone(execution: Execution) -> bool:
+    """Return whether a rollback has undone the execution's journalled steps."""
+    return execution.is_undone_elsewhere or (
+        execution.rollback is not None and execution.rollback.is_finished
+    )
 
 
 def _keep_success_for_parent(child: Execution) -> None:

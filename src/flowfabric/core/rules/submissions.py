@@ -29,6 +29,7 @@ from flowfabric.contracts.states import BlockingReason
 from flowfabric.core import records
 from flowfabric.core.commands import (
     KeyReserved,
+    RebindIdempotencyKeyArgs,
     ReserveIdempotencyKeyArgs,
     Settled,
     SettleReservationArgs,
@@ -86,8 +87,31 @@ def _first_reads(args: CreateExecutionArgs) -> tuple[Key, ...]:
     return *_reservation_keys(args), key_for(Lock, lock_identity(args.namespace, args.lock))
 
 
+class NeedsOverlap(Exception):
+    """Raised by a submission whose overlap policy has to be applied; see ``engine.operations.overlap``.
+
+    Attributes:
+        submission: the submission, with its handler declaration applied.
+    """
+
+    def __init__(self, submission: CreateExecutionArgs) -> None:
+        super().__init__(submission.execution_id)
+        self.submission = submission
+
+
 @rule(CreateExecutionArgs, reads=_first_reads, creates=lambda args: (execution_subject(args),))
-def create_execution(work: Work, args: CreateExecutionArgs) -> CreateExecutionResult:
+def submit_execution(work: Work, args: CreateExecutionArgs) -> CreateExecutionResult:
+    """Create an execution that was submitted on its own; see ``create_execution``.
+
+    Raises:
+        NeedsOverlap: the submission or its handler declaration has an overlap policy.
+    """
+    return create_execution(work, args, may_overlap=True)
+
+
+def create_execution(
+    work: Work, args: CreateExecutionArgs, *, may_overlap: bool = False
+) -> CreateExecutionResult:
     """Create an execution, which is claimable immediately or delayed until its start time.
 
     Raises:
@@ -99,12 +123,9 @@ def create_execution(work: Work, args: CreateExecutionArgs) -> CreateExecutionRe
             being deleted.
     """
     work.require_namespace(args.namespace)
-    existing = work.read(Execution, args.execution_id)
-    if existing is not None and existing.removing_since is not None:
-        raise errors.Contention(execution_id=args.execution_id, removing_since=existing.removing_since)
-    if existing is not None and existing.namespace != args.namespace:
-        raise errors.InvalidInput(field="execution_id", value=args.execution_id, rule="is in use")
-    if existing is not None:
+    if find_existing(work, args.namespace, args.execution_id) is not None:
+        if may_overlap and args.overlaps and args.lock is not None:
+            raise NeedsOverlap(args)  # A repeated request completes its cancellations.
         return ExecutionDuplicate(execution_id=args.execution_id)
     if args.declared_parts:
         work.load(declarations_key(args.namespace, args.execution_kind), lane_subject(args))
@@ -112,11 +133,26 @@ def create_execution(work: Work, args: CreateExecutionArgs) -> CreateExecutionRe
         args = with_declaration(work, args)
         if not names_budgets:  # A handler declaration may not attach a budget from another namespace.
             require_budgets_and_quota(work, args.policy, args.namespace)
+    if may_overlap and args.overlaps:
+        if args.lock is None:
+            rule = "given together with a lock, which says which runs overlap"
+            raise errors.InvalidInput(field="overlap", rule=rule)
+        raise NeedsOverlap(args)
     lane = find_lane(work, args.namespace, args.lane_id)
     refuse_submission_in_lane(lane)
-    _require_reserved(work, args)
+    require_reserved(work, args)
     shown = under_lane(add_execution(work, args), lane)
     return ExecutionCreated(execution_id=args.execution_id, public_state=public_state(shown))
+
+
+def find_existing(work: Work, namespace: str, execution_id: str) -> Execution | None:
+    """Return the execution that already has a submission's id, or None; see ``create_execution``."""
+    existing = work.read(Execution, execution_id)
+    if existing is not None and existing.removing_since is not None:
+        raise errors.Contention(execution_id=execution_id, removing_since=existing.removing_since)
+    if existing is not None and existing.namespace != namespace:
+        raise errors.InvalidInput(field="execution_id", value=execution_id, rule="is in use")
+    return existing
 
 
 def add_execution(work: Work, args: CreateExecutionArgs) -> Execution:
@@ -131,7 +167,7 @@ def add_execution(work: Work, args: CreateExecutionArgs) -> Execution:
     )
     execution = new_execution(args, policy, work.now)
     execution.shared_budget_ids = shared
-    delay_until = _delay_until(args)
+    delay_until = start_time(args)
     if delay_until is not None and delay_until > work.now:
         add_blocker(execution, time_blocker(delay_until, BlockingReason.WAITING_FOR_DELAY))
     if args.lock is not None:
@@ -171,7 +207,7 @@ def new_execution(args: CreateExecutionArgs, policy: ExecutionPolicy | None, now
     )
 
 
-def _require_reserved(work: Work, args: CreateExecutionArgs) -> None:
+def require_reserved(work: Work, args: CreateExecutionArgs) -> None:
     """Raise ``Contention`` if the idempotency key is no longer bound to this execution or is being freed.
 
     If a caller stalls between reserving the key and creating the execution for longer than the grace period,
@@ -190,7 +226,8 @@ def clamp_priority(priority: int) -> int:
     return min(max(priority, PRIORITY_MIN), PRIORITY_MAX)
 
 
-def _delay_until(args: CreateExecutionArgs) -> int | None:
+def start_time(args: CreateExecutionArgs) -> int | None:
+    """Return the end of a submission's delay, or None if it has none."""
     if args.delay_until is not None or args.policy is None:
         return args.delay_until
     return args.policy.delay_until
@@ -270,7 +307,7 @@ def reservation_identity(namespace: str, idempotency_key: str) -> str:
     return records.reservation_identity(f"{{fp:{index}}}", namespace, idempotency_key)
 
 
-def _reservation_subject(args: ReserveIdempotencyKeyArgs | FindRunArgs) -> str:
+def _reservation_subject(args: ReserveIdempotencyKeyArgs | RebindIdempotencyKeyArgs | FindRunArgs) -> str:
     return key_for(Reservation, reservation_identity(args.namespace, args.idempotency_key))
 
 
@@ -324,6 +361,17 @@ def _declared_digest(work: Work, args: ReserveIdempotencyKeyArgs, *, checks_inpu
     submission = args.by_name if checks_input else without_input_check(args.by_name)
     declared = with_declaration(work, submission)
     return args.digest if declared is submission else request_digest(declared)
+
+
+@rule(RebindIdempotencyKeyArgs, subject=no_subject, reads=lambda args: (_reservation_subject(args),))
+def rebind_idempotency_key(work: Work, args: RebindIdempotencyKeyArgs) -> Settled:
+    """Bind an idempotency key to another execution, if it is still bound to the reserved id."""
+    bound = work.read(Reservation, reservation_identity(args.namespace, args.idempotency_key))
+    if bound is None or bound.execution_id != args.reserved_id:
+        return Settled(action="gone")
+    bound = work.edit(bound)
+    bound.execution_id, bound.closing_at = args.execution_id, None
+    return Settled(action="rebound")
 
 
 @rule(FindRunArgs, subject=no_subject, reads=lambda args: (_reservation_subject(args),), query=True)

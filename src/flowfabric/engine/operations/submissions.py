@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from flowfabric import errors
 from flowfabric.contracts.executions import CreateExecutionArgs, CreateExecutionResult
-from flowfabric.core.commands import ReserveIdempotencyKeyArgs
+from flowfabric.core.commands import RebindIdempotencyKeyArgs, ReserveIdempotencyKeyArgs
 from flowfabric.core.policies import idempotency_window_ms
 from flowfabric.core.rules.declarations import without_input_check
 from flowfabric.core.rules.submissions import request_digest
@@ -80,6 +80,15 @@ async def create_once(
     if isinstance(result, Exception):
         raise result
     created: CreateExecutionResult = result
+    if created.execution_id != reserved.execution_id:
+        # An overlap policy gave the submission another execution.
+        rebinding = RebindIdempotencyKeyArgs(
+            namespace=args.namespace,
+            idempotency_key=reserving.idempotency_key,
+            reserved_id=reserved.execution_id,
+            execution_id=created.execution_id,
+        )
+        await engine.execute(rebinding, namespace=envelope.namespace)
     return created
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, Unpack
+from typing import TYPE_CHECKING, Any, Final, Literal, Unpack
 
 import msgspec
 from starlette.responses import Response
@@ -24,6 +24,7 @@ from flowfabric.contracts.declarations import HandlerDeclaration, ListDeclaratio
 from flowfabric.contracts.executions import CreateExecutionArgs, ExecutionDuplicate
 from flowfabric.contracts.flows import FlowExists
 from flowfabric.contracts.ids import DurationMs, Tags
+from flowfabric.contracts.overlap import OverlapPolicy
 from flowfabric.contracts.policy import policy_from_builtins
 from flowfabric.contracts.runs import ReadRunArgs, RunView
 from flowfabric.contracts.states import PublicState
@@ -61,6 +62,7 @@ class RunDocument(msgspec.Struct, forbid_unknown_fields=True):
     quota: str | None = None
     quota_key: str | None = None
     lock: str | None = None
+    overlap: Literal["queue", "skip", "cancel"] | OverlapPolicy | None = None
     key_window_ms: DurationMs | None = None
 
 
@@ -246,6 +248,7 @@ async def _creation(request: ApiRequest, document: RunDocument, position: int = 
         delay=None if document.delay_ms is None else document.delay_ms / 1_000,
         policy=policy_from_builtins(document.policy),
         key_window=None if document.key_window_ms is None else document.key_window_ms / 1_000,
+        overlap=document.overlap,
         creator=request.principal.name,
     )
     return msgspec.structs.replace(command, execution_deadline_at=document.execution_deadline_at)

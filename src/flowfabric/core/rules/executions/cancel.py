@@ -34,7 +34,9 @@ if TYPE_CHECKING:
 
 FLOW_CASCADE: Final = "flow_cascade"
 SYSTEM_TIMEOUT: Final = "system_timeout"
-UNFENCED: Final = frozenset({OPERATOR_OVERRIDE, FLOW_CASCADE, SYSTEM_TIMEOUT})
+OVERLAP: Final = "overlap"
+"""The source of a cancellation by a newer submission."""
+UNFENCED: Final = frozenset({OPERATOR_OVERRIDE, FLOW_CASCADE, SYSTEM_TIMEOUT, OVERLAP})
 """The cancellation sources that may cancel a running execution without holding its lease."""
 
 TIMEOUT: Final = "timeout"

@@ -272,6 +272,9 @@ def _template(args: ScheduleCommand, submission: CreateExecutionArgs, delay_ms: 
         tags=in_order(submission.tags),
         partition_id=None,
         now=None,
+        overlap=None,
+        carried_tags=(),
+        submitted_by=None,
     )
     return ScheduleTemplate(
         namespace=args.namespace, name=args.name, submission=submission, delay_ms=delay_ms

@@ -10,7 +10,16 @@ from msgspec.structs import replace
 from flowfabric import errors
 from flowfabric.contracts.limits import CHILD_DEPTH_MAX
 from flowfabric.contracts.states import BlockingReason
-from flowfabric.core.records import Blocker, Execution, Lock, LockRelease, LockState, LockUse, StoppingHandler
+from flowfabric.core.records import (
+    Blocker,
+    Execution,
+    Lock,
+    LockRelease,
+    LockState,
+    LockUse,
+    NewestRun,
+    StoppingHandler,
+)
 from flowfabric.core.state import is_terminal
 from flowfabric.core.vocabulary import BlockerKind, LeaseState, LockPhase
 
@@ -41,30 +50,47 @@ def request_again(work: Work, execution: Execution, *, keep_journal: bool) -> No
 
 def note_stopping(work: Work, execution: Execution) -> None:
     """Record that the handler may still be running, if its lease is being released by another party."""
-    lease, use = execution.lease, execution.lock
+    lease = execution.lease
     assert lease is not None
-    assert use is not None
     is_alive = lease.state is not LeaseState.EXPIRED and lease.expires_at > work.now
     if is_alive and work.presented_lease_id != lease.lease_id:
-        stopping = StoppingHandler(
+        handler = StoppingHandler(
             ticket=execution.ticket, lease_id=lease.lease_id, ttl_ms=lease.ttl_ms, until=lease.expires_at
         )
-        execution.lock = replace(use, stopping=stopping)
+        _set_stopping(work, execution, handler)
+
+
+def _set_stopping(work: Work, execution: Execution, handler: StoppingHandler) -> None:
+    """Store the time until which a handler counts as running. ``execution`` must be an editable copy."""
+    assert execution.lock is not None
+    others = (other for other in execution.lock.stopping if other.lease_id != handler.lease_id)
+    running = tuple(one for one in (*others, handler) if one.until > work.now)
+    execution.lock = replace(execution.lock, stopping=running)
+
+
+def _stopped_at(work: Work, execution: Execution, ticket: str) -> int:
+    assert execution.lock is not None
+    return max([work.now, *(one.until for one in execution.lock.stopping if one.ticket == ticket)])
 
 
 def release_lock(work: Work, execution: Execution) -> None:
-    """Queue the release of an execution's ticket, for the time when its handler has stopped."""
-    assert execution.lock is not None
-    stopping, ticket = execution.lock.stopping, execution.ticket
-    until = stopping.until if stopping is not None and stopping.ticket == ticket else 0
+    """Queue the release of an execution's ticket, for the time when its handlers have stopped."""
     work.add(
         LockRelease(
             namespace=execution.namespace,
-            ticket=ticket,
+            ticket=execution.ticket,
             lock_id=execution.lock_id,
-            due_at=max(work.now, until),
+            due_at=_stopped_at(work, execution, execution.ticket),
         )
     )
+
+
+def close_to_submissions(work: Work, execution: Execution) -> None:
+    """Delete the ``NewestRun`` record of an execution with an overlap policy, if it still names it."""
+    assert execution.overlap is not None
+    newest = work.read(NewestRun, execution.overlap.newest_id)
+    if newest is not None and newest.run_id == execution.execution_id:
+        work.remove(newest)
 
 
 def refuse_changed_state(work: Work, execution: Execution, advice: str) -> None:
@@ -118,15 +144,20 @@ def write_state(work: Work, execution: Execution, data: bytes | None, encoding: 
 
 
 def report_lock_stop(work: Work, execution: Execution, lease_id: str, *, has_stopped: bool) -> None:
-    """Release a lock whose handler has stopped, or postpone the release while the handler is running."""
-    use = execution.lock
-    stopping = None if use is None else use.stopping
-    if use is None or stopping is None or stopping.lease_id != lease_id or stopping.until <= work.now:
+    """Release a lock whose handler has stopped, or postpone the release while the handler is running.
+
+    A worker that is about to end its own lease reports beforehand if a thread of the handler remains.
+    """
+    use, lease = execution.lock, execution.lease
+    if use is None:
         return
+    handler = next((one for one in use.stopping if one.lease_id == lease_id and one.until > work.now), None)
+    if handler is None and not has_stopped and lease is not None and lease.lease_id == lease_id:
+        handler = StoppingHandler(ticket=execution.ticket, lease_id=lease_id, ttl_ms=lease.ttl_ms, until=0)
     # To limit the number of writes, postpone the release no more often than a lease is renewed.
-    if not has_stopped and 3 * (stopping.until - work.now) > 2 * stopping.ttl_ms:
+    if handler is None or (not has_stopped and 3 * (handler.until - work.now) > 2 * handler.ttl_ms):
         return
-    until = work.now if has_stopped else work.now + stopping.ttl_ms
-    work.edit(execution).lock = replace(use, stopping=None if has_stopped else replace(stopping, until=until))
-    if (release := work.read(LockRelease, stopping.ticket)) is not None:
-        work.edit(release).due_at = until
+    execution = work.edit(execution)
+    _set_stopping(work, execution, replace(handler, until=work.now + (0 if has_stopped else handler.ttl_ms)))
+    if (release := work.read(LockRelease, handler.ticket)) is not None:
+        work.edit(release).due_at = _stopped_at(work, execution, handler.ticket)

@@ -35,7 +35,13 @@ from flowfabric.core.records import (
     in_order,
     schedule_identity,
 )
-from flowfabric.core.rules.shared.locks import lock_blocker, note_stopping, release_lock, request_again
+from flowfabric.core.rules.shared.locks import (
+    close_to_submissions,
+    lock_blocker,
+    note_stopping,
+    release_lock,
+    request_again,
+)
 from flowfabric.core.rules.shared.mailbox import find_mailbox, move_to_mailbox, unread_names
 from flowfabric.core.rules.shared.mailbox_pages import count_by_name
 from flowfabric.core.vocabulary import BlockerKind, Continuation, LeaseState
@@ -529,6 +535,8 @@ def end_execution(
     queue_status_message(work, execution, MEMBER_ENDED)
     if execution.lock is not None:
         release_lock(work, execution)
+    if execution.overlap is not None:
+        close_to_submissions(work, execution)
     clear_wake_conditions(execution)
     execution.retained_executions = ()
     if execution.is_awaited:
@@ -572,7 +580,7 @@ def reopen_execution(work: Work, execution: Execution, *, keep_journal: bool) ->
     if execution.lock is not None:
         request_again(work, execution, keep_journal=keep_journal)
     if not keep_journal:
-        execution.journal_generation = execution.replay_count
+        execution.journal_generation, execution.forked_lock = execution.replay_count, None
         execution.child_count = 0
         if execution.version:
             execution.set_version(0)

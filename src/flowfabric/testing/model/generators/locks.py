@@ -6,18 +6,59 @@ from typing import Final
 
 from flowfabric.contracts.executions import CompleteExecutionArgs, CreateExecutionArgs
 from flowfabric.contracts.locks import ReadLockArgs, RequestLockArgs
-from flowfabric.core.commands import FollowLockArgs, UpdateLockArgs
+from flowfabric.contracts.overlap import OverlapAction, OverlapPolicy
+from flowfabric.core.commands import (
+    FollowLockArgs,
+    RebindIdempotencyKeyArgs,
+    SubmitOverlappingArgs,
+    UpdateLockArgs,
+)
 from flowfabric.core.state import Situation
 from flowfabric.testing.harness import NAMESPACE
 from flowfabric.testing.model.draw import Draw, generator
 
 LOCKS: Final = ("cart/1", "cart/2")
+OVERLAPS: Final = (
+    OverlapPolicy(action=OverlapAction.SKIP),
+    OverlapPolicy(action=OverlapAction.CANCEL),
+    OverlapPolicy(action=OverlapAction.DEBOUNCE, wait_ms=1_000, at_most_ms=600_000),
+    OverlapPolicy(action=OverlapAction.BATCH, wait_ms=60_000, size=3),
+)
 
 
 @generator(CreateExecutionArgs)
 def create_execution_with_a_lock(draw: Draw) -> CreateExecutionArgs:
     """Create an execution with one of a few shared locks, sometimes with a delay."""
     return draw.creation(lock=draw.pick(LOCKS), delay_until=draw.later() if draw.chance(0.2) else None)
+
+
+def _overlapping(draw: Draw) -> CreateExecutionArgs:
+    payload = draw.pick((b"[]", b"[1]", b"[1,2]", b"[1,2,3,4]", b"{}"))
+    return draw.creation(
+        lock=draw.pick(LOCKS), overlap=draw.pick(OVERLAPS), input_payload=payload, payload_encoding="json"
+    )
+
+
+@generator(CreateExecutionArgs)
+def create_execution_with_an_overlap_policy(draw: Draw) -> CreateExecutionArgs:
+    """Submit an execution that skips, cancels or joins the others with its lock."""
+    return _overlapping(draw)
+
+
+@generator(SubmitOverlappingArgs)
+def submit_overlapping(draw: Draw) -> SubmitOverlappingArgs:
+    """Apply an overlap policy with an outdated list of open executions."""
+    open_ids = tuple(execution.execution_id for execution in draw.executions()[:2])
+    return SubmitOverlappingArgs(submission=_overlapping(draw), open_ids=open_ids)
+
+
+@generator(RebindIdempotencyKeyArgs)
+def rebind_idempotency_key(draw: Draw) -> RebindIdempotencyKeyArgs:
+    """Rebind an idempotency key that is not bound to the given id."""
+    execution_id = draw.creation().execution_id
+    return RebindIdempotencyKeyArgs(
+        namespace=NAMESPACE, idempotency_key="key-1", reserved_id=execution_id, execution_id=execution_id
+    )
 
 
 @generator(RequestLockArgs)
