@@ -24,6 +24,7 @@ from flowfabric.core.records import (
     ExecutionResult,
     JournalRecord,
     Keyring,
+    LockWaiter,
     MailboxPage,
     PastAttempt,
     Payload,
@@ -423,6 +424,14 @@ async def a_page_of_signals_that_is_gone(bed):
     drop(bed, MailboxPage, f"{mailbox_identity(execution_id, 0)}/1")
 
 
+@damage("locks")
+async def a_waiter_of_a_lock_that_is_gone(bed):
+    await bed.create(lock="cart")
+    waiting = await bed.execution(await bed.create(lock="cart"))
+    assert (await audit(bed.engine)).violations == ()
+    drop(bed, LockWaiter, f"{waiting.lock_id}/{waiting.ticket}")
+
+
 @damage("kid_ring")
 async def a_current_key_with_an_expiry(bed):
     ring = await bed.get(Keyring, KEYRING_ID)
@@ -579,7 +588,7 @@ async def test_the_damage_is_found(bed, name):
 
 def test_every_invariant_is_damaged_by_some_test():
     others = {"readable", "create_once", "kid_ring", "no_orphans", "one_primary_index", "timers_match"}
-    others |= {"worker_leases", "rows_match", "frames_match", "worker_is_sound", "mailbox_matches"}
+    others |= {"worker_leases", "rows_match", "frames_match", "worker_is_sound", "mailbox_matches", "locks"}
     assert {invariant for invariant, _ in DAMAGE.values()} == INVARIANTS.keys() | others
 
 

@@ -31,11 +31,13 @@ if TYPE_CHECKING:
 
 
 _ABSENT: Final = "absent"
+_COPY: Final = "[0] copy"
+"""The end of the name of the state's copy, which marks the entry as data about a call and not as a step."""
 
 
 def _copy_prefix(lock: str) -> str:
-    """Return the name of the journal entry that holds a copy of the state, without the state's encoding."""
-    return f"task.state[0] {digest(lock)} "
+    """Return the start of the name of the state's copy in the journal. The state's encoding follows it."""
+    return f"task.state {digest(lock)} "
 
 
 class RunState:
@@ -74,8 +76,8 @@ class RunState:
         leased, revision = self._journal.leased, self._journal.claim.state_revision
         is_rollback, prefix = self._journal.claim.rollback is not None, _copy_prefix(lock)
         for (name, _), entry in self._journal.recorded.items() if is_rollback else ():
-            if name.startswith(prefix):
-                encoding = name.removeprefix(prefix)
+            if name.startswith(prefix) and name.endswith(_COPY):
+                encoding = name[len(prefix) : -len(_COPY)]
                 return (None, None) if encoding == _ABSENT else (entry.value, encoding or None)
         if not revision:
             return None, None
@@ -91,7 +93,7 @@ class RunState:
         if self._stored is None:
             return
         journal, (data, encoding) = self._journal, self._stored
-        name = _copy_prefix(self._lock("state")) + (_ABSENT if data is None else encoding or "")
+        name = _copy_prefix(self._lock("state")) + (_ABSENT if data is None else encoding or "") + _COPY
         if (name, 0) not in journal.recorded:
             journal.keep(await journal.record_bytes((name, 0), b"null" if data is None else data))
 

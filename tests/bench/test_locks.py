@@ -1,0 +1,10 @@
+import pytest
+
+from bench import locks
+
+
+@pytest.mark.slow
+@pytest.mark.realtime
+async def test_the_benchmark_of_locks_does_its_work(tmp_path):
+    figures = await locks.measure(f"sqlite:///{tmp_path}/bench.db", keys=3, requests=locks.SAMPLE)
+    assert [figure.value > 0 for figure in figures] == [True] * 4
