@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from flowfabric.handlers.carried import Carried
     from flowfabric.handlers.dependencies import Depends
     from flowfabric.handlers.exceptions import Fatal, Retry
+    from flowfabric.handlers.failures import Failure
     from flowfabric.handlers.overlap import Batch, Debounce
     from flowfabric.task import PublishedWaitpoint, ReceivedSignal, SignalTimeout, SyncTask, Task
 
@@ -49,6 +50,7 @@ __all__ = [
     "Depends",
     "Every",
     "ExponentialBackoff",
+    "Failure",
     "Fatal",
     "FixedBackoff",
     "Flow",
@@ -96,6 +98,7 @@ if not TYPE_CHECKING:
         "handlers.dependencies",
         "handlers.carried",
         "handlers.overlap",
+        "handlers.failures",
         "client.runs",
         "client.bulk",
         "client.submissions",

@@ -366,7 +366,7 @@ def test_a_creation_has_no_fields_that_submissions_cannot_give() -> None:
         "execution_deadline_at": "deadline",
     }
     fields = {renamed.get(name, name) for name in CreateExecutionArgs.__struct_fields__}
-    parts_of_the_policy = {"key_window", "limits", "budgets", "quota"}
+    parts_of_the_policy = {"key_window", "limits", "budgets", "quota", "on_failure"}
     assert fields - by_the_app == SubmitOptions.__annotations__.keys() - parts_of_the_policy
 
 

@@ -304,6 +304,16 @@ async def overlap(task, world):
 
 
 @feature
+async def failure_hook(task, world):
+    """The hook signals the listener, which returns what it has heard."""
+    listener = await world.ff.submit("listener", world.job("listen"))
+    job = world.job("upload", YEAR) | {"listener": listener.execution_id}
+    run = await task.submit("independent", job, detach=True, on_failure="hook")
+    await run.cancel()
+    return await listener.result()
+
+
+@feature
 async def map_of_handler(task, world):
     return await task.map("child", [world.job("part 1", HOUR), world.job("part 2")], concurrency=1)
 

@@ -1,8 +1,18 @@
 """The app of a trial: a main handler that uses the features, and the handlers of the runs that it starts."""
 
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
-from flowfabric import Depends, Fatal, FlowFabric, SignalTimeout, SyncTask, Task, sync
+from flowfabric import (
+    Depends,
+    Failure,
+    Fatal,
+    FlowFabric,
+    FlowFabricError,
+    SignalTimeout,
+    SyncTask,
+    Task,
+    sync,
+)
 from flowfabric.contracts import FixedBackoff
 from tests.pairs.plain import Awaitable, PlainTask, finish
 from tests.pairs.world import YEAR, Connection, World, name_run, tenant
@@ -108,6 +118,14 @@ def deployment(trial, version=1, fits=True):
     register("child", work, lock=lambda job: job.get("lock"))
     register("independent", work)
     register("listener", listen)
+
+    @ff.handler
+    async def hook(task: Task, failure: Failure[dict]) -> None:
+        listener = (ff._app if is_plain else ff).run(failure.input["listener"])
+        with suppress(FlowFabricError):
+            for word in (failure.state, failure.input["name"]):
+                await listener.signal("word", word)
+
     if not is_plain:
         yield ff
         return

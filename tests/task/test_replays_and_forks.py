@@ -32,6 +32,7 @@ async def test_a_fork_keeps_every_option_that_does_not_name_or_delay_one_submiss
         "quota": "api",
         "quota_key": "customer 7",
         "lock": "account 7",
+        "on_failure": "report",
     }
     own = {"idempotency_key", "key_window", "execution_id", "creator", "delay", "overlap"}
     assert kept.keys() | own == SubmitOptions.__annotations__.keys()

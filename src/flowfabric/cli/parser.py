@@ -176,6 +176,8 @@ def _running_verbs(verbs: Any) -> None:
     verb.add("--lock NAME", "lock that the execution holds while it runs", shown="the handler's lock")
     text = "if a run with the same lock and kind is open: queue, skip, cancel, debounce:WAIT[:AT_MOST] or "
     verb.add("--overlap POLICY", text + "batch:SIZE:WITHIN", values.overlap, shown="the handler's policy")
+    text = "handler to submit if the execution ends without success"
+    verb.add("--on-failure KIND", text, shown="the handler's hook")
     verb.add("--delay TIME", "how long to wait before a worker may claim the execution", values.duration_ms)
     verb.add("--tag KEY=VALUE...", "tag for the execution; repeatable", values.tag)
     verb.add("--wait", "wait for the execution and print its result; exit with 1 if it does not complete")

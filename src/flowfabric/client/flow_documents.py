@@ -51,6 +51,7 @@ class MemberDocument(msgspec.Struct, forbid_unknown_fields=True):
     tags: dict[str, str] | None = None
     quota_key: str | None = None
     lock: str | None = None
+    on_failure: str | None = None
 
     @property
     def upstreams(self) -> list[str]:
@@ -105,6 +106,7 @@ def build_flow(document: FlowDocument, creator: str) -> Flow:
             tags=member.tags,
             quota_key=member.quota_key,
             lock=member.lock,
+            on_failure=member.on_failure,
             creator=creator,
         )
     return flow

@@ -76,6 +76,8 @@ class HandlerOptions(TypedDict, total=False):
 
     It is ``"queue"`` (the default), ``"skip"``, ``"cancel"``, a ``Debounce`` or a ``Batch``.
     """
+    on_failure: Handler[..., Any] | str | None
+    """A handler, or its kind, that gets a ``Failure`` whenever an execution ends without success."""
     max_frames: int | None
     """How many of an attempt's most recent stream frames to keep: 10,000 by default, or 0 for all.
 

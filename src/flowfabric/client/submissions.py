@@ -27,7 +27,7 @@ from flowfabric.core.policies import SUBMISSION_TIME_FIELDS, with_early_parts
 from flowfabric.engine.ids import StickyIds, execution_id_of
 from flowfabric.engine.outages import current_guard, may_pass
 from flowfabric.errors import FlowFabricError, InvalidInput
-from flowfabric.handlers import BoundCall, Handler, encode_by_name, require_handler
+from flowfabric.handlers import BoundCall, Handler, encode_by_name, failure_hook, require_handler
 from flowfabric.handlers.carried import CarriedVariables
 from flowfabric.handlers.key_functions import KeyFunction, lock_name
 from flowfabric.handlers.overlap import OverlapOption, is_queued, overlap_policy, require_queued
@@ -93,6 +93,8 @@ class SubmitOptions(TypedDict, total=False):
     """The name of the execution's lock, or a function that returns it, replacing the handler's lock."""
     overlap: OverlapOption | None
     """What to do if a run with the same lock and kind is open, replacing the handler's ``overlap``."""
+    on_failure: Handler[..., Any] | str | None
+    """The handler that gets a ``Failure`` if the run ends without success, replacing the handler's own."""
     key_window: timedelta | float | None
     """How long the idempotency key stays in effect after the run ends, in seconds or as a timedelta.
 
@@ -131,6 +133,7 @@ def require_options(options: SubmitOptions) -> None:
     if not callable(lock := options.get("lock")):
         lock_name(lock)
     overlap_policy(options.get("overlap"))
+    failure_hook(options.get("on_failure"))
     names(options.get("budgets"), "budgets")
     amounts(options.get("limits"), "limits")
     delay_ms(options.get("delay"))
@@ -168,6 +171,9 @@ class Submissions:
         policy = delay_until = deadline = None
         if options:
             require_options(options)
+            if isinstance(hook := options.get("on_failure"), str) and hook in self._handlers:
+                options = options.copy()
+                options["on_failure"] = self._handlers[hook]
             policy, deadline = _policy_of(options), instant_ms(options.get("deadline"), "deadline")
             if (wait_ms := delay_ms(options.get("delay"))) is not None:
                 delay_until = await clock.now() + wait_ms
@@ -501,13 +507,14 @@ def _key_window_ms(options: SubmitOptions) -> int | None:
 
 
 def _policy_of(options: SubmitOptions) -> ExecutionPolicy | None:
-    """Return a submission's policy, merged with its budget, limit, quota and key window options."""
+    """Return a submission's policy, merged with the options that are parts of it."""
     policy, budgets, limits = options.get("policy"), options.get("budgets"), options.get("limits")
     parts = {
         "limits": None if limits is None else dict(limits),
         "budget_ids": None if budgets is None else names(budgets, "budgets"),
         "quota_policy_id": options.get("quota") or None,
         "dedup_window_ms": _key_window_ms(options),
+        "on_failure": failure_hook(options.get("on_failure")),
     }
     overrides = {name: part for name, part in parts.items() if part is not None}
     return replace(policy or ExecutionPolicy(), **overrides) if overrides else policy

@@ -21,6 +21,7 @@ from flowfabric.contracts.ids import (
     Amount,
     DurationMs,
     JsonText,
+    LaneId,
     Name,
     OptionalName,
     PositiveMs,
@@ -134,6 +135,14 @@ class StreamPolicy(Value):
     """The minimum time for which the execution and its streams are kept after the execution ends."""
 
 
+class FailureHook(Value):
+    """The handler that is submitted when an execution ends without success."""
+
+    kind: Name
+    lane_id: LaneId = "default"
+    """The hook's lane, if no worker has published its declaration."""
+
+
 class ExecutionPolicy(Value, gc=True, weakref=True):
     """An execution's retry, timeout, routing and spending settings. They override the handler's policy."""
 
@@ -159,6 +168,7 @@ class ExecutionPolicy(Value, gc=True, weakref=True):
     """The id or name of the quota policy that must admit each claim of the execution."""
     limits: AmountByDimension | None = None
     """The maximum amounts that the execution and all its descendants may spend in total, by dimension."""
+    on_failure: FailureHook | None = None
 
     @property
     def reclaim_cap(self) -> int:
@@ -254,6 +264,7 @@ _NESTED_POLICIES: dict[str, type[Value]] = {
     "suspension_policy": SuspensionPolicy,
     "routing_requirements": RoutingRequirements,
     "stream_policy": StreamPolicy,
+    "on_failure": FailureHook,
 }
 
 

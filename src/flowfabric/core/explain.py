@@ -113,6 +113,8 @@ def explain(facts: Facts) -> Explanation:
         reason = _with_lock(reason, facts)
     if execution.overlap is not None:
         reason = _with_overlap(reason, execution)
+    if execution.hook_ids or execution.hook_of:
+        reason = _with_hook(reason, execution)
     return Explanation(
         execution_id=execution.execution_id,
         public_state=public_state(execution),
@@ -179,6 +181,15 @@ def _with_overlap(reason: Reason, execution: Execution) -> Reason:
         elif policy.action is OverlapAction.DEBOUNCE:
             sentence += f" It is a {summary}; another one replaces the input and restarts the wait."
     return Reason(reason.code, sentence, change, {**reason.details, "overlap": summary})
+
+
+def _with_hook(reason: Reason, execution: Execution) -> Reason:
+    if execution.hook_of:
+        name, other, sentence = "hook_of", execution.hook_of, "It handles the failure of {}."
+    else:
+        name, other, sentence = "failure_hook", execution.hook_ids[-1], "Its latest failure hook is {}."
+    sentence = f"{reason.sentence} {sentence.format(other)}"
+    return Reason(reason.code, sentence, reason.would_change_it, {**reason.details, name: other})
 
 
 def _with_rollback(reason: Reason, execution: Execution) -> Reason:

@@ -12,6 +12,8 @@ import re
 import zlib
 from typing import Final
 
+import msgspec
+
 ARGUMENTS: Final = "json+arguments"
 """The encoding of an input that is a JSON object of a handler's arguments by name."""
 
@@ -100,6 +102,27 @@ def joined_arrays(first: bytes, second: bytes) -> bytes:
         count = _count_parts(json.loads(without_class_tags(array)))
         all_labels += labels[1:] if len(labels) == count else [""] * (count - 1)
     return with_labels(joined, all_labels)
+
+
+def embedded(fields: dict[str, str], name: str, data: bytes, encoding: str | None) -> bytes:
+    """Return a JSON object of ``fields`` and of a payload with its marks. Binary data becomes base64.
+
+    >>> embedded({"a": "b"}, "input", b"[1]", "json"), embedded({}, "input", b"[1]", "bytes")
+    (b'{"a":"b","input":[1]}', b'{"input":"WzFd"}')
+    """
+    document, labels = split_labels(data)
+    if encoding not in (None, "json", ARGUMENTS) or not _is_json(document or b"null"):
+        document, labels = msgspec.json.encode(data), []
+    whole = msgspec.json.encode({**fields, name: msgspec.Raw(document.strip() or b"null")})
+    return with_labels(whole, [""] * (2 * len(fields) + 2) + labels) if labels else whole
+
+
+def _is_json(data: bytes) -> bool:
+    try:
+        msgspec.json.decode(data, type=msgspec.Raw)
+    except (msgspec.DecodeError, RecursionError):
+        return False
+    return True
 
 
 def _count_parts(parsed: object) -> int:

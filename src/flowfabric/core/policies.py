@@ -39,6 +39,7 @@ SUBMISSION_TIME_FIELDS: Final = (
     "timeout_policy",
     "budget_ids",
     "quota_policy_id",
+    "on_failure",
 )
 """The fields of a handler's policy that take effect at submission, before the first claim."""
 

@@ -15,12 +15,14 @@ import msgspec
 from flowfabric.codec import Undecodable, decode_value, encode_message, require_type
 from flowfabric.codec.schemas import declared_schemas
 from flowfabric.codec.type_hints import signature_of
+from flowfabric.contracts.ids import Name
 from flowfabric.contracts.limits import RETRIES_DEFAULT
 from flowfabric.contracts.overlap import OverlapPolicy
 from flowfabric.contracts.policy import (
     Backoff,
     ExecutionPolicy,
     ExponentialBackoff,
+    FailureHook,
     RetryPolicy,
     RoutingRequirements,
     StreamPolicy,
@@ -33,11 +35,12 @@ from flowfabric.errors import InvalidInput
 from flowfabric.handlers.branches import active_branch
 from flowfabric.handlers.dependencies import dependencies_of
 from flowfabric.handlers.exceptions import Fatal
+from flowfabric.handlers.failures import Failure
 from flowfabric.handlers.key_functions import KeyFunction, KeyOption, lock_name
 from flowfabric.handlers.overlap import is_queued
 from flowfabric.handlers.parameters import Parameters
 from flowfabric.handlers.signatures import TaskParameter, type_of
-from flowfabric.util.arguments import amounts, milliseconds, names, refusal
+from flowfabric.util.arguments import amounts, milliseconds, names, refusal, require
 
 __all__ = [
     "RETRIES_DEFAULT",
@@ -49,6 +52,8 @@ __all__ = [
     "milliseconds",
     "require_handler",
 ]
+
+_FAILURE_TYPES = (Failure, Any, object, dict)
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -354,6 +359,24 @@ def retry_conditions(retry_on: Iterable[str | type[Exception]] | None) -> tuple[
     return conditions
 
 
+def failure_hook(hook: object) -> FailureHook | None:
+    """Validate the ``on_failure`` option and return it as a part of a policy.
+
+    Raises:
+        InvalidInput: the option is neither a handler that takes a ``Failure`` nor the name of a kind.
+    """
+    if hook is None:
+        return None
+    if not isinstance(hook, Handler):
+        require(hook, Name, "on_failure", "a registered handler, or the name of its kind")
+        return FailureHook(kind=str(hook))
+    single = hook.parameters.single
+    expected = None if single is None else hook.parameters.type_of(single)
+    if not hook.parameters.is_empty and (typing.get_origin(expected) or expected) not in _FAILURE_TYPES:
+        raise refusal("on_failure", hook.kind, "a handler whose input is one Failure, such as Failure[int]")
+    return FailureHook(kind=hook.kind, lane_id=hook.lane)
+
+
 def handler_policy(
     *,
     retries: int | None = None,
@@ -367,6 +390,7 @@ def handler_policy(
     quota: str | None = None,
     limits: Mapping[str, int] | None = None,
     max_frames: int | None = None,
+    on_failure: Handler[..., Any] | str | None = None,
 ) -> ExecutionPolicy | None:
     """Build the policy that a handler's decorator options describe, or return None if none of them is set.
 
@@ -400,5 +424,6 @@ def handler_policy(
         quota_policy_id=quota,
         limits=amounts(limits, "limits") or None,
         stream_policy=None if max_frames is None else StreamPolicy(retention_maxlen=max_frames),
+        on_failure=failure_hook(on_failure),
     )
     return None if policy == ExecutionPolicy() else policy_from_builtins(msgspec.to_builtins(policy))

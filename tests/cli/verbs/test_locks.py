@@ -1,4 +1,4 @@
-"""Locks and overlap policies on the command line."""
+"""Locks, overlap policies and failure hooks on the command line."""
 
 import pytest
 
@@ -29,3 +29,10 @@ def test_a_submission_joins_an_open_run(shell, overlap, shown):
 def test_an_invalid_overlap_is_refused(shell, overlap):
     assert shell.run("submit", "greet", "[1]", "--lock", "a", "--overlap", overlap)[0] != 0
     assert "overlap" in shell.err
+
+
+def test_a_failure_hook_is_given_and_shown(shell):
+    execution_id = shell.submit("greet", 1, "--on-failure", "report")
+    shell.out("cancel", execution_id)
+    assert "failure hook" in shell.out("show", execution_id)
+    assert "report" in shell.out("list")

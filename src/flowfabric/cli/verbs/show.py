@@ -198,6 +198,8 @@ def _fields(report: Report, now: int) -> list[tuple[str, object]]:
         ("lock", report.explanation.details.get("lock")),
         ("lock holder", report.explanation.details.get("lock_holder")),
         ("overlap", report.explanation.details.get("overlap")),
+        ("failure hook", report.explanation.details.get("failure_hook")),
+        ("hook of", report.explanation.details.get("hook_of")),
         ("parent", report.parent_id),
         ("children", _counted(report.children)),
         ("cost", _counted(report.cost.own)),

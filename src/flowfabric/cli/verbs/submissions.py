@@ -23,7 +23,7 @@ from flowfabric.cli.values import decoded_json, json_lines, json_payload
 from flowfabric.client.runs import Run
 from flowfabric.client.submissions import parts_left_open
 from flowfabric.contracts.executions import CreateExecutionArgs, ExecutionDuplicate
-from flowfabric.contracts.policy import ExecutionPolicy
+from flowfabric.contracts.policy import ExecutionPolicy, FailureHook
 from flowfabric.contracts.states import PublicState
 from flowfabric.contracts.wire import to_wire
 from flowfabric.engine.ids import new_execution_id
@@ -97,6 +97,8 @@ async def _creations(
 ) -> list[CreateExecutionArgs]:
     """Build a create-execution command for each payload. The commands differ only in id and input."""
     delay_ms, window_ms, quota_key = arguments.delay, arguments.key_window, arguments.quota_key
+    hook = None if arguments.on_failure is None else FailureHook(kind=arguments.on_failure)
+    policy = ExecutionPolicy(dedup_window_ms=window_ms, on_failure=hook)
     first = CreateExecutionArgs(
         execution_id=new_execution_id(),
         namespace=arguments.namespace,
@@ -108,7 +110,7 @@ async def _creations(
         creator_identity="cli",
         idempotency_key=arguments.idempotency_key,
         tags=dict(arguments.tag),
-        policy=None if window_ms is None else ExecutionPolicy(dedup_window_ms=window_ms),
+        policy=None if policy == ExecutionPolicy() else policy,
         quota_key=quota_key,
         lock=arguments.lock,
         overlap=arguments.overlap,

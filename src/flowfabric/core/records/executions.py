@@ -471,6 +471,10 @@ class Execution(Record, rename=SHORT_NAMES):
     forked_lock: LockUse | None = None
     """The lock that a fork's copied journal is based on, if a worker has yet to compute the fork's own."""
     overlap: OverlapUse | None = None
+    hook_ids: tuple[str, ...] = ()
+    """The ids of the latest runs of the execution's failure hook. It is kept until they have ended."""
+    hook_of: str = ""
+    """The id of the execution whose failure this execution handles."""
 
     def __post_init__(self) -> None:
         if self.tags:

@@ -21,6 +21,16 @@ class ChildCancellation(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     rollback: bool = True
 
 
+class Ending(msgspec.Struct, frozen=True, kw_only=True, gc=False):
+    """An unsuccessful end of an execution, which its failure hook gets even if a replay comes first."""
+
+    hook_id: str
+    state: str
+    reason: str
+    category: str
+    step: str
+
+
 class Message(Record):
     """An outbox message, which describes a follow-up change to be applied after a commit.
 
@@ -40,6 +50,7 @@ class Message(Record):
     - ``children``: the children described by ``cancellation`` must be cancelled.
     - ``headroom``: the execution began to wait for a budget reservation, which may already fit.
     - ``executions``: the execution began to wait for another execution, which may already have ended.
+    - ``failed``: the failure hook must be submitted for ``ending``.
     """
     cause: str
     """A string that identifies the change that caused the message. It makes the message's identity unique."""
@@ -47,6 +58,7 @@ class Message(Record):
     position: int = 0
     """The number of outgoing edges or flow members that earlier deliveries have already processed."""
     cancellation: ChildCancellation | None = None
+    ending: Ending | None = None
 
     @property
     def identity(self) -> str:

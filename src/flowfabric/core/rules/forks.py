@@ -148,7 +148,7 @@ def _create_fork(work: Work, original: Execution, args: CopyJournalArgs) -> Exec
         fork.forked_lock = use or original.forked_lock
     # Copy the priority again. An operator may have set it to 0, and ``create_execution`` replaces 0 with the
     # policy's priority.
-    fork.priority = original.priority
+    fork.priority, fork.hook_of = original.priority, original.hook_of
     fork.deadline_at = renewed_deadline(original, work.now)
     if original.submitted_deadline_at is not None:
         fork.submitted_deadline_at = fork.deadline_at

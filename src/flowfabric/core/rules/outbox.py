@@ -29,6 +29,7 @@ from flowfabric.core.records import (
 from flowfabric.core.registry import no_subject, rule
 from flowfabric.core.rules.branches import EXECUTIONS, HEADROOM, has_headroom, wake
 from flowfabric.core.rules.children import cancel_child_batch, follow_child
+from flowfabric.core.rules.failure_hooks import submit_failure_hook
 from flowfabric.core.rules.flows.graph import get_record, get_records
 from flowfabric.core.rules.flows.joins import (
     cancel_if_unneeded,
@@ -67,7 +68,9 @@ def deliver_message(work: Work, args: DeliverMessageArgs) -> Settled:
         if (position := cancel_child_batch(work, message, args.locked)) is not None:
             _queue_remainder(work, message, position)
     elif (member := work.read(Execution, message.execution_id)) is not None:
-        if message.about == HEADROOM:
+        if message.ending is not None:
+            submit_failure_hook(work, member, message.ending)
+        elif message.about == HEADROOM:
             if any(has_headroom(work, member, wanted) for wanted in member.awaited_headroom):
                 wake(work, work.edit(member), HEADROOM)
         elif message.about == EXECUTIONS:

@@ -8,7 +8,8 @@ Invariants:
   ended and its own retention has passed. A flow that can be reopened is kept for at least 30 idle days.
 - A child is kept at least as long as its parent, and an original as long as the forks that read from it. A
   detached child is kept until its submitter and the submitter's forks have ended.
-- An execution is kept while it has waiters, even after they have been woken.
+- An execution is kept while it has waiters, even after they have been woken, and until its failure hook
+  has ended.
 - Failed and expired executions may be kept longer than others, so that an operator can investigate them.
 - Callers cannot shorten the deployment's retention. A policy's ``retention_ttl_ms`` and the window of an
   idempotency key can only lengthen it.
@@ -37,6 +38,7 @@ from flowfabric.core.records import (
     key_for,
 )
 from flowfabric.core.registry import no_subject, rule
+from flowfabric.core.rules.failure_hooks import has_open_hook
 from flowfabric.core.rules.shared.shares import Owner, gather
 from flowfabric.core.rules.shared.transitions import publish_tags
 from flowfabric.core.state import is_terminal
@@ -127,7 +129,7 @@ def _due_at(work: Work, execution: Execution, args: RemoveExecutionArgs) -> int:
         # The deletion time cannot be derived from the execution's own record if the execution is a flow
         # member, is awaited, or has cost limits that apply to its descendants.
         may_stay = holder.flow_id is not None or holder.is_awaited or bounds_others(holder)
-        is_open = not is_terminal(holder) or _has_open_submitter(work, holder)
+        is_open = not is_terminal(holder) or _has_open_submitter(work, holder) or has_open_hook(work, holder)
         if is_open or (may_stay and holder is not execution):
             return look_again_at(work.now, args.retention_ms)
         has_failed = holder.outcome in (TerminalOutcome.FAILED, TerminalOutcome.EXPIRED)

@@ -283,12 +283,16 @@ _AlwaysDigested: Final = msgspec.defstruct("_AlwaysDigested", (
 def _digested_policy(policy: ExecutionPolicy | None) -> tuple[object, ...]:
     """Return the parts of a policy that go into a submission's digest.
 
-    Signal schemas are excluded, because an idempotency key must still find its execution after a deployment.
+    Signal schemas and the failure hook are excluded, because an idempotency key must still find its execution
+    after a deployment.
     """
     if policy is None:
         return (None,)
-    normalised, default = replace(policy, delay_until=None, signal_schemas=None), ExecutionPolicy()
-    if policy.signal_schemas is not None and normalised == default:
+    normalised, default = (
+        replace(policy, delay_until=None, signal_schemas=None, on_failure=None),
+        ExecutionPolicy(),
+    )
+    if (policy.signal_schemas is not None or policy.on_failure is not None) and normalised == default:
         return (None,)
     parts = msgspec.structs.asdict(normalised)
     always = _AlwaysDigested(*map(parts.pop, _AlwaysDigested.__struct_fields__))

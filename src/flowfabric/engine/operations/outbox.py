@@ -35,6 +35,7 @@ from flowfabric.core.indexes import (
     lock_row,
 )
 from flowfabric.core.records import Execution, Key, Lock, LockRelease, Message, key_for
+from flowfabric.core.rules.shared.failure_hooks import FAILED
 from flowfabric.core.rules.shared.transitions import CHANGED
 from flowfabric.core.work import Envelope
 from flowfabric.engine.operations.unblock import release_blocked_work
@@ -151,7 +152,7 @@ def local_deliveries(works: Iterable[Work], now: int) -> list[DeliverMessageArgs
         deliver(record.identity)
         for work in works
         for record in work.writes.values()
-        if isinstance(record, Message) and record.about == CHANGED and record.due_at <= now
+        if isinstance(record, Message) and record.about in (CHANGED, FAILED) and record.due_at <= now
     ]
 
 

@@ -62,6 +62,7 @@ class RunDocument(msgspec.Struct, forbid_unknown_fields=True):
     quota: str | None = None
     quota_key: str | None = None
     lock: str | None = None
+    on_failure: str | None = None
     overlap: Literal["queue", "skip", "cancel"] | OverlapPolicy | None = None
     key_window_ms: DurationMs | None = None
 
@@ -258,7 +259,7 @@ async def submission_of(
     request: ApiRequest, document: Any, value: Any, **options: Unpack[SubmitOptions]
 ) -> CreateExecutionArgs:
     """Build the command that submits ``value`` with the options in a run or schedule document."""
-    for name in ("lane", "priority", "tags", "budgets", "quota", "quota_key", "lock"):
+    for name in ("lane", "priority", "tags", "budgets", "quota", "quota_key", "lock", "on_failure"):
         options[name] = getattr(document, name)
     submissions = Submissions({}, request.own_namespace)
     try:

@@ -67,6 +67,7 @@ class ScheduleDocument(TimingDocument):
     quota: str | None = None
     quota_key: str | None = None
     lock: str | None = None
+    on_failure: str | None = None
 
 
 class ScheduleChange(TimingDocument):

@@ -35,6 +35,7 @@ from flowfabric.core.records import (
     in_order,
     schedule_identity,
 )
+from flowfabric.core.rules.shared.failure_hooks import queue_failure_hook
 from flowfabric.core.rules.shared.locks import (
     close_to_submissions,
     lock_blocker,
@@ -543,6 +544,7 @@ def end_execution(
         execution.waiters_due_at = work.now
     if outcome is not TerminalOutcome.SUCCESS:
         execution.reason_id = reason_id_of(execution)
+        queue_failure_hook(work, execution)
         # A rollback cancels the children when it begins. Children submitted after that are compensations.
         if execution.rollback is None or not execution.rollback.is_finished:
             cancel_children(work, execution, f"its parent has ended as {outcome}")

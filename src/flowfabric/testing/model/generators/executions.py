@@ -29,6 +29,7 @@ from flowfabric.contracts.limits import TAGS_MAX
 from flowfabric.contracts.policy import (
     ExecutionPolicy,
     ExponentialBackoff,
+    FailureHook,
     FixedBackoff,
     RetryPolicy,
     RoutingRequirements,
@@ -359,3 +360,9 @@ def set_execution_tag(draw: Draw) -> SetExecutionTagArgs:
 def get_execution_tag(draw: Draw) -> GetExecutionTagArgs:
     """Read an execution tag, whether or not it is set."""
     return GetExecutionTagArgs(execution_id=draw.execution().execution_id, key=draw.pick(TAG_KEYS))
+
+
+@generator(CreateExecutionArgs)
+def create_execution_with_a_failure_hook(draw: Draw) -> CreateExecutionArgs:
+    """Create an execution that submits another if it ends without success."""
+    return draw.creation(policy=ExecutionPolicy(on_failure=FailureHook(kind="declared", lane_id="lane")))

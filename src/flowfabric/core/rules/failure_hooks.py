@@ -1,0 +1,71 @@
+"""Submitting failure hooks.
+
+A hook is an ordinary execution in the partition of the execution that failed, so one commit creates it and
+deletes the outbox message. Its input contains a copy of the original's input.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from flowfabric import errors
+from flowfabric.contracts.executions import CreateExecutionArgs, DeclaredPart
+from flowfabric.core.payload_marks import embedded
+from flowfabric.core.records import Ending, Execution, Message, Payload, key_for
+from flowfabric.core.rules.declarations import declarations_key, with_declaration
+from flowfabric.core.rules.forks import TAGS_LEFT_OUT
+from flowfabric.core.rules.shared.failure_hooks import FAILED
+from flowfabric.core.rules.submissions import add_execution
+from flowfabric.core.state import is_terminal
+
+if TYPE_CHECKING:
+    from flowfabric.core.work import Work
+
+
+def submit_failure_hook(work: Work, execution: Execution, ending: Ending) -> None:
+    """Create the hook's execution, whatever the state of its lane."""
+    hook = None if execution.policy is None else execution.policy.on_failure
+    if hook is None or execution.removing_since is not None:
+        return
+    work.load(key_for(Payload, execution.execution_id), declarations_key(execution.namespace, hook.kind))
+    payload = work.read(Payload, execution.execution_id)
+    if payload is None or work.read_new(Execution, ending.hook_id) is not None:
+        return
+    fields = {
+        "execution_id": execution.execution_id,
+        "kind": execution.execution_kind,
+        "state": ending.state,
+        "reason": ending.reason,
+        "category": ending.category,
+        "step": ending.step,
+    }
+    bare = CreateExecutionArgs(
+        execution_id=ending.hook_id,
+        namespace=execution.namespace,
+        lane_id=hook.lane_id,
+        execution_kind=hook.kind,
+        input_payload=embedded(fields, "input", payload.data, execution.payload_encoding),
+        payload_encoding="json",
+        priority=0,
+        creator_identity="on_failure",
+        tags={key: value for key, value in execution.tags.items() if key not in TAGS_LEFT_OUT},
+        declared_parts=(DeclaredPart.LANE, DeclaredPart.PRIORITY, DeclaredPart.POLICY),
+    )
+    declared, created = with_declaration(work, bare), None
+    # A missing budget or quota must not lose the hook. Its first claim adopts the handler's policy instead.
+    with suppress(errors.BudgetNotFound, errors.QuotaPolicyNotFound):
+        created = add_execution(work, declared)
+    created = created or add_execution(work, replace(declared, policy=None))
+    created.hook_of = execution.execution_id
+
+
+def has_open_hook(work: Work, execution: Execution) -> bool:
+    """Return whether a failure hook of the execution is unfinished, or has yet to be submitted."""
+    if not execution.hook_ids:
+        return False
+    if work.read(Message, f"{execution.execution_id}/{FAILED}/{execution.replay_count}/0") is not None:
+        return True
+    return any(hook and not is_terminal(hook) for hook in work.read_all(Execution, execution.hook_ids))

@@ -1,0 +1,31 @@
+"""The input of a failure hook."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Generic, Literal, TypeVar
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True, kw_only=True)
+class Failure(Generic[T]):
+    """How an execution ended without success. It is the input of the handler that ``on_failure=`` names.
+
+    Attributes:
+        execution_id: the id of the execution that ended.
+        kind: its kind.
+        state: its final state.
+        reason: why it failed or was cancelled.
+        category: the failure's category, such as ``timeout``, or an empty string.
+        step: the name of the step that failed, or an empty string.
+        input: its input. The arguments of a bound call are a dict, by name.
+    """
+
+    execution_id: str
+    kind: str
+    state: Literal["failed", "expired", "cancelled", "skipped"]
+    reason: str = ""
+    category: str = ""
+    step: str = ""
+    input: T
