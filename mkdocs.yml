@@ -53,6 +53,7 @@ nav:
       - branches.md
       - children.md
       - locks.md
+      - codecs.md
       - flows.md
       - signals.md
       - approvals.md

@@ -33,6 +33,7 @@ NAMES = (
     "steps",
     "flows",
     "locks",
+    "offload",
     "server",
     "crowd",
     "retention",

@@ -55,7 +55,7 @@ class HttpSimulation(Simulation):
                 token=token,
                 namespace=namespace,
                 transport=transport,
-                layers=[self._activity.layer],
+                layers=[*filter(None, [self._app._codecs]), self._activity.layer],
             )
             client.notifier = self.engine.notifier
             clients.append(await self._exits.enter_async_context(client))

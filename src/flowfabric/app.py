@@ -50,6 +50,7 @@ from flowfabric.util.arguments import milliseconds, require
 if TYPE_CHECKING:
     from flowfabric.client.transactions import AsyncConnection, PlainConnection, SyncTransaction, Transaction
     from flowfabric.contracts.events import AnyEvent, Family
+    from flowfabric.engine.codecs import Codec
     from flowfabric.engine.duties import DutyRunner
     from flowfabric.engine.interface import AnyEngine
     from flowfabric.engine.layers import Layer
@@ -89,6 +90,8 @@ class FlowFabric(HandlerRegistry):
         dependencies: ``Depends(...)`` values to open around every handler, before its own dependencies.
         carry: context variables by tag, as in ``{"app.tenant": tenant}``. A submission stores their values as
             tags, and its handler runs with the variables set to them.
+        codec: an object, or a list of objects, that transform inputs, results, step results, states and
+            signals before they are stored, such as ``flowfabric.codec.Encrypt``.
 
     Attributes:
         dependency_overrides: replacements for ``Depends`` providers, as in
@@ -110,6 +113,7 @@ class FlowFabric(HandlerRegistry):
         store: Store | None = None,
         dependencies: Iterable[Any] = (),
         carry: Carry | None = None,
+        codec: Codec | Sequence[Codec] | None = None,
     ) -> None:
         for name, value in (("url", url), ("namespace", namespace)):
             if value is not None and not value.strip():
@@ -127,7 +131,12 @@ class FlowFabric(HandlerRegistry):
         self._store = store
         self.metrics = metrics
         self.tracing = tracing
-        self._layers = tuple(layers)
+        self._codecs = None
+        if codec:
+            from flowfabric.engine.codecs import Codecs
+
+            self._codecs = Codecs(codec)
+        self._layers: tuple[Layer, ...] = tuple(layers) if self._codecs is None else (*layers, self._codecs)
         self._token = token
         self.dependency_overrides: dict[Callable[..., Any], Callable[..., Any]] = {}
         self._on_start: list[Callable[[], object]] = []
@@ -387,7 +396,9 @@ class FlowFabric(HandlerRegistry):
         engine = self._engines.find()
         open_store = engine.store if isinstance(engine, Engine) else None
         store = open_store or self._store or store_for(self.url)
-        core = TransactionCore(borrow_store(store, connection), self._submissions, lambda: self.engine)
+        core = TransactionCore(
+            borrow_store(store, connection), self._submissions, lambda: self.engine, self._codecs
+        )
         return Transaction(core) if core.is_awaited else SyncTransaction(core)
 
     def run(
@@ -679,6 +690,7 @@ class FlowFabric(HandlerRegistry):
             declarations=self._declarations,
             dependencies=self._dependencies,
             carried=self._carried,
+            sweeps_blobs=self._engines.simulated is None and not self._is_opened_once(),
             open_engine=self._open_second_engine
             if self._store is None and self._engines.simulated is None
             else None,

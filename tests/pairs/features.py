@@ -12,6 +12,7 @@ from dataclasses import dataclass
 
 from flowfabric import Debounce, RunFailed, SignalTimeout
 from flowfabric.integrations.sqlalchemy import once
+from tests.coding import CLASSIFIED
 from tests.databases import write
 from tests.pairs.world import HOUR, LEFT_RUNNING, NEVER, PRICE, RESERVED, YEAR, Declined, database, tenant
 
@@ -306,11 +307,19 @@ async def overlap(task, world):
 @feature
 async def failure_hook(task, world):
     """The hook signals the listener, which returns what it has heard."""
-    listener = await world.ff.submit("listener", world.job("listen"))
+    listener = await world.ff.submit("listener", world.job("hear the hook"))
     job = world.job("upload", YEAR) | {"listener": listener.execution_id}
     run = await task.submit("independent", job, detach=True, on_failure="hook")
+    await task.sleep(HOUR)
     await run.cancel()
     return await listener.result()
+
+
+@feature
+async def coded_values(task, world):
+    """The app's codec encrypts the values that contain ``CLASSIFIED``."""
+    receipt = await task.step("seal", lambda: [CLASSIFIED, world.effect("seal")])
+    return [receipt, await task.call("child", world.job(f"{CLASSIFIED} job", HOUR))]
 
 
 @feature

@@ -14,6 +14,7 @@ from flowfabric import (
     sync,
 )
 from flowfabric.contracts import FixedBackoff
+from tests.coding import EncryptClassified
 from tests.pairs.plain import Awaitable, PlainTask, finish
 from tests.pairs.world import YEAR, Connection, World, name_run, tenant
 
@@ -107,7 +108,12 @@ def deployment(trial, version=1, fits=True):
 
     is_plain = trial.case.style == "plain"
     app_class = sync.FlowFabric if is_plain else FlowFabric
-    ff = app_class("memory://", dependencies=[Depends(name_run)], carry={"pairs.tenant": tenant})
+    ff = app_class(
+        "memory://",
+        dependencies=[Depends(name_run)],
+        carry={"pairs.tenant": tenant},
+        codec=EncryptClassified(),
+    )
     register(
         "main",
         lambda task, world, _: main(trial, task, world, version, fits),

@@ -25,6 +25,7 @@ from flowfabric import Fatal, FlowFabric, SyncTask, Task, errors
 from flowfabric.core.records import EscrowShare, kind_of
 from flowfabric.engine.engine import Engine
 from flowfabric.testing.shares import ForcedEscrow
+from tests.coding import EncryptClassified
 from tests.soak import ledger
 
 RETENTION_S = 15
@@ -44,7 +45,7 @@ def name_run(task: Task):
     running.set(task.execution_id)
 
 
-ff = FlowFabric(carry={"soak.tenant": tenant})
+ff = FlowFabric(carry={"soak.tenant": tenant}, codec=EncryptClassified())
 
 
 @ff.on_start

@@ -164,6 +164,10 @@ def shown_payload(data: bytes | None, size: int | None = None) -> str:
     """
     if data is None:
         return ""
+    if data.startswith(b"\x00"):
+        from flowfabric.core.coded_payloads import describe
+
+        data = (describe(data) or "").encode() or data
     if b"\t" in data and data.startswith((b"{", b"[", b'"')):
         from flowfabric.core.payload_marks import without_marks
 

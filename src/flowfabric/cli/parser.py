@@ -538,6 +538,10 @@ def _store_verbs(verbs: Any) -> None:
     verb = _verb(verbs, "audit", "check the stored data for violated invariants", "maintenance:run_audit")
     verb.add("--everywhere", "check all namespaces, not only the current namespace")
 
+    summary = "remove the blobs of Offload that this sweep and the previous one find unreferenced"
+    verb = _verb(verbs, "sweep-blobs", summary, "blobs:sweep_blobs")
+    verb.add("APP", _APP)
+
     summary = "delete finished executions past their retention period, in all namespaces, in one pass"
     verb = _verb(verbs, "retention", summary, "maintenance:trim")
     verb.add(

@@ -18,10 +18,11 @@ from flowfabric.stores.urls import is_server, require_store, store_for
 
 if TYPE_CHECKING:
     from argparse import Namespace
-    from collections.abc import AsyncIterator, Callable, Coroutine
+    from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 
     from flowfabric.contracts.base import Command
     from flowfabric.engine.interface import AnyEngine
+    from flowfabric.engine.layers import Layer
 
 log = logging.getLogger("flowfabric.cli")
 
@@ -54,7 +55,7 @@ def run_until_stopped(work: Coroutine[Any, Any, None]) -> int:
 
 @asynccontextmanager
 async def open_engine(
-    arguments: Namespace, *, create: bool = False, everywhere: bool = False
+    arguments: Namespace, *, create: bool = False, everywhere: bool = False, layers: Sequence[Layer] = ()
 ) -> AsyncIterator[AnyEngine]:
     """Open an engine for the store or server that the command line names.
 
@@ -63,6 +64,7 @@ async def open_engine(
         create: whether to create the store if it does not exist. Read-only subcommands must not, because
             a missing store nearly always means a wrong path.
         everywhere: whether the engine sees all namespaces instead of only the selected namespace.
+        layers: the layers around the engine.
 
     Raises:
         UsageError: the URL names no store, or the API token is malformed.
@@ -72,11 +74,11 @@ async def open_engine(
     namespace = None if everywhere else arguments.namespace
     with invalid_as_usage():
         if is_server(arguments.url):
-            engine = server_engine(arguments.url, None, namespace=namespace)
+            engine = server_engine(arguments.url, None, namespace=namespace, layers=layers)
         else:
             if not create:
                 require_store(arguments.url)
-            engine = Engine(store_for(arguments.url), namespace=namespace, actor=user_name())
+            engine = Engine(store_for(arguments.url), namespace=namespace, actor=user_name(), layers=layers)
     await engine.start()
     try:
         yield engine
@@ -84,7 +86,7 @@ async def open_engine(
         await engine.stop()
 
 
-async def execute(arguments: Namespace, command: Command[T], **options: bool) -> T:
+async def execute(arguments: Namespace, command: Command[T], **options: Any) -> T:
     """Open an engine, execute a single command and return its result. ``options`` go to ``open_engine``."""
     async with open_engine(arguments, **options) as engine:
         return await engine.execute(command)

@@ -149,12 +149,12 @@ class Submissions:
         self,
         handlers: Mapping[str, Handler[..., Any]],
         namespace: str,
-        trace_tags: Callable[[], Mapping[str, str]] = dict,
-        carried: CarriedVariables | None = None,
+        carried: Callable[[], Mapping[str, str]] = dict,
+        variables: CarriedVariables | None = None,
     ) -> None:
         self._handlers = handlers
-        self._trace_tags = trace_tags
-        self.carried = carried or CarriedVariables()
+        self._trace_tags = carried
+        self.carried = variables or CarriedVariables()
         self._failed_batches = FailedBatches()
         self.namespace = namespace
 

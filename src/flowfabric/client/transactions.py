@@ -20,6 +20,7 @@ from flowfabric.handlers import unbound
 
 if TYPE_CHECKING:
     from flowfabric.contracts.signals import DeliverSignalResult
+    from flowfabric.engine.codecs import Codecs
     from flowfabric.engine.interface import AnyEngine
     from flowfabric.handlers import Handler, Target
     from flowfabric.stores.base import Borrowed
@@ -48,14 +49,21 @@ class TransactionCore:
         store: the store, bound to the user's transaction.
         submissions: the factory of commands and runs.
         engine: a function that returns the engine for the runs to use after the transaction has committed.
+        codecs: the app's codecs.
     """
 
-    def __init__(self, store: Borrowed, submissions: Submissions, engine: Callable[[], AnyEngine]) -> None:
+    def __init__(
+        self,
+        store: Borrowed,
+        submissions: Submissions,
+        engine: Callable[[], AnyEngine],
+        codecs: Codecs | None = None,
+    ) -> None:
         self.is_awaited = store.is_awaited
         self._store = store
         self._submissions = submissions
         self._engine = engine
-        self._inline = InlineEngine(store, submissions.namespace)
+        self._inline = InlineEngine(store, submissions.namespace, codecs)
 
     async def submit(
         self,

@@ -22,6 +22,9 @@ from typing import Any, Final, cast
 
 import msgspec
 
+from flowfabric.codec.encryption import Encrypt as Encrypt
+from flowfabric.codec.errors import Undecodable as Undecodable
+from flowfabric.codec.errors import Unencodable as Unencodable
 from flowfabric.codec.json_form import (
     expanded,
     fields_of,
@@ -35,6 +38,7 @@ from flowfabric.codec.json_form import (
 )
 from flowfabric.codec.json_marks import add_marks
 from flowfabric.codec.json_readers import Checks, Reader, read_key, reader_of
+from flowfabric.codec.offload import Offload as Offload
 from flowfabric.codec.roundtrip import (
     Part,
     changed_class,
@@ -48,6 +52,7 @@ from flowfabric.codec.roundtrip import (
 )
 from flowfabric.codec.type_hints import name_of, union_members
 from flowfabric.codec.type_shapes import UNTYPED, Form, Shape, shape_of
+from flowfabric.core.coded_payloads import coded_header, describe
 from flowfabric.core.payload_marks import (
     FIELDWISE,
     LABELLED_ENDS,
@@ -83,14 +88,6 @@ _UNVALIDATED_WARNING: Final = "the result of %s is kept as it was returned, with
 _write_text: Final = msgspec.json.Encoder().encode
 
 log = logging.getLogger("flowfabric.worker")
-
-
-class Undecodable(ValueError):
-    """A payload does not match the type that its reader expects."""
-
-
-class Unencodable(TypeError):
-    """A value cannot be stored: it is not JSON-serialisable, part of it would be lost, or it is too large."""
 
 
 def encode_value(value: Any, expected: Any = Any) -> tuple[bytes, str]:
@@ -462,6 +459,15 @@ def _unusable_type_error(kind: Any, label: str, reason: object) -> Unencodable:
     )
 
 
+def require_decoded(data: bytes | None, encoding: str | None) -> None:
+    """Raise ``Undecodable`` if a payload is still in the form that the codecs of an app gave it."""
+    if coded_header(data, encoding) is not None:
+        raise Undecodable(
+            f"the value ({describe(data)}) cannot be read: FlowFabric(codec=...) lacks that codec, or the "
+            "codec failed and has logged why"
+        )
+
+
 def decode_value(data: bytes, encoding: str | None, expected: Any = Any) -> Any:
     """Decode stored bytes into a value of the expected type.
 
@@ -474,6 +480,8 @@ def decode_value(data: bytes, encoding: str | None, expected: Any = Any) -> Any:
     Raises:
         Undecodable: the data is not a valid value of that type.
     """
+    if encoding != JSON:
+        require_decoded(data, encoding)
     raw = None if encoding == JSON else _bytes_class(expected)
     members = () if encoding == JSON else union_members(expected)
     is_json = encoding is None or JSON in encoding.lower()

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 from flowfabric.contracts.executions import TRACE_TAGS
 from flowfabric.contracts.states import AttemptType, LifecyclePhase, TerminalOutcome
+from flowfabric.core.coded_payloads import describe
 from flowfabric.core.state import is_terminal, public_state
 from flowfabric.core.tokens import LINK_PATTERN, MAC_PATTERN
 from flowfabric.core.vocabulary import Continuation
@@ -144,6 +145,8 @@ def text_prefix(data: bytes, size: int) -> str:
     >>> text_prefix(b"see k1:" + b"a" * 64, 70), text_prefix(b"at 12:30", 7)
     ('see k1:', 'at 12:3')
     """
+    if (description := describe(data)) is not None:
+        return description
     return (data if len(data) <= size else _CUT_TOKEN.sub(b"", data[:size])).decode(errors="ignore")
 
 

@@ -14,6 +14,8 @@ from typing import Final
 
 import msgspec
 
+from flowfabric.core.coded_payloads import coded_header
+
 ARGUMENTS: Final = "json+arguments"
 """The encoding of an input that is a JSON object of a handler's arguments by name."""
 
@@ -87,13 +89,13 @@ def split_labels(data: bytes) -> tuple[bytes, list[str]]:
     return document + end, labels.split(",")
 
 
-def joined_arrays(first: bytes, second: bytes) -> bytes:
-    """Return the concatenation of two JSON arrays, with the marks of their items.
+def joined_arrays(*documents: bytes) -> bytes:
+    """Return the concatenation of JSON arrays, with the marks of their items.
 
     >>> joined_arrays(b"[1, 2]", b' [ "a" ] '), joined_arrays(b"[]", b"[1]")
     (b'[1, 2,"a"]', b'[1]')
     """
-    arrays = [split_labels(data) for data in (first, second)]
+    arrays = [split_labels(data) for data in documents]
     joined = b"[" + b",".join(filter(None, (array.strip()[1:-1].strip() for array, _ in arrays))) + b"]"
     if not any(labels for _, labels in arrays):
         return joined
@@ -140,8 +142,9 @@ def without_class_tags(data: bytes) -> bytes:
 def without_marks(data: bytes, encoding: str | None) -> bytes:
     """Return an input or signal payload without the Python type information that the codec added.
 
-    The result is used in digests and comparisons.
+    The result is used in digests and comparisons. For a coded payload, it is the digest of the plain value.
     """
     if encoding not in ("json", ARGUMENTS):
-        return data
+        header = coded_header(data, encoding)
+        return header.digest.encode() if header is not None and header.digest else data
     return without_class_tags(split_labels(data)[0].replace(UNSET + b":", b":"))

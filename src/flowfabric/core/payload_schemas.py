@@ -17,6 +17,7 @@ from uuid import UUID
 
 import msgspec
 
+from flowfabric.core.coded_payloads import coded_header
 from flowfabric.core.payload_marks import ARGUMENTS, without_class_tags
 
 if TYPE_CHECKING:
@@ -99,6 +100,8 @@ def input_misfit(schema: str, payload: bytes, encoding: str | None) -> str | Non
 
     If the input's encoding is not JSON, the handler decodes it according to its own type, as text or as JSON.
     """
+    if coded_header(payload, encoding):
+        return None
     if not schema or (encoding == ARGUMENTS and f'"{LISTS_ARGUMENTS}"' not in schema):
         return None
     if encoding is None or "json" in encoding.lower():

@@ -15,6 +15,7 @@ import time
 from abc import ABC, abstractmethod
 from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar
 
+from flowfabric.engine.codecs import Codecs
 from flowfabric.engine.outages import FaultLog, OutageGuard, current_guard, is_outage
 from flowfabric.errors import Unavailable
 
@@ -159,8 +160,11 @@ class BaseEngine(ABC):
     def __init__(self, core: EntryPoint, layers: Iterable[Layer]) -> None:
         self._owner: OwnerLoop | None = None
         self._entry_point = core
+        self.codecs: Codecs | None = None
+        """The layer that applies an app's codecs, if there is one."""
         for layer in layers:
             self._entry_point = layer(self._entry_point)
+            self.codecs = layer if isinstance(layer, Codecs) else self.codecs
         self.fault_log = FaultLog()
 
     @abstractmethod

@@ -8,6 +8,7 @@ from flowfabric.engine.layers import EntryPoint
 
 if TYPE_CHECKING:
     from flowfabric.contracts.events import AnyEvent, Family
+    from flowfabric.engine.codecs import Codecs
     from flowfabric.engine.notifications.notifier import Notifier
     from flowfabric.engine.operations.events import Feed, FeedOptions
     from flowfabric.engine.outages import FaultLog
@@ -28,6 +29,7 @@ class AnyEngine(EntryPoint, Clock, Protocol):
     notifier: Notifier
     fault_log: FaultLog
     durability: Durability | None
+    codecs: Codecs | None
 
     def subscribe(
         self, *families: Family | str, namespace: str | None = None, **options: Unpack[FeedOptions]

@@ -4,7 +4,7 @@ A layer wraps an entry point and is itself an entry point, so layers stack in an
 
     layered = Traced(Metered(RateLimited(engine, limits), sink), tracer)
 
-A layer never modifies a command or its result. It either passes the command on, or refuses it before it
+These layers never modify a command or its result. Each either passes the command on, or refuses it before it
 reaches the engine.
 """
 

@@ -6,8 +6,10 @@ outbox is left to the background duties. Only the store is awaited, so a sync co
 
 from __future__ import annotations
 
+import asyncio
 import random
 import secrets
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, suppress
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
@@ -28,6 +30,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Sequence
 
     from flowfabric.contracts.base import Command
+    from flowfabric.engine.codecs import Codecs
     from flowfabric.stores.base import Borrowed
 
 R = TypeVar("R")
@@ -43,8 +46,9 @@ class InlineEngine:
     It supports creating executions, and any command that a single rule can decide.
     """
 
-    def __init__(self, store: Borrowed, namespace: str) -> None:
+    def __init__(self, store: Borrowed, namespace: str, codecs: Codecs | None = None) -> None:
         self.store = store
+        self._codecs = codecs
         self.namespace = namespace
 
     @asynccontextmanager
@@ -63,8 +67,8 @@ class InlineEngine:
     async def execute(self, command: Command[R], *, namespace: str | None = None) -> R:
         """Execute one command inside an ``act()`` block, and raise the error if the command is refused."""
         if isinstance(command, CreateExecutionArgs) and has_key(command):
-            check(command)
-            return cast("R", await create_once(self, command, self._envelope()))
+            check(creation := await self._encoded(command))
+            return cast("R", await create_once(self, creation, self._envelope()))
         return (await self.execute_many([command]))[0]
 
     async def execute_many(self, commands: Sequence[Command[R]]) -> list[R]:
@@ -72,6 +76,7 @@ class InlineEngine:
         if any(isinstance(command, CreateExecutionArgs) and has_key(command) for command in commands):
             return [await self.execute(command) for command in commands]
         results: list[R] = []
+        commands = [await self._encoded(command) for command in commands]
         while rest := commands[len(results) :]:
             batch = rest[: batch_size(rest)]
             results += map(unwrap, await self.decide([(command, self._envelope()) for command in batch]))
@@ -94,6 +99,15 @@ class InlineEngine:
         else:
             raise errors.TransactionOutdated(_OUTDATED)
         return await with_overlaps(self, None, requests, [request.answer for request in batch])
+
+    async def _encoded(self, command: R) -> R:
+        if self._codecs is None:
+            return command
+        if self.store.is_awaited:
+            return await self._codecs.encode_command(command)
+        # A blocking connection has no event loop in which the codecs could wait.
+        with ThreadPoolExecutor(1) as pool:
+            return pool.submit(asyncio.run, self._codecs.encode_command(command)).result()
 
     def _envelope(self) -> Envelope:
         return Envelope(

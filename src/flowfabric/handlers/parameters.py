@@ -21,6 +21,7 @@ from flowfabric.codec import (
     decode_value,
     encode_message,
     encode_value,
+    require_decoded,
     require_type,
 )
 from flowfabric.codec.arguments import (
@@ -193,6 +194,7 @@ class Parameters:
             Undecodable: the input does not fit the parameters.
         """
         if encoding != ARGUMENTS:
+            require_decoded(payload, encoding)
             if self.single is not None:
                 if payload == b"null" and not self.required:
                     return {}

@@ -13,7 +13,7 @@ from flowfabric.contracts.journal import (
     RecordStepArgs,
 )
 from flowfabric.handlers.branches import journal_name, recording
-from flowfabric.task.step_values import step_bytes, step_value
+from flowfabric.task.step_values import coded_step_bytes, step_bytes, step_value
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -123,6 +123,16 @@ class Entries:
     ) -> JournalEntry:
         """Encode and record a value. ``fields`` are extra fields of ``RecordStepArgs``."""
         return await self.record_bytes(journal_key, step_bytes(journal_key[0], value, returns), **fields)
+
+    async def record_result(
+        self, journal_key: JournalKey, value: Any, returns: Any, **fields: Any
+    ) -> JournalEntry:
+        """Record a value through the app's codecs. The engine must not need to read it."""
+        if not self.leased.has_codecs:
+            return await self.record_bytes(journal_key, step_bytes(journal_key[0], value, returns), **fields)
+        with recording():
+            packed = await coded_step_bytes(self.leased, journal_key[0], value, returns)
+        return await self.record_bytes(journal_key, packed, **fields)
 
     async def record_bytes(self, journal_key: JournalKey, value: bytes, **fields: Any) -> JournalEntry:
         """Record a value that is already encoded."""

@@ -212,7 +212,7 @@ class GateLog:
                 failure.journal_key[0],
                 ", ".join(failure.stored.lost),
             )
-        entry = await self._entries.record_value(failure.stored_at, failure.stored, StepFailure)
+        entry = await self._entries.record_result(failure.stored_at, failure.stored, StepFailure)
         failure.recorded_at = self._entries.keep(entry).recorded_at
 
     async def _store_change(self, change: Change, writer: str, given_up: Sequence[str] = ()) -> None:

@@ -33,7 +33,6 @@ from flowfabric.task.failures import Cleanup, Failure, leaves, reasons_of
 from flowfabric.task.gate_log import GateLog
 from flowfabric.task.reserved_blocks import reservations_around
 from flowfabric.task.signals import WAIT_ORDINAL_STRIDE
-from flowfabric.task.step_values import step_value
 from flowfabric.task.versions import JournalGuard
 
 if TYPE_CHECKING:
@@ -479,7 +478,7 @@ class JournalCall(Call):
             entry = journal.recorded.get(companion_key(journal_key, FAILED, count - 1))
         if entry is None:
             return
-        stored: StepFailure = step_value(entry, StepFailure)
+        stored: StepFailure = journal.value_of(entry, StepFailure)
         if stored.cancelled_after_ms is not None:
             await self.expect_cancellation(stored.cancelled_after_ms)
             return

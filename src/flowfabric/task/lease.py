@@ -12,11 +12,13 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import time
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Final, NoReturn, TypeVar
 
 from flowfabric import errors
+from flowfabric.codec import Undecodable, Unencodable, require_decoded
 from flowfabric.contracts.leases import RenewLeaseArgs
 from flowfabric.contracts.reads import ServerTimeArgs
 from flowfabric.engine.outages import is_outage, may_pass
@@ -47,6 +49,11 @@ LEASE_LOST: Final = (
 
 PATIENCE_S: Final = 60.0
 """How long a call may keep failing with a non-transient error while lease renewals succeed."""
+
+CODEC_PAUSE_S: Final = 0.05
+CODEC_PAUSE_S_MAX: Final = 5.0
+
+log = logging.getLogger("flowfabric.worker")
 
 
 class Lease:
@@ -170,6 +177,41 @@ class LeasedEngine:
         except LEASE_LOST as error:
             self.gone = self.lease.must_stop = True
             raise LeaseLostInterrupt(str(error)) from error
+
+    @property
+    def has_codecs(self) -> bool:
+        """Whether the app transforms values before they are stored."""
+        return self._engine.codecs is not None
+
+    async def encode(self, data: bytes, encoding: str | None) -> tuple[bytes, str | None]:
+        """Apply the app's codecs to a value. A failure is retried, because the work is done already.
+
+        Raises:
+            Unencodable: a codec refuses the value for good.
+            LeaseLostInterrupt: the lease was lost or the handler was stopped while a codec kept failing.
+        """
+        pause_s, codecs = CODEC_PAUSE_S, self._engine.codecs
+        while codecs is not None:
+            try:
+                return await codecs.encode(data, encoding)
+            except Unencodable:
+                raise
+            except Exception as error:
+                if self.gone or self._was_stopped():
+                    raise LeaseLostInterrupt(
+                        "the handler was stopped while its codec kept failing"
+                    ) from error
+                self._engine.fault_log.warn(log, "a codec failed and is tried again", error)
+            await asyncio.sleep(pause_s)
+            pause_s = min(2 * pause_s, CODEC_PAUSE_S_MAX)
+        return data, encoding
+
+    def require_decoded(self, data: bytes | None, encoding: str | None) -> None:
+        """Hold the execution back if a payload needs a codec that is missing or has failed."""
+        try:
+            require_decoded(data, encoding)
+        except Undecodable as error:
+            self.hold_back(str(error))
 
     async def execute_unfenced(self, command: Command[R]) -> R:
         """Execute a command that needs no lease. The command is not retried once the handler is ending."""

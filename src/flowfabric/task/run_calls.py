@@ -21,11 +21,12 @@ import msgspec
 
 from flowfabric import errors
 from flowfabric.client.run_calls import Awaited, CallName, Ended, Open, Sender
-from flowfabric.codec import BYTES
 from flowfabric.contracts.journal import JournalKind
 from flowfabric.contracts.limits import JOURNAL_BYTES_MAX
 from flowfabric.contracts.reads import ServerTimeArgs
+from flowfabric.contracts.runs import RunView
 from flowfabric.contracts.words import unknown_words_kept
+from flowfabric.core.coded_payloads import MARKER
 from flowfabric.engine.event_loop import running_loop
 from flowfabric.engine.outages import may_pass
 from flowfabric.handlers.awaits import has_other_work
@@ -50,7 +51,7 @@ T = TypeVar("T")
 
 PART: Final = " part"
 """The suffix of the entries that hold the parts of a value that is too large for one entry."""
-PART_BYTES: Final = JOURNAL_BYTES_MAX - 1_024
+PART_BYTES: Final = JOURNAL_BYTES_MAX - 4_096
 POLLED_SINCE: Final = " polled since"
 """The suffix of the entry that records when a wait started polling."""
 
@@ -308,14 +309,16 @@ class JournalledCalls:
         Entries that an interrupted earlier write has left behind are skipped.
         """
         journal, data = self._journal, msgspec.msgpack.encode(value)
+        if MARKER in data and isinstance(value, RunView):
+            journal.leased.require_decoded(value.result, value.result_encoding)
         recorded = Recorded(data, ended_at)
         if len(data) > PART_BYTES:
             parts = dict(enumerate(range(0, len(data), PART_BYTES), journal.count(journal_key, PART)))
             for ordinal, offset in parts.items():
-                piece = _packed(data[offset : offset + PART_BYTES])
-                await journal.record_bytes(companion_key(journal_key, PART, ordinal), piece)
+                piece = data[offset : offset + PART_BYTES]
+                await journal.record_result(companion_key(journal_key, PART, ordinal), piece, bytes)
             recorded = Recorded(ended_at=ended_at, parts=tuple(parts))
-        await journal.record_bytes(journal_key, _packed(msgspec.msgpack.encode(recorded)), **fields)
+        await journal.record_result(journal_key, msgspec.msgpack.encode(recorded), bytes, **fields)
 
     def _read(self, entry: JournalEntry, returns: Any) -> tuple[Any, int | None]:
         """Return a recorded value, and the time at which the awaited run ended."""
@@ -407,8 +410,3 @@ def _name_of(name: CallName) -> str:
 
 def _digest(text: str) -> str:
     return hashlib.blake2b(text.encode(errors="surrogatepass"), digest_size=12).hexdigest()
-
-
-def _packed(data: bytes) -> bytes:
-    """Encode bytes in the format of a step result."""
-    return msgspec.msgpack.encode((data, BYTES))

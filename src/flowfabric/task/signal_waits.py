@@ -45,6 +45,7 @@ from flowfabric.task.signals import (
     binding_for,
     has_type_changed,
     received,
+    require_fit,
     unreadable_signal,
 )
 from flowfabric.task.waits import Wait
@@ -108,7 +109,11 @@ async def wait_for_signal(
         condition = Single(waitpoint_key=key, matcher=ByName(name=name))
         while wait.journal_key[1] < U32_MAX:
             entry = await wait.outcome(condition, (binding,), timeout_ms, reason, instead_of=unreadable)
+            for signal in entry.signals:
+                task._leased.require_decoded(signal.payload, signal.payload_encoding)
             try:
+                if task._leased.has_codecs:
+                    require_fit(entry, schema)
                 return received(entry, name, payload_type)
             except SignalTimeout as error:
                 call.fails_again(error, companion_key(wait.journal_key, WAITS_AGAIN, 0), entry.recorded_at)

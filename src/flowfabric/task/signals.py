@@ -104,6 +104,13 @@ def has_type_changed(entry: JournalEntry, schema: str) -> bool:
     )
 
 
+def require_fit(entry: JournalEntry, schema: str) -> None:
+    """Raise ``Undecodable`` if an answer that the engine could not check does not match the schema."""
+    for signal in () if entry.is_checked or entry.timed_out or not schema else entry.signals[-1:]:
+        if (problem := payload_misfit(schema, signal.payload, signal.payload_encoding)) is not None:
+            raise Undecodable(problem)
+
+
 def unreadable_signal(entry: JournalEntry, error: Undecodable) -> UnreadableSignal:
     """Build the record that reports to the engine why a signal's payload could not be decoded."""
     reason = str(error).replace("\0", "").encode(errors="replace").decode()

@@ -23,6 +23,7 @@ from flowfabric.codec import (
 )
 from flowfabric.contracts.limits import RESULT_BYTES_MAX
 from flowfabric.contracts.locks import ReadLockArgs
+from flowfabric.core.coded_payloads import CODED
 from flowfabric.core.filters import digest
 from flowfabric.errors import InvalidInput
 
@@ -78,6 +79,7 @@ class RunState:
         for (name, _), entry in self._journal.recorded.items() if is_rollback else ():
             if name.startswith(prefix) and name.endswith(_COPY):
                 encoding = name[len(prefix) : -len(_COPY)]
+                leased.require_decoded(entry.value, f"{encoding}+{CODED}")
                 return (None, None) if encoding == _ABSENT else (entry.value, encoding or None)
         if not revision:
             return None, None
@@ -95,7 +97,8 @@ class RunState:
         journal, (data, encoding) = self._journal, self._stored
         name = _copy_prefix(self._lock("state")) + (_ABSENT if data is None else encoding or "") + _COPY
         if (name, 0) not in journal.recorded:
-            journal.keep(await journal.record_bytes((name, 0), b"null" if data is None else data))
+            stored = b"null" if data is None else (await journal.leased.encode(data, encoding))[0]
+            journal.keep(await journal.record_bytes((name, 0), stored))
 
     async def write(self, value: Any) -> None:
         """Implement ``Task.set_state``."""
@@ -118,5 +121,6 @@ class RunState:
             with suppress(Undecodable, Unencodable):
                 encoded = encode_value(value, self._type)
         encoded = encoded or encode_message(value)
-        require_size(encoded[0], RESULT_BYTES_MAX, "the state")
+        if not self._journal.leased.has_codecs:
+            require_size(encoded[0], RESULT_BYTES_MAX, "the state")
         return encoded

@@ -101,7 +101,7 @@ async def run_step(
             # The function mutated its arguments. A re-run skips the function and may see other argument
             # values, so no fingerprint is stored.
             fingerprint = 0
-        entry = await journal.record_value(
+        entry = await journal.record_result(
             journal_key,
             None if is_compensation else value,
             returns,

@@ -141,6 +141,7 @@ class _ReadOnlyEngine:
 
     def __init__(self, engine: AnyEngine, journal: JournalPage) -> None:
         self.notifier = engine.notifier
+        self.codecs = None  # Encoding may write blobs. The engine decodes what the dry run reads.
         self.finding: Finding | None = None
         self.stopped_in: HandlerRun | None = None
         self._engine = engine

@@ -375,10 +375,13 @@ class Runner:
         if lease.is_cached and not leased.gone:
             self.cache.discard(claim.execution_id)
         completed = _completed(leased.lease.claim, value, handler.result_type, leased.unreached_steps)
-        if leased.new_state is None or claim.rollback is not None:
-            return completed
-        data, encoding = leased.new_state
-        return replace(completed, writes_state=True, state_payload=data, state_encoding=encoding)
+        if leased.new_state is not None and claim.rollback is None:
+            data, encoding = leased.new_state
+            completed = replace(completed, writes_state=True, state_payload=data, state_encoding=encoding)
+        if leased.has_codecs:
+            completed = await _coded(leased, completed)
+        require_size(completed.result_payload or b"", RESULT_BYTES_MAX, "the result")
+        return completed
 
     async def _call_with(
         self,
@@ -559,7 +562,6 @@ def _completed(claim: ClaimedWork, result: Any, expected: Any, unreached_steps: 
                 claim.execution_id,
                 error,
             )
-    require_size(data or b"", RESULT_BYTES_MAX, "the result")
     if unreached_steps:
         log.warning(
             "%s is completing without having reached these recorded steps: %s. Their effects are "
@@ -577,6 +579,18 @@ def _completed(claim: ClaimedWork, result: Any, expected: Any, unreached_steps: 
         unreached_steps=unreached_steps,
         source=LEASE_HOLDER,
     )
+
+
+async def _coded(leased: LeasedEngine, completed: CompleteExecutionArgs) -> CompleteExecutionArgs:
+    """Apply the app's codecs to a result and to a new state."""
+    if completed.result_payload is not None:
+        data, encoding = await leased.encode(completed.result_payload, completed.result_encoding)
+        completed = replace(completed, result_payload=data, result_encoding=encoding)
+    if completed.state_payload is not None:
+        data, encoding = await leased.encode(completed.state_payload, completed.state_encoding)
+        require_size(data, RESULT_BYTES_MAX, "the state")
+        completed = replace(completed, state_payload=data, state_encoding=encoding)
+    return completed
 
 
 def _given_back(claim: ClaimedWork, until: int) -> DelayExecutionArgs:

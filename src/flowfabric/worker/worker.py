@@ -23,7 +23,9 @@ from flowfabric.contracts.check import check
 from flowfabric.contracts.leases import ClaimBatchArgs, LeaseTtlMs
 from flowfabric.contracts.limits import CLAIM_BATCH_MAX, WORKER_TTL_MS
 from flowfabric.contracts.workers import RegisterWorkerArgs
+from flowfabric.core.coded_payloads import CODED
 from flowfabric.core.payload_marks import ARGUMENTS
+from flowfabric.engine.blob_sweeps import sweep_daily
 from flowfabric.engine.claims.scopes import QueueMatcher
 from flowfabric.engine.event_loop import running_loop
 from flowfabric.engine.ids import new_uuid4
@@ -123,6 +125,7 @@ class Worker:
         dependency_overrides: replacement dependency providers, keyed by the provider that they replace.
         dependencies: the dependencies that are opened around every handler.
         carried: the context variables that are set from each execution's tags.
+        sweeps_blobs: whether to remove the unreferenced blobs of the engine's ``Offload`` codec once a day.
 
     Raises:
         InvalidInput: an option is invalid.
@@ -142,7 +145,9 @@ class Worker:
         declarations: Iterable[Declaration] = (),
         dependencies: Sequence[Dependency] = (),
         carried: CarriedVariables | None = None,
+        sweeps_blobs: bool = False,
     ) -> None:
+        self._sweeps_blobs = sweeps_blobs
         self.options = _validated(options or WorkerOptions())
         self.instance_id = f"{socket.gethostname()}-{os.getpid()}-{new_uuid4()[:8]}"
         self._engine = engine
@@ -273,6 +278,7 @@ class Worker:
         topics = [claimable_topic(self._namespace, lane) for lane in self.options.lanes]
         heartbeat = asyncio.create_task(self._heartbeat.run(), name="flowfabric heartbeat")
         registration = asyncio.create_task(self._registration.run(), name="flowfabric registration")
+        sweeps = [asyncio.create_task(sweep_daily(self._engine))] if self._sweeps_blobs else []
         self._watchdog.start()
         isolation_here().workers.add(self._slots)
         # Subscribe to new work of every kind, since handlers may be added while the worker waits.
@@ -299,7 +305,7 @@ class Worker:
                 self._watchdog.stop()
                 registration.cancel()
                 heartbeat.cancel()
-                for task in (*self._running, *self._reporting, *self._runner.cache.evicted):
+                for task in (*self._running, *self._reporting, *self._runner.cache.evicted, *sweeps):
                     task.cancel()
                 await self._runner.close()
 
@@ -464,7 +470,7 @@ class Worker:
             policies=policies,
             with_journals=True,
             reports_stops=True,
-            encodings=frozenset({ARGUMENTS}),
+            encodings=frozenset({ARGUMENTS, CODED}),
             kinds=frozenset(handlers) or NO_KINDS,
             versions={kind: handler.version for kind, handler in handlers.items() if handler.version},
         )

@@ -60,7 +60,7 @@ async def _check_all(app: FlowFabric, arguments: Namespace) -> int:
         except ExecutionNotFound:  # The execution was deleted after it was listed.
             return None
 
-    async with open_engine(arguments) as engine:
+    async with open_engine(arguments, layers=[*filter(None, [app._codecs])]) as engine:  # noqa: SLF001
         open_filter = ExecutionFilter(open=True, kind=arguments.kind)
         async for page in pages(engine, ListExecutionSummariesArgs(filter=open_filter)):
             rows = [row for row in page.executions if row.execution_kind in app.handlers]

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from flowfabric import errors
 from flowfabric.contracts.executions import CreateExecutionArgs, DeclaredPart
+from flowfabric.core.coded_payloads import Parts, coded_header, wrap_parts
 from flowfabric.core.payload_marks import embedded
 from flowfabric.core.records import Ending, Execution, Message, Payload, key_for
 from flowfabric.core.rules.declarations import declarations_key, with_declaration
@@ -42,13 +43,19 @@ def submit_failure_hook(work: Work, execution: Execution, ending: Ending) -> Non
         "category": ending.category,
         "step": ending.step,
     }
+    if coded_header(payload.data, execution.payload_encoding):
+        data, encoding = wrap_parts(
+            Parts(payloads=[(payload.data, execution.payload_encoding)], fields=fields)
+        )
+    else:
+        data, encoding = embedded(fields, "input", payload.data, execution.payload_encoding), "json"
     bare = CreateExecutionArgs(
         execution_id=ending.hook_id,
         namespace=execution.namespace,
         lane_id=hook.lane_id,
         execution_kind=hook.kind,
-        input_payload=embedded(fields, "input", payload.data, execution.payload_encoding),
-        payload_encoding="json",
+        input_payload=data,
+        payload_encoding=encoding,
         priority=0,
         creator_identity="on_failure",
         tags={key: value for key, value in execution.tags.items() if key not in TAGS_LEFT_OUT},

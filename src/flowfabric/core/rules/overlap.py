@@ -22,6 +22,7 @@ from flowfabric.contracts.ids import partition_of
 from flowfabric.contracts.limits import IDEMPOTENCY_WINDOW_MS, PAYLOAD_BYTES_MAX, SAFE_INTEGER_MAX
 from flowfabric.contracts.overlap import OverlapAction, OverlapPolicy
 from flowfabric.contracts.states import BlockingReason, LifecyclePhase
+from flowfabric.core.coded_payloads import Parts, coded_header, parts_of, wrap_parts
 from flowfabric.core.commands import Overlapped, SubmitOverlappingArgs
 from flowfabric.core.filters import digest
 from flowfabric.core.payload_marks import joined_arrays
@@ -198,6 +199,8 @@ def _cancel(work: Work, others: list[Execution], own_id: str) -> tuple[str, ...]
 
 
 def _count_items(args: CreateExecutionArgs) -> int:
+    if (header := coded_header(args.input_payload, args.payload_encoding)) and header.items is not None:
+        return header.items
     try:
         if args.payload_encoding in (None, "json"):
             return len(_split_array(args.input_payload))
@@ -268,15 +271,23 @@ def _append(work: Work, execution: Execution, use: OverlapUse, args: CreateExecu
     """Append the submission's items if they fit, and make the batch due if it can take no more."""
     stored = work.read(Payload, execution.execution_id)
     assert stored is not None
-    joined = joined_arrays(stored.data, args.input_payload) if use.items + items <= use.policy.size else None
-    fits = joined is not None and len(joined) <= PAYLOAD_BYTES_MAX
+    lists = (stored.data, execution.payload_encoding), (args.input_payload, args.payload_encoding)
+    joined = _joined(*lists) if use.items + items <= use.policy.size else None
+    fits = joined is not None and len(joined[0]) <= PAYLOAD_BYTES_MAX
     if joined is not None and fits:
-        _set_input(work, execution, joined, execution.payload_encoding or args.payload_encoding)
+        _set_input(work, execution, *joined)
         execution.overlap = replace(use, submissions=use.submissions + 1, items=use.items + items)
     if not fits or use.items + items == use.policy.size:
         close_to_submissions(work, execution)
         _end_wait(work, execution, use)
     return fits
+
+
+def _joined(first: tuple[bytes, str | None], second: tuple[bytes, str | None]) -> tuple[bytes, str | None]:
+    if not (coded_header(*first) or coded_header(*second)):
+        return joined_arrays(first[0], second[0]), first[1] or second[1]
+    earlier = parts_of(*first) or Parts(payloads=[first])
+    return wrap_parts(Parts(payloads=[*earlier.payloads, second]))
 
 
 def _end_wait(work: Work, execution: Execution, use: OverlapUse) -> None:

@@ -11,6 +11,7 @@ from zoneinfo import ZoneInfo
 import msgspec
 
 from flowfabric.contracts.counts import CappedCount
+from flowfabric.core.coded_payloads import describe
 
 PAYLOAD_CHARS_MAX: Final = 16_000
 SUMMARY_CHARS_MAX: Final = 160
@@ -119,6 +120,8 @@ def span(since: str) -> str:
 
 def payload(data: bytes, chars_max: int = PAYLOAD_CHARS_MAX) -> str:
     """Format a payload: JSON is indented, other text is unchanged, and binary data shows only its size."""
+    if (description := describe(data)) is not None:
+        return description
     try:
         text = data.decode()
         if len(text) <= chars_max:

@@ -19,6 +19,7 @@ from flowfabric.contracts.flows import (
     SubmitFlowArgs,
     SubmitFlowResult,
 )
+from flowfabric.core.coded_payloads import coded_header
 from flowfabric.core.payload_marks import without_marks
 from flowfabric.core.policies import resolve_names
 from flowfabric.core.records import (
@@ -94,6 +95,16 @@ def _new_keys(args: SubmitFlowArgs) -> tuple[Key, ...]:
     return tuple(keys)
 
 
+def _input_digest(submission: CreateExecutionArgs, known: bytes = b"") -> bytes:
+    """Return the digest of an input, which is ``known`` unless the input is coded."""
+    header = coded_header(submission.input_payload, submission.payload_encoding)
+    return (
+        header.digest.encode()
+        if header and header.digest
+        else known or hashlib.sha256(submission.input_payload).digest()
+    )
+
+
 @rule(SubmitFlowArgs, subject=flow_subject, reads=_read_keys, creates=_new_keys)
 def submit_flow(work: Work, args: SubmitFlowArgs) -> SubmitFlowResult:
     """Atomically create a flow with its members and graph. Repeating the submission changes nothing.
@@ -111,7 +122,7 @@ def submit_flow(work: Work, args: SubmitFlowArgs) -> SubmitFlowResult:
             without_marks(submission.input_payload, submission.payload_encoding)
             for submission in args.executions
         ]
-        digests = [hashlib.sha256(submission.input_payload).digest() for submission in args.executions]
+        digests = [_input_digest(submission) for submission in args.executions]
         if flow.submission_sha256 not in (
             submission_digest(args, digests, "digests"),
             # Also accept the digests that earlier releases stored. Those releases encoded payloads without
@@ -138,7 +149,10 @@ def submit_flow(work: Work, args: SubmitFlowArgs) -> SubmitFlowResult:
         member = work.edit(work.execution(submission.execution_id))
         add_member(work, flow, member, name)
         members.append(member)
-    flow.submission_sha256 = submission_digest(args, [member.input_sha256 for member in members], "digests")
+    digests = [
+        _input_digest(one, member.input_sha256) for one, member in zip(executions, members, strict=True)
+    ]
+    flow.submission_sha256 = submission_digest(args, digests, "digests")
     if flow.graph is None:
         add_edges(
             work, AddEdgesArgs(flow_id=args.flow_id, edges=args.edges, groups=args.groups, seal=args.seal)

@@ -17,6 +17,7 @@ from flowfabric.contracts.leases import ClaimedWork, ReadNextClaimArgs
 from flowfabric.contracts.limits import RECLAIM_COUNT_MAX, SAFE_INTEGER_MAX
 from flowfabric.contracts.policy import require_capabilities
 from flowfabric.contracts.states import AttemptLifecycle, AttemptType, LifecyclePhase
+from flowfabric.core.coded_payloads import CODED, coded_header
 from flowfabric.core.commands import (
     CandidateClaimed,
     CandidateEnded,
@@ -178,6 +179,8 @@ def claim_candidate(work: Work, args: ClaimCandidateArgs) -> ClaimCandidateResul
         execution.begin_journal(offered)
     payload = work.read(Payload, args.execution_id)
     assert payload is not None
+    if CODED not in args.encodings and coded_header(payload.data, execution.payload_encoding):
+        raise errors.CapabilityMismatch(execution_id=args.execution_id, encoding=execution.payload_encoding)
     return CandidateClaimed(work=claimed_work(work, execution, payload, resumed=resumed))
 
 

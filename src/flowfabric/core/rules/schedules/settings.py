@@ -20,6 +20,7 @@ from flowfabric.contracts.schedules import (
     ScheduleTiming,
     ScheduleUpdated,
 )
+from flowfabric.core.coded_payloads import coded_header
 from flowfabric.core.cron import time_after
 from flowfabric.core.payload_marks import without_marks
 from flowfabric.core.records import Schedule, ScheduleTemplate, Settings, in_order, schedule_identity
@@ -71,7 +72,12 @@ def create_schedule(work: Work, args: CreateScheduleArgs) -> ScheduleUpdated:
     require_budgets_and_quota(work, with_declaration(work, template.submission).policy, args.namespace)
     schedule = work.edit(existing or Schedule(namespace=args.namespace, name=args.name, ended=True))
     schedule.version = 0
-    _apply(work, schedule, overrides.new_settings(values, overrides.digest_of(values, template)), template)
+    _apply(
+        work,
+        schedule,
+        overrides.new_settings(values, overrides.digest_of(values, _comparable(template))),
+        template,
+    )
     log_schedule_action(work, "schedule_created", args, new=str(args.timing), kind=schedule.execution_kind)
     return CHANGED
 
@@ -94,7 +100,7 @@ def declare_schedule(work: Work, args: DeclareScheduleArgs) -> ScheduleUpdated:
         template, values, digest = None, before.declared, overrides.ABSENT
     else:
         template, values = _template(args, args.submission, args.delay_ms), _values(args.timing)
-        digest = overrides.digest_of(values, template)
+        digest = overrides.digest_of(values, _comparable(template))
     # A declaration from a higher handler version always counts as newer, so ignore the declaration history of
     # the lower version.
     known = before if version == schedule.version else replace(before, digest=None, history=(), workers=())
@@ -293,7 +299,16 @@ def _is_declared_as(
         submission, input_payload=without_marks(submission.input_payload, submission.payload_encoding)
     )
     templates = (replace(template, submission=submission), replace(template, submission=unmarked))
-    return _settings_of(schedule).declared == values and template_of(work, schedule) in templates
+    stored = _comparable(template_of(work, schedule))
+    return _settings_of(schedule).declared == values and stored in map(_comparable, templates)
+
+
+def _comparable(template: ScheduleTemplate) -> ScheduleTemplate:
+    """Return a template with a coded input replaced by its digest, because its bytes may differ each time."""
+    header = coded_header(template.submission.input_payload, template.submission.payload_encoding)
+    if header is None or not header.digest:
+        return template
+    return replace(template, submission=replace(template.submission, input_payload=header.digest.encode()))
 
 
 def _conflict(schedule: Schedule) -> errors.ScheduleConflict:

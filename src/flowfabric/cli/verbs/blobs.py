@@ -1,0 +1,38 @@
+"""The ``sweep-blobs`` subcommand, which removes the blobs that no record refers to."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from msgspec.structs import asdict
+
+from flowfabric.cli.exits import UsageError
+from flowfabric.cli.output import print_result
+from flowfabric.cli.session import open_engine, run
+from flowfabric.cli.verbs.worker import load_app
+from flowfabric.engine.blob_sweeps import sweep
+from flowfabric.engine.engine import Engine
+
+if TYPE_CHECKING:
+    from argparse import Namespace
+
+    from flowfabric.codec import Offload
+
+
+def sweep_blobs(arguments: Namespace) -> int:
+    """Run ``flowfabric sweep-blobs``."""
+    app = load_app(arguments.app)
+    codecs = app._codecs  # noqa: SLF001
+    if codecs is None or codecs.offload is None:
+        raise UsageError("The app has no blobs, because Offload is not among its codecs.")
+    arguments.url = arguments.url_given or app.url
+    return run(_sweep(codecs.offload, arguments))
+
+
+async def _sweep(offload: Offload, arguments: Namespace) -> int:
+    async with open_engine(arguments, everywhere=True) as engine:
+        if not isinstance(engine, Engine):
+            raise UsageError("A sweep reads every record, so it needs the store's URL and not a server's.")
+        swept = await sweep(engine.store, offload)
+    line = f"{swept.removed} removed, {swept.marked} marked for the next sweep, {swept.referenced} in use"
+    return print_result(arguments, asdict(swept), line)

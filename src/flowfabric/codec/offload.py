@@ -1,0 +1,125 @@
+"""A codec that keeps large values in a folder or a bucket."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import re
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final
+
+from flowfabric.codec.errors import Undecodable, Unencodable
+from flowfabric.util.arguments import refusal
+
+BLOB_BYTES_MAX: Final = 256 * 1024 * 1024
+REFERENCE: Final = re.compile(rb"flowfabric-blob:([0-9a-f]{32}):([0-9a-f]{64})")
+"""The stored reference to a blob, with the blob's name and its SHA-256."""
+_BLOB_FILE: Final = re.compile(r"([0-9a-f]{32})\.blob")
+_SWEEP_FILE: Final = "sweep.json"
+
+
+class Offload:
+    """A codec that stores large values as blobs, through ``fsspec``. It needs the ``offload`` extra.
+
+    It must be the last codec, and its folder must belong to one store; see ``flowfabric sweep-blobs``.
+
+    Args:
+        url: a folder, or a URL such as ``s3://bucket/flowfabric``, for which fsspec's driver is installed.
+        above: the size in bytes above which a value becomes a blob.
+        options: the options of the fsspec file system, such as credentials.
+
+    Raises:
+        InvalidInput: ``url`` is empty, or ``above`` is not a number of bytes.
+    """
+
+    name = "offload"
+
+    def __init__(self, url: str | os.PathLike[str], above: int = 256 * 1024, **options: Any) -> None:
+        try:
+            from fsspec.core import url_to_fs  # type: ignore[import-untyped]  # noqa: PLC0415 - an extra
+        except ImportError as error:
+            raise ImportError("Offload needs fsspec: install flowfabric[offload]") from error
+        if type(above) is not int or above < 0:
+            raise refusal("above", above, "a number of bytes")
+        if not os.fspath(url):
+            raise refusal("url", url, "a folder, or the URL of a bucket")
+        self._above = above
+        self._files, root = url_to_fs(os.fspath(url), **options)
+        self._root = root.rstrip("/")
+
+    def encode(self, data: bytes) -> bytes | None:
+        """Store a large value durably and return a reference to it. Return None for a small value.
+
+        Raises:
+            Unencodable: the value has more than 256 MiB.
+        """
+        if len(data) <= self._above:
+            return None
+        if len(data) > BLOB_BYTES_MAX:
+            raise Unencodable(f"the value has {len(data)} bytes and Offload's limit is {BLOB_BYTES_MAX}")
+        name = os.urandom(16).hex()
+        self._write(f"{name}.blob", data)
+        return f"flowfabric-blob:{name}:{hashlib.sha256(data).hexdigest()}".encode()
+
+    def decode(self, data: bytes) -> bytes:
+        """Return the blob that a reference names.
+
+        Raises:
+            Undecodable: the blob is missing, or does not match its digest.
+        """
+        if (reference := REFERENCE.fullmatch(data)) is None:
+            raise Undecodable("the value is not a reference to a blob")
+        name, digest = (part.decode() for part in reference.groups())
+        try:
+            blob: bytes = self._files.cat_file(f"{self._root}/{name}.blob")
+        except FileNotFoundError:
+            raise Undecodable(f"the blob {name} is missing") from None
+        if hashlib.sha256(blob).hexdigest() != digest:
+            raise Undecodable(f"the blob {name} does not match its digest")
+        return blob
+
+    def names(self) -> set[str]:
+        """Return the names of all blobs. Other files in the folder are ignored."""
+        self._files.invalidate_cache()
+        try:
+            paths = self._files.ls(self._root, detail=False)
+        except FileNotFoundError:
+            return set()
+        return {match[1] for path in paths if (match := _BLOB_FILE.fullmatch(path.rpartition("/")[2]))}
+
+    def remove(self, names: set[str]) -> None:
+        """Delete blobs, unless they are gone already."""
+        for name in names:
+            with suppress(FileNotFoundError):
+                self._files.rm_file(f"{self._root}/{name}.blob")
+
+    def read_sweep(self) -> bytes | None:
+        """Return the record of the latest sweep, or None if there was none."""
+        try:
+            return bytes(self._files.cat_file(f"{self._root}/{_SWEEP_FILE}"))
+        except FileNotFoundError:
+            return None
+
+    def write_sweep(self, data: bytes) -> None:
+        """Replace the record of the latest sweep."""
+        self._write(_SWEEP_FILE, data)
+
+    def _write(self, name: str, data: bytes) -> None:
+        if "file" not in self._files.protocol:
+            self._files.pipe_file(f"{self._root}/{name}", data)
+            return
+        # A bucket has stored an object when its upload ends, but fsspec does not flush local files to disk.
+        folder = Path(self._root)
+        missing = [path for path in (folder, *folder.parents) if not path.exists()]
+        folder.mkdir(parents=True, exist_ok=True)
+        with (folder / name).open("wb") as file:
+            file.write(data)
+            file.flush()
+            os.fsync(file.fileno())
+        for changed in (folder, *(path.parent for path in missing)):
+            descriptor = os.open(changed, os.O_RDONLY)
+            try:
+                os.fsync(descriptor)
+            finally:
+                os.close(descriptor)

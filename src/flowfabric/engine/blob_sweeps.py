@@ -1,0 +1,105 @@
+"""Removing the blobs of ``Offload`` that no record refers to.
+
+A reference can be copied from record to record, so blobs are not counted but searched for. A search is no
+snapshot, and a blob is written before its record. A blob is therefore removed only if two sweeps in a row
+find no reference to it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from flowfabric import errors
+from flowfabric.codec.offload import REFERENCE
+from flowfabric.core.records import KEYRING_ID, RECORD_TYPES, Execution, Keyring
+from flowfabric.engine.engine import Engine
+from flowfabric.engine.operations.lists import load_one, load_records
+
+if TYPE_CHECKING:
+    from flowfabric.codec import Offload
+    from flowfabric.engine.interface import AnyEngine
+    from flowfabric.stores.base import Store
+
+PAGE: Final = 32
+DAY_MS: Final = 86_400_000
+CHECK_S: Final = 3_600.0
+
+log = logging.getLogger("flowfabric.worker")
+
+
+class LastSweep(msgspec.Struct, frozen=True):
+    """The record that a sweep leaves beside the blobs."""
+
+    swept_at: int = 0
+    store: tuple[str, ...] = ()
+    """The ids and installation times of the store's signing keys, by which the next sweep knows the store."""
+    unreferenced: frozenset[str] = frozenset()
+
+
+class Swept(msgspec.Struct, frozen=True, kw_only=True):
+    """The numbers of blobs that a sweep has kept, has marked for the next sweep, and has removed."""
+
+    referenced: int
+    marked: int
+    removed: int
+
+
+async def sweep(store: Store, offload: Offload) -> Swept:
+    """Remove the blobs that both the previous sweep and this one find unreferenced.
+
+    Raises:
+        InvalidInput: the blobs were last swept for another store.
+        StoreError: a record could not be read; nothing was removed.
+    """
+    last, ring = await _last_sweep(offload), await load_one(store, Keyring, KEYRING_ID)
+    identity = () if ring is None else tuple(f"{key.kid}@{key.installed_at}" for key in ring.keys)
+    if not identity or (last.store and set(last.store).isdisjoint(identity)):
+        raise errors.InvalidInput(
+            "The blobs seem to belong to another store, so none were removed. Give each store a folder of "
+            "its own. If this is the right store, delete sweep.json beside the blobs.",
+            field="codec",
+        )
+    names = await asyncio.to_thread(offload.names)
+    unreferenced = names - await _references(store)
+    removed = unreferenced & last.unreferenced
+    await asyncio.to_thread(offload.remove, removed)
+    record = LastSweep(await store.now(), identity, frozenset(unreferenced - removed))
+    await asyncio.to_thread(offload.write_sweep, msgspec.json.encode(record))
+    return Swept(referenced=len(names - unreferenced), marked=len(record.unreferenced), removed=len(removed))
+
+
+async def _last_sweep(offload: Offload) -> LastSweep:
+    data = await asyncio.to_thread(offload.read_sweep)
+    with suppress(msgspec.DecodeError):  # A sweep that was interrupted while it wrote does not count.
+        return msgspec.json.decode(data or b"{}", type=LastSweep)
+    return LastSweep()
+
+
+async def _references(store: Store) -> set[str]:
+    """Return the names of the blobs that any record of any namespace refers to."""
+    names: set[str] = set()
+    for kind in RECORD_TYPES.keys() - {Execution.KIND}:
+        after = None
+        while keys := await store.list_keys(f"{kind}/", after=after, limit=PAGE):
+            for record in await load_records(store, keys):
+                names.update(name.decode() for name, _ in REFERENCE.findall(msgspec.msgpack.encode(record)))
+            after = keys[-1]
+    return names
+
+
+async def sweep_daily(engine: AnyEngine) -> None:
+    """Sweep whenever no process has for a day, if the engine has ``Offload`` and opens its store itself."""
+    offload = None if engine.codecs is None else engine.codecs.offload
+    while offload is not None and isinstance(engine, Engine):
+        await asyncio.sleep(CHECK_S * random.random())  # noqa: S311 - keeps workers apart
+        try:
+            if (await _last_sweep(offload)).swept_at + DAY_MS <= await engine.store.now():
+                log.info("the daily sweep of blobs has ended: %s", await sweep(engine.store, offload))
+        except Exception as error:  # noqa: BLE001 - a file system may raise anything, and the worker goes on
+            log.warning("the daily sweep of blobs failed: %s: %s", type(error).__name__, error)

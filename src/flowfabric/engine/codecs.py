@@ -1,0 +1,285 @@
+"""An app's codecs, applied to the payloads of commands and undone in the payloads of their results.
+
+Inputs and signals are encoded by the layer. A worker encodes results, steps and states itself, because it
+must repeat only the encoding if that fails.
+
+A payload that cannot be decoded stays as it is, and whoever reads it gets ``Undecodable``. One such payload
+therefore does not fail a reply that has others, such as a batch of claims.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import inspect
+import logging
+import operator
+import re
+from collections.abc import Awaitable, Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar, Unpack
+
+import msgspec
+from msgspec.structs import replace
+
+from flowfabric.codec import Offload, Undecodable, Unencodable
+from flowfabric.contracts.children import SubmitChildrenArgs
+from flowfabric.contracts.executions import CreateExecutionArgs
+from flowfabric.contracts.flows import ParentResult, SubmitFlowArgs
+from flowfabric.contracts.forks import ForkExecutionArgs
+from flowfabric.contracts.history import SignalInfo
+from flowfabric.contracts.journal import JournalEntry
+from flowfabric.contracts.leases import ClaimedWork
+from flowfabric.contracts.locks import LockInfo
+from flowfabric.contracts.reads import ExecutionContext, GetExecutionResultArgs
+from flowfabric.contracts.runs import RunView
+from flowfabric.contracts.signals import BufferSignalArgs, DeliverSignalArgs, ResumeSignal, SendSignalArgs
+from flowfabric.core.coded_payloads import (
+    MARKER,
+    PARTS,
+    Header,
+    body_of,
+    coded_header,
+    header_of,
+    parts_of,
+    wrap,
+)
+from flowfabric.core.payload_marks import embedded, joined_arrays, without_marks
+from flowfabric.util.arguments import refusal
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from flowfabric.contracts.base import Command
+    from flowfabric.engine.layers import BatchOptions, CallOptions, EntryPoint
+
+R = TypeVar("R")
+C = TypeVar("C")
+
+CODECS_MAX: Final = 4
+_NAME: Final = re.compile(r"[a-z][a-z0-9_-]{0,31}")
+_RESERVED: Final = ("arguments", PARTS)
+
+_SENT: Final[dict[type, str]] = {
+    CreateExecutionArgs: "input_payload",
+    ForkExecutionArgs: "input_payload",
+    SendSignalArgs: "payload",
+    DeliverSignalArgs: "payload",
+    BufferSignalArgs: "payload",
+}
+"""The commands with a payload to encode, and the payload's field. Its encoding is ``payload_encoding``."""
+_LISTED: Final[dict[type, str]] = {SubmitFlowArgs: "executions", SubmitChildrenArgs: "children"}
+
+_RECEIVED: Final[dict[type, tuple[tuple[str, str | None], ...]]] = {
+    ClaimedWork: (("input_payload", "payload_encoding"),),
+    CreateExecutionArgs: (("input_payload", "payload_encoding"),),
+    ExecutionContext: (("input_payload", None),),
+    RunView: (("result", "result_encoding"), ("input", None)),
+    ParentResult: (("result", "encoding"),),
+    LockInfo: (("state", "state_encoding"),),
+    ResumeSignal: (("payload", "payload_encoding"),),
+    SignalInfo: (("payload", "payload_encoding"),),
+}
+"""The parts of results that have payloads, with the field of each payload and of its encoding, if any."""
+
+log = logging.getLogger("flowfabric")
+
+
+class Codec(Protocol):
+    """A transformation of stored bytes, for ``FlowFabric(codec=...)``. Methods may be plain or async.
+
+    A codec that hides values also has ``digest(data) -> bytes``, which returns a keyed digest.
+    """
+
+    @property
+    def name(self) -> str:
+        """A short lower-case word, which is stored with every value that the codec has changed."""
+
+    def encode(self, data: bytes, /) -> bytes | Awaitable[bytes | None] | None:
+        """Return the bytes to store, or None to store ``data`` as it is."""
+
+    def decode(self, data: bytes, /) -> bytes | Awaitable[bytes]:
+        """Return the bytes that ``encode`` was given."""
+
+
+class Codecs:
+    """The codecs of one app, in the order in which they encode. The object is a layer for an engine.
+
+    Attributes:
+        offload: the ``Offload`` codec, if there is one.
+
+    Raises:
+        InvalidInput: a codec lacks a method or a valid name, or ``Offload`` is not the last.
+    """
+
+    def __init__(self, codec: Codec | Sequence[Codec]) -> None:
+        codecs = list(codec) if isinstance(codec, Sequence) else [codec]
+        self._codecs: dict[str, Codec] = {}
+        for one in codecs:
+            name = getattr(one, "name", None)
+            if not all(callable(getattr(one, method, None)) for method in ("encode", "decode")):
+                raise refusal("codec", type(one).__name__, "an object with a name, encode() and decode()")
+            if not isinstance(name, str) or not _NAME.fullmatch(name) or name in (*_RESERVED, *self._codecs):
+                raise refusal("codec", name, "named by a short lower-case word of its own")
+            self._codecs[name] = one
+        if len(codecs) > CODECS_MAX:
+            raise refusal("codec", len(codecs), f"at most {CODECS_MAX} codecs")
+        if any(isinstance(one, Offload) for one in codecs[:-1]):
+            raise refusal("codec", "Offload", "the last codec, so that a sweep can read its references")
+        self.offload = next((one for one in codecs if isinstance(one, Offload)), None)
+        self._digest = next((digest for one in codecs if (digest := getattr(one, "digest", None))), None)
+
+    def __call__(self, inner: EntryPoint) -> EntryPoint:
+        """Return an entry point that applies the codecs around ``inner``."""
+        return _Coding(inner, self)
+
+    async def encode(
+        self, data: bytes, encoding: str | None, *, is_compared: bool = False, items: int | None = None
+    ) -> tuple[bytes, str | None]:
+        """Return a payload to store, with its encoding. With ``is_compared``, it includes a digest."""
+        if coded_header(data, encoding) is not None:
+            return data, encoding
+        body, names = data, []
+        for name, codec in self._codecs.items():
+            if (changed := await _call(codec.encode, body)) is not None:
+                body = changed
+                names.append(name)
+        if not names:
+            return data, encoding
+        digest = b""
+        if is_compared:
+            plain = without_marks(data, encoding)
+            keyed = None if self._digest is None else await _call(self._digest, plain)
+            digest = hashlib.sha256(plain if keyed is None else keyed).digest()
+        header = Header(
+            codecs=tuple(names), size=len(data), encoding=encoding, digest=digest.hex(), items=items
+        )
+        return wrap(header, body)
+
+    async def _decode(self, data: bytes, header: Header) -> tuple[bytes, str | None]:
+        if (parts := parts_of(data, f"+{PARTS}")) is not None:
+            plain = [
+                payload if (own := coded_header(*payload)) is None else await self._decode(payload[0], own)
+                for payload in parts.payloads
+            ]
+            if parts.fields is not None:
+                return embedded(parts.fields, "input", *plain[0]), "json"
+            return joined_arrays(*(array for array, _ in plain)), "json"
+        body = body_of(data)
+        for name in reversed(header.codecs):
+            if name not in self._codecs:
+                raise Undecodable(f"the app has no codec {name!r}")
+            if (decoded := await _call(self._codecs[name].decode, body)) is None:
+                raise Undecodable(f"the codec {name!r} returned None")
+            body = decoded
+        return body, header.encoding
+
+    async def _decoded(self, data: bytes, header: Header | None) -> tuple[bytes, str | None] | None:
+        """Return a plain payload with its encoding, or None if it is not coded or cannot be decoded."""
+        try:
+            return None if header is None else await self._decode(data, header)
+        except Exception as error:  # noqa: BLE001 - a codec may raise anything, and the reader is told
+            log.warning("a stored value cannot be decoded: %s: %s", type(error).__name__, error)
+            return None
+
+    async def encode_command(self, command: C) -> C:
+        """Return a command with its inputs or its signal encoded."""
+        given: Any = command
+        if (field := _LISTED.get(type(command))) is not None:
+            listed = tuple([await self.encode_command(one) for one in getattr(command, field)])
+            given = replace(given, **{field: listed})
+        elif isinstance(getattr(command, "submission", None), CreateExecutionArgs):
+            given = replace(given, submission=await self.encode_command(given.submission))
+        elif (field := _SENT.get(type(command))) and (data := getattr(command, field)) is not None:
+            data, encoding = await self.encode(
+                data, given.payload_encoding, is_compared=True, items=_items(given)
+            )
+            given = replace(given, **{field: data}, payload_encoding=encoding)
+        encoded: C = given
+        return encoded
+
+    async def decode_result(self, result: Any) -> Any:
+        """Return a command's result, or a part of it, with its payloads decoded."""
+        if type(result) in (tuple, list):
+            parts = [await self.decode_result(part) for part in result]
+            return result if all(map(operator.is_, parts, result)) else type(result)(parts)
+        if not isinstance(result, msgspec.Struct):
+            return result
+        changes: dict[str, Any] = {}
+        for name in result.__struct_fields__:
+            part = getattr(result, name)
+            if (
+                isinstance(part, (tuple, list, msgspec.Struct))
+                and (new := await self.decode_result(part)) is not part
+            ):
+                changes[name] = new
+        for name, encoding_name in _RECEIVED.get(type(result), ()):
+            data = getattr(result, name)
+            header = coded_header(data, getattr(result, encoding_name)) if encoding_name else header_of(data)
+            if (plain := await self._decoded(data, header)) is not None:
+                changes |= {name: plain[0], **({encoding_name: plain[1]} if encoding_name else {})}
+        if type(result) is JournalEntry:
+            changes |= await self._entry_changes(result)
+        return replace(result, **changes) if changes else result
+
+    async def _entry_changes(self, entry: JournalEntry) -> dict[str, Any]:
+        if any(coded_header(signal.payload, signal.payload_encoding) for signal in entry.signals):
+            return {"is_checked": False}  # The engine could not compare the signal with its schema.
+        value = entry.value
+        if value is None or MARKER not in value[:32]:
+            return {}
+        if (header := header_of(value)) is not None:
+            return {"value": plain[0]} if (plain := await self._decoded(value, header)) else {}
+        with suppress(msgspec.DecodeError, UnicodeError):
+            data, encoding = msgspec.msgpack.decode(value, type=tuple[bytes, str])
+            if plain := await self._decoded(data, coded_header(data, encoding)):
+                return {"value": msgspec.msgpack.encode(plain)}
+        return {}
+
+    async def decode_reply(self, command: Command[Any], result: Any) -> Any:
+        """Return the result of a command with its payloads decoded."""
+        if type(command) is GetExecutionResultArgs and isinstance(result, bytes):
+            return (await self._decoded(result, header_of(result)) or (result,))[0]
+        return await self.decode_result(result)
+
+
+class _Coding:
+    """The entry point that applies an app's codecs."""
+
+    def __init__(self, inner: EntryPoint, codecs: Codecs) -> None:
+        self._inner, self._codecs = inner, codecs
+
+    async def execute(self, command: Command[R], **options: Unpack[CallOptions]) -> R:
+        outcome = await self._inner.execute(await self._codecs.encode_command(command), **options)
+        decoded: R = await self._codecs.decode_reply(command, outcome)
+        return decoded
+
+    async def execute_many(
+        self, commands: Sequence[Command[R]], **options: Unpack[BatchOptions]
+    ) -> list[R | Exception]:
+        encoded = [await self._codecs.encode_command(command) for command in commands]
+        outcomes = await self._inner.execute_many(encoded, **options)
+        return [await self._codecs.decode_reply(*pair) for pair in zip(commands, outcomes, strict=True)]
+
+
+def _items(command: object) -> int | None:
+    """Return the length of a submission's list, if the submission may join a batch."""
+    if not isinstance(command, CreateExecutionArgs) or command.payload_encoding not in (None, "json"):
+        return None
+    if command.overlap.size if command.overlap is not None else command.declared_parts:
+        with suppress(msgspec.DecodeError, RecursionError):
+            return len(msgspec.json.decode(command.input_payload, type=list[msgspec.Raw]))
+    return None
+
+
+async def _call(method: Callable[[bytes], Any], data: bytes) -> bytes | None:
+    """Call a codec's method. A plain method runs in a thread, because it may block."""
+    if inspect.iscoroutinefunction(method):
+        result = await method(data)
+    elif inspect.isawaitable(result := await asyncio.to_thread(method, data)):
+        result = await result
+    if result is not None and not isinstance(result, (bytes, bytearray, memoryview)):
+        raise Unencodable(
+            f"a codec must return bytes, but {method.__name__} returned a {type(result).__name__}"
+        )
+    return None if result is None else bytes(result)

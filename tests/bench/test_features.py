@@ -1,0 +1,17 @@
+import pytest
+
+from bench import locks, offload
+
+
+@pytest.mark.slow
+@pytest.mark.realtime
+async def test_the_benchmark_of_locks_does_its_work(tmp_path):
+    figures = await locks.measure(f"sqlite:///{tmp_path}/bench.db", keys=3, requests=locks.SAMPLE)
+    assert [figure.value > 0 for figure in figures] == [True] * 4
+
+
+@pytest.mark.slow
+@pytest.mark.realtime
+async def test_the_benchmark_of_large_values_does_its_work(tmp_path):
+    figures = await offload.measure(f"sqlite:///{tmp_path}/bench.db", size=2 * offload.MIB)
+    assert [figure.value > 0 for figure in figures] == [True] * 4
