@@ -7,7 +7,3 @@ class Undecodable(ValueError):
 
 class Unencodable(TypeError):
     """A value cannot be stored: it is not JSON-serialisable, part of it would be lost, or it is too large."""
-
-
-# Stored failures and tracebacks name these classes by the module that exports them.
-Undecodable.__module__ = Unencodable.__module__ = "flowfabric.codec"

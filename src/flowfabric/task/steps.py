@@ -110,6 +110,7 @@ async def run_step(
             fingerprint=fingerprint,
             given_up=(waits_label(journal_key),) if tries.has_made_calls else (),
         )
+        del value  # It may be large, and the caller gets a decoded copy.
         return journal.value_of(entry, returns)
 
 
