@@ -54,6 +54,7 @@ nav:
       - children.md
       - locks.md
       - codecs.md
+      - recipes.md
       - flows.md
       - signals.md
       - approvals.md

@@ -131,11 +131,22 @@ def test_the_import_streams_its_progress_to_the_end(store, start):
     assert "event: ended" in events
 
 
+@pytest.mark.parametrize("store", STORES)
+def test_the_chat_streams_a_turn_and_remembers_it(store, start):
+    port = free_port()
+    start("chat/demo.py", store, PORT=str(port))
+    patient = httpx.HTTPTransport(retries=9)
+    with httpx.Client(base_url=f"http://127.0.0.1:{port}", transport=patient, timeout=60) as browser:
+        turn = browser.post("/chats/a", json={"text": "hello"}).json()
+        assert '"payload":"remember "' in browser.get(f"/turns/{turn}/events").text
+        assert browser.get("/chats/a").json()["lines"][0] == "hello"
+
+
 def test_every_example_is_listed_and_run():
     programs = {
         path.relative_to(EXAMPLES).as_posix()
         for path in (*EXAMPLES.glob("*.py"), *EXAMPLES.glob("*/demo.py"))
     }
-    assert programs == {*PRINTS, "progress/demo.py", "document_review/demo.py"}
+    assert programs == {*PRINTS, "chat/demo.py", "progress/demo.py", "document_review/demo.py"}
     listing = (EXAMPLES / "README.md").read_text(encoding="utf-8")
     assert [program for program in PRINTS if f"({program})" not in listing] == []

@@ -323,6 +323,13 @@ async def coded_values(task, world):
 
 
 @feature
+async def approved_call(task, world):
+    def refund(cents: int) -> None: ...
+
+    return await task.approve_call(refund, {"cents": 999}, of=["ada"])
+
+
+@feature
 async def map_of_handler(task, world):
     return await task.map("child", [world.job("part 1", HOUR), world.job("part 2")], concurrency=1)
 

@@ -80,6 +80,10 @@ class OpenApproval(msgspec.Struct, frozen=True, kw_only=True):
     deadline: datetime | None
     schema: dict[str, Any]
     """The JSON Schema of an answer, from which a form can be built."""
+    arguments: dict[str, Any] | None = None
+    """For ``Task.approve_call``, the call's current arguments as JSON values."""
+    editable: bool = False
+    """Whether an approver may give other ``arguments``."""
 
 
 def open_approval(info: QuestionInfo) -> OpenApproval:
@@ -97,6 +101,8 @@ def open_approval(info: QuestionInfo) -> OpenApproval:
         asked_at=_instant(info.asked_at),
         deadline=None if info.deadline is None else _instant(info.deadline),
         schema=_parsed(info.payload_schema),
+        arguments=_parsed(info.arguments) if info.arguments else None,
+        editable=info.editable,
     )
 
 

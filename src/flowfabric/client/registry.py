@@ -36,7 +36,7 @@ class HandlerOptions(TypedDict, total=False):
     """The priority, from 0 (the default) to 9000. Executions with a higher priority are claimed first."""
     retries: int | None
     """How many times a failed attempt is retried; ``retries=3`` allows 4 attempts."""
-    backoff: Backoff | None
+    backoff: Backoff | timedelta | float | None
     """The policy for the delay between attempts."""
     retry_on: Iterable[str | type[Exception]]
     """The exception classes (including subclasses) and failure categories to retry.

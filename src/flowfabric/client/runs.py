@@ -348,7 +348,8 @@ class Run(Generic[T]):
         Args:
             name: the approval's name, or the ``waitpoint_id`` of its ``OpenApproval``.
             by: the name of the person who approves. It is trusted, so authenticate the person first.
-            fields: the other fields of the approval's ``payload_type``, such as ``comment``.
+            fields: the other fields of the approval's ``payload_type``, such as ``comment``. For
+                ``Task.approve_call``, ``arguments`` repeats or edits the call's arguments.
 
         Raises:
             Unauthorized: this person was not asked, or has been revoked.

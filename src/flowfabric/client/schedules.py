@@ -253,6 +253,8 @@ async def schedule_creation(
     for option in ("execution_id", "idempotency_key", "deadline"):
         if options.get(option):
             raise refusal(option, options.get(option), "absent: a schedule submits many executions")
+    if isinstance(delay := options.get("delay"), datetime):
+        raise refusal("delay", delay, "seconds or a timedelta: a schedule submits many executions")
     require_queued(options.get("overlap"), "for a schedule, whose own rule is Cron(..., overlap=...)")
     [submission] = await Submissions({}, namespace).creations(
         clock, handler, [value], {**options, "delay": None}
@@ -262,7 +264,7 @@ async def schedule_creation(
         name=name,
         timing=timing_of(when),
         submission=submission,
-        delay_ms=delay_ms(options.get("delay")) or 0,
+        delay_ms=delay_ms(delay) or 0,
     )
 
 

@@ -55,6 +55,8 @@ The comma-separated list has one item per input. The item is empty if that input
 EARLY: Final = SUBMISSION_TIME_FIELDS
 """The former name of ``SUBMISSION_TIME_FIELDS``, kept for existing programs."""
 
+_TIMESTAMP_MIN: Final = 10**9
+
 _ids = StickyIds()
 
 
@@ -70,10 +72,10 @@ class SubmitOptions(TypedDict, total=False):
 
     An empty key is ignored. ``key_window`` sets how long the key stays in effect.
     """
-    delay: timedelta | float | None
-    """How long to wait before a worker may claim the execution, in seconds or as a timedelta."""
-    deadline: datetime | None
-    """The time at which the execution expires if it has not ended."""
+    delay: datetime | timedelta | float | None
+    """When a worker may claim the execution: an aware datetime, or seconds or a timedelta from now."""
+    deadline: datetime | timedelta | float | None
+    """When the unfinished execution expires: an aware datetime, or seconds or a timedelta from now."""
     tags: dict[str, str] | None
     """Labels for the execution, such as ``{"team.name": "media"}``."""
     policy: ExecutionPolicy | None
@@ -136,10 +138,10 @@ def require_options(options: SubmitOptions) -> None:
     failure_hook(options.get("on_failure"))
     names(options.get("budgets"), "budgets")
     amounts(options.get("limits"), "limits")
-    delay_ms(options.get("delay"))
+    _time_of(options.get("delay"), "delay")
     if _key_window_ms(options) is not None and not options.get("idempotency_key"):
         raise refusal("key_window", options.get("key_window"), "given together with an idempotency_key")
-    instant_ms(options.get("deadline"), "deadline")
+    _time_of(options.get("deadline"), "deadline")
 
 
 class Submissions:
@@ -174,9 +176,10 @@ class Submissions:
             if isinstance(hook := options.get("on_failure"), str) and hook in self._handlers:
                 options = options.copy()
                 options["on_failure"] = self._handlers[hook]
-            policy, deadline = _policy_of(options), instant_ms(options.get("deadline"), "deadline")
-            if (wait_ms := delay_ms(options.get("delay"))) is not None:
-                delay_until = await clock.now() + wait_ms
+            policy = _policy_of(options)
+            times = _time_of(options.get("delay"), "delay"), _time_of(options.get("deadline"), "deadline")
+            now = await clock.now() if any(is_span for _, is_span in times) else 0
+            delay_until, deadline = (at if at is None else at + now * is_span for at, is_span in times)
         registered = self._known(handler)
         kind = handler if isinstance(handler, str) else handler.kind
         if registered is not None and registered.policy is not None:
@@ -499,6 +502,17 @@ def _with_runs(refusal: Exception, runs: list[Run[Any]], unconfirmed: list[int])
         f"error was raised for input {unconfirmed[0]}."
     )
     return error
+
+
+def _time_of(value: datetime | timedelta | float | None, name: str) -> tuple[int | None, bool]:
+    """Return a ``delay`` or a ``deadline`` in milliseconds, and whether it counts from now."""
+    if value is None or isinstance(value, datetime):
+        return instant_ms(value, name), False
+    if name == "delay":
+        return delay_ms(value), True
+    if isinstance(value, (int, float)) and value >= _TIMESTAMP_MIN:
+        raise refusal(name, value, "seconds from now, a timedelta or a datetime with a zone, not a timestamp")
+    return milliseconds(value, name, may_be_zero=False), True
 
 
 def _key_window_ms(options: SubmitOptions) -> int | None:

@@ -8,6 +8,7 @@ from msgspec import Meta
 
 from flowfabric.contracts.base import Command, Outcome, Value
 from flowfabric.contracts.ids import (
+    TEXT_PATTERN,
     Amount,
     AttemptIndex,
     DurationMs,
@@ -21,7 +22,13 @@ from flowfabric.contracts.ids import (
 )
 from flowfabric.contracts.journal import Ordinal
 from flowfabric.contracts.keyring import WaitpointToken
-from flowfabric.contracts.limits import APPROVERS_MAX, BRANCH_WAITS_MAX, QUESTIONS_PAGE, QUESTIONS_PAGE_MAX
+from flowfabric.contracts.limits import (
+    APPROVERS_MAX,
+    ARGUMENTS_CHARS_MAX,
+    BRANCH_WAITS_MAX,
+    QUESTIONS_PAGE,
+    QUESTIONS_PAGE_MAX,
+)
 from flowfabric.contracts.signals import DeliverSignalResult, SignalPayload
 from flowfabric.contracts.suspensions import PayloadSchema, UnreadableSignal
 from flowfabric.errors import InvalidInput
@@ -42,6 +49,10 @@ class ApprovalTerms(Value):
     escalate_after_ms: DurationMs | None = None
     escalate_to: People = ()
     """Additional approvers that may answer once ``escalate_after_ms`` has passed."""
+    arguments: Annotated[str, Meta(max_length=ARGUMENTS_CHARS_MAX, pattern=TEXT_PATTERN)] = ""
+    """The arguments of the call that is to be approved, as a JSON object. An answer may repeat them."""
+    editable: bool = False
+    """Whether an approval may give other ``arguments``, which voids the earlier approvals."""
 
 
 class ApprovalRequested(Outcome, tag="Requested"):
@@ -161,6 +172,9 @@ class QuestionInfo(Value):
     missing: tuple[str, ...] = ()
     revoked: tuple[str, ...] = ()
     answers: tuple[AnswerInfo, ...] = ()
+    arguments: str = ""
+    """The current arguments of the call that is to be approved, as a JSON object."""
+    editable: bool = False
 
 
 class QuestionsPage(Value):

@@ -81,3 +81,16 @@ def in_words(question: Question, now: int) -> str:
     return f"the approval {question.name!r}{text}: {count}" + (
         f", no answer from {missing}" if missing else ""
     )
+
+
+def is_same_json(first: object, second: object) -> bool:
+    """Return whether two parsed JSON values are equal. Unlike in Python, ``true`` is not ``1``.
+
+    >>> is_same_json({"a": [1]}, {"a": [1.0]}), is_same_json([True], [1])
+    (True, False)
+    """
+    if isinstance(first, dict) and isinstance(second, dict):
+        return first.keys() == second.keys() and all(is_same_json(first[key], second[key]) for key in first)
+    if isinstance(first, list) and isinstance(second, list):
+        return len(first) == len(second) and all(map(is_same_json, first, second))
+    return first == second and isinstance(first, bool) is isinstance(second, bool)

@@ -23,6 +23,7 @@ from flowfabric.contracts.policy import (
     ExecutionPolicy,
     ExponentialBackoff,
     FailureHook,
+    FixedBackoff,
     RetryPolicy,
     RoutingRequirements,
     StreamPolicy,
@@ -380,7 +381,7 @@ def failure_hook(hook: object) -> FailureHook | None:
 def handler_policy(
     *,
     retries: int | None = None,
-    backoff: Backoff | None = None,
+    backoff: Backoff | timedelta | float | None = None,
     retry_on: Iterable[str | type[Exception]] = (),
     timeout: timedelta | float | None = None,
     deadline: timedelta | float | None = None,
@@ -403,6 +404,8 @@ def handler_policy(
         condition if isinstance(condition, str) else condition.__name__
         for condition in retry_conditions(retry_on)
     )
+    if backoff is not None and not isinstance(backoff, (ExponentialBackoff, FixedBackoff)):
+        backoff = FixedBackoff(delay_ms=milliseconds(backoff, "backoff") or 0)
     wants_retry = retries is not None or backoff is not None or bool(categories)
     policy = ExecutionPolicy(
         retry_policy=RetryPolicy(

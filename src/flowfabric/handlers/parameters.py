@@ -64,7 +64,7 @@ class Parameters:
     """
 
     def __init__(
-        self, function: Callable[..., Any], kind: str, dependencies: Container[str], *, is_async: bool
+        self, function: Callable[..., Any], kind: str, dependencies: Container[str], *, is_async: bool | None
     ) -> None:
         self._function, self._kind = function, kind
         listed = signature_of(function).parameters
@@ -234,12 +234,12 @@ class Parameters:
         return {name: parameter.default for name, parameter in self.named.items()} | dict(values)
 
 
-def _is_task(function: Callable[..., Any], parameter: inspect.Parameter, *, is_async: bool) -> bool:
+def _is_task(function: Callable[..., Any], parameter: inspect.Parameter, *, is_async: bool | None) -> bool:
     hint = type_of(function, parameter.name, None) if parameter.kind in POSITIONAL else None
     if (task_class := task_class_of(hint)) is None:
         return hint is None and parameter.name == "task"
     # `_is_async` has a leading underscore only to keep it out of the public API of `Task`.
-    if task_class._is_async is not is_async:  # noqa: SLF001
+    if is_async not in (None, task_class._is_async):  # noqa: SLF001
         expected = "an async handler takes a Task" if is_async else "a sync handler takes a SyncTask"
         raise TypeError(f"{expected}, not a {task_class.__name__}")
     return True

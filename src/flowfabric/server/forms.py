@@ -6,17 +6,23 @@ engine reports the validation error.
 
 from __future__ import annotations
 
+import json
 from typing import TYPE_CHECKING, Any, Final, Literal
 
 import msgspec
+from msgspec.structs import replace
 
 from flowfabric.errors import InvalidInput
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from flowfabric.contracts.questions import QuestionInfo
+
 WHOLE: Final = "$"
 """The name of the form's only field when the answer is not an object with known properties."""
+ARGUMENT: Final = "arguments."
+"""The prefix of the fields for the arguments of a call that is to be approved."""
 
 Kind = Literal["text", "integer", "number", "boolean", "choice", "json"]
 _KINDS: Final[dict[str, Kind]] = {
@@ -36,6 +42,7 @@ class FormField(msgspec.Struct, frozen=True, kw_only=True):
     required: bool = False
     default: str = ""
     options: tuple[str, ...] = ()
+    read_only: bool = False
 
 
 class _Schema(msgspec.Struct, rename={"ref": "$ref", "definitions": "$defs", "any_of": "anyOf"}):
@@ -57,6 +64,69 @@ class _Input(msgspec.Struct):
     values: list[Any]
     """The JSON values that correspond to the field's options."""
     is_null_if_empty: bool
+
+
+def question_fields(question: QuestionInfo) -> list[FormField]:
+    """Return the form fields of a question, beginning with the arguments of its call, if it has one."""
+    fields = form_fields(question.payload_schema, is_approval=question.quorum > 0)
+    if not question.arguments:
+        return fields
+    arguments = [form_input.field for form_input in _argument_inputs(question)]
+    return [*arguments, *(field for field in fields if field.name != "arguments")]
+
+
+def question_payload(question: QuestionInfo, submitted: Mapping[str, str], *, approved: bool | None) -> bytes:
+    """Return the JSON payload for the form of a question; see ``form_payload``.
+
+    An argument whose field was left as it was shown keeps its exact value, or stays absent.
+    """
+    payload = form_payload(question.payload_schema, submitted, approved=approved)
+    if not (question.arguments and question.editable and approved):
+        return payload
+    arguments = json.loads(question.arguments)
+    for form_input in _argument_inputs(question):
+        field, name = form_input.field, form_input.field.name.removeprefix(ARGUMENT)
+        text = submitted.get(field.name, "" if field.kind == "boolean" else field.default)
+        if field.kind == "boolean":
+            if (is_ticked := text in ("true", "on")) is not (field.default == "true"):
+                arguments[name] = is_ticked
+        elif text != field.default:
+            arguments[name] = _edited(form_input, text)
+    return msgspec.json.encode({**json.loads(payload), "arguments": arguments})
+
+
+def _edited(form_input: _Input, text: str) -> Any:
+    field = form_input.field
+    if text in field.options:
+        return form_input.values[field.options.index(text)]
+    if not text and form_input.is_null_if_empty:
+        return None
+    return text if field.kind in ("text", "choice") else _json_or_text(text)
+
+
+def _argument_inputs(question: QuestionInfo) -> list[_Input]:
+    """Return an input for each parameter and each argument of a call, filled with the current value."""
+    try:
+        root = msgspec.json.decode(question.payload_schema, type=_Schema)
+    except (msgspec.DecodeError, RecursionError):
+        root = _Schema()
+    arguments, inputs = _json_or_text(question.arguments), []
+    arguments = arguments if isinstance(arguments, dict) else {}
+    parameters = (root.properties or {}).get("arguments", _Schema()).properties or {}
+    for name in dict.fromkeys((*parameters, *arguments)):
+        schema = parameters.get(name, _Schema())
+        value = arguments.get(name, schema.default)
+        one = _input(root, ARGUMENT + name, replace(schema, default=value), name, is_required=False)
+        # A text input would drop line breaks, and a tick box cannot show null.
+        needs_json = (isinstance(value, str) and not value.isprintable()) or (
+            one.field.kind == "boolean" and not isinstance(value, bool)
+        )
+        if needs_json or (one.field.kind == "json" and name in arguments):
+            one.field = replace(one.field, kind="json", default=json.dumps(value, ensure_ascii=False))
+        one.field = replace(one.field, read_only=not question.editable)
+        if question.editable or name in arguments:
+            inputs.append(one)
+    return inputs
 
 
 def form_fields(schema: str, *, is_approval: bool = False) -> list[FormField]:

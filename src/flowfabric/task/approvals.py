@@ -28,9 +28,10 @@ from flowfabric.contracts.check import check
 from flowfabric.contracts.conditions import ByName, Single
 from flowfabric.contracts.forks import FORKED_FROM_TAG
 from flowfabric.contracts.questions import ApprovalRequested, ApprovalTerms, RequestApprovalArgs
-from flowfabric.contracts.suspensions import FreshWaitpoint, Prompt, SuspensionReasonCode
+from flowfabric.contracts.suspensions import Choice, FreshWaitpoint, Prompt, SuspensionReasonCode
 from flowfabric.handlers.branches import Branch, active_branch, step_path
 from flowfabric.settings import variable
+from flowfabric.task.call_questions import CallQuestion, question_about, question_text
 from flowfabric.task.entries import CLOSED, RETRIED, WAITS_AGAIN, companion_key
 from flowfabric.task.questions import Question, current_round
 from flowfabric.task.signal_waits import note_end, waitpoint_id
@@ -45,12 +46,13 @@ from flowfabric.task.waits import Wait, enclosing_groups
 from flowfabric.util.arguments import milliseconds, names
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterable, Iterator
+    from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
     from datetime import timedelta
 
     from flowfabric.contracts.journal import JournalEntry
     from flowfabric.task.base import TaskBase
     from flowfabric.task.journal import JournalCall
+    from flowfabric.task.options import ApprovalKwargs
 
 log = logging.getLogger("flowfabric.worker")
 
@@ -62,7 +64,10 @@ The number is limited because each reminder lengthens the journal, which every r
 
 
 class ApprovalWait:
-    """The state of one call of ``Task.wait_for_approval``. See that method for the arguments."""
+    """The state of one call of ``Task.wait_for_approval``. See that method for the arguments.
+
+    With ``call``, the approval is about the arguments of a call; see ``Task.approve_call``.
+    """
 
     def __init__(
         self,
@@ -78,6 +83,7 @@ class ApprovalWait:
         remind_every: timedelta | float | None = None,
         escalate_after: timedelta | float | None = None,
         escalate_to: Iterable[str] = (),
+        call: CallQuestion | None = None,
     ) -> None:
         if notify is not None and not callable(notify):
             raise TypeError(f"notify must be a function that takes an ApprovalRequest, not {notify!r}")
@@ -94,8 +100,13 @@ class ApprovalWait:
         self._notify = notify
         self._remind_every_ms = milliseconds(remind_every, "remind_every", may_be_zero=False)
         self._first = task._journal.next_key(name)
-        self._name, self._terms, self._schema = name, terms, schema
-        self._question = Question(task, self._first, Prompt(signal_name=name, question=question))
+        self._name, self._terms, self._call = name, terms, call
+        self._schema = schema if call is None else call.answer_schema(schema)
+        # The arguments are recorded as a choice, so that other arguments make another question.
+        choices = () if call is None else (Choice(label="arguments", payload=call.data.decode()),)
+        self._question = Question(
+            task, self._first, Prompt(signal_name=name, question=question, choices=choices)
+        )
         self._notified: set[tuple[str, int, int]] = set()
         self._set_aside: Counter[str] = Counter()
         """The number of invalid answers from each person.
@@ -107,6 +118,10 @@ class ApprovalWait:
     def _prepare_request(self) -> None:
         """Set the journal key, the waitpoint and the request for the current question."""
         task, name = self._task, self._name
+        if self._call is not None:
+            for recorded in self._question.prompt.choices:
+                self._call.data = recorded.payload.encode()
+            self._terms = replace(self._terms, arguments=self._call.shown, editable=self._call.editable)
         self._journal_key, _ = current_round(task._journal, self._question.journal_key)
         self._waitpoint = FreshWaitpoint(
             waitpoint_id=waitpoint_id(task, self._journal_key, name), waitpoint_key=name
@@ -273,14 +288,15 @@ class ApprovalWait:
         # now.
         is_last_round = (request.journal_name, ordinal) not in self._task._journal.recorded
         answers, unreadable = [], []
+        edits: list[bytes] = []
         for signal in entry.signals:
             try:
-                payload = decode_value(signal.payload or b"", None, self._payload_type)
+                payload = self._decode(signal.payload or b"", edits, was_accepted=False)
                 answers.append(Answer(signal.source_identity, payload))
             except Undecodable as error:
                 if call.was_acted_on(entry):
                     with suppress(Undecodable):
-                        payload = decode_accepted(signal.payload or b"", None, self._payload_type)
+                        payload = self._decode(signal.payload or b"", edits, was_accepted=True)
                         answers.append(Answer(signal.source_identity, payload))
                         continue
                 alone = replace(entry, signals=(signal,))
@@ -302,7 +318,18 @@ class ApprovalWait:
         if unreadable:
             self._request = replace(request, journal_ordinal=ordinal, unreadable=tuple(unreadable))
             return None
+        if self._call is not None and edits:
+            self._call.data = edits[-1]
         return Decision(all(_approves(answer.payload) for answer in answers), answers)
+
+    def _decode(self, answer: bytes, edits: list[bytes], *, was_accepted: bool) -> Any:
+        """Decode an answer. If it approves other arguments, check them and add them to ``edits``."""
+        answer, edit = (answer, None) if self._call is None else self._call.split(answer)
+        payload = (decode_accepted if was_accepted else decode_value)(answer, None, self._payload_type)
+        if self._call is not None and self._call.editable and edit is not None and _approves(payload):
+            self._call.decode(edit, was_accepted)
+            edits.append(edit)
+        return payload
 
     def _as_refusal(self, payload: bytes) -> Any:
         """Return the payload of an invalid answer if the answer is a refusal, or else None.
@@ -316,6 +343,32 @@ class ApprovalWait:
                         return decode_accepted(data, None, self._payload_type)
                 return Approval(approved=False)
         return None
+
+
+def call_approval(
+    task: TaskBase,
+    function: Callable[..., Any],
+    arguments: Mapping[str, Any],
+    options: ApprovalKwargs,
+    *,
+    editable: bool,
+) -> Callable[[Invoke | None], Coroutine[Any, Any, dict[str, Any] | None]]:
+    """Implement ``Task.approve_call``. Return a function that waits for the approved arguments."""
+    name, call = question_about(function, arguments, editable=editable)
+    options = options.copy()
+    options.setdefault("question", question_text(name, call.shown))
+    wait = ApprovalWait(task, name, call=call, **options)
+
+    async def approved_arguments(invoke: Invoke | None) -> dict[str, Any] | None:
+        if not await wait.decision(invoke):
+            return None
+        try:
+            approved: dict[str, Any] = call.decode(call.data, True)  # noqa: FBT003
+        except Undecodable as error:
+            task._leased.hold_back(f"the approved arguments of {name!r} no longer fit its signature: {error}")
+        return approved
+
+    return approved_arguments
 
 
 def _answer_schema(payload_type: Any, name: str) -> str:

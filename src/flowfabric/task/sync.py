@@ -15,7 +15,7 @@ from flowfabric.contracts.streams import StreamMode
 from flowfabric.engine.event_loop import running_loop
 from flowfabric.handlers.interrupts import freeze_thread
 from flowfabric.handlers.threads import CallingThread, run_branch_in_thread
-from flowfabric.task.approvals import ApprovalWait
+from flowfabric.task.approvals import ApprovalWait, call_approval
 from flowfabric.task.base import Claimed
 from flowfabric.task.groups import in_order, is_handler, map_items
 from flowfabric.task.reservations import Reservation
@@ -23,7 +23,7 @@ from flowfabric.task.signals import PublishedWaitpoint, ReceivedSignal
 from flowfabric.task.steps import run_step
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Iterable, Mapping
     from datetime import timedelta
 
     from flowfabric.client.approvals import Decision
@@ -144,6 +144,21 @@ class SyncTask(Claimed):
     def wait_for_approval(self, name: str = "approval", **options: Unpack[ApprovalKwargs]) -> Decision:
         """Wait until enough people have approved or one has refused; see ``Task.wait_for_approval``."""
         return self._call(lambda thread: ApprovalWait(self._task, name, **options).decision(thread.invoke))
+
+    def approve_call(
+        self,
+        function: Callable[..., Any],
+        arguments: Mapping[str, Any],
+        /,
+        *,
+        editable: bool = False,
+        **options: Unpack[ApprovalKwargs],
+    ) -> dict[str, Any] | None:
+        """Wait for the approval of a call, and return its arguments or None; see ``Task.approve_call``."""
+        task = self._task
+        return self._call(
+            lambda thread: call_approval(task, function, arguments, options, editable=editable)(thread.invoke)
+        )
 
     def sleep(self, duration: timedelta | float, name: str = "sleep") -> None:
         """Sleep without occupying a worker; see ``Task.sleep``."""

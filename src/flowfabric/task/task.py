@@ -38,7 +38,7 @@ from flowfabric.contracts.suspensions import (
 )
 from flowfabric.engine.ids import new_waitpoint_id
 from flowfabric.task import child_runs, children, groups, rollback, signal_waits, usage
-from flowfabric.task.approvals import ApprovalWait
+from flowfabric.task.approvals import ApprovalWait, call_approval
 from flowfabric.task.base import Claimed
 from flowfabric.task.entries import JournalKey
 from flowfabric.task.notes import write_notes
@@ -53,6 +53,7 @@ if TYPE_CHECKING:
     from flowfabric.client.runs import Run
     from flowfabric.client.submissions import SubmitOptions
     from flowfabric.handlers import Target
+    from flowfabric.task.options import ApprovalKwargs
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -312,6 +313,32 @@ class Task(Claimed):
             escalate_after=escalate_after,
             escalate_to=escalate_to,
         ).decision()
+
+    async def approve_call(
+        self,
+        function: Callable[..., Any],
+        arguments: Mapping[str, Any],
+        /,
+        *,
+        editable: bool = False,
+        **options: Unpack[ApprovalKwargs],
+    ) -> dict[str, Any] | None:
+        """Wait for the approval of a call, under the function's name. The function is not called.
+
+        Args:
+            function: a function or a handler, from whose signature the approvers' form is built.
+            arguments: the call's arguments, by name.
+            editable: whether an approver may change the arguments, which voids the earlier approvals.
+            **options: the options of ``wait_for_approval``, such as ``of`` and ``timeout``.
+
+        Returns:
+            The approved arguments in their annotated types, or None if the call was refused.
+
+        Raises:
+            InvalidInput: the arguments do not fit the function's signature.
+            SignalTimeout: the approval was not decided in time.
+        """
+        return await call_approval(self, function, arguments, options, editable=editable)(None)
 
     async def sleep(self, duration: timedelta | float, name: str = "sleep") -> None:
         """Sleep without occupying a worker. Afterwards the handler may run again from the top.

@@ -42,6 +42,17 @@ async def test_the_approvals_of_one_response_are_open_together_and_each_decides_
     assert sorted(calls) == ["agent 0", "agent 1", "pay b", "pay c"]
 
 
+async def test_an_approver_may_edit_the_arguments_of_a_tool_call(ff, sim):
+    calls = []
+    run = await submit(ff, scripted(calls, ["pay a"]), approval={"editable": True})
+    await sim.settle()
+    [approval] = [one async for one in ff.approvals()]
+    assert approval.arguments == {"item": "a"}
+    assert approval.schema["properties"]["arguments"]["required"] == ["item"]
+    await run.approve("pay", by="ada", arguments={"item": "b"})
+    assert await run.result() == "paid-b"
+
+
 @pytest.mark.parametrize("body", ["wörd\n" * 20_000, [{"row": row} for row in range(5_000)]], ids=type)
 async def test_a_long_call_is_shown_shortened_and_emitted_in_full(ff, sim, body):
     arguments, sent = {"mail": {"body": body, "to": "all@example.com"}, "urgent": True}, []

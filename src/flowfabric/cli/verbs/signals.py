@@ -7,6 +7,7 @@ wrong.
 
 from __future__ import annotations
 
+import json
 from argparse import ArgumentTypeError
 from contextlib import suppress
 from functools import partial
@@ -251,7 +252,7 @@ async def list_approvals(arguments: Namespace) -> int:
             f"{len(approval.answers)} of {approval.quorum}",
             ", ".join(approval.missing) if approval.of else "anybody",
             "" if approval.deadline is None else f"{approval.deadline:%Y-%m-%d %H:%M} UTC",
-            approval.question,
+            approval.question + (f" Now: {json.dumps(approval.arguments)}" if approval.editable else ""),
         ]
         for approval in approvals
     ]

@@ -72,7 +72,7 @@ async def run_agent(
         reserve_tokens: how many ``tokens`` to reserve in the execution's budgets and limits before each model
             request. The reservation is settled with the response's usage. The full amount is charged if the
             request is interrupted or the response reports no usage.
-        approval: options for ``Task.wait_for_approval``, such as ``of`` and ``timeout``.
+        approval: options for ``Task.approve_call``, such as ``of``, ``timeout`` and ``editable``.
         options: keyword arguments for ``Agent.run``.
 
     Raises:
@@ -184,7 +184,8 @@ class FlowFabricDurability(BaseDurabilityCapability[Any]):
         self, ctx: RunContext[Any], *, requests: DeferredToolRequests
     ) -> DeferredToolResults | None:
         """Wait for the approval of each tool call that needs one."""
-        return await wait_for_approvals(requests) if self.in_durable_context and requests.approvals else None
+        is_needed = self.in_durable_context and requests.approvals
+        return await wait_for_approvals(requests, ctx.tools) if is_needed else None
 
     async def durable_sleep(self, seconds: float) -> None:
         """Wait between two model requests, such as polls of a batch job, without holding a worker."""

@@ -78,6 +78,7 @@ function addField(field, index) {
     input = make("textarea", { rows: 2, maxLength: 10000 });
   }
   Object.assign(input, { id: `field-${index}`, value: field.default, required: field.required });
+  if (field.read_only) input[["boolean", "choice"].includes(field.kind) ? "disabled" : "readOnly"] = true;
   const label = field.kind === "json" ? `${field.label} (JSON)` : field.label;
   element("fields").append(make("label", { htmlFor: input.id, textContent: label }), input);
   return () => [field.name, field.kind === "boolean" ? String(input.checked) : input.value];

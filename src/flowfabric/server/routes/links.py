@@ -29,7 +29,7 @@ from flowfabric.contracts.suspensions import (
 )
 from flowfabric.core.tokens import personal_token
 from flowfabric.engine.ids import new_signal_id
-from flowfabric.server.forms import FormField, form_fields, form_payload
+from flowfabric.server.forms import FormField, question_fields, question_payload
 from flowfabric.server.problems import refused
 from flowfabric.server.request import NO_STORE
 from flowfabric.server.routing import PageText, plain_route, route
@@ -130,7 +130,7 @@ async def read_question(request: ApiRequest) -> Response:
         question.question, question.expires_at = info.question, info.deadline
         question.choices = {label: msgspec.Raw(payload) for label, payload in info.choices.items()}
         question.is_approval = info.quorum > 0
-        question.fields = form_fields(info.payload_schema, is_approval=question.is_approval)
+        question.fields = question_fields(info)
         question.has_validators = has_validators(info.payload_schema)
         question.is_answered = any(answer.by == link.who for answer in info.answers)
     return request.respond(question, headers=NO_STORE)
@@ -149,7 +149,7 @@ async def answer_waitpoint(request: ApiRequest) -> Response:
         if question is None:
             raise _invalid_link()
         schema = question.payload_schema
-        payload = form_payload(schema, answer.form, approved=answer.approved)
+        payload = question_payload(question, answer.form, approved=answer.approved)
     signal = DeliverSignalArgs(
         execution_id=answer.execution_id,
         waitpoint_id=answer.waitpoint_id,

@@ -7,7 +7,7 @@ from typing import Final
 from starlette.responses import Response
 
 from flowfabric.contracts.questions import AnswerQuestionArgs, ListQuestionsArgs, QuestionInfo
-from flowfabric.server.forms import FormField, form_fields, form_payload
+from flowfabric.server.forms import FormField, form_payload, question_fields, question_payload
 from flowfabric.server.problems import refused
 from flowfabric.server.ui.request import FlashMessage, PageRequest
 from flowfabric.server.ui.routing import Context, page, route
@@ -29,7 +29,7 @@ async def inbox(request: PageRequest) -> Context:
 
 def fields_of(question: QuestionInfo) -> list[FormField]:
     """Return the form fields for a question. A question with fixed choices has only buttons."""
-    return [] if question.choices else form_fields(question.payload_schema, is_approval=question.quorum > 0)
+    return [] if question.choices else question_fields(question)
 
 
 @route(
@@ -63,7 +63,7 @@ async def answer(request: PageRequest) -> Response:
     elif question.quorum and pressed in ("Approve", "Decline"):
         summary, payload = (
             f"{pressed}d",
-            form_payload(question.payload_schema, submitted, approved=pressed == "Approve"),
+            question_payload(question, submitted, approved=pressed == "Approve"),
         )
     elif not question.quorum and not question.choices:
         summary, payload = "Answered", form_payload(question.payload_schema, submitted)

@@ -10,6 +10,7 @@ Invariants:
 
 from __future__ import annotations
 
+import json
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -21,7 +22,15 @@ from flowfabric.contracts.limits import SAFE_INTEGER_MAX
 from flowfabric.contracts.questions import ApprovalRequested, RequestApprovalArgs
 from flowfabric.contracts.signals import SignalEffect
 from flowfabric.contracts.states import WaitpointState
-from flowfabric.core.questions import is_approval, is_decided, is_overdue, may_answer, people_missing
+from flowfabric.core.payload_marks import without_marks
+from flowfabric.core.questions import (
+    is_approval,
+    is_decided,
+    is_overdue,
+    is_same_json,
+    may_answer,
+    people_missing,
+)
 from flowfabric.core.records import (
     Execution,
     Key,
@@ -155,11 +164,31 @@ def count_vote(waitpoint: Waitpoint, person: str, sequence: int, payload: bytes 
     except (msgspec.DecodeError, ValueError, RecursionError):
         raise errors.InvalidInput(field="payload", rule="$.approved: expected true or false") from None
     assert waitpoint.question is not None
+    if approved and waitpoint.question.arguments:
+        waitpoint.question = _with_arguments(waitpoint.question, payload or b"")
     others = (vote for vote in waitpoint.question.votes if vote.by != person)
     waitpoint.question = replace(waitpoint.question, votes=(*others, Vote(person, approved, sequence)))
     if is_decided(waitpoint.question):
         return SignalEffect.RESUME_CONDITION_SATISFIED
     return SignalEffect.APPENDED_TO_WAITPOINT
+
+
+def _with_arguments(question: Question, payload: bytes) -> Question:
+    """Compare an approval with the current arguments of its call, and return the question after any edit."""
+    try:
+        given = json.loads(without_marks(payload, "json")).get("arguments")
+        is_same = given is not None and is_same_json(given, json.loads(question.arguments))
+    except (ValueError, RecursionError):
+        raise errors.InvalidInput(field="payload", rule="$.arguments: expected an object") from None
+    if given is None and question.edited:
+        rule = "$.arguments: required, because the arguments have been edited; read the current ones first"
+        raise errors.InvalidInput(field="payload", rule=rule)
+    if given is None or is_same:
+        return question
+    if question.terms is None or not question.terms.editable:
+        rule = "$.arguments: these arguments cannot be edited; approve them as they are, or refuse"
+        raise errors.InvalidInput(field="payload", rule=rule)
+    return replace(question, edited=json.dumps(given, separators=(",", ":")), votes=())
 
 
 def record_decision(work: Work, execution: Execution, waitpoint: Waitpoint) -> None:

@@ -1,0 +1,162 @@
+"""The arguments of a call that people are asked to approve: their text, their schema and their edits."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Final
+
+from flowfabric.codec import Undecodable, Unencodable
+from flowfabric.codec.arguments import encode_arguments
+from flowfabric.codec.json_form import split_object
+from flowfabric.codec.type_schemas import arguments_schema, input_schema
+from flowfabric.contracts.limits import ARGUMENTS_CHARS_MAX, PAYLOAD_SCHEMA_CHARS_MAX, TEXT_CHARS_MAX
+from flowfabric.core.payload_marks import ARGUMENTS, without_marks
+from flowfabric.core.questions import is_same_json
+from flowfabric.errors import InvalidInput
+from flowfabric.handlers import Handler
+from flowfabric.handlers.parameters import Parameters
+from flowfabric.util.arguments import refusal
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+ITEM_CHARS: Final = 8
+"""The ratio between the length limits for strings and for collections in shortened tool arguments.
+
+If strings are cut to ``n`` characters, lists and dicts are cut to ``n // ITEM_CHARS`` items.
+"""
+
+
+class CallQuestion:
+    """A call that is to be approved.
+
+    Args:
+        data: the arguments as a JSON object, with their marks.
+        schema: the JSON Schema of the arguments.
+        editable: whether approvers may change the arguments.
+        decode: a function that decodes arguments. It is told whether they were accepted before, and raises
+            ``Undecodable`` for invalid arguments.
+
+    Attributes:
+        data: the arguments that people are asked about, and after the decision those that they approved.
+    """
+
+    def __init__(
+        self, data: bytes, schema: Mapping[str, Any], decode: Callable[[bytes, bool], Any], *, editable: bool
+    ) -> None:
+        self.data, self.editable, self.decode = data, editable, decode
+        self._schema = schema
+
+    @property
+    def shown(self) -> str:
+        """The arguments as plain JSON."""
+        return without_marks(self.data, ARGUMENTS).decode().strip()
+
+    def answer_schema(self, schema: str) -> str:
+        """Return the schema of an approval's answer, with the optional field ``arguments``."""
+        root = json.loads(schema or "{}")
+        definitions, own = root.pop("$defs", {}), dict(self._schema)
+        if "$ref" in root:
+            root |= definitions[root.pop("$ref").rpartition("/")[2]]
+        nested = own.pop("$defs", {})
+        root |= {keyword: own.pop(keyword) for keyword in list(own) if keyword.startswith("x-")}
+        for arguments, more in ((own, nested), ({"type": "object"}, {})):
+            properties = {**root.get("properties", {}), "arguments": arguments}
+            text = json.dumps({**root, "properties": properties, "$defs": definitions | more})
+            if len(text) <= PAYLOAD_SCHEMA_CHARS_MAX and definitions.keys().isdisjoint(more):
+                return text
+        return ""
+
+    def split(self, answer: bytes) -> tuple[bytes, bytes | None]:
+        """Return an answer without its arguments, and the arguments if they are an edit of ``data``."""
+        members = split_object(answer)
+        given = members.pop("arguments", None)
+        if given is None:
+            return answer, None
+        rest = (
+            b"{" + b",".join(json.dumps(name).encode() + b":" + one for name, one in members.items()) + b"}"
+        )
+        parsed = json.loads(without_marks(given, ARGUMENTS))
+        return rest, None if parsed is None or is_same_json(parsed, json.loads(self.shown)) else given
+
+
+def question_about(
+    function: Callable[..., Any], arguments: Mapping[str, Any], *, editable: bool
+) -> tuple[str, CallQuestion]:
+    """Return the name of a function or a handler, and the question about one call of it.
+
+    Raises:
+        InvalidInput: the arguments do not fit the function's signature, or are too long.
+    """
+    name = getattr(function, "__name__", "") if callable(function) else ""
+    if not name or not hasattr(arguments, "items"):
+        raise refusal("function", function, "a function with a name, followed by a dict of its arguments")
+    if isinstance(function, Handler):
+        name, parameters = function.kind, function.parameters
+    else:
+        parameters = Parameters(function, name, (), is_async=None)
+    try:
+        data = encode_arguments(parameters.bind((), arguments), parameters.type_of)
+        schemas = {one: input_schema(parameters.type_of(one)) for one in parameters.named if one in arguments}
+    except (Undecodable, Unencodable) as error:
+        raise InvalidInput(field="arguments", rule=f"{name} cannot take them: {error}") from None
+    if len(data) > ARGUMENTS_CHARS_MAX:
+        raise InvalidInput(field="arguments", value=len(data), rule=f"at most {ARGUMENTS_CHARS_MAX} bytes")
+    schemas = {one: schemas.get(one) or _optional_schema(parameters, one) for one in parameters.named}
+    others = None if parameters.others is None else ""
+    text = arguments_schema(schemas, positional=(), required=parameters.required, others=others)
+    schema = json.loads(text or "{}")
+    for one, part in schema.get("properties", {}).items():
+        if type(default := parameters.named[one].default) in (str, int, float, bool):
+            part["default"] = default
+
+    def decode(payload: bytes, was_accepted: bool) -> dict[str, Any]:  # noqa: FBT001
+        return parameters.decode(payload, ARGUMENTS, has_begun=was_accepted)
+
+    return name, CallQuestion(data, schema, decode, editable=editable)
+
+
+def _optional_schema(parameters: Parameters, name: str) -> str:
+    try:
+        return input_schema(parameters.type_of(name))
+    except Undecodable:
+        return ""
+
+
+def question_text(name: str, shown: str, notice: str = "") -> str:
+    """Return the text of the question about a call. Long arguments are shortened, and ``notice`` is added."""
+    if len(question := f"Call {name} with {shown}?") <= TEXT_CHARS_MAX:
+        return question
+    notice = notice or f"\nThis is shortened. The digest of all arguments is {_digest(shown)}."
+    room = limit = TEXT_CHARS_MAX - len(f"Call {name} with ?{notice}")
+    arguments = json.loads(shown)
+    while len(text := _compact(_shortened(arguments, limit))) > room and limit > ITEM_CHARS:
+        limit = limit * 9 // 10
+    return f"Call {name} with {text[:room]}?{notice}"
+
+
+def _digest(text: str) -> str:
+    return hashlib.sha256(text.encode()).hexdigest()[:32]
+
+
+def _compact(value: Any) -> str:
+    return json.dumps(value, ensure_ascii=False, separators=(",", ":"))
+
+
+def _shortened(value: Any, limit: int) -> Any:
+    """Truncate the long strings, lists and dicts in a value, so that the short ones stay visible.
+
+    >>> _shortened({"body": "x" * 99, "to": ["ada", "bob", "eve"]}, 16)
+    {'body': 'xxxxxxxxxxxxxxxx[83 more characters]', 'to': ['ada', 'bob', '[1 more items]']}
+    """
+    if isinstance(value, str) and len(value) > limit:
+        return f"{value[:limit]}[{len(value) - limit} more characters]"
+    if not isinstance(value, (list, dict)):
+        return value
+    count = max(limit // ITEM_CHARS, 1)
+    more = [f"[{len(value) - count} more items]"] if len(value) > count else []
+    if isinstance(value, list):
+        return [*(_shortened(item, limit) for item in value[:count]), *more]
+    return {key: _shortened(item, limit) for key, item in islice(value.items(), count)} | dict.fromkeys(more)

@@ -1,0 +1,172 @@
+"""Approvals of a call's arguments."""
+
+import html
+import re
+from datetime import date
+from decimal import Decimal
+
+import httpx
+import pydantic
+import pytest
+
+from flowfabric import SignalTimeout, SyncTask, Task, sync
+from flowfabric.errors import InvalidInput
+from flowfabric.server import ServerOptions, Service, make_app
+from flowfabric.testing import simulate
+from tests.simulations import everywhere
+
+CALL = {"amount": Decimal("9.99"), "on": date(2027, 1, 2), "note": "two\nlines"}
+SHOWN = {"amount": "9.99", "on": "2027-01-02", "note": "two\nlines"}
+
+
+def refund(amount: Decimal, on: date, note: str = "", *, notify: bool = True) -> None:
+    raise AssertionError("an approval calls nothing")
+
+
+async def asking(ff, sim, function=refund, arguments=CALL, **options):
+    """Submit a run that waits for an approval, and return it with the list of the approval's results."""
+    results = []
+
+    @ff.handler
+    async def ask(task: Task) -> None:
+        approved = await task.approve_call(function, arguments, **options)
+        await task.sleep(1)
+        results.append(approved)
+
+    run = await ff.submit(ask)
+    await sim.settle()
+    return run, results
+
+
+async def open_approval(ff):
+    [approval] = [one async for one in ff.approvals()]
+    return approval
+
+
+@everywhere
+@pytest.mark.parametrize("verb", ["approve", "refuse"])
+async def test_the_approved_arguments_come_back_in_their_types(ff, simulating, verb):
+    async with simulating(ff) as sim:
+        run, results = await asking(ff, sim, of=["ada"])
+        approval = await open_approval(ff)
+        assert (approval.name, approval.arguments, approval.editable) == ("refund", SHOWN, False)
+        with pytest.raises(InvalidInput, match="cannot be edited"):
+            await run.approve("refund", by="ada", arguments=SHOWN | {"amount": "1"})
+        await getattr(run, verb)("refund", by="ada", comment="seen", arguments=SHOWN)
+        await run.result()
+    assert results == [CALL if verb == "approve" else None]
+
+
+@everywhere
+async def test_an_edit_voids_earlier_approvals_and_later_ones_must_give_the_arguments(ff, simulating):
+    edited = CALL | {"amount": Decimal(5)}
+    async with simulating(ff) as sim:
+        run, results = await asking(ff, sim, of=["ada", "bob", "eve"], quorum=2, editable=True)
+        await run.approve("refund", by="ada")
+        await run.approve("refund", by="bob", arguments=edited)
+        approval = await open_approval(ff)
+        assert (approval.arguments["amount"], approval.missing) == ("5", ["ada", "eve"])
+        for fields, message in [({}, "have been edited"), ({"arguments": {"amount": "5"}}, "on")]:
+            with pytest.raises(InvalidInput, match=message):
+                await run.approve("refund", by="eve", **fields)
+        await run.approve("refund", by="eve", arguments=approval.arguments)
+        await run.result()
+    assert results == [edited]
+
+
+class Account(pydantic.BaseModel):
+    number: str
+
+    @pydantic.field_validator("number")
+    @classmethod
+    def is_known(cls, number):
+        if number == "unknown":
+            raise ValueError("no such account")
+        return number
+
+
+async def test_an_edit_that_a_validator_rejects_is_put_aside(ff, sim):
+    def pay(account: Account) -> None: ...
+
+    run, results = await asking(ff, sim, pay, {"account": Account(number="1")}, editable=True)
+    for number in ("unknown", "2"):
+        await run.approve("pay", by="ada", arguments={"account": {"number": number}})
+        await sim.settle()
+    await run.result()
+    assert results == [{"account": Account(number="2")}]
+
+
+async def test_other_arguments_in_a_retry_are_asked_again_even_under_the_same_text(ff, sim):
+    @ff.handler(retries=1)
+    async def ask(task: Task) -> dict:
+        approved = await task.approve_call(refund, CALL | {"note": str(task.attempt)}, question="Refund?")
+        if not task.attempt:
+            raise ConnectionError
+        return approved
+
+    run = await ff.submit(ask)
+    for attempt in "01":
+        await sim.advance(60)
+        assert (await open_approval(ff)).arguments["note"] == attempt
+        await run.approve("refund", by="ada")
+    assert (await run.result())["note"] == "1"
+
+
+async def test_long_arguments_are_shortened_only_in_the_text_and_wrong_ones_are_refused(ff, sim):
+    @ff.handler
+    async def ask(task: Task) -> None:
+        for arguments in ({"amount": 1}, CALL | {"other": 1}, CALL | {"note": "x" * 300_000}):
+            with pytest.raises(InvalidInput, match="arguments"):
+                await task.approve_call(refund, arguments)
+        with pytest.raises(SignalTimeout):
+            await task.approve_call(refund, CALL | {"note": "x" * 100_000}, timeout=60)
+
+    run = await ff.submit(ask)
+    await sim.settle()
+    approval = await open_approval(ff)
+    assert ("This is shortened" in approval.question, len(approval.arguments["note"])) == (True, 100_000)
+    await run.result()
+
+
+@pytest.mark.parametrize(
+    ("editable", "changes", "expected"),
+    [
+        (False, {"amount": "1"}, CALL),
+        (True, {}, CALL),
+        (True, {"amount": "1", "notify": ""}, CALL | {"amount": Decimal(1), "notify": False}),
+    ],
+)
+async def test_the_inbox_builds_a_form_from_the_signature(ff, sim, editable, changes, expected):
+    run, results = await asking(ff, sim, editable=editable)
+    service = Service(sim.engine, ServerOptions())
+    transport = httpx.ASGITransport(make_app(service))
+    async with httpx.AsyncClient(transport=transport, base_url="http://localhost") as http:
+        page = (await http.get("/ui/inbox")).text
+        assert ('value="2027-01-02"' in page, "readonly" in page) == (True, not editable)
+        shown = {"amount": "9.99", "on": "2027-01-02", "note": '"two\\nlines"', "notify": "on"}
+        form = {f"answer.arguments.{name}": text for name, text in (shown | changes).items()}
+        action = html.unescape(re.search(r'class="card"[^>]* action="([^"]+)"', page)[1])
+        headers = {"sec-fetch-site": "same-origin", "origin": "http://localhost"}
+        reply = await http.post(action, data=form | {"pressed": "Approve"}, headers=headers)
+        assert reply.status_code == 303
+    service.close()
+    await run.result()
+    assert results == [expected]
+
+
+def test_the_sync_api_approves_calls_of_handlers():
+    ff = sync.FlowFabric("memory://")
+
+    @ff.handler(name="pay")
+    def paying(task: SyncTask, cents: int) -> int:
+        return cents
+
+    @ff.handler
+    def ask(task: SyncTask) -> int:
+        return task.call(paying.bind(**task.approve_call(paying, {"cents": 999}, editable=True)))
+
+    with simulate(ff) as sim:
+        run = ff.submit(ask)
+        sim.settle()
+        run.approve("pay", by="ada", arguments={"cents": 500})
+        assert run.result() == 500
