@@ -53,7 +53,7 @@ PUBLIC = {
     "flowfabric.codec": Module(
         "converting values to and from stored bytes",
         LOW_LEVEL,
-        "Undecodable Unencodable decode_value encode_value",
+        "Encrypt Offload Undecodable Unencodable decode_value encode_value",
     ),
     "flowfabric.settings": Module(
         "the settings of servers and workers", LOW_LEVEL, "Setting read_file read_values"

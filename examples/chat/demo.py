@@ -85,7 +85,8 @@ async def read_chat(chat: str) -> dict:
     state = await ff.state(f"chat/{chat}", bytes) or b"[]"
     parts = [part for message in json.loads(state) for part in message["parts"]]
     lines = [part["content"] for part in parts if part["part_kind"] in ("user-prompt", "text")]
-    return {"lines": lines, "bytes": len(state), "tokens": (await ff.budget("chat").status()).usage["tokens"]}
+    usage = (await ff.budget("chat").status()).usage
+    return {"lines": lines, "bytes": len(state), "tokens": usage.get("tokens", 0)}
 
 
 @app.post("/chats/{chat}")

@@ -1,6 +1,7 @@
 """Codecs: encryption, large values, and a user's own."""
 
 import asyncio
+import hashlib
 import json
 import os
 import zlib
@@ -14,6 +15,7 @@ import pytest
 
 from flowfabric import Batch, Every, Failure, Fatal, FlowFabric, RunFailed, SyncTask, Task, sync
 from flowfabric.codec import Encrypt, Offload, Undecodable, Unencodable, offload
+from flowfabric.contracts.journal import ReadJournalArgs
 from flowfabric.contracts.leases import ClaimBatchArgs
 from flowfabric.core.records import RECORD_TYPES
 from flowfabric.engine import blob_sweeps
@@ -198,7 +200,7 @@ async def test_a_client_that_does_not_know_coded_inputs_cannot_claim_one():
         assert not (await ff.engine.execute(claiming)).claims
 
 
-@pytest.mark.parametrize("part", ["step", "failure", "signal", "child", "run", "state"])
+@pytest.mark.parametrize("part", ["step", "failure", "signal", "child", "run", "state", "other state"])
 async def test_a_run_is_held_back_while_decode_fails_and_then_continues(part):
     codec, value = Compress(), "x" * 20
     ff = coded_app(codec)
@@ -222,6 +224,8 @@ async def test_a_run_is_held_back_while_decode_fails_and_then_continues(part):
         with suppress(Declined):
             await task.step("work", decline if part == "failure" else lambda: value if part == "step" else 0)
         await task.sleep(60)
+        if part == "other state":
+            return await ff.state("a")
         return await task.state() if part == "state" else value
 
     async with simulate(ff) as sim:
@@ -433,3 +437,22 @@ async def test_workers_sweep_once_a_day_and_never_the_blobs_of_another_store(tmp
         monkeypatch.setattr(blob_sweeps, "DAY_MS", 0)
         while codec.names():
             await asyncio.sleep(0.01)
+
+
+async def test_the_journal_has_no_digest_from_which_a_hidden_value_could_be_guessed():
+    ff = coded_app()
+    child = ff.handler(echo)
+
+    @ff.handler
+    async def check(task: Task, pin: int) -> None:
+        await task.step("compare", abs, pin)
+        await task.call(child, pin)
+        await task.wait_for_signal("go", question="Go on?")
+
+    async with simulate(ff) as sim:
+        run = await ff.submit(check, 48213)
+        await sim.settle()
+        entries = (await ff.engine.execute(ReadJournalArgs(execution_id=run.execution_id))).entries
+        stored = await stored_bytes(sim.engine.store)
+    assert {entry.fingerprint for entry in entries} == {0}
+    assert hashlib.blake2b(b"48213", digest_size=8).hexdigest().encode() not in stored

@@ -18,7 +18,7 @@ from django.utils import timezone
 from django.utils.safestring import mark_safe
 
 from flowfabric import sync
-from flowfabric.codec import Unencodable
+from flowfabric.codec import Offload, Unencodable
 from flowfabric.engine.ids import new_execution_id
 from flowfabric.errors import InvalidInput
 from flowfabric.integrations.django import FlowFabricBackend, backend
@@ -126,6 +126,13 @@ def test_a_task_that_cannot_be_submitted_is_refused_before_the_commit(alias):
         kept = task.enqueue(mark_safe("<b>"), by=math.inf)
     found = task.get_result(kept.id)
     assert (found.args, found.kwargs) == (["<b>"], {"by": math.inf})
+
+
+def test_with_a_codec_the_size_of_a_task_counts_after_it(tmp_path, monkeypatch):
+    task = tasks.task(divide, backend="default")
+    with sync.FlowFabric("memory://", codec=Offload(tmp_path)) as offloading:
+        monkeypatch.setattr(FlowFabricBackend, "started", lambda _: offloading)
+        assert task.get_result(task.enqueue("x" * 2**21, by=1).id).args == ["x" * 2**21]
 
 
 def test_a_queue_that_cannot_be_a_lane_is_refused_before_the_commit():

@@ -1,6 +1,7 @@
 """What a submission does when a run with its lock and kind is open."""
 
 import asyncio
+import math
 from contextvars import ContextVar
 from datetime import datetime
 from zoneinfo import ZoneInfo
@@ -393,3 +394,36 @@ async def test_overlap_over_http(ff, sim):
         ]
     assert [reply.status_code for reply in replies] == [201, 200, 200, 400]
     assert await ff.run(replies[2].json()["execution_id"]).result() == ["a", "c"]
+
+
+async def test_debounce_never_postpones_a_run_beyond_its_deadline(ff, sim):
+    index, runs = ff.handler(lock="doc", overlap=Debounce(5), deadline=12)(echo), []
+    for version in range(3):
+        runs.append(await ff.submit(index, version))
+        await sim.advance(4)
+    assert await results(runs) == [1, 1, 2]
+
+
+async def test_skip_does_not_return_a_run_that_is_rolling_back(ff, sim):
+    @ff.handler(lock="a", overlap="skip")
+    async def single(task: Task) -> None:
+        await task.on_rollback("undo", task.sleep, 60)
+        await task.sleep(60)
+
+    first = await ff.submit(single)
+    await sim.advance(1)
+    await first.cancel()
+    assert not (await ff.submit(single)).duplicate
+
+
+async def test_a_batch_and_its_hook_keep_infinity(ff, sim):
+    seen = []
+    hook = ff.handler(name="hook")(lambda failure: seen.append(failure["input"]))
+
+    @ff.handler(lock="a", overlap=Batch(2, within=5), on_failure=hook)
+    async def refuse(scores: list[float]) -> None:
+        raise Fatal("no")
+
+    await ff.submit_many(refuse, [[1.0], [math.inf]])
+    await sim.advance(1)
+    assert seen == [[1.0, math.inf]]

@@ -121,10 +121,18 @@ def embedded(fields: dict[str, str], name: str, data: bytes, encoding: str | Non
 
 def _is_json(data: bytes) -> bool:
     try:
-        msgspec.json.decode(data, type=msgspec.Raw)
-    except (msgspec.DecodeError, RecursionError):
+        json.loads(data.decode())  # Unlike msgspec, it accepts NaN and Infinity, which inputs may contain.
+    except (ValueError, RecursionError):
         return False
     return True
+
+
+def array_length(data: bytes) -> int | None:
+    """Return the number of items in a JSON array, or None if the data is not an array."""
+    try:
+        return len(json.loads(data.decode())) if data.lstrip().startswith(b"[") else None
+    except (ValueError, RecursionError):
+        return None
 
 
 def _count_parts(parsed: object) -> int:

@@ -44,7 +44,7 @@ from flowfabric.core.coded_payloads import (
     parts_of,
     wrap,
 )
-from flowfabric.core.payload_marks import embedded, joined_arrays, without_marks
+from flowfabric.core.payload_marks import array_length, embedded, joined_arrays, without_marks
 from flowfabric.util.arguments import refusal
 
 if TYPE_CHECKING:
@@ -107,6 +107,7 @@ class Codecs:
 
     Attributes:
         offload: the ``Offload`` codec, if there is one.
+        hides: whether a codec has a keyed digest, so that no plain digest of a value may be stored.
 
     Raises:
         InvalidInput: a codec lacks a method or a valid name, or ``Offload`` is not the last.
@@ -128,6 +129,7 @@ class Codecs:
             raise refusal("codec", "Offload", "the last codec, so that a sweep can read its references")
         self.offload = next((one for one in codecs if isinstance(one, Offload)), None)
         self._digest = next((digest for one in codecs if (digest := getattr(one, "digest", None))), None)
+        self.hides = self._digest is not None
 
     def __call__(self, inner: EntryPoint) -> EntryPoint:
         """Return an entry point that applies the codecs around ``inner``."""
@@ -185,6 +187,8 @@ class Codecs:
     async def encode_command(self, command: C) -> C:
         """Return a command with its inputs or its signal encoded."""
         given: Any = command
+        if self.hides and getattr(command, "fingerprint", 0):
+            given = replace(given, fingerprint=0)
         if (field := _LISTED.get(type(command))) is not None:
             listed = tuple([await self.encode_command(one) for one in getattr(command, field)])
             given = replace(given, **{field: listed})
@@ -267,8 +271,7 @@ def _items(command: object) -> int | None:
     if not isinstance(command, CreateExecutionArgs) or command.payload_encoding not in (None, "json"):
         return None
     if command.overlap.size if command.overlap is not None else command.declared_parts:
-        with suppress(msgspec.DecodeError, RecursionError):
-            return len(msgspec.json.decode(command.input_payload, type=list[msgspec.Raw]))
+        return array_length(command.input_payload)
     return None
 
 

@@ -183,6 +183,11 @@ class LeasedEngine:
         """Whether the app transforms values before they are stored."""
         return self._engine.codecs is not None
 
+    @property
+    def hides_values(self) -> bool:
+        """Whether the app's codecs hide values, so that no plain digest of a value may be stored."""
+        return self._engine.codecs is not None and self._engine.codecs.hides
+
     async def encode(self, data: bytes, encoding: str | None) -> tuple[bytes, str | None]:
         """Apply the app's codecs to a value. A failure is retried, because the work is done already.
 

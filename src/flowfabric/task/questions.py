@@ -101,13 +101,15 @@ class Question:
         ]
         self._history: list[Asked] = [journal.value_of(entry, Asked) for entry in entries]
         series = (claim.execution_id, claim.replay_count, claim.retry_count)
+        # Only a fork can change the input, so the id can stand for an input that must stay hidden.
+        given = claim.execution_id.encode() if task._leased.hides_values else claim.input_payload
         self._own = Asked(
             ordinal=first[1],
             text=prompt.question,
             choices=tuple((choice.label, choice.payload) for choice in prompt.choices),
             attempt="/".join(map(str, (*series, *(enclosing.index for enclosing in current_tries())))),
             releases=(_digest(journal.release),),
-            input=hashlib.blake2b(claim.input_payload, digest_size=8).hexdigest(),
+            input=hashlib.blake2b(given, digest_size=8).hexdigest(),
             published_id=published_id,
         )
         self._current = self._history[-1] if self._history else self._own

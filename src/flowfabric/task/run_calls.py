@@ -23,6 +23,7 @@ from flowfabric import errors
 from flowfabric.client.run_calls import Awaited, CallName, Ended, Open, Sender
 from flowfabric.contracts.journal import JournalKind
 from flowfabric.contracts.limits import JOURNAL_BYTES_MAX
+from flowfabric.contracts.locks import LockInfo
 from flowfabric.contracts.reads import ServerTimeArgs
 from flowfabric.contracts.runs import RunView
 from flowfabric.contracts.words import unknown_words_kept
@@ -311,6 +312,8 @@ class JournalledCalls:
         journal, data = self._journal, msgspec.msgpack.encode(value)
         if MARKER in data and isinstance(value, RunView):
             journal.leased.require_decoded(value.result, value.result_encoding)
+        if MARKER in data and isinstance(value, LockInfo):
+            journal.leased.require_decoded(value.state, value.state_encoding)
         recorded = Recorded(data, ended_at)
         if len(data) > PART_BYTES:
             parts = dict(enumerate(range(0, len(data), PART_BYTES), journal.count(journal_key, PART)))

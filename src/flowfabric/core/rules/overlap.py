@@ -13,7 +13,6 @@ from __future__ import annotations
 import hashlib
 from typing import TYPE_CHECKING, Final
 
-import msgspec
 from msgspec.structs import replace
 
 from flowfabric import errors
@@ -25,7 +24,7 @@ from flowfabric.contracts.states import BlockingReason, LifecyclePhase
 from flowfabric.core.coded_payloads import Parts, coded_header, parts_of, wrap_parts
 from flowfabric.core.commands import Overlapped, SubmitOverlappingArgs
 from flowfabric.core.filters import digest
-from flowfabric.core.payload_marks import joined_arrays
+from flowfabric.core.payload_marks import array_length, joined_arrays
 from flowfabric.core.policies import idempotency_window_ms
 from flowfabric.core.records import (
     Dedup,
@@ -65,8 +64,6 @@ if TYPE_CHECKING:
 ALIASES: Final = "/overlap"
 """The suffix of a lock's scope for aliases."""
 CANCELLED_AT_ONCE: Final = 32
-
-_split_array = msgspec.json.Decoder(list[msgspec.Raw]).decode
 
 
 def superseded_by(execution_id: str) -> str:
@@ -168,7 +165,10 @@ def _leave_alias(work: Work, args: CreateExecutionArgs, execution: Execution) ->
 
 
 def _open_runs(work: Work, args: SubmitOverlappingArgs) -> list[Execution]:
-    """Return the unfinished executions that the submission overlaps, the newest one first."""
+    """Return the unfinished executions that the submission overlaps, the newest one first.
+
+    An execution that is rolling back does not count, because it will not do its work.
+    """
     submission = args.submission
     newest = work.read(NewestRun, _newest_id(submission))
     ids = dict.fromkeys((*(() if newest is None else (newest.run_id,)), *args.open_ids))
@@ -178,6 +178,7 @@ def _open_runs(work: Work, args: SubmitOverlappingArgs) -> list[Execution]:
         for execution in work.read_all(Execution, ids)
         if execution is not None
         and not is_terminal(execution)
+        and execution.rollback is None
         and execution.lock is not None
         and (execution.lock_id, execution.execution_kind) == (_lock_id(submission), submission.execution_kind)
     ]
@@ -201,11 +202,8 @@ def _cancel(work: Work, others: list[Execution], own_id: str) -> tuple[str, ...]
 def _count_items(args: CreateExecutionArgs) -> int:
     if (header := coded_header(args.input_payload, args.payload_encoding)) and header.items is not None:
         return header.items
-    try:
-        if args.payload_encoding in (None, "json"):
-            return len(_split_array(args.input_payload))
-    except (msgspec.DecodeError, RecursionError):
-        pass
+    if args.payload_encoding in (None, "json") and (length := array_length(args.input_payload)) is not None:
+        return length
     raise errors.InvalidInput(field="input", rule="one list of items, because the overlap policy is a batch")
 
 
@@ -237,6 +235,11 @@ def _is_absorbed(work: Work, args: CreateExecutionArgs, other: Execution, items:
     if other.overlap is None or other.overlap.newest_id != _newest_id(args) or not is_unbegun(other):
         return False
     if action is OverlapAction.DEBOUNCE:
+        # A run that would expire before it is due keeps its input, and the submission opens the next run.
+        if other.deadline_at is not None and other.deadline_at <= _debounced_until(
+            work, other, other.overlap
+        ):
+            return False
         _debounce(work, work.edit(other), other.overlap, args)
         return True
     return action is OverlapAction.BATCH and _append(work, work.edit(other), other.overlap, args, items)
@@ -248,12 +251,16 @@ def is_unbegun(execution: Execution) -> bool:
     return execution.phase is LifecyclePhase.RUNNABLE and not execution.lease_epoch and not is_promised
 
 
+def _debounced_until(work: Work, execution: Execution, use: OverlapUse) -> int:
+    at_most_ms = use.policy.at_most_ms
+    latest = SAFE_INTEGER_MAX if at_most_ms is None else execution.created_at + at_most_ms
+    return min(work.now + use.policy.wait_ms, latest, SAFE_INTEGER_MAX)
+
+
 def _debounce(work: Work, execution: Execution, use: OverlapUse, args: CreateExecutionArgs) -> None:
     _set_input(work, execution, args.input_payload, args.payload_encoding)
     execution.overlap = replace(use, submissions=use.submissions + 1)
-    at_most_ms = use.policy.at_most_ms
-    latest = SAFE_INTEGER_MAX if at_most_ms is None else execution.created_at + at_most_ms
-    due_at, delayed_until = min(work.now + use.policy.wait_ms, latest, SAFE_INTEGER_MAX), _due_at(execution)
+    due_at, delayed_until = _debounced_until(work, execution, use), _due_at(execution)
     if due_at <= max(work.now, delayed_until or 0):
         return
     if delayed_until is None:

@@ -154,7 +154,7 @@ class FlowFabricBackend(BaseTaskBackend):
         if database is None:
             # The carried variables may change before the commit, so their values are checked and kept now.
             options["tags"] = ff._carried.tags({})  # noqa: SLF001
-            _require_submittable(ff.namespace, task.module_path, call, options)
+            _require_submittable(ff, task.module_path, call, options)
             submit = _unjournalled(lambda: ff.submit(task.module_path, call, **options))
             transaction.on_commit(partial(copy_context().run, submit))
         else:
@@ -233,14 +233,16 @@ class FlowFabricBackend(BaseTaskBackend):
             close_old_connections()
 
 
-def _require_submittable(namespace: str, kind: str, call: TaskArguments, options: SubmitOptions) -> None:
+def _require_submittable(ff: FlowFabric, kind: str, call: TaskArguments, options: SubmitOptions) -> None:
     """Validate a submission early, while the surrounding transaction can still be rolled back."""
     require_options(options)
     payload, encoding = encode_value(call, TaskArguments)
+    if ff._app._codecs is not None:  # noqa: SLF001
+        payload = b""  # The size counts after the codecs.
     check(
         CreateExecutionArgs(
             execution_id=options["execution_id"] or "",
-            namespace=namespace,
+            namespace=ff.namespace,
             lane_id=options["lane"] or "default",
             execution_kind=kind,
             input_payload=payload,
