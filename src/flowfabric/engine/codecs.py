@@ -187,7 +187,7 @@ class Codecs:
     async def encode_command(self, command: C) -> C:
         """Return a command with its inputs or its signal encoded."""
         given: Any = command
-        if self.hides and getattr(command, "fingerprint", 0):
+        if self.hides and hasattr(command, "fingerprint"):
             given = replace(given, fingerprint=0)
         if (field := _LISTED.get(type(command))) is not None:
             listed = tuple([await self.encode_command(one) for one in getattr(command, field)])

@@ -112,6 +112,28 @@ def check_approvals(entries):
         yield "lost", f"only {sorted(notified)} were notified"
 
 
+def refund(cents: int) -> None:
+    """The function whose call is approved."""
+
+
+@handler()
+async def refunding(task: Task, job: Job) -> dict:
+    return await task.approve_call(refund, {"cents": 999}, of=[job.case], editable=True)
+
+
+@feature()
+async def edited_calls(case):
+    run = await case.submit(refunding)
+
+    async def inbox():
+        return [approval async for approval in ff.approvals(of=case.name)]
+
+    await case.until(inbox)
+    decided = errors.WaitpointNotFound, errors.WaitpointClosed, errors.ExecutionNotActive
+    await case.call(run.approve, "refund", by=case.name, arguments={"cents": 5}, if_repeated=decided)
+    await case.completes(run, {"cents": 5})
+
+
 @feature(check=check_approvals)
 async def approvals(case):
     run, approved = await case.submit(asking), case.random.random() < 0.7
