@@ -17,7 +17,7 @@ from flowfabric.sync import FlowFabric as SyncFlowFabric
 
 WRONG: list[tuple[dict[str, Any], type[Exception], str]] = [
     ({"idempotencykey": "a"}, TypeError, "no option 'idempotencykey'; did you mean 'idempotency_key'"),
-    ({"colour": "red"}, TypeError, "no option 'colour'; there are: budgets, creator, "),
+    ({"hue": "red"}, TypeError, "no option 'hue'; there are: budgets, creator, "),
     ({"delay": "5m"}, InvalidInput, "delay: .*got '5m'"),
     ({"delay": nan}, InvalidInput, "delay: .*got nan"),
     ({"delay": inf}, InvalidInput, "delay: .*got inf"),

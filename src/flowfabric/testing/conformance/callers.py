@@ -79,7 +79,7 @@ def command_types() -> dict[str, tuple[CommandType, dict[str, Any]]]:
     return {name: named[name] for name in sorted(named) if name not in NOT_ABOUT_ONE}
 
 
-NOT_ABOUT_ONE: Final = frozenset({"reserve_idempotency_key", "tail_events"})
+NOT_ABOUT_ONE: Final = frozenset({"rebind_idempotency_key", "reserve_idempotency_key", "tail_events"})
 """Commands that have an ``execution_id`` field but do not act on that execution."""
 
 
