@@ -28,6 +28,7 @@ ENVIRONMENTS = {
             "tests/cli/verbs/test_schedules.py",
             "tests/client/transactions",
             "--ignore=tests/integrations/agents",
+            "--ignore=tests/integrations/sdks",
         ],
     ),
     "pydantic-ai": (["pydantic-ai"], ["tests/integrations/agents"]),

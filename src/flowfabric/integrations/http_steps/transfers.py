@@ -1,0 +1,122 @@
+"""A response on its way from the step that receives it to the code that reads it."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Any
+
+from flowfabric.handlers.awaits import Join
+from flowfabric.handlers.branches import UNORDERED, Branch, BranchCoroutine, current_branch
+from flowfabric.integrations.http_steps.recordings import FailedResponse
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Coroutine
+    from types import ModuleType
+
+    from flowfabric.integrations.http_steps.recordings import Headers, Recording
+
+
+class Transfer:
+    """The parts of a response that have arrived. Its methods run in the worker's event loop.
+
+    The step of a streamed response runs in a branch of its own and never waits for the reader. So the
+    reader's calls are not nested in the step, and the response is recorded even if the reader waits for days.
+
+    Attributes:
+        response: the server's response, or None if there is none yet or it comes from the journal.
+        head: the status and headers for the reader, unless the response is an error.
+        receiving: the asyncio task that receives a streamed response.
+        step: the asyncio task that runs the step of a streamed response.
+    """
+
+    step: asyncio.Task[Recording]
+
+    def __init__(self, library: ModuleType, request: Any) -> None:
+        self.response: Any = None
+        self.head: tuple[int, Headers] | None = None
+        self.chunks: list[bytes] = []
+        self.receiving: asyncio.Future[None] | None = None
+        self.is_closed = False
+        self._library, self._request = library, request
+        self._position = 0
+        self._has_reported = False
+        self._waiting: list[Join] = []
+
+    async def start(self, step: Coroutine[Any, Any, Recording]) -> tuple[int, Headers]:
+        """Start the step, and return the response's head or raise the step's exception."""
+        # The task factory makes no branches of FlowFabric's own coroutines.
+        parent = current_branch()
+        if parent is None:
+            step.close()
+            raise RuntimeError("the client of http_client() must be used inside its handler")
+        path, caller = (parent.path_below("stream"), None) if parent.is_calling else (parent.path, UNORDERED)
+        branch = Branch(parent.run, path, caller, parent)
+        self.step = asyncio.create_task(BranchCoroutine(step, branch, is_concurrent=True))
+        if not self.step.done():
+            parent.run.add(self.step, branch)
+        self.step.add_done_callback(self._step_ended)
+        try:
+            await self._until(lambda: self.head is not None)
+        except asyncio.CancelledError:
+            self.step.cancel()
+            raise
+        if self.head is None:
+            self.step.result()
+        assert self.head is not None
+        return self.head
+
+    def add_head(self, status: int, headers: Headers) -> None:
+        """Pass the status and headers to the reader."""
+        self.head = status, headers
+        self._wake()
+
+    def add_chunk(self, chunk: bytes) -> None:
+        """Pass a part of the body to the reader."""
+        if chunk and not self.is_closed:
+            self.chunks.append(chunk)
+            self._wake()
+
+    async def read(self) -> bytes:
+        """Return the next part of the body. Return no bytes at its end, once the step has ended."""
+        await self._until(lambda: self._position < len(self.chunks))
+        if unread := self.chunks[self._position :]:
+            self._position += len(unread)
+            return b"".join(unread)
+        self._has_reported = True
+        try:
+            self.step.result()
+        except FailedResponse as failure:
+            if failure.error_name:
+                error = getattr(self._library, failure.error_name, self._library.ReadError)
+                raise error(str(failure), request=self._request) from failure
+        return b""
+
+    def stop(self) -> None:
+        """Stop receiving the response."""
+        self.is_closed = True
+        if self.receiving is not None and not self.receiving.done():
+            self.receiving.cancel()
+
+    async def close(self) -> None:
+        """Stop receiving the response, and wait until the step has ended."""
+        self.stop()
+        await self._until(lambda: False)
+        if self._has_reported or self.step.cancelled():
+            return
+        if (error := self.step.exception()) is not None and not isinstance(error, FailedResponse):
+            raise error
+
+    async def _until(self, is_ready: Callable[[], bool]) -> None:
+        # Unlike an event or a queue, a `Join` lets the handler be suspended while the step waits for budget.
+        while not (is_ready() or self.step.done()):
+            self._waiting.append(join := Join())
+            await join
+
+    def _step_ended(self, step: asyncio.Task[Recording]) -> None:
+        if not step.cancelled():
+            step.exception()  # mark it as retrieved, since the reader may have abandoned the response
+        self._wake()
+
+    def _wake(self) -> None:
+        while self._waiting:
+            self._waiting.pop().wake()

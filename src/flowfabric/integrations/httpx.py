@@ -1,0 +1,59 @@
+"""HTTPX integration: a client that makes the requests of any SDK durable and counts their usage."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any, overload
+
+import httpx
+
+from flowfabric import SyncTask, Task
+from flowfabric.integrations.http_steps.clients import make_client
+
+__all__ = ["http_client"]
+
+
+@overload
+def http_client(
+    task: Task,
+    *,
+    reserve: Mapping[str, int] | None = None,
+    usage: Callable[[httpx.Response], Mapping[str, int] | None] | None = None,
+    **options: Any,
+) -> httpx.AsyncClient: ...
+
+
+@overload
+def http_client(
+    task: SyncTask,
+    *,
+    reserve: Mapping[str, int] | None = None,
+    usage: Callable[[httpx.Response], Mapping[str, int] | None] | None = None,
+    **options: Any,
+) -> httpx.Client: ...
+
+
+def http_client(
+    task: Task | SyncTask,
+    *,
+    reserve: Mapping[str, int] | None = None,
+    usage: Callable[[httpx.Response], Mapping[str, int] | None] | None = None,
+    **options: Any,
+) -> Any:
+    """Return an ``httpx`` client that records each response as a step, without credentials and cookies.
+
+    A streamed body passes through live and is recorded at its end. After a 429 or 503 with ``Retry-After``,
+    the handler sleeps without a worker and the request is sent again, five times at most.
+
+    Args:
+        task: the handler's task. A ``Task`` gets an ``AsyncClient``, and a ``SyncTask`` a ``Client``.
+        reserve: the amounts to reserve before each request, such as ``{"tokens": 4_000}``. They count in full
+            if the usage is unknown. An error response counts nothing.
+        usage: a function that takes a complete response and returns the amounts spent, or None if they are
+            unknown. By default, ``tokens`` are read in the formats of OpenAI, Anthropic and Gemini.
+        **options: keyword arguments for the client, such as ``timeout`` or ``proxy``.
+
+    Raises:
+        InvalidInput: ``task``, ``reserve`` or ``usage`` is invalid.
+    """
+    return make_client(httpx, task, reserve, usage, options)
