@@ -22,7 +22,7 @@ WRONG: list[tuple[dict[str, Any], type[Exception], str]] = [
     ({"delay": nan}, InvalidInput, "delay: .*got nan"),
     ({"delay": inf}, InvalidInput, "delay: .*got inf"),
     ({"deadline": datetime(2030, 1, 1)}, InvalidInput, "deadline: .*replace.tzinfo=UTC."),  # noqa: DTZ001
-    ({"deadline": timedelta(hours=1)}, InvalidInput, r"deadline: .*datetime.now.UTC. \+ timedelta"),
+    ({"deadline": "tomorrow"}, InvalidInput, "deadline: .*seconds or a timedelta"),
     ({"budgets": "team"}, InvalidInput, r"budgets: a list of names, such as \['team'\], got 'team'"),
     ({"priority": "high"}, InvalidInput, "priority: a whole number, got 'high'"),
     ({"lane": 5}, InvalidInput, "lane: the name of a lane, got 5"),
