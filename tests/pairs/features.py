@@ -10,7 +10,10 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 
+import httpx
+
 from flowfabric import Debounce, RunFailed, SignalTimeout
+from flowfabric.integrations.httpx import http_client
 from flowfabric.integrations.sqlalchemy import once
 from tests.coding import CLASSIFIED
 from tests.databases import write
@@ -327,6 +330,15 @@ async def approved_call(task, world):
     def refund(cents: int) -> None: ...
 
     return await task.approve_call(refund, {"cents": 999}, of=["ada"])
+
+
+@feature(styles=("async",))
+async def http_request(task, world):
+    def serve(request):
+        return httpx.Response(200, json={"receipt": world.effect("request")})
+
+    async with http_client(task, transport=httpx.MockTransport(serve)) as client:
+        return (await client.post("http://localhost/ask")).json()
 
 
 @feature
