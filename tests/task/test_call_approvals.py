@@ -2,6 +2,7 @@
 
 import html
 import re
+import uuid
 from datetime import date
 from decimal import Decimal
 
@@ -10,8 +11,10 @@ import pydantic
 import pytest
 
 from flowfabric import SignalTimeout, SyncTask, Task, sync
+from flowfabric.contracts.questions import ListQuestionsArgs
 from flowfabric.errors import InvalidInput
 from flowfabric.server import ServerOptions, Service, make_app
+from flowfabric.server.forms import question_fields, question_payload
 from flowfabric.testing import simulate
 from tests.simulations import everywhere
 
@@ -90,6 +93,7 @@ async def test_an_edit_that_a_validator_rejects_is_put_aside(ff, sim):
 
     run, results = await asking(ff, sim, pay, {"account": Account(number="1")}, editable=True)
     for number in ("unknown", "2"):
+        assert (await open_approval(ff)).arguments == {"account": {"number": "1"}}
         await run.approve("pay", by="ada", arguments={"account": {"number": number}})
         await sim.settle()
     await run.result()
@@ -170,3 +174,42 @@ def test_the_sync_api_approves_calls_of_handlers():
         sim.settle()
         run.approve("pay", by="ada", arguments={"cents": 500})
         assert run.result() == 500
+
+
+class Payment(pydantic.BaseModel):
+    cents: int = 1
+    key: uuid.UUID = pydantic.Field(default_factory=uuid.uuid4)
+
+
+@pytest.mark.parametrize("edit", [None, {"payment": {"cents": 2}}])
+async def test_nested_defaults_are_shown_and_are_the_same_in_every_run(ff, sim, edit):
+    def pay(payment: Payment) -> None: ...
+
+    seen = []
+
+    @ff.handler(resident=False, version=1)
+    async def ask(task: Task) -> None:
+        seen.append((await task.approve_call(pay, {"payment": {"typo": 2}}, editable=True))["payment"])
+        await task.sleep(60)
+        await task.step("pay", int)
+
+    run = await ff.submit(ask)
+    await sim.settle()
+    shown = (await open_approval(ff)).arguments
+    assert shown["payment"].keys() == {"cents", "key"}
+    await run.approve("pay", by="ada", arguments=edit or shown)
+    await run.result()
+    assert seen == [seen[0]] * 2
+    assert (seen[0].cents, str(seen[0].key) == shown["payment"]["key"]) == ((2, False) if edit else (1, True))
+
+
+async def test_a_form_that_was_opened_before_an_edit_cannot_undo_it(ff, sim):
+    run, _ = await asking(ff, sim, editable=True, quorum=2)
+
+    async def question():
+        return (await ff.engine.execute(ListQuestionsArgs())).questions[0]
+
+    form = {field.name: field.default for field in question_fields(await question())}
+    await run.approve("refund", by="bob", arguments=SHOWN | {"amount": "5"})
+    with pytest.raises(InvalidInput, match="edited since this form was opened"):
+        question_payload(await question(), form, approved=True)

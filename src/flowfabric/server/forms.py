@@ -6,6 +6,7 @@ engine reports the validation error.
 
 from __future__ import annotations
 
+import hashlib
 import json
 from typing import TYPE_CHECKING, Any, Final, Literal
 
@@ -23,8 +24,10 @@ WHOLE: Final = "$"
 """The name of the form's only field when the answer is not an object with known properties."""
 ARGUMENT: Final = "arguments."
 """The prefix of the fields for the arguments of a call that is to be approved."""
+SEEN: Final = "arguments_seen"
+"""The name of the hidden field that identifies the arguments that a form has shown."""
 
-Kind = Literal["text", "integer", "number", "boolean", "choice", "json"]
+Kind = Literal["text", "integer", "number", "boolean", "choice", "json", "hidden"]
 _KINDS: Final[dict[str, Kind]] = {
     "string": "text",
     "integer": "integer",
@@ -72,17 +75,30 @@ def question_fields(question: QuestionInfo) -> list[FormField]:
     if not question.arguments:
         return fields
     arguments = [form_input.field for form_input in _argument_inputs(question)]
+    if question.editable:
+        arguments.append(FormField(name=SEEN, label="", kind="hidden", default=arguments_revision(question)))
     return [*arguments, *(field for field in fields if field.name != "arguments")]
+
+
+def arguments_revision(question: QuestionInfo) -> str:
+    """Return the value of the field ``SEEN``, or an empty string if the arguments cannot change."""
+    return hashlib.sha256(question.arguments.encode()).hexdigest()[:16] if question.editable else ""
 
 
 def question_payload(question: QuestionInfo, submitted: Mapping[str, str], *, approved: bool | None) -> bytes:
     """Return the JSON payload for the form of a question; see ``form_payload``.
 
     An argument whose field was left as it was shown keeps its exact value, or stays absent.
+
+    Raises:
+        InvalidInput: the form approves arguments that someone has edited since it was shown.
     """
     payload = form_payload(question.payload_schema, submitted, approved=approved)
     if not (question.arguments and question.editable and approved):
         return payload
+    if submitted.get(SEEN) not in (None, arguments_revision(question)):
+        rule = "the arguments have been edited since this form was opened; reload it to see them"
+        raise InvalidInput(field="payload", rule=rule)
     arguments = json.loads(question.arguments)
     for form_input in _argument_inputs(question):
         field, name = form_input.field, form_input.field.name.removeprefix(ARGUMENT)

@@ -11,6 +11,7 @@ import asyncio
 import inspect
 import json
 import logging
+import zlib
 from collections import Counter
 from collections.abc import Mapping
 from contextlib import contextmanager, suppress
@@ -55,6 +56,8 @@ if TYPE_CHECKING:
     from flowfabric.task.options import ApprovalKwargs
 
 log = logging.getLogger("flowfabric.worker")
+
+_EFFECTIVE: Final = " effective arguments"
 
 REMINDERS_MAX: Final = 500
 """The maximum number of reminders per approval.
@@ -107,6 +110,7 @@ class ApprovalWait:
         self._question = Question(
             task, self._first, Prompt(signal_name=name, question=question, choices=choices)
         )
+        self._edit: bytes | None = None
         self._notified: set[tuple[str, int, int]] = set()
         self._set_aside: Counter[str] = Counter()
         """The number of invalid answers from each person.
@@ -119,8 +123,6 @@ class ApprovalWait:
         """Set the journal key, the waitpoint and the request for the current question."""
         task, name = self._task, self._name
         if self._call is not None:
-            for recorded in self._question.prompt.choices:
-                self._call.data = recorded.payload.encode()
             self._terms = replace(self._terms, arguments=self._call.shown, editable=self._call.editable)
         self._journal_key, _ = current_round(task._journal, self._question.journal_key)
         self._waitpoint = FreshWaitpoint(
@@ -157,13 +159,33 @@ class ApprovalWait:
             if self._journal_key not in journal.recorded:
                 check(self._request)
             await self._question.record(call, lambda _: self._waitpoint.waitpoint_id)
+            for recorded in self._question.prompt.choices:
+                await self._settle_arguments(recorded.payload.encode())
             self._prepare_request()
             while not isinstance(due := await self._advance(call), Decision):
                 for request in due:
                     with self._notifying():
                         journal_key = journal.next_key(self._step_name(request))
                         await run_step(self._task, journal_key, partial(notify, request), invoke=invoke)
+            if self._edit is not None:
+                await self._settle_arguments(self._edit)
             return due
+
+    async def _settle_arguments(self, data: bytes) -> None:
+        """Set the call's arguments to their effective form.
+
+        That form is recorded if it differs from ``data``, because a default factory may give a new value in
+        each run.
+        """
+        journal, call = self._task._journal, self._call
+        if call is None:
+            return
+        note, call.data = companion_key(self._first, _EFFECTIVE, zlib.crc32(data)), data
+        if (entry := journal.recorded.get(note)) is not None:
+            call.data = journal.value_of(entry, bytes)
+        elif (effective := call.effective()) != data and not journal.compensations.replaying():
+            await journal.record_note(note, effective)
+            call.data = effective
 
     def _step_name(self, request: ApprovalRequest) -> str:
         """Return the name of the step that sends a notification.
@@ -318,8 +340,7 @@ class ApprovalWait:
         if unreadable:
             self._request = replace(request, journal_ordinal=ordinal, unreadable=tuple(unreadable))
             return None
-        if self._call is not None and edits:
-            self._call.data = edits[-1]
+        self._edit = edits[-1] if edits else None
         return Decision(all(_approves(answer.payload) for answer in answers), answers)
 
     def _decode(self, answer: bytes, edits: list[bytes], *, was_accepted: bool) -> Any:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import hashlib
 import json
+from contextlib import suppress
+from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
@@ -38,16 +40,30 @@ class CallQuestion:
         editable: whether approvers may change the arguments.
         decode: a function that decodes arguments. It is told whether they were accepted before, and raises
             ``Undecodable`` for invalid arguments.
+        encode: a function that encodes decoded arguments, if decoding may add or drop parts of them.
 
     Attributes:
         data: the arguments that people are asked about, and after the decision those that they approved.
     """
 
     def __init__(
-        self, data: bytes, schema: Mapping[str, Any], decode: Callable[[bytes, bool], Any], *, editable: bool
+        self,
+        data: bytes,
+        schema: Mapping[str, Any],
+        decode: Callable[[bytes, bool], Any],
+        *,
+        editable: bool,
+        encode: Callable[[Any], bytes] | None = None,
     ) -> None:
         self.data, self.editable, self.decode = data, editable, decode
-        self._schema = schema
+        self._schema, self._encode = schema, encode
+
+    def effective(self) -> bytes:
+        """Return the arguments as the function would get them: with nested defaults, and no unknown keys."""
+        with suppress(Undecodable, Unencodable):
+            if self._encode is not None:
+                return self._encode(self.decode(self.data, False))  # noqa: FBT003
+        return self.data
 
     @property
     def shown(self) -> str:
@@ -115,7 +131,8 @@ def question_about(
     def decode(payload: bytes, was_accepted: bool) -> dict[str, Any]:  # noqa: FBT001
         return parameters.decode(payload, ARGUMENTS, has_begun=was_accepted)
 
-    return name, CallQuestion(data, schema, decode, editable=editable)
+    encode = partial(encode_arguments, type_of=parameters.type_of)
+    return name, CallQuestion(data, schema, decode, editable=editable, encode=encode)
 
 
 def _optional_schema(parameters: Parameters, name: str) -> str:

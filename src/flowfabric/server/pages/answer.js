@@ -66,6 +66,7 @@ function addButton(link, label, answerOf) {
 }
 
 function addField(field, index) {
+  if (field.kind === "hidden") return () => [field.name, field.default];
   let input;
   if (field.kind === "choice") {
     input = make("select");

@@ -133,7 +133,8 @@ def _reopen(work: Work, execution: Execution, waitpoint: Waitpoint, args: Reques
     waitpoint = reopen_waitpoint(work, execution, waitpoint)
     waitpoint.required_signal_names = (args.name,)
     votes = tuple(vote for vote in question.votes if vote.sequence not in reasons)
-    waitpoint.question = replace(question, votes=votes, place=journal_key)
+    edited = "" if reasons and not votes else question.edited
+    waitpoint.question = replace(question, votes=votes, place=journal_key, edited=edited)
     if is_decided(waitpoint.question):
         record_decision(work, execution, waitpoint)
     return waitpoint
