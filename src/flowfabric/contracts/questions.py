@@ -49,10 +49,6 @@ class ApprovalTerms(Value):
     escalate_after_ms: DurationMs | None = None
     escalate_to: People = ()
     """Additional approvers that may answer once ``escalate_after_ms`` has passed."""
-    arguments: Annotated[str, Meta(max_length=ARGUMENTS_CHARS_MAX, pattern=TEXT_PATTERN)] = ""
-    """The arguments of the call that is to be approved, as a JSON object. An answer may repeat them."""
-    editable: bool = False
-    """Whether an approval may give other ``arguments``, which voids the earlier approvals."""
 
 
 class ApprovalRequested(Outcome, tag="Requested"):
@@ -94,6 +90,10 @@ class RequestApprovalArgs(Command[ApprovalRequested]):
     """
     unreadable: Annotated[tuple[UnreadableSignal, ...], Meta(max_length=APPROVERS_MAX)] = ()
     """Answers that the handler could not decode. They are set aside and the approval reopens."""
+    arguments: Annotated[str, Meta(max_length=ARGUMENTS_CHARS_MAX, pattern=TEXT_PATTERN)] = ""
+    """The arguments of the call that is to be approved, as a JSON object. An answer may repeat them."""
+    editable: bool = False
+    """Whether an approval may give other ``arguments``, which voids the earlier approvals."""
 
     def validate(self) -> None:
         """Check that there are enough approvers for the quorum, and that any escalation is fully specified.

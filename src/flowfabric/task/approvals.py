@@ -122,8 +122,6 @@ class ApprovalWait:
     def _prepare_request(self) -> None:
         """Set the journal key, the waitpoint and the request for the current question."""
         task, name = self._task, self._name
-        if self._call is not None:
-            self._terms = replace(self._terms, arguments=self._call.shown, editable=self._call.editable)
         self._journal_key, _ = current_round(task._journal, self._question.journal_key)
         self._waitpoint = FreshWaitpoint(
             waitpoint_id=waitpoint_id(task, self._journal_key, name), waitpoint_key=name
@@ -138,6 +136,8 @@ class ApprovalWait:
             journal_name=self._journal_key[0],
             journal_ordinal=self._journal_key[1],
             groups=(self._waitpoint.waitpoint_id, *enclosing_groups()),
+            arguments="" if self._call is None else self._call.shown,
+            editable=self._call is not None and self._call.editable,
         )
 
     async def decision(self, invoke: Invoke | None = None) -> Decision:

@@ -103,13 +103,16 @@ class Question(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc
     """The journal key (name and ordinal) under which the approval's decision is recorded."""
     votes: tuple[Vote, ...] = ()
     revoked: tuple[str, ...] = ()
+    proposed: str = ""
+    """The arguments of the call that is to be approved, as JSON, before any edit."""
+    editable: bool = False
     edited: str = ""
     """The arguments that the latest edit gave, as JSON, or an empty string if there was no edit."""
 
     @property
     def arguments(self) -> str:
         """The current arguments of the call that is to be approved, as JSON, or an empty string."""
-        return self.edited or ("" if self.terms is None else self.terms.arguments)
+        return self.edited or self.proposed
 
 
 class Waitpoint(Record):

@@ -102,7 +102,7 @@ def _describe(waitpoint: Waitpoint, question: Question, records: dict[Key, Recor
         input_preview=preview,
         quorum=0 if question.terms is None else question.terms.quorum,
         arguments=question.arguments,
-        editable=question.terms is not None and question.terms.editable,
+        editable=question.editable,
         of=people_asked(question, now),
         missing=people_missing(question, now),
         answers=tuple(

@@ -114,6 +114,8 @@ def _new_approval(work: Work, execution: Execution, args: RequestApprovalArgs) -
             asked_at=work.now,
             deadline=None if timeout_ms is None else min(work.now + timeout_ms, SAFE_INTEGER_MAX),
             terms=args.terms,
+            proposed=args.arguments,
+            editable=args.editable,
             place=(args.journal_name, args.journal_ordinal),
         ),
     )
@@ -186,7 +188,7 @@ def _with_arguments(question: Question, payload: bytes) -> Question:
         raise errors.InvalidInput(field="payload", rule=rule)
     if given is None or is_same:
         return question
-    if question.terms is None or not question.terms.editable:
+    if not question.editable:
         rule = "$.arguments: these arguments cannot be edited; approve them as they are, or refuse"
         raise errors.InvalidInput(field="payload", rule=rule)
     return replace(question, edited=json.dumps(given, separators=(",", ":")), votes=())
