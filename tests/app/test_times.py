@@ -48,3 +48,11 @@ async def test_times_that_are_probably_mistakes_are_refused(ff, sim):
             await ff.submit(waiting, **options)
     with pytest.raises(InvalidInput, match="many executions"):
         await ff.create_schedule("daily", Every(86_400), waiting, delay=sim.now)
+
+
+async def test_a_delay_may_be_a_span_and_a_deadline_an_instant(ff, sim):
+    run, states = await ff.submit(ff.handler(wait), delay=3_600, deadline=sim.now + timedelta(hours=2)), []
+    for seconds in (3_590, 20, 3_600):
+        await sim.advance(seconds)
+        states.append(await run.state())
+    assert states == ["delayed", "suspended", "expired"]
