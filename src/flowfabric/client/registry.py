@@ -72,7 +72,7 @@ class HandlerOptions(TypedDict, total=False):
     Executions with the same lock run one at a time, in order, and share ``task.state``.
     """
     overlap: OverlapOption | None
-    """What a submission does if a run with the same lock and kind is open.
+    """The policy for a submission that finds an open run with the same lock and kind.
 
     It is ``"queue"`` (the default), ``"skip"``, ``"cancel"``, a ``Debounce`` or a ``Batch``.
     """

@@ -94,7 +94,7 @@ class SubmitOptions(TypedDict, total=False):
     lock: str | Callable[..., str | int | UUID | None] | None
     """The name of the execution's lock, or a function that returns it, replacing the handler's lock."""
     overlap: OverlapOption | None
-    """What to do if a run with the same lock and kind is open, replacing the handler's ``overlap``."""
+    """The policy for open runs with the same lock and kind, replacing the handler's ``overlap``."""
     on_failure: Handler[..., Any] | str | None
     """The handler that gets a ``Failure`` if the run ends without success, replacing the handler's own."""
     key_window: timedelta | float | None

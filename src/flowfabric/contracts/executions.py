@@ -119,7 +119,7 @@ class CreateExecutionArgs(Command[CreateExecutionResult]):
     is_handler_lock: bool = False
     """Whether ``lock`` comes from the handler, so that it is not part of the submission's content."""
     overlap: OverlapPolicy | None = None
-    """What to do if open executions have the same lock and kind. Children, flow members and schedules queue.
+    """The policy for open executions with the same lock and kind. Children, members and schedules queue.
 
     With any action but ``queue``, the result may name another id than ``execution_id``.
     """

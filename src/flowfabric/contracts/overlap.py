@@ -1,4 +1,4 @@
-"""What a submission does if open executions have the same lock and kind."""
+"""Overlap policies, for submissions that find open executions with the same lock and kind."""
 
 from __future__ import annotations
 

@@ -102,6 +102,15 @@ class Parameters:
                 raise Undecodable(str(error)) from None
         return self._types[parameter]
 
+    def schema_of(self, name: str) -> str:
+        """Return the JSON Schema of an argument, or an empty string if its annotation cannot be resolved."""
+        from flowfabric.codec.type_schemas import input_schema  # noqa: PLC0415 - submitters need no schemas
+
+        try:
+            return input_schema(self.type_of(name))
+        except Undecodable:
+            return ""
+
     def bind(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
         """Return a call's arguments by name.
 

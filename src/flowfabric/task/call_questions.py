@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 from flowfabric.codec import Undecodable, Unencodable
 from flowfabric.codec.arguments import encode_arguments
 from flowfabric.codec.json_form import split_object
-from flowfabric.codec.type_schemas import arguments_schema, input_schema
+from flowfabric.codec.type_schemas import arguments_schema
 from flowfabric.contracts.limits import ARGUMENTS_CHARS_MAX, PAYLOAD_SCHEMA_CHARS_MAX, TEXT_CHARS_MAX
 from flowfabric.core.payload_marks import ARGUMENTS, without_marks
 from flowfabric.core.questions import is_same_json
@@ -115,12 +115,11 @@ def question_about(
         parameters = Parameters(function, name, (), is_async=None)
     try:
         data = encode_arguments(parameters.bind((), arguments), parameters.type_of)
-        schemas = {one: input_schema(parameters.type_of(one)) for one in parameters.named if one in arguments}
     except (Undecodable, Unencodable) as error:
         raise InvalidInput(field="arguments", rule=f"{name} cannot take them: {error}") from None
     if len(data) > ARGUMENTS_CHARS_MAX:
         raise InvalidInput(field="arguments", value=len(data), rule=f"at most {ARGUMENTS_CHARS_MAX} bytes")
-    schemas = {one: schemas.get(one) or _optional_schema(parameters, one) for one in parameters.named}
+    schemas = {one: parameters.schema_of(one) for one in parameters.named}
     others = None if parameters.others is None else ""
     text = arguments_schema(schemas, positional=(), required=parameters.required, others=others)
     schema = json.loads(text or "{}")
@@ -133,13 +132,6 @@ def question_about(
 
     encode = partial(encode_arguments, type_of=parameters.type_of)
     return name, CallQuestion(data, schema, decode, editable=editable, encode=encode)
-
-
-def _optional_schema(parameters: Parameters, name: str) -> str:
-    try:
-        return input_schema(parameters.type_of(name))
-    except Undecodable:
-        return ""
 
 
 def question_text(name: str, shown: str, notice: str = "") -> str:

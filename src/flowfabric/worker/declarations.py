@@ -8,8 +8,7 @@ import logging
 from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric import errors
-from flowfabric.codec import Undecodable
-from flowfabric.codec.type_schemas import arguments_schema, input_schema, schema_of
+from flowfabric.codec.type_schemas import arguments_schema, schema_of
 from flowfabric.contracts.declarations import (
     DeclarationPublished,
     HandlerDeclaration,
@@ -160,20 +159,13 @@ def declaration_of(handler: Handler[..., Any], carried_tags: tuple[str, ...] = (
 
 def _input_schema(parameters: Parameters) -> str:
     """Return the JSON Schema of a handler's plain input."""
-
-    def schema_for(name: str) -> str:
-        try:
-            return input_schema(parameters.type_of(name))
-        except Undecodable:
-            return ""
-
     if parameters.is_empty:
         return ""
     if parameters.single is not None:
-        return schema_for(parameters.single)
+        return parameters.schema_of(parameters.single)
     return arguments_schema(
-        {name: schema_for(name) for name in parameters.named},
+        {name: parameters.schema_of(name) for name in parameters.named},
         positional=parameters.positional,
         required=parameters.required,
-        others=None if parameters.others is None else schema_for(parameters.others),
+        others=None if parameters.others is None else parameters.schema_of(parameters.others),
     )

@@ -25,7 +25,6 @@ from flowfabric.contracts.limits import CLAIM_BATCH_MAX, WORKER_TTL_MS
 from flowfabric.contracts.workers import RegisterWorkerArgs
 from flowfabric.core.coded_payloads import CODED
 from flowfabric.core.payload_marks import ARGUMENTS
-from flowfabric.engine.blob_sweeps import sweep_daily
 from flowfabric.engine.claims.scopes import QueueMatcher
 from flowfabric.engine.event_loop import running_loop
 from flowfabric.engine.ids import new_uuid4
@@ -278,7 +277,11 @@ class Worker:
         topics = [claimable_topic(self._namespace, lane) for lane in self.options.lanes]
         heartbeat = asyncio.create_task(self._heartbeat.run(), name="flowfabric heartbeat")
         registration = asyncio.create_task(self._registration.run(), name="flowfabric registration")
-        sweeps = [asyncio.create_task(sweep_daily(self._engine))] if self._sweeps_blobs else []
+        sweeps = []
+        if self._sweeps_blobs and self._engine.codecs is not None:
+            from flowfabric.engine.blob_sweeps import sweep_daily  # noqa: PLC0415 - imports all rules
+
+            sweeps.append(asyncio.create_task(sweep_daily(self._engine)))
         self._watchdog.start()
         isolation_here().workers.add(self._slots)
         # Subscribe to new work of every kind, since handlers may be added while the worker waits.

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 
 def submit_failure_hook(work: Work, execution: Execution, ending: Ending) -> None:
-    """Create the hook's execution, whatever the state of its lane."""
+    """Create the failure hook's execution, even if its lane is draining or disabled."""
     hook = None if execution.policy is None else execution.policy.on_failure
     if hook is None or execution.removing_since is not None:
         return

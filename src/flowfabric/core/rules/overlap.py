@@ -232,7 +232,7 @@ def _is_absorbed(work: Work, args: CreateExecutionArgs, other: Execution, items:
                 lock=args.lock,
             )
         return True
-    if other.overlap is None or other.overlap.newest_id != _newest_id(args) or not is_unbegun(other):
+    if other.overlap is None or other.overlap.newest_id != _newest_id(args) or not _is_unbegun(other):
         return False
     if action is OverlapAction.DEBOUNCE:
         # A run that would expire before it is due keeps its input, and the submission opens the next run.
@@ -245,7 +245,7 @@ def _is_absorbed(work: Work, args: CreateExecutionArgs, other: Execution, items:
     return action is OverlapAction.BATCH and _append(work, work.edit(other), other.overlap, args, items)
 
 
-def is_unbegun(execution: Execution) -> bool:
+def _is_unbegun(execution: Execution) -> bool:
     """Return whether no worker has claimed the execution or is about to, so that its input may change."""
     is_promised = execution.grant is not None or execution.admitted_round is not None
     return execution.phase is LifecyclePhase.RUNNABLE and not execution.lease_epoch and not is_promised

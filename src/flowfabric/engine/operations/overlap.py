@@ -6,7 +6,7 @@ therefore goes to the ordinary rule first, which raises ``NeedsOverlap``.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric import errors
 from flowfabric.contracts.executions import CancelExecutionArgs
@@ -24,18 +24,12 @@ if TYPE_CHECKING:
     from flowfabric.contracts.base import Command
     from flowfabric.contracts.executions import CreateExecutionArgs
     from flowfabric.core.work import Envelope
+    from flowfabric.engine.operations.submissions import Decider
     from flowfabric.stores.base import Store
 
 SKIP_ROWS: Final = 8
 """The number of open executions that ``skip`` considers, in case some have just ended."""
 PAGE: Final = 500
-
-
-class Decider(Protocol):
-    """The part of an engine that applies overlap policies."""
-
-    async def decide(self, requests: Sequence[tuple[Command[Any], Envelope]]) -> list[Any]:
-        """Run the rules of some commands, and return each command's outcome or refusal."""
 
 
 async def with_overlaps(

@@ -36,7 +36,7 @@ Another try is needed if the reservation is lost before the execution is created
 
 
 class Decider(Protocol):
-    """The parts of an engine that ``create_once`` uses."""
+    """The parts of an engine that ``create_once`` and ``with_overlaps`` use."""
 
     async def execute(self, command: Command[R], *, namespace: str | None = None) -> R:
         """Execute one command and return its outcome."""

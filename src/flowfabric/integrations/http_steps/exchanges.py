@@ -26,7 +26,7 @@ RESENT_STATUSES: Final = (429, 503)
 
 @dataclass(frozen=True)
 class Settings:
-    """What the requests of one client share. ``library`` is the module ``httpx`` or ``httpx2``."""
+    """The task, reservation and usage function of a client. ``library`` is ``httpx`` or ``httpx2``."""
 
     library: ModuleType
     task: Task
@@ -103,7 +103,7 @@ class Exchange:
         return recording
 
     def _look_up(self, journal_key: JournalKey) -> Recording | None:
-        """Return what an earlier run passed to the reader of a stream, unless the request is to be sent."""
+        """Return the recorded response of a stream, or None if the request must be sent."""
         journal = self._task._journal
         if (entry := journal.recorded.get(journal_key)) is not None:
             recording: Recording = journal.value_of(entry, Recording)
