@@ -26,4 +26,5 @@ from flowfabric.core.records.schedules import *
 from flowfabric.core.records.shares import *
 from flowfabric.core.records.streams import *
 from flowfabric.core.records.suspensions import *
+from flowfabric.core.records.tallies import *
 from flowfabric.core.records.workers import *

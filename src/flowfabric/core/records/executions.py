@@ -475,6 +475,13 @@ class Execution(Record, rename=SHORT_NAMES):
     """The ids of the latest runs of the execution's failure hook. It is kept until they have ended."""
     hook_of: str = ""
     """The id of the execution whose failure this execution handles."""
+    due_at: int | None = None
+    """The time at which the latest replay, the initial delay or the upstream members made the execution due.
+
+    None if it was due when it was created.
+    """
+    ran_ms: int = 0
+    """The time spent under leases that have ended, since the execution was created or last replayed."""
 
     def __post_init__(self) -> None:
         if self.tags:
@@ -493,6 +500,17 @@ class Execution(Record, rename=SHORT_NAMES):
     def parent_id(self) -> str | None:
         """The parent's id, or None if the execution has no parent or is detached."""
         return self.parent.execution_id if self.parent is not None and self.parent.depth else None
+
+    @property
+    def first_claimed_at(self) -> int | None:
+        """The time of the first claim since the execution was created or last replayed, or None."""
+        return self.restarted_at if self.replay_count else self.started_at
+
+    @property
+    def waited_ms(self) -> int | None:
+        """The time from becoming due to the first claim, or None if the execution has not been claimed."""
+        claimed_at = self.first_claimed_at
+        return None if claimed_at is None else max(0, claimed_at - (self.due_at or self.created_at))
 
     @property
     def journal_id(self) -> str:

@@ -1,4 +1,4 @@
-"""Records for operator features: lane states, bulk actions, and counts of completions and failures."""
+"""Records for operator features: lane states and bulk actions."""
 
 from __future__ import annotations
 
@@ -81,27 +81,3 @@ class Bulk(Record):
     def is_over(self) -> bool:
         """Whether the bulk action has ended and its last batch is finished."""
         return self.state is not BulkState.RUNNING and not self.progress.batch
-
-
-class TallyRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The number of executions in one lane that completed or failed during one minute."""
-
-    minute: int
-    lane_id: str
-    has_failed: bool
-    count: int
-
-
-class Tally(Record):
-    """Counts of the completions and failures that one process committed in one namespace and hour."""
-
-    KIND = "tally"
-
-    tally_id: str
-    namespace: str
-    hour_at: int
-    rows: tuple[TallyRow, ...]
-
-    @property
-    def identity(self) -> str:
-        return spread_identity(self.tally_id)

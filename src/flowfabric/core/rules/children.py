@@ -71,6 +71,7 @@ from flowfabric.core.rules.shared.shares import ENDED, count_in_share, gather, s
 from flowfabric.core.rules.shared.transitions import (
     add_blocker,
     cancel_children,
+    mark_due,
     mark_transition,
     publish,
     remove_blocker,
@@ -421,6 +422,7 @@ def _start_next(work: Work, group: ChildGroup) -> None:
         if child is not None and child.blockers:
             child = work.edit(child)
             remove_blocker(child, BlockerKind.SIBLINGS)
+            mark_due(child, work.now)
             mark_transition(work, child)
 
 

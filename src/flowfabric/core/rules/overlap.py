@@ -43,6 +43,7 @@ from flowfabric.core.rules.shared.idempotency import recall, remember
 from flowfabric.core.rules.shared.locks import close_to_submissions, lock_blocker, release_lock, request_again
 from flowfabric.core.rules.shared.transitions import (
     add_blocker,
+    mark_due,
     mark_transition,
     remove_blocker,
     time_blocker,
@@ -301,6 +302,7 @@ def _end_wait(work: Work, execution: Execution, use: OverlapUse) -> None:
     if _due_at(execution) is None:
         return
     remove_blocker(execution, BlockerKind.TIME)
+    mark_due(execution, work.now)
     if use.not_before > work.now:
         add_blocker(execution, time_blocker(use.not_before, BlockingReason.WAITING_FOR_DELAY))
     mark_transition(work, execution)

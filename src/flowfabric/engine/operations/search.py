@@ -358,7 +358,7 @@ async def summarize(
             public_state=public_state(execution),
             blocking_detail=blocking_detail(execution),
             changed_at=execution.last_transition_at,
-            started_at=execution.restarted_at if execution.replay_count else execution.started_at,
+            started_at=execution.first_claimed_at,
             ended_at=execution.completed_at,
             attempts=execution.attempt_count,
             retrying=filters.is_retrying(execution),

@@ -38,6 +38,7 @@ from flowfabric.core.rules.shared.fencing import not_active
 from flowfabric.core.rules.shared.operator_log import log_action
 from flowfabric.core.rules.shared.transitions import (
     add_blocker,
+    mark_due,
     mark_transition,
     pause_blocker,
     remove_blocker,
@@ -151,6 +152,8 @@ def unblock_execution(work: Work, args: UnblockExecutionArgs) -> UnblockExecutio
     execution, before = work.edit(execution), public_state(execution)
     removed = min(matching, key=lambda blocker: BLOCKER_ORDER[blocker.kind])
     remove_blocker(execution, removed.kind)
+    if removed.kind is BlockerKind.TIME:
+        mark_due(execution, work.now)
     mark_transition(work, execution)
     log_action(
         work,

@@ -32,6 +32,7 @@ from flowfabric.core.rules.shared.transitions import (
     delay_blocker,
     interrupt_attempt,
     make_runnable,
+    mark_due,
     mark_transition,
     release_lease,
     remove_blocker,
@@ -129,6 +130,9 @@ def promote_delayed(work: Work, args: PromoteDelayedArgs) -> PromoteDelayedResul
     if not instants or min(instants) > work.now:
         return DelayedNotPromoted(reason="not_yet_due" if instants else "not_delayed")
     execution = work.edit(execution)
+    for blocker in execution.blockers:
+        if blocker.kind is BlockerKind.TIME and (blocker.until_ms or 0) <= work.now:
+            mark_due(execution, blocker.until_ms or 0)
     execution.blockers = tuple(
         blocker for blocker in execution.blockers if blocker.until_ms is None or blocker.until_ms > work.now
     )

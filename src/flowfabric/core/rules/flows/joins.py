@@ -59,6 +59,7 @@ from flowfabric.core.rules.shared.transitions import (
     add_blocker,
     dependency_blocker,
     end_execution,
+    mark_due,
     mark_transition,
     remove_blocker,
 )
@@ -164,6 +165,7 @@ def wait_for(work: Work, child: Execution, successes: int) -> None:
     blocker = dependency_blocker(child)
     if blocker is None:
         remove_blocker(child, BlockerKind.DEPENDENCIES)
+        mark_due(child, work.now)
     else:
         add_blocker(child, blocker)
     mark_transition(work, child)

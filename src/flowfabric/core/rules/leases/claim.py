@@ -52,6 +52,7 @@ from flowfabric.core.rules.rollback.compensations import (
 from flowfabric.core.rules.shared.fencing import is_stopping
 from flowfabric.core.rules.shared.transitions import (
     clear_wake_conditions,
+    count_lease_time,
     end_attempt,
     mark_transition,
     publish_lease,
@@ -372,6 +373,7 @@ def _grant_lease(work: Work, execution: Execution, claimant: Claimant) -> Lease:
     """Grant a new lease to the worker, make the execution active, and start the attempt's timeout."""
     attempt = execution.attempt
     assert attempt is not None
+    count_lease_time(work, execution)
     execution.lease_epoch += 1
     execution.lease = Lease(
         lease_id=claimant.lease_id,

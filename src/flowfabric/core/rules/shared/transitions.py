@@ -202,6 +202,19 @@ def mark_transition(work: Work, execution: Execution) -> None:
     execution.last_transition_at = execution.last_mutation_at = work.now
 
 
+def mark_due(execution: Execution, at: int) -> None:
+    """Record that a wait which the submitter asked for has ended, unless the execution has started."""
+    if execution.first_claimed_at is None:
+        execution.due_at = max(at, execution.due_at or 0)
+
+
+def count_lease_time(work: Work, execution: Execution) -> None:
+    """Add the duration of a lease that ends now to the execution's running time."""
+    if (lease := execution.lease) is not None:
+        ended_at = min(lease.ended_at or work.now, lease.expires_at)
+        execution.ran_ms += max(0, ended_at - lease.acquired_at)
+
+
 def time_blocker(until_ms: int, reason: BlockingReason) -> Blocker:
     """Return a blocker that expires at ``until_ms``."""
     return Blocker(
@@ -356,6 +369,7 @@ def release_lease(work: Work, execution: Execution, reason: str) -> None:
         release_quota_slot(work, execution)
     if execution.lock is not None:
         note_stopping(work, execution)
+    count_lease_time(work, execution)
     execution.lease = None
     execution.held_back_count, execution.cached_by = 0, ""
     if attempt.timeout_at is not None:
@@ -577,6 +591,7 @@ def reopen_execution(work: Work, execution: Execution, *, keep_journal: bool) ->
     execution.cancelled_from = execution.completed_at = execution.resumed_suspension_id = None
     execution.retention_from = execution.waiters_due_at = None
     execution.reason_id, execution.restarted_at = "", None
+    execution.due_at, execution.ran_ms = work.now, 0
     execution.progress_pct = execution.progress_message = execution.progress_updated_at = None
     execution.has_result = False
     if execution.lock is not None:
