@@ -5,6 +5,7 @@ from typing import Any
 
 import pytest
 
+from flowfabric.contracts.flows import SubmitFlowArgs
 from tests.cli.conftest import Shell
 
 FLOW = {
@@ -36,17 +37,45 @@ def test_a_flow_is_submitted_from_a_file_with_its_members_in_any_order(shell: Sh
     assert shell.state(made["members"]["mail"]) == "waiting_children"
 
 
+def rows_of(text: str) -> list[str]:
+    return [" ".join(line.split()) for line in text.rsplit("\n\n", maxsplit=1)[-1].splitlines()]
+
+
 def test_the_flow_is_drawn(shell: Shell) -> None:
-    drawn = shell.out("flow", "show", submit(shell)["flow_id"])
-    lines = [" ".join(line.split()) for line in drawn.split("\n\n")[1].splitlines()]
-    assert lines == [
-        "MEMBER STATE AFTER",
-        "#0 fetch waiting",
-        "#1 fetch delayed",
-        "#2 report waiting_children #0 #1: all of 2 (0 succeeded, pending)",
-        "#3 short waiting_children #0 #1: 1 of 2 (0 succeeded, pending)",
-        "#4 mail waiting_children #2 #3: any of 2 (0 succeeded, pending)",
+    made = submit(shell)
+    ids = made["members"]
+    assert rows_of(shell.out("flow", "show", made["flow_id"])) == [
+        "MEMBER KIND STATE EXECUTION AFTER",
+        f"#0 left fetch waiting {ids['left']}",
+        f"#1 right fetch delayed {ids['right']}",
+        f"#2 report report waiting_children {ids['report']} #0 #1: all of 2 (0 succeeded, pending)",
+        f"#3 short short waiting_children {ids['short']} #0 #1: 1 of 2 (0 succeeded, pending)",
+        f"#4 mail mail waiting_children {ids['mail']} #2 #3: any of 2 (0 succeeded, pending)",
     ]
+
+
+@pytest.mark.parametrize("size", [2, 7])
+def test_members_are_listed_with_names_and_ids(shell: Shell, size: int, monkeypatch: Any) -> None:
+    monkeypatch.setattr("flowfabric.cli.verbs.flows.MEMBERS_DRAWN_MAX", 5)
+    made = submit(shell, {"kind": "wide", "members": {f"m{n}": {"kind": "fetch"} for n in range(size)}})
+    members = list(made["members"].items())
+    assert rows_of(shell.out("flow", "members", made["flow_id"]))[1:] == [
+        f"{n} {member_id} {name} waiting fetch" for n, (name, member_id) in enumerate(members)
+    ]
+    for action, expected in (("members", members), ("show", members[:5])):
+        listed = shell.json("flow", action, made["flow_id"])["members"]
+        assert [(member["name"], member["execution_id"]) for member in listed] == expected
+
+
+def test_a_member_without_a_name_is_shown_by_its_kind(shell: Shell, monkeypatch: Any) -> None:
+    monkeypatch.setattr(
+        "flowfabric.client.flows.SubmitFlowArgs",
+        lambda **fields: SubmitFlowArgs(**fields | {"member_names": ()}),
+    )
+    made = submit(shell, {"kind": "plain", "members": {"only": {"kind": "fetch"}}})
+    member_id = made["members"]["only"]
+    assert rows_of(shell.out("flow", "show", made["flow_id"]))[1] == f"#0 fetch fetch waiting {member_id}"
+    assert rows_of(shell.out("flow", "members", made["flow_id"]))[1] == f"0 {member_id} - waiting fetch"
 
 
 def test_showing_gives_the_graph_as_json_too(shell: Shell) -> None:

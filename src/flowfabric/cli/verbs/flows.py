@@ -113,10 +113,7 @@ async def _show(arguments: Namespace) -> int:
         ("created", shown_time(view.created_at)),
         ("cancelled", shown_time(view.cancelled_at)),
         ("because", view.cancel_reason),
-        *(
-            ("failed", f"#{member.position} {member.execution_kind}: {member.failure_reason}")
-            for member in failed
-        ),
+        *(("failed", f"{_label(member)}: {member.failure_reason}") for member in failed),
     ]
     members = [
         {**msgspec.to_builtins(member), "after": upstreams[member.execution_id]} for member in page.members
@@ -144,8 +141,14 @@ def _graph_lines(members: tuple[FlowMemberInfo, ...], upstreams: dict[str, list[
         )
         names = " ".join(numbers[upstream] for upstream in upstream_ids if upstream in numbers)
         after = "" if member.join is None else f"{names}: {shown_join(member.join)}"
-        rows.append([f"{'  ' * depth}#{member.position} {member.execution_kind}", member.public_state, after])
-    return table_lines(["MEMBER", "STATE", "AFTER"], rows, flexible=2, width=None)
+        label = "  " * depth + _label(member)
+        rows.append([label, member.execution_kind, member.public_state, member.execution_id, after])
+    return table_lines(["MEMBER", "KIND", "STATE", "EXECUTION", "AFTER"], rows, flexible=4, width=None)
+
+
+def _label(member: FlowMemberInfo) -> str:
+    """Return a member's number and name, or its number and kind if it has no name."""
+    return f"#{member.position} {member.name or member.execution_kind}"
 
 
 async def _members(arguments: Namespace) -> int:
@@ -158,13 +161,14 @@ async def _members(arguments: Namespace) -> int:
         [
             member.position,
             member.execution_id,
+            member.name or "-",
             member.public_state,
             member.execution_kind,
             shown_join(member.join),
         ]
         for member in page.members
     ]
-    lines = table(["#", "EXECUTION", "STATE", "KIND", "JOIN"], rows, flexible=3)
+    lines = table(["#", "EXECUTION", "NAME", "STATE", "KIND", "JOIN"], rows, flexible=5)
     return print_page(arguments, page, lines, page.next_cursor)
 
 
