@@ -19,7 +19,7 @@ from flowfabric.engine.operations.registry import operation_for
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing.harness import TTL_MS
 from flowfabric.testing.model import Coverage
-from flowfabric.testing.model.lockstep import Side
+from flowfabric.testing.model.lockstep import Side, same_ids
 from flowfabric.testing.model.run import STEPS_PER_CASE, Case
 from flowfabric.testing.model.steps import Pass, Send, write_program
 from flowfabric.testing.stores import StoreAround
@@ -27,6 +27,8 @@ from flowfabric.testing.stores import StoreAround
 CANDIDATES = 12
 """How many commands are tried, in search of one that changes a record which the overtaken one reads."""
 CALLS_MAX = 12
+RIVAL_SEED = 0
+"""The seed of the ids that a rival's engine generates, which must be equal in the plays that are compared."""
 GENERAL_RIVALS = (
     Pass(milliseconds=4 * TTL_MS, duties=True),
     Pass(milliseconds=40 * DAY_MS),
@@ -106,7 +108,8 @@ async def play(base, now_ms, send, rival, before_call):
         clock, shared = store.clock, side.bed.clock
         async with Process(store, shared.now_ms, slot=2) as other:
             other.bed.engine._requests = iter(range(10**6, 10**7))
-            await other.take(rival)
+            with same_ids(RIVAL_SEED):
+                await other.take(rival)
             if isinstance(rival, Pass):
                 await other.bed.settle()
         store.clock, shared.now_ms = clock, other.bed.clock.now_ms
