@@ -2,14 +2,19 @@
 
 import pytest
 
+from flowfabric.contracts.leases import ClaimBatchArgs
 from flowfabric.core.topics import execution_topic
 from flowfabric.engine.notifications.topics import REMOTE_WORKERS
 from flowfabric.server import Role, ServerOptions, entry_for, notices
 from flowfabric.stores.notifications import parse_digests
 from flowfabric.stores.topics import topic_digest
 from tests.server.conftest import CREATION, ID
+from tests.server.test_live import emit
 
-FREE, BOUND = ({"Authorization": f"Bearer token-{name}"} for name in "fb")
+FREE, BOUND, OWNER = ({"Authorization": f"Bearer token-{name}"} for name in "fbo")
+CLAIM = ClaimBatchArgs(
+    lanes=(CREATION["lane_id"],), worker_id="w", worker_instance_id="w-1", lease_ttl_ms=30_000
+)
 
 
 @pytest.fixture
@@ -18,6 +23,7 @@ def options():
         tokens=(
             entry_for("token-f", "free", (Role.ADMIN,), None),
             entry_for("token-b", "bound", (Role.ADMIN,), "other"),
+            entry_for("token-o", "owner", (Role.ADMIN,), CREATION["namespace"]),
         )
     )
 
@@ -46,10 +52,29 @@ async def test_a_mark_that_the_server_cannot_place_names_no_topics(client, servi
         assert (await poll(client, topics=1, after=after))["topics"] == "*"
 
 
-async def test_a_token_with_a_namespace_gets_no_digests(client):
+async def test_a_token_with_a_namespace_gets_no_digests_of_events(client):
     mark = (await poll(client, BOUND, topics=1))["mark"]
     await create(client)
-    assert (await poll(client, BOUND, topics=1, after=mark)).keys() == {"mark"}
+    assert (await poll(client, BOUND, topics=1, after=mark))["topics"] == "*"
+
+
+async def test_a_frame_is_announced_only_to_tokens_of_its_own_namespace(client, engine):
+    await create(client)
+    [work] = (await engine.execute(CLAIM, namespace=CREATION["namespace"])).claims
+    mark = (await poll(client, BOUND, topics=1))["mark"]
+    await emit(engine, work, b"word")
+    assert (await poll(client, BOUND, topics=1, after=mark))["topics"] == ""
+    reply = await poll(client, OWNER, topics=1, after=mark, wait_ms=30_000)
+    assert parse_digests(reply["topics"]) == {topic_digest(execution_topic(ID))}
+
+
+async def test_a_frame_of_an_uncached_execution_is_announced_without_digests(client, engine):
+    await create(client)
+    [work] = (await engine.execute(CLAIM, namespace=CREATION["namespace"])).claims
+    engine.commit_listeners.insert(0, lambda _: engine.cache.clear())
+    mark = (await poll(client, OWNER, topics=1))["mark"]
+    await emit(engine, work, b"word")
+    assert (await poll(client, OWNER, topics=1, after=mark))["topics"] == "*"
 
 
 async def test_a_turn_between_two_polls_is_kept_and_stays_in_its_namespace(client):

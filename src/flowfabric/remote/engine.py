@@ -1,7 +1,6 @@
 """An engine that sends commands to a server, with the same interface and results as a local engine.
 
-It detects changes in the store through a single long poll. The poll reports only that the store has changed,
-without identifying the change.
+It detects changes in the store through long polls; see ``remote.changes``.
 """
 
 from __future__ import annotations

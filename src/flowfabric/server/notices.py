@@ -9,12 +9,14 @@ import secrets
 from collections import deque
 from contextlib import suppress
 from functools import reduce
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
+from flowfabric.core.records import Execution, key_for
 from flowfabric.stores.notifications import NO_CHANGE, Notice, digests_of
-from flowfabric.stores.topics import topics_of_commit
+from flowfabric.stores.topics import topic_digest, topics_of_commit
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping
     from collections.abc import Set as AbstractSet
 
     from flowfabric.engine.engine import Engine
@@ -28,6 +30,26 @@ KEPT_S: Final = 10.0
 """How long a remote worker's subscription outlives its last poll."""
 
 
+class Change(NamedTuple):
+    """The digests of the topics that one or more commits affected."""
+
+    topics: AbstractSet[int] | None
+    """The digests, or None if any topic may be affected."""
+    by_namespace: Mapping[str, AbstractSet[int]] | None = None
+    """The same digests by the namespace of their executions, or None if that is not known for all of them."""
+
+    def visible_in(self, namespace: str | None) -> Notice:
+        """Return the notice for a token of one namespace, or for a token of all namespaces.
+
+        The digests of other namespaces would let a tenant test whether another tenant's run is active.
+        """
+        if namespace is None:
+            return Notice(topics=self.topics)
+        if self.by_namespace is None:
+            return Notice(topics=None)
+        return Notice(topics=self.by_namespace.get(namespace, frozenset()))
+
+
 class TopicHistory:
     """The topics of the latest commits, numbered so that a client can ask for those after its mark."""
 
@@ -35,28 +57,38 @@ class TopicHistory:
         self._engine = engine
         self._origin = secrets.token_hex(4)
         self._count = 0
-        self._history: deque[Notice] = deque(maxlen=HISTORY_MAX)
+        self._history: deque[Change] = deque(maxlen=HISTORY_MAX)
         self._changed = asyncio.Event()
 
-    async def next(self, after: str | None, wait_ms: int) -> tuple[str, AbstractSet[int] | None]:
+    async def next(
+        self, after: str | None, wait_ms: int, namespace: str | None = None
+    ) -> tuple[str, AbstractSet[int] | None]:
         """Wait up to ``wait_ms`` for a commit after a mark, and return the new mark and the topics' digests.
 
-        The digests are None if the mark is too old or from another server, or if there are too many.
+        The digests are None if the mark is too old or from another server, if there are too many, or if some
+        of them may belong to another namespace than the given one.
         """
         if self._note not in self._engine.notice_listeners:
             self._engine.notice_listeners.append(self._note)
             self._engine.commit_listeners.append(self._note_commit)
         parts = re.fullmatch(rf"{self._origin}-([0-9]{{1,18}})", after or "")
-        seen = None if parts is None else int(parts[1])
-        if seen == self._count:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(wait_ms / 1_000):
-                    await self._changed.wait()
-        mark = f"{self._origin}-{self._count}"
-        if seen is None or not 0 <= self._count - seen <= len(self._history):
-            return mark, None
+        digests = None if parts is None else self._digests_after(int(parts[1]), namespace)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(wait_ms / 1_000):
+                while digests is not None and not digests:
+                    seen = self._count
+                    try:
+                        await self._changed.wait()
+                    finally:
+                        # A commit may coincide with the timeout, and the mark must not skip it.
+                        digests = self._digests_after(seen, namespace)
+        return f"{self._origin}-{self._count}", digests
+
+    def _digests_after(self, seen: int, namespace: str | None) -> AbstractSet[int] | None:
+        if not 0 <= self._count - seen <= len(self._history):
+            return None
         unseen = itertools.islice(reversed(self._history), self._count - seen)
-        return mark, reduce(Notice.merge, unseen, NO_CHANGE).topics
+        return reduce(Notice.merge, (change.visible_in(namespace) for change in unseen), NO_CHANGE).topics
 
     def close(self) -> None:
         """Stop recording commits."""
@@ -65,11 +97,27 @@ class TopicHistory:
             self._engine.commit_listeners.remove(self._note_commit)
 
     def _note_commit(self, commit: Commit) -> None:
-        self._note(Notice(topics=digests_of(topics_of_commit(commit))))
+        topics = topics_of_commit(commit)
+        self._add(Change(digests_of(topics), None if commit.events else self._by_namespace(commit, topics)))
+
+    def _by_namespace(self, commit: Commit, topics: set[str]) -> dict[str, set[int]] | None:
+        """Group the topics' digests by namespace, or return None unless each is about a known execution."""
+        changed = {change.key: change.record for change in commit.changes}
+        digests: dict[str, set[int]] = {}
+        for topic in topics:
+            key = key_for(Execution, topic.partition("/")[2])
+            execution = changed.get(key) or (self._engine.cache.recall(key) or (0, None))[1]
+            if not isinstance(execution, Execution):
+                return None
+            digests.setdefault(execution.namespace, set()).add(topic_digest(topic))
+        return digests
 
     def _note(self, notice: Notice) -> None:
-        if notice.topics is None or notice.topics:
-            self._history.append(notice)
+        self._add(Change(notice.topics))
+
+    def _add(self, change: Change) -> None:
+        if change.topics is None or change.topics:
+            self._history.append(change)
             self._count += 1
             self._changed.set()
             self._changed = asyncio.Event()

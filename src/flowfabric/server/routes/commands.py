@@ -188,7 +188,7 @@ async def claim_work(request: ApiRequest) -> Response:
         "after": text("the value of the mark field in the previous response"),
         "wait_ms": whole_number("how long to wait for a change", 0, WAIT_MS_MAX),
         "topics": whole_number(
-            "1 to receive digests of the changed topics, unless the token has a namespace", 0, 1
+            "1 to receive digests of the changed topics, or * if they cannot be named", 0, 1
         ),
         "worker": text("a worker's instance id, to wait for its turn to claim; the mark is empty on timeout"),
     },
@@ -204,9 +204,9 @@ async def wait_for_change(request: ApiRequest) -> Response:
     if (worker := request.query("worker")) is not None:
         turn = request.service.remote_workers.wait(request.own_namespace, worker[:NAME_CHARS_MAX], wait_ms)
         return request.respond({"mark": "turn" if await request.wait_for(turn) else ""})
-    # Digests cover all namespaces, and would let a tenant test whether another tenant's run is active.
-    if request.query_number("topics", 0, 1) and request.principal.namespace is None:
-        mark, digests = await request.wait_for(request.service.topics.next(request.query("after"), wait_ms))
+    if request.query_number("topics", 0, 1):
+        change = request.service.topics.next(request.query("after"), wait_ms, request.principal.namespace)
+        mark, digests = await request.wait_for(change)
         return request.respond({"mark": mark, "topics": format_digests(digests)})
     mark = await request.wait_for(request.service.changes.next(request.query("after"), wait_ms))
     return request.respond({"mark": mark})
