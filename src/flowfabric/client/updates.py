@@ -7,18 +7,23 @@ from __future__ import annotations
 
 import base64
 import re
+import sys
 import time
 from contextlib import aclosing, suppress
-from typing import TYPE_CHECKING, Any, Final, Protocol, Self, TypeVar
+from functools import partial
+from operator import attrgetter
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, Self, TypeVar
 
 import msgspec
 
 from flowfabric import errors
+from flowfabric.client.timeline import AMONG_FRAMES, Entry, Moment, Page, Timeline
 from flowfabric.codec import JSON, Undecodable, decode_value
 from flowfabric.contracts.cursors import BEGINNING, StreamCursor
 from flowfabric.contracts.events import FROM_START
 from flowfabric.contracts.notes import ReadNotesArgs
 from flowfabric.contracts.runs import ReadRunArgs, RunView
+from flowfabric.contracts.states import PublicState
 from flowfabric.contracts.streams import FRAMES_REMOVED, StreamFrame, TailFramesArgs
 from flowfabric.core.topics import execution_topic
 from flowfabric.handlers.branches import waiting_for_others
@@ -34,6 +39,7 @@ R = TypeVar("R")
 
 FRAME_ROWS: Final = 16
 """The number of frames per page. It is small, because frames may be large and a page is held in memory."""
+AFTER_ALL_FRAMES: Final = (sys.maxsize,)
 POLL_MS: Final = 2_000
 """The shortest interval at which a reader polls the store, in case it missed a notification."""
 HEARTBEAT_S: Final = 15
@@ -212,6 +218,15 @@ class Execute(Protocol):
         """Execute one command."""
 
 
+class Change(NamedTuple):
+    """The current notes, progress or state of a run."""
+
+    after: tuple[int, ...]
+    """The position among the frames, which is comparable with the result of ``_frame_position``."""
+    name: str
+    value: Any
+
+
 class RunSource:
     """A reader of an execution's updates.
 
@@ -222,8 +237,8 @@ class RunSource:
         self._execute = execute
         self._execution_id = execution_id
         self._position = position
-        self._state: Any = None
-        self._progress: Any = None
+        self._timeline = Timeline(self._frames)
+        self._sent: dict[str, Any] = {"note": {}, "progress": None, "state": None}
         self._notes: dict[str, Any] = {}
         self._notes_version = (0, 0)
         self.is_finished = False
@@ -236,42 +251,62 @@ class RunSource:
     async def read(self) -> list[Message]:
         """Return the next messages, without waiting.
 
-        The state is read before the frames, so that the ``ended`` message follows every frame.
+        The state is read before the frames, so that the ``ended`` message follows every frame. The current
+        notes, progress and state are held back until the history that precedes them has been returned.
 
         Raises:
             ExecutionNotFound: the execution does not exist.
         """
-        view = await self._execute(ReadRunArgs(execution_id=self._execution_id))
-        notes = await self._changed_notes(view)
-        history = await self._history(view)
-        messages = list(history)
-        state, progress = _state_of(view), _progress_of(view)
-        if notes:
-            messages.append(Message("note", notes, self.cursor))
-        if progress != self._progress and progress is not None:
-            messages.append(Message("progress", progress, self.cursor))
-        if state != self._state:
-            messages.append(Message("state", state, self.cursor))
-        self._state, self._progress = state, progress
-        if view.completed_at is not None and not history:
+        view = await self._read_view()
+        entries = await self._timeline.read(view)
+        changes = self._changes(view)
+        messages = []
+        for entry in entries:
+            while changes and entry.name == "frame" and changes[0].after < _frame_position(entry):
+                messages.append(self._message_of(changes.pop(0)))
+            entry.advance()
+            messages.append(Message(entry.name, entry.content, self.cursor))
+        if not self._timeline.is_behind:
+            # The frames may be newer than the view, so the next read confirms a change of state.
+            has_frames = any(entry.name == "frame" for entry in entries)
+            messages += [self._message_of(one) for one in changes if one.name != "state" or not has_frames]
+        if view.completed_at is not None and not entries:
             self.is_finished = True
-            messages.append(Message("ended", state, END))
+            messages.append(Message("ended", _state_of(view), END))
         return messages
 
-    async def _changed_notes(self, view: RunView) -> dict[str, Any]:
-        """Return the notes that changed since the last read, with None for each deleted note."""
-        previous, version = self._notes, (view.generation, view.notes_version)
-        if version == self._notes_version:
-            return {}
-        notes = await self._execute(ReadNotesArgs(execution_id=self._execution_id))
-        self._notes, self._notes_version = msgspec.json.decode(notes.document), version
-        return {
-            name: self._notes.get(name)
-            for name in previous | self._notes
-            if self._notes.get(name) != previous.get(name)
-        }
+    async def _read_view(self) -> RunView:
+        """Return the run's view, and read its notes again if they have changed."""
+        view = await self._execute(ReadRunArgs(execution_id=self._execution_id))
+        if (version := (view.generation, view.notes_version)) != self._notes_version:
+            notes = await self._execute(ReadNotesArgs(execution_id=self._execution_id))
+            self._notes, self._notes_version = msgspec.json.decode(notes.document), version
+        return view
 
-    async def _history(self, view: RunView) -> list[Message]:
+    def _changes(self, view: RunView) -> list[Change]:
+        """Return the current values that have not been sent, in their order among the frames."""
+        is_active = view.public_state is PublicState.ACTIVE
+        values = [
+            Change(AFTER_ALL_FRAMES, "note", self._notes),
+            Change(AFTER_ALL_FRAMES, "progress", _progress_of(view)),
+            Change(
+                (view.current_attempt_index,) if is_active else AFTER_ALL_FRAMES, "state", _state_of(view)
+            ),
+        ]
+        if values[1].value is None:
+            self._sent["progress"] = None
+        return sorted((one for one in values if one.value != self._sent[one.name]), key=attrgetter("after"))
+
+    def _message_of(self, change: Change) -> Message:
+        """Record a value as sent, and return its message. That of the notes has only the changed notes."""
+        previous, content = self._sent[change.name], change.value
+        self._sent[change.name] = content
+        if change.name == "note":
+            names = previous | content
+            content = {name: content.get(name) for name in names if content.get(name) != previous.get(name)}
+        return Message(change.name, content, self.cursor)
+
+    async def _frames(self, view: RunView) -> Page:
         """Return the next frames, moving to the next attempt when the current attempt's stream is closed."""
         position = self._position
         while True:
@@ -283,14 +318,25 @@ class RunSource:
                     count_limit=FRAME_ROWS,
                 )
             )
-            if page.frames or not page.is_closed or position.attempt_index + 1 >= view.total_attempt_count:
+            has_next_attempt = position.attempt_index + 1 < view.total_attempt_count
+            if page.frames or not page.is_closed or not has_next_attempt:
                 break
             position.attempt_index, position.frames = position.attempt_index + 1, BEGINNING.value
-        messages = []
-        for frame in page.frames:
-            position.frames = frame.id
-            messages.append(frame_message(frame, position.attempt_index, self.cursor))
-        return messages
+        entries = [
+            Entry(
+                Moment(int(frame.id.partition("-")[0]), position.attempt_index, AMONG_FRAMES),
+                "frame",
+                frame_message(frame, position.attempt_index, "").content,
+                partial(setattr, position, "frames", frame.id),
+            )
+            for frame in page.frames
+        ]
+        return Page(entries, has_more=len(entries) >= FRAME_ROWS or has_next_attempt)
+
+
+def _frame_position(frame: Entry) -> tuple[int, ...]:
+    """Return a frame's attempt and the two numbers of its id."""
+    return frame.moment.attempt_index, *map(int, frame.content["id"].split("-"))
 
 
 def _state_of(view: RunView) -> dict[str, Any]:

@@ -7,18 +7,33 @@ source is woken by commits to the store, so it reports a change without a pollin
 from __future__ import annotations
 
 import asyncio
-import copy
+import sys
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
 
 from flowfabric import errors
 from flowfabric.client.runs import ENDED
+from flowfabric.client.timeline import (
+    AFTER_FRAMES,
+    AMONG_FRAMES,
+    BEFORE_FRAMES,
+    Entry,
+    Moment,
+    Page,
+    Timeline,
+)
 from flowfabric.client.updates import FRAME_ROWS, ExecutionCursor, RunSource, frame_message
 from flowfabric.contracts.cursors import StreamCursor
 from flowfabric.contracts.events import (
     FROM_NOW,
+    AnyEvent,
+    CompletionEvent,
     Family,
+    HistoryEvent,
+    LeaseChange,
+    LeaseEvent,
     TailEventsArgs,
     family_of,
 )
@@ -34,6 +49,7 @@ if TYPE_CHECKING:
 
 PAGE_ROWS: Final = 100
 FLOW_STATE: Final = ("flow_id", "flow_kind", "public_flow_state", "node_count", "edge_count", "outcomes")
+LEASE_ENDS: Final = frozenset({LeaseChange.RELEASED, LeaseChange.EXPIRED, LeaseChange.REVOKED})
 ENDED_FLOWS: Final = frozenset({"completed", "failed", "cancelled"})
 
 
@@ -115,6 +131,7 @@ class ExecutionSource(RunSource):
         super().__init__(request.execute, execution_id, cursor)
         self._call = request
         self._families = families
+        self._timeline = Timeline(self._events, self._frames, self._steps)
         self._sent_steps: set[StepInfo] = set()
         """The already sent steps that were recorded in the same millisecond as the latest step.
 
@@ -136,17 +153,7 @@ class ExecutionSource(RunSource):
                 messages = await self.read()
             return messages
 
-    async def _history(self, view: RunView) -> list[Message]:
-        before = copy.copy(self._position)
-        try:
-            return [*await self._events(), *await super()._history(view), *await self._steps()]
-        except errors.FlowFabricError:
-            # Restore the position: the error message carries the cursor, which must not skip the messages
-            # that were read but not sent.
-            self._position = before
-            raise
-
-    async def _events(self) -> list[Message]:
+    async def _events(self, _: RunView) -> Page:
         command = TailEventsArgs(
             families=self._families,
             after=self._position.events,
@@ -154,14 +161,16 @@ class ExecutionSource(RunSource):
             limit=PAGE_ROWS,
         )
         page = await self._call.execute(command)
-        messages = []
-        for event in page.events:
-            self._position.events = event.cursor
-            messages.append(Message(family_of(event), event, self.cursor))
-        self._position.events = page.next_cursor
-        return messages
+        if not page.events:
+            self._position.events = page.next_cursor
+        advance = partial(setattr, self._position, "events")
+        entries = [
+            Entry(_moment_of(event), family_of(event), event, partial(advance, event.cursor))
+            for event in page.events
+        ]
+        return Page(entries, has_more=len(entries) == PAGE_ROWS)
 
-    async def _steps(self) -> list[Message]:
+    async def _steps(self, view: RunView) -> Page:
         command = ListStepsArgs(execution_id=self._execution_id, since=self._position.steps_since)
         while True:
             page = await self._call.execute(command)
@@ -169,13 +178,33 @@ class ExecutionSource(RunSource):
             if unsent or page.next_cursor is None:
                 break
             command = replace(command, cursor=page.next_cursor)
-        messages = []
-        for step in unsent:
-            if step.recorded_at > self._position.steps_since:
-                self._position.steps_since, self._sent_steps = step.recorded_at, set()
-            self._sent_steps.add(step)
-            messages.append(Message("step", step, self.cursor))
-        return messages
+        entries = [
+            Entry(
+                Moment(step.recorded_at, view.current_attempt_index, AMONG_FRAMES),
+                "step",
+                step,
+                partial(self._pass_step, step),
+            )
+            for step in unsent
+        ]
+        return Page(entries, has_more=page.next_cursor is not None)
+
+    def _pass_step(self, step: StepInfo) -> None:
+        if step.recorded_at > self._position.steps_since:
+            self._position.steps_since, self._sent_steps = step.recorded_at, set()
+        self._sent_steps.add(step)
+
+
+def _moment_of(event: AnyEvent) -> Moment:
+    """Place an event before the frames and steps of its millisecond, or after them if it ends their run."""
+    match event:
+        case LeaseEvent():
+            phase = AFTER_FRAMES if event.change in LEASE_ENDS else BEFORE_FRAMES
+            return Moment(event.at_ms, event.attempt_index, phase)
+        case CompletionEvent() | HistoryEvent(name="suspended"):
+            return Moment(event.at_ms, sys.maxsize, AFTER_FRAMES)
+        case _:
+            return Moment(event.at_ms, 0, BEFORE_FRAMES)
 
 
 class FlowSource(EventSource):
@@ -185,7 +214,9 @@ class FlowSource(EventSource):
     """
 
     def __init__(self, request: ApiRequest, flow_id: str, command: TailEventsArgs) -> None:
-        super().__init__(request, replace(command, flow_id=flow_id))
+        # The flow's events are selected here, because only an unfiltered page shows where the log ends.
+        super().__init__(request, command)
+        self._is_behind = False
         self._flow_id = flow_id
         self._state: Any = None
 
@@ -205,7 +236,8 @@ class FlowSource(EventSource):
                 remaining_ms = (deadline - loop.time()) * 1_000
                 if messages or self.is_finished or remaining_ms <= 0:
                     return messages
-                await changes.wait(remaining_ms)
+                if not self._is_behind:
+                    await changes.wait(remaining_ms)
 
     async def _poll_once(self) -> list[Message]:
         if self.cursor == FROM_NOW:
@@ -213,7 +245,11 @@ class FlowSource(EventSource):
         flow = await self._call.execute(DescribeFlowArgs(flow_id=self._flow_id))
         if flow is None:
             raise errors.FlowNotFound(flow_id=self._flow_id)
-        messages = await super().poll(0)
+        page = await super().poll(0)
+        messages = [message for message in page if message.content.flow_id == self._flow_id]
+        self._is_behind = len(page) == PAGE_ROWS
+        if self._is_behind:
+            return messages
         self.is_finished = flow.public_flow_state in ENDED_FLOWS and not messages
         state = {name: getattr(flow, name) for name in FLOW_STATE}
         if state != self._state:
