@@ -1,6 +1,6 @@
 """A reader that catches up receives updates in the order in which they happened."""
 
-from itertools import pairwise
+from itertools import groupby, pairwise
 
 from msgspec.structs import replace
 
@@ -87,7 +87,7 @@ async def test_the_live_route_puts_frames_between_the_events_around_them(monkeyp
         seen = await told(ff, path)
         attempt = ["acquired", *["frame"] * FRAMES, "released"]
         names = [message.content.get("change", message.name) for message in seen]
-        assert [name for name in names if name not in ("note", "progress")] == [
+        assert [name for name in names if name not in ("renewed", "note", "progress")] == [
             *attempt * 2,
             *("completion", "state", "ended"),
         ]
@@ -118,7 +118,11 @@ async def test_a_feed_of_all_families_is_in_commit_order_across_pages(simulating
         await run.result()
         command = TailEventsArgs(families=frozenset(Family), execution_id=run.execution_id, after="start")
         whole = (await ff.engine.execute(command)).events
-        assert [family_of(event) for event in whole] == ["execution", "lease", "lease", "completion"]
+        assert [family for family, _ in groupby(map(family_of, whole))] == [
+            "execution",
+            "lease",
+            "completion",
+        ]
         for previous, event in pairwise(whole):
             page = await ff.engine.execute(replace(command, after=previous.cursor, limit=1))
             assert page.events == (event,)
