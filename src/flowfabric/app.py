@@ -22,12 +22,13 @@ from typing import (
 
 from flowfabric.client.approvals import OpenApproval, open_approvals
 from flowfabric.client.budgets import Amounts, Budget, Quota, budget_creation, quota_creation
-from flowfabric.client.bulk import Runs, execution_filter
+from flowfabric.client.bulk import Runs, execution_filter, since_text
 from flowfabric.client.cron import Cron, Every
 from flowfabric.client.declarations import Declaration, declaration_view, read_declarations
 from flowfabric.client.declared_settings import StartDeclarations, inside_on_start
 from flowfabric.client.engines import Engines
 from flowfabric.client.flows import Flow, FlowRun, require_flow
+from flowfabric.client.kinds import KindList
 from flowfabric.client.locks import read_state
 from flowfabric.client.registry import HandlerRegistry
 from flowfabric.client.run_calls import Sender, handler_calls, journalled, send
@@ -40,6 +41,7 @@ from flowfabric.contracts.ids import DEFAULT_NAMESPACE, Name
 from flowfabric.contracts.lanes import SetLaneStateArgs
 from flowfabric.contracts.limits import FAILED_RETENTION_MS, RETENTION_MS, SAFE_INTEGER_MAX
 from flowfabric.contracts.states import LaneState
+from flowfabric.contracts.tallies import ListKindsArgs
 from flowfabric.handlers import Handler, Target, unbound
 from flowfabric.handlers.carried import CarriedVariables, Carry
 from flowfabric.handlers.dependencies import app_dependencies
@@ -467,6 +469,22 @@ class FlowFabric(HandlerRegistry):
         sender, read = Sender(self._engine_of_runs, self.namespace), partial(read_declarations, kind=kind)
         declarations = await journalled(sender, ("declarations",), read, list[DeclarationInfo], (kind,))
         return list(map(declaration_view, declarations))
+
+    async def kinds(self, since: datetime | timedelta | float = timedelta(hours=24)) -> KindList:
+        """List the execution kinds with their failure rates, waiting times and running times.
+
+        The result is a list of ``flowfabric.contracts.KindSummary``, most frequent kind first. Its attributes
+        ``since``, ``until`` and ``previous_since`` give the periods that are covered, in milliseconds.
+
+        Args:
+            since: the start of the period, as a datetime, or as a time span before now in seconds or as a
+                timedelta. It is rounded down to the start of an hour, and reaches back at most 31 days.
+
+        Raises:
+            InvalidInput: ``since`` is a naive datetime, or is not a time span.
+        """
+        sender = Sender(lambda: self.engine, self.namespace)
+        return KindList(await send(sender, ("kinds",), ListKindsArgs(since=since_text(since))))
 
     def runs(
         self,

@@ -16,6 +16,7 @@ from __future__ import annotations
 import logging
 import signal
 from contextlib import contextmanager, nullcontext
+from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Self, TypeVar, Unpack, overload
 
 from flowfabric.app import FlowFabric as AsyncFlowFabric
@@ -30,11 +31,12 @@ from flowfabric.worker.shutdown import SIGNALS
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
-    from datetime import datetime, timedelta
+    from datetime import datetime
     from types import FrameType
 
     from flowfabric.client.approvals import OpenApproval
     from flowfabric.client.declarations import Declaration
+    from flowfabric.client.kinds import KindList
     from flowfabric.client.submissions import SubmitOptions
     from flowfabric.client.transactions import PlainConnection
     from flowfabric.contracts.events import AnyEvent, Family
@@ -223,6 +225,10 @@ class FlowFabric(HandlerRegistry):
     def declarations(self, kind: str | None = None) -> list[Declaration]:
         """List the handlers' published declarations; see ``flowfabric.FlowFabric.declarations``."""
         return self._portal.call_journalled(lambda: self._app.declarations(kind))
+
+    def kinds(self, since: datetime | timedelta | float = timedelta(hours=24)) -> KindList:
+        """List the execution kinds with their statistics; see ``flowfabric.FlowFabric.kinds``."""
+        return self._portal.call_journalled(lambda: self._app.kinds(since))
 
     def runs(
         self,

@@ -194,6 +194,19 @@ def _reading_verbs(verbs: Any) -> None:
     _filter_options(verb, by_reason=True)
     _page_options(verb)
 
+    summary = "list execution kinds with their failure rates, waiting times and running times"
+    verb = _verb(verbs, "kinds", summary, "reports:list_kinds")
+    text = (
+        "start of the period, rounded down to the hour and at most 31 days ago: "
+        "a duration such as 7d, or an ISO 8601 time with a UTC offset"
+    )
+    verb.add("--since TIME", text, values.since, default="24h", shown="24h")
+
+    summary = "add up the costs of executions and their descendants by the value of a tag"
+    verb = _verb(verbs, "cost", summary, "reports:show_costs")
+    verb.add("--by KEY", "key of the tag to group by, such as customer", required=True)
+    _filter_options(verb, by_reason=True)
+
     summary = "show an execution's state, attempts, waitpoints, timeline and result"
     verb = _verb(verbs, "show", summary, "show:show")
     _id(verb)

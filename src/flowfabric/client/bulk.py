@@ -1,8 +1,9 @@
-"""Bulk operations on the runs that match a filter: iterating, counting, replaying and cancelling."""
+"""Bulk operations on the runs that match a filter: iterating, counting, costs, replaying and cancelling."""
 
 from __future__ import annotations
 
 import logging
+from collections import Counter, defaultdict
 from datetime import datetime, timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -14,6 +15,7 @@ from flowfabric.contracts.counts import CountExecutionsArgs
 from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.limits import PAGE_ROWS_MAX
 from flowfabric.contracts.reads import ListExecutionSummariesArgs
+from flowfabric.contracts.spending import SumCostsArgs
 from flowfabric.contracts.states import PublicState
 from flowfabric.util.arguments import milliseconds, refusal
 
@@ -100,6 +102,19 @@ class Runs:
 
         return await journalled(self._sender, ("runs.count",), count, int, (self._filter,))
 
+    async def cost(self, by: str) -> dict[str, dict[str, int]]:
+        """Return the amounts that the matching runs have spent or reserved, by tag value and dimension.
+
+        The costs of descendants count once, under the topmost matching run. Runs without the tag are listed
+        under the empty string, and values without any cost are omitted.
+
+        Args:
+            by: the key of the tag, such as ``customer``.
+        """
+        read = partial(sum_costs, by=by, selection=self._filter)
+        returns = dict[str, dict[str, int]]
+        return await journalled(self._sender, ("runs.cost",), read, returns, (self._filter, by))
+
     async def replay(self, *, keep_journal: bool = False) -> int:
         """Replay the matching runs that have ended, and return how many were replayed.
 
@@ -140,6 +155,20 @@ class Runs:
         return await journalled(self._sender, (f"runs.{act}",), perform, int, (self._filter,))
 
 
+async def sum_costs(
+    engine: CommandExecutor, by: str, selection: ExecutionFilter
+) -> dict[str, dict[str, int]]:
+    """Add up all pages of the selected runs' costs, sorted by tag value."""
+    totals: dict[str, Counter[str]] = defaultdict(Counter)
+    cursor = None
+    while True:
+        page = await engine.execute(SumCostsArgs(by=by, filter=selection, cursor=cursor))
+        for value, amounts in page.costs.items():
+            totals[value].update(amounts)
+        if (cursor := page.next_cursor) is None:
+            return {value: dict(sorted(totals[value].items())) for value in sorted(totals)}
+
+
 async def complete_bulk(engine: CommandExecutor, request: StartBulkArgs) -> BulkView:
     """Start a bulk replay or cancellation, and drive it to completion from this process.
 
@@ -173,10 +202,13 @@ def execution_filter(
     elif state is not None:
         raise refusal("state", state, f"one of {', '.join(states)}")
     if since is not None:
-        conditions["since"] = (
-            since.isoformat() if isinstance(since, datetime) else f"{milliseconds(since, 'since')}ms"
-        )
+        conditions["since"] = since_text(since)
     selection = ExecutionFilter(tags=dict(tags or {}), **conditions)
     check(CountExecutionsArgs(filter=selection))
     selection.at(0)
     return selection
+
+
+def since_text(since: datetime | timedelta | float) -> str:
+    """Convert a datetime, or a time span before now, to the ``since`` field of a command."""
+    return since.isoformat() if isinstance(since, datetime) else f"{milliseconds(since, 'since')}ms"

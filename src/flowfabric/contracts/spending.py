@@ -14,6 +14,7 @@ from msgspec import Meta
 
 from flowfabric.contracts.base import Command, Outcome, Value
 from flowfabric.contracts.budgets import AmountByDimension, OnHardLimit
+from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.ids import (
     Amount,
     BudgetId,
@@ -23,6 +24,7 @@ from flowfabric.contracts.ids import (
     Name,
     Namespace,
     OptionalName,
+    TagKey,
     TimestampMs,
 )
 from flowfabric.contracts.overrides import Override
@@ -121,6 +123,27 @@ class ReadCostArgs(Command[Cost]):
     """Read the amounts that an execution has spent or reserved."""
 
     execution_id: ExecutionId
+
+
+class CostsPage(Value):
+    """The costs of up to 5,000 selected executions."""
+
+    costs: dict[str, dict[str, Amount]]
+    """The amounts by tag value and dimension. The empty string stands for executions without the tag."""
+    next_cursor: str | None = None
+    """The cursor for the remaining executions, or None if there are none."""
+
+
+class SumCostsArgs(Command[CostsPage]):
+    """Add up the amounts that the executions matching a filter have spent or reserved, by a tag's value.
+
+    The costs of descendants count once, under the topmost selected execution. If the result has a cursor, the
+    sums are partial. Repeat the command with each returned cursor, and add up the amounts.
+    """
+
+    by: TagKey
+    filter: ExecutionFilter = msgspec.field(default_factory=ExecutionFilter)
+    cursor: OptionalName | None = None
 
 
 class BudgetSummary(Value):

@@ -1,15 +1,20 @@
-"""Tallies: how many executions completed and failed in each minute."""
+"""Tallies: how many executions completed and failed, by minute and by kind."""
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, Final
 
 from msgspec import Meta
 
 from flowfabric.contracts.base import Command, Value
 from flowfabric.contracts.filters import Since
-from flowfabric.contracts.ids import Amount, TimestampMs
+from flowfabric.contracts.ids import Amount, Name, TimestampMs
 from flowfabric.contracts.words import Word
+
+KINDS_MAX: Final = 100
+"""The maximum number of kinds that are counted separately."""
+OTHER_KINDS: Final = "OTHER"
+"""The name under which further kinds are counted together."""
 
 
 class TallyGrouping(Word):
@@ -50,3 +55,58 @@ class ReadTalliesArgs(Command[TallySeries]):
     by: TallyGrouping | None = None
     minutes: Annotated[int, Meta(ge=1, le=1_440)] = 1
     """The length of each interval, in minutes."""
+
+
+class Percentiles(Value):
+    """The median and the 95th percentile of some durations, within 25%. Both are None if there are none."""
+
+    p50: Amount | None
+    p95: Amount | None
+
+
+class KindFigures(Value):
+    """Statistics of the executions of one kind that completed or failed during a period.
+
+    Expired executions are counted as failed. Cancelled and skipped executions are not counted.
+    """
+
+    completed: Amount
+    failed: Amount
+    failure_rate: float
+    """The failed fraction of these executions, from 0 to 1. It is 0 if there are none."""
+    waiting_ms: Percentiles
+    """The time from becoming due to the first claim. Executions that were never claimed are left out."""
+    running_ms: Percentiles
+    """The time under a lease, over all attempts. Executions that were never claimed are left out."""
+
+
+class KindSummary(KindFigures):
+    """The statistics of one kind, with those of the preceding period."""
+
+    kind: Name
+    previous: KindFigures | None
+    """None if the preceding period reaches back further than the 31 days that are kept."""
+
+
+class KindsPage(Value):
+    """The kinds that completed or failed in a period or in the preceding period, most frequent first."""
+
+    kinds: tuple[KindSummary, ...]
+    since: TimestampMs
+    """The actual start of the period, which is the start of an hour."""
+    until: TimestampMs
+    previous_since: TimestampMs | None
+    """The start of the preceding period, which ends at ``since``. None if that period is not covered."""
+    next_cursor: str | None = None
+    """Always None, because all kinds fit on one page."""
+
+
+class ListKindsArgs(Command[KindsPage]):
+    """List execution kinds with their failure rates, waiting times and running times.
+
+    The period starts with the hour that contains ``since``, but at most 31 days ago, and ends now. The
+    preceding period lasts as long as the time from ``since`` to now, rounded up to whole hours. Executions
+    that other processes finished in the last ten seconds may not be counted yet.
+    """
+
+    since: Since = "24h"

@@ -25,7 +25,7 @@ from flowfabric.contracts.leases import ClaimedWork, MarkLeaseExpiredResult
 from flowfabric.contracts.limits import RETENTION_MS
 from flowfabric.contracts.policy import ExecutionPolicy
 from flowfabric.contracts.schedules import ScheduleUpdated
-from flowfabric.core.records import BulkProgress, TallyRow
+from flowfabric.core.records import BulkProgress, KindTally, TallyRow
 
 
 class Settled(Outcome, tag="Settled"):
@@ -189,8 +189,19 @@ class SaveTallyArgs(Command[bool]):
     rows: tuple[TallyRow, ...]
 
 
+class AddKindTalliesArgs(Command[bool]):
+    """Add one process's new counts by kind to the tallies of an hour and of its day."""
+
+    namespace: Namespace
+    hour_at: TimestampMs
+    writer: Name
+    number: int
+    """The addition's position among the writer's additions to this hour, starting at 1."""
+    kinds: tuple[KindTally, ...]
+
+
 class ForgetTallyArgs(Command[bool]):
-    """Delete an hourly record of completion and failure counts that is past its retention period."""
+    """Delete a record of completion and failure counts that is past its retention period."""
 
     tally_id: Name
 

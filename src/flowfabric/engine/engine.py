@@ -112,11 +112,14 @@ class Engine(Subscribing, BaseEngine):
         self.observer = observer
         super().__init__(CoreHandler(self), layers)
         self.notifier = Notifier()
-        self.tallies = Tallies(
-            lambda saving: self._batcher.submit(saving, self._unrestricted_envelope("")), self.fault_log
-        )
         self.completions = CompletionWaiters(store, self.notifier, self.fault_log)
         self.cache = RecordCache()
+        self.tallies = Tallies(
+            lambda saving: self._batcher.submit(saving, self._unrestricted_envelope("")),
+            self.fault_log,
+            self.cache,
+            observer,
+        )
         self.planner = ClaimPlanner(store, self.cache)
         self.turns = Turns(store, self.notifier, self.planner)
         self.durability: Durability | None = None

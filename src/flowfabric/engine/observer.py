@@ -6,7 +6,7 @@ Without an observer, no timings are reported.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Protocol, runtime_checkable
 
 if TYPE_CHECKING:
     from flowfabric.stores.base import Durability
@@ -32,3 +32,11 @@ class Observer(Protocol):
 
     def attested(self, durability: Durability) -> None:
         """Record the durability that the store has reported."""
+
+
+@runtime_checkable
+class ExecutionObserver(Protocol):
+    """An optional extension of ``Observer``, for the executions that the engine's commits end."""
+
+    def execution_ended(self, kind: str, outcome: str, durations_ms: tuple[int, int] | None) -> None:
+        """Record the end of an execution, with its waiting and running time if it was ever claimed."""

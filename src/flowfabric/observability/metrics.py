@@ -5,8 +5,8 @@
     metrics = Metrics()
     engine = Engine(store, layers=[metrics.layer], observer=metrics)
 
-- No label identifies an execution, a flow or a person. User-defined label values (lanes, dimensions) are
-  limited to ``NAMES_MAX`` distinct values; later values are counted together as ``OTHER``.
+- No label identifies an execution, a flow or a person. User-defined label values (lanes, kinds,
+  dimensions) are limited to ``NAMES_MAX`` distinct values; later values are counted together as ``OTHER``.
 - Recording a metric never blocks and never fails a command.
 """
 
@@ -64,7 +64,7 @@ if TYPE_CHECKING:
 
 CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 OTHER: Final = "OTHER"
-"""The label value that replaces lane and dimension names once a hundred distinct names have been seen.
+"""The label value that replaces lane, kind and dimension names once a hundred distinct names have been seen.
 
 It is also the label value for unknown HTTP methods.
 """
@@ -102,6 +102,12 @@ _METRICS: Final = {
     "ff_claim_to_complete_seconds{lane}": "Time from claiming an execution to completing it.",
     "ff_submit_to_complete_seconds{lane}": "Time from submission to completion, for executions whose id "
     "contains the submission time.",
+    "ff_execution_ended_total{kind,outcome}": "Executions that this process ended in the store, by outcome: "
+    "completed, failed, expired, cancelled or skipped.",
+    "ff_execution_waiting_seconds{kind}": "Time from becoming due to the first claim, observed when the "
+    "execution ends.",
+    "ff_execution_running_seconds{kind}": "Time under a lease over all attempts, observed when the execution "
+    "ends.",
     "ff_worker_at_capacity_total": "Claims that filled the worker's last free slot.",
     "ff_commit_total{outcome}": "Commits, by outcome: committed or conflict.",
     "ff_commit_duration_seconds": "Duration of commits.",
@@ -126,6 +132,8 @@ A metric is a counter if its name ends in ``_total``, a histogram if its name en
 _BUCKETS: Final = {
     "_duration_seconds": QUICK_S,
     "_complete_seconds": LASTING_S,
+    "_waiting_seconds": LASTING_S,
+    "_running_seconds": LASTING_S,
     "_size": SIZES,
     "_events": EVENTS,
 }
@@ -207,6 +215,7 @@ class Metrics:
         self.definitions: list[Definition] = []
         self._clock = clock
         self._lanes = Names()
+        self._kinds = Names()
         self._dimensions = Names()
         self._claims: OrderedDict[str, Claim] = OrderedDict()
         families: dict[str, Any] = {}
@@ -309,6 +318,17 @@ class Metrics:
         """Record a commit that was rejected because of a version conflict."""
         self._series("ff_commit_total", "conflict").inc()
         self._series("ff_commit_duration_seconds").observe(elapsed_s)
+
+    def execution_ended(self, kind: str, outcome: str, durations_ms: tuple[int, int] | None) -> None:
+        """Record the end of an execution, with its waiting and running time if it was ever claimed."""
+        kind = self._kinds.of(kind)
+        self._series("ff_execution_ended_total", kind, outcome).inc()
+        # Export these series from zero, because Prometheus sees no increase in a series' first sample.
+        self._series("ff_execution_ended_total", kind, "failed")
+        self._series("ff_execution_ended_total", kind, "expired")
+        if durations_ms is not None:
+            self._series("ff_execution_waiting_seconds", kind).observe(durations_ms[0] / 1_000)
+            self._series("ff_execution_running_seconds", kind).observe(durations_ms[1] / 1_000)
 
     def swept(self, duty: str, entries: int, elapsed_s: float) -> None:
         """Record one sweep of a background duty."""

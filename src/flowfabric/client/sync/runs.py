@@ -86,6 +86,7 @@ class Runs(Twin[AsyncRuns]):
     """The runs that match a filter, with blocking methods; see ``flowfabric.Runs``."""
 
     count = journalled(AsyncRuns.count)
+    cost = journalled(AsyncRuns.cost)
     replay = journalled(AsyncRuns.replay)
     cancel = journalled(AsyncRuns.cancel)
 

@@ -1,9 +1,12 @@
-"""Tallies: the counts of finished executions that each process saves."""
+"""Tallies: the counts of finished executions, by lane and by kind."""
 
 from __future__ import annotations
 
+from hashlib import blake2b
+
 import msgspec
 
+from flowfabric.contracts.limits import DAY_MS
 from flowfabric.core.records.base import Record, spread_identity
 
 
@@ -16,8 +19,24 @@ class TallyRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     count: int
 
 
+class KindTally(msgspec.Struct, array_like=True, gc=False):
+    """The numbers of executions of one kind that completed and failed, and their durations."""
+
+    kind: str
+    completed: int = 0
+    failed: int = 0
+    waiting: list[int] = []
+    """A histogram of the times from becoming due to the first claim; see ``core.histograms``."""
+    running: list[int] = []
+    """A histogram of the times under a lease."""
+
+
 class Tally(Record):
-    """Counts of the completions and failures that one process committed in one namespace and hour."""
+    """Counts of the completions and failures in one namespace, from ``hour_at`` on.
+
+    A tally with ``rows`` belongs to one process and covers an hour. A tally with ``kinds`` is shared by all
+    processes, and covers an hour or a day.
+    """
 
     KIND = "tally"
 
@@ -25,7 +44,30 @@ class Tally(Record):
     namespace: str
     hour_at: int
     rows: tuple[TallyRow, ...]
+    kinds: tuple[KindTally, ...] = ()
+    writers: tuple[tuple[str, int], ...] = ()
+    """The latest writers of an hour's ``kinds``, oldest first, each with the number of its last addition."""
 
     @property
     def identity(self) -> str:
-        return spread_identity(self.tally_id)
+        return tally_identity(self.tally_id)
+
+    def last_addition(self, writer: str) -> int:
+        """Return the number of a writer's last addition to ``kinds``, or 0."""
+        return dict(self.writers).get(writer, 0)
+
+
+def tally_identity(tally_id: str) -> str:
+    """Return a tally's identity. The tallies of kinds for a day and for its hours share a partition."""
+    day, slash, hour = tally_id.partition("/")
+    return spread_identity(day) + slash + hour
+
+
+def day_tally_id(namespace: str, at: int) -> str:
+    """Return the id of the tally of kinds for the UTC day that contains ``at``."""
+    return f"kinds-{blake2b(namespace.encode(), digest_size=16).hexdigest()}-{at // DAY_MS}"
+
+
+def hour_tally_id(namespace: str, hour_at: int) -> str:
+    """Return the id of the tally of kinds for the hour that starts at ``hour_at``."""
+    return f"{day_tally_id(namespace, hour_at)}/{hour_at}"

@@ -1,19 +1,39 @@
-"""Saving and deleting tallies: one process's hourly counts of completed and failed executions."""
+"""Saving and deleting tallies: the counts of completed and failed executions, by lane and by kind."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections import defaultdict
+from typing import TYPE_CHECKING, Final
 
-from flowfabric.core.commands import ForgetTallyArgs, SaveTallyArgs
-from flowfabric.core.records import Key, Tally, key_for, spread_identity
+from flowfabric.contracts.limits import DAY_MS
+from flowfabric.contracts.tallies import KINDS_MAX, OTHER_KINDS
+from flowfabric.core.commands import AddKindTalliesArgs, ForgetTallyArgs, SaveTallyArgs
+from flowfabric.core.histograms import combined
+from flowfabric.core.records import (
+    Key,
+    KindTally,
+    Tally,
+    day_tally_id,
+    hour_tally_id,
+    key_for,
+    tally_identity,
+)
 from flowfabric.core.registry import no_subject, rule
 
 if TYPE_CHECKING:
+    from collections.abc import Collection, Iterable
+
     from flowfabric.core.work import Work
+
+WRITERS_MAX: Final = 1_000
+"""The number of writers that an hour's tally remembers.
+
+An addition is counted twice only if its reply is lost and this many other processes save before its retry.
+"""
 
 
 def _reads(args: SaveTallyArgs | ForgetTallyArgs) -> tuple[Key, ...]:
-    return (key_for(Tally, spread_identity(args.tally_id)),)
+    return (key_for(Tally, tally_identity(args.tally_id)),)
 
 
 @rule(SaveTallyArgs, subject=no_subject, reads=_reads)
@@ -23,17 +43,67 @@ def save_tally(work: Work, args: SaveTallyArgs) -> bool:
     Return False, and change nothing, if equal or newer counts are already stored.
     """
     work.require_namespace(args.namespace)
-    saved = work.read(Tally, spread_identity(args.tally_id))
+    saved = work.read(Tally, tally_identity(args.tally_id))
     if saved is not None and sum(row.count for row in saved.rows) >= sum(row.count for row in args.rows):
         return False
     work.add(Tally(tally_id=args.tally_id, namespace=args.namespace, hour_at=args.hour_at, rows=args.rows))
     return True
 
 
+def kind_tally_keys(args: AddKindTalliesArgs) -> tuple[Key, ...]:
+    """Return the keys of the hour's and the day's tally that an addition changes."""
+    ids = hour_tally_id(args.namespace, args.hour_at), day_tally_id(args.namespace, args.hour_at)
+    return tuple(key_for(Tally, tally_identity(tally_id)) for tally_id in ids)
+
+
+@rule(AddKindTalliesArgs, subject=no_subject, reads=kind_tally_keys)
+def add_kind_tallies(work: Work, args: AddKindTalliesArgs) -> bool:
+    """Add counts by kind to the tallies of an hour and of its day.
+
+    Return False, and change nothing, if this addition was already made.
+    """
+    work.require_namespace(args.namespace)
+    hour, day = (
+        work.read(Tally, tally_identity(tally_id))
+        or Tally(tally_id=tally_id, namespace=args.namespace, hour_at=start, rows=())
+        for tally_id, start in (
+            (hour_tally_id(args.namespace, args.hour_at), args.hour_at),
+            (day_tally_id(args.namespace, args.hour_at), args.hour_at - args.hour_at % DAY_MS),
+        )
+    )
+    if hour.last_addition(args.writer) >= args.number:
+        return False
+    hour, day = work.edit(hour), work.edit(day)
+    others = [entry for entry in hour.writers if entry[0] != args.writer]
+    hour.writers = (*others, (args.writer, args.number))[-WRITERS_MAX:]
+    for tally in (hour, day):
+        rows = (*tally.kinds, *args.kinds)
+        names = dict.fromkeys(row.kind for row in rows if row.kind != OTHER_KINDS)
+        tally.kinds = tuple(sum_by_kind(rows, set(list(names)[:KINDS_MAX])).values())
+    return True
+
+
+def sum_by_kind(rows: Iterable[KindTally], names: Collection[str]) -> dict[str, KindTally]:
+    """Add up rows by kind, counting the kinds that are not in ``names`` as ``OTHER``."""
+    groups: dict[str, list[KindTally]] = defaultdict(list)
+    for row in rows:
+        groups[row.kind if row.kind in names else OTHER_KINDS].append(row)
+    return {
+        kind: KindTally(
+            kind,
+            sum(row.completed for row in group),
+            sum(row.failed for row in group),
+            combined(row.waiting for row in group),
+            combined(row.running for row in group),
+        )
+        for kind, group in groups.items()
+    }
+
+
 @rule(ForgetTallyArgs, subject=no_subject, reads=_reads)
 def forget_tally(work: Work, args: ForgetTallyArgs) -> bool:
-    """Delete one process's completion and failure counts for an hour. Return False if none are stored."""
-    tally = work.read(Tally, spread_identity(args.tally_id))
+    """Delete a tally. Return False if it does not exist."""
+    tally = work.read(Tally, tally_identity(args.tally_id))
     if tally is None or work.envelope.namespace not in (None, tally.namespace):
         return False
     work.remove(tally)

@@ -27,7 +27,7 @@ from flowfabric.contracts.states import PublicState
 from flowfabric.contracts.tallies import ReadTalliesArgs, TallyPoint, TallySeries
 from flowfabric.core import filters, indexes
 from flowfabric.core.indexes import TALLIES
-from flowfabric.core.records import Tally, spread_identity
+from flowfabric.core.records import Tally, tally_identity
 from flowfabric.core.state import public_state
 from flowfabric.engine.operations.cursors import format_cursor
 from flowfabric.engine.operations.lists import (
@@ -251,7 +251,7 @@ async def read_tallies(engine: Context, args: ReadTalliesArgs, envelope: Envelop
     hours = {tally.identity: (tally.namespace, tally.hour_at, tally.rows) for tally in stored}
     for (namespace, hour_at), hour in engine.tallies.hours.items():
         if envelope.namespace in (None, namespace):
-            hours[spread_identity(hour.tally_id)] = namespace, hour_at, hour.rows()
+            hours[tally_identity(hour.tally_id)] = namespace, hour_at, hour.rows()
     sums: dict[tuple[int, str, str], list[int]] = {}
     for namespace, hour_at, rows in hours.values():
         for row in rows:

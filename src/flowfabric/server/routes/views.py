@@ -52,10 +52,10 @@ from flowfabric.contracts.reads import (
     ReadExecutionContextArgs,
 )
 from flowfabric.contracts.schema import Form, Schemas
-from flowfabric.contracts.spending import ListBudgetsArgs, ListTopSpendersArgs, ReadCostArgs
+from flowfabric.contracts.spending import ListBudgetsArgs, ListTopSpendersArgs, ReadCostArgs, SumCostsArgs
 from flowfabric.contracts.streams import ReadSummaryArgs
 from flowfabric.contracts.suspensions import ListPendingWaitpointsArgs
-from flowfabric.contracts.tallies import ReadTalliesArgs
+from flowfabric.contracts.tallies import ListKindsArgs, ReadTalliesArgs
 from flowfabric.contracts.workers import ListWorkersArgs
 from flowfabric.core.registry import result_type_of
 from flowfabric.engine.layers import operation_name
@@ -218,6 +218,8 @@ view("/v1/view/counts", CountStatesArgs, "Count executions by state and lane, wi
 view("/v1/view/versions", CountVersionsArgs, "Count unfinished executions by kind and version.")
 view("/v1/view/reasons", ListFailureReasonsArgs, "Group failures by reason, most frequent first.")
 view("/v1/view/tallies", ReadTalliesArgs, "Read how many executions completed and failed in each minute.")
+view("/v1/view/kinds", ListKindsArgs, "List kinds with their failure rates, waiting times and running times.")
+view("/v1/view/costs", SumCostsArgs, "Add up the costs of executions by the value of the tag named in by.")
 view(EXECUTION, DescribeExecutionArgs, "Read the current snapshot of an execution.")
 view(f"{EXECUTION}/explanation", ExplainExecutionArgs, "Explain why an execution is not running.")
 view(f"{EXECUTION}/input", ReadExecutionContextArgs, "Read the input and context of an execution.")

@@ -21,16 +21,19 @@ from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.flows import ListRecentFlowsArgs, ReadFlowGraphArgs, ReplayFlowArgs
 from flowfabric.contracts.forks import ForkExecutionArgs
 from flowfabric.contracts.journal import RecordStepArgs
+from flowfabric.contracts.spending import SumCostsArgs
 from flowfabric.contracts.states import PublicState
-from flowfabric.contracts.tallies import ReadTalliesArgs, TallyGrouping
+from flowfabric.contracts.tallies import ListKindsArgs, ReadTalliesArgs, TallyGrouping
 from flowfabric.core.commands import (
+    AddKindTalliesArgs,
     CopyJournalArgs,
     ForgetTallyArgs,
     IndexExecutionArgs,
     SaveBulkArgs,
     SaveTallyArgs,
 )
-from flowfabric.core.records import Bulk, JournalRecord, Tally, TallyRow
+from flowfabric.core.records import Bulk, JournalRecord, KindTally, Tally, TallyRow
+from flowfabric.engine.tallies import HOUR_MS
 from flowfabric.stores.base import split_tag
 from flowfabric.testing.harness import LANE, NAMESPACE
 from flowfabric.testing.model.draw import Draw, generator
@@ -126,6 +129,18 @@ def save_tally(draw: Draw) -> SaveTallyArgs:
     return SaveTallyArgs(tally_id=draw.pick("ab"), namespace=NAMESPACE, hour_at=draw.later(), rows=rows)
 
 
+@generator(AddKindTalliesArgs)
+def add_kind_tallies(draw: Draw) -> AddKindTalliesArgs:
+    """Add the counts by kind of one of two processes, which may have made this addition before."""
+    return AddKindTalliesArgs(
+        namespace=NAMESPACE,
+        hour_at=draw.later() // HOUR_MS * HOUR_MS,
+        writer=draw.pick("ab"),
+        number=draw.pick((1, 2, 3)),
+        kinds=(KindTally(draw.pick("xy"), 1, 1, [0, 2], [1, 0, 1]),),
+    )
+
+
 @generator(ForgetTallyArgs)
 def forget_tally(draw: Draw) -> ForgetTallyArgs:
     return ForgetTallyArgs(tally_id=draw.one_of(draw.world.all(Tally), SaveTallyArgs).tally_id)
@@ -134,6 +149,16 @@ def forget_tally(draw: Draw) -> ForgetTallyArgs:
 @generator(ReadTalliesArgs)
 def read_tallies(draw: Draw) -> ReadTalliesArgs:
     return ReadTalliesArgs(by=draw.pick((None, TallyGrouping.LANE)))
+
+
+@generator(ListKindsArgs)
+def list_kinds(draw: Draw) -> ListKindsArgs:
+    return ListKindsArgs(since=draw.pick(("1m", "24h", "40d")))
+
+
+@generator(SumCostsArgs)
+def sum_costs(draw: Draw) -> SumCostsArgs:
+    return SumCostsArgs(by="customer", filter=_filter(draw))
 
 
 @generator(ListRecentFlowsArgs)
