@@ -32,6 +32,7 @@ from flowfabric.contracts.packed import JSON, pack
 from flowfabric.contracts.questions import RequestApprovalArgs
 from flowfabric.contracts.quotas import CheckAdmissionArgs, CreateQuotaPolicyArgs
 from flowfabric.contracts.schedules import CreateScheduleArgs, ScheduleTiming
+from flowfabric.contracts.spending import RecordCostArgs
 from flowfabric.contracts.states import LaneState
 from flowfabric.contracts.wire import to_wire
 from flowfabric.contracts.workers import RegisterWorkerArgs
@@ -152,7 +153,7 @@ def failure_and_retry() -> list[Command[Any]]:
 
 
 def open_approval() -> list[Command[Any]]:
-    """An execution that anybody may approve."""
+    """An execution that anybody may approve, and that has a cost."""
     execution_id = new_execution_id()
     claim = Bed(MemoryStore()).claiming(execution_id, lane_id="default")
     request = RequestApprovalArgs(
@@ -163,7 +164,8 @@ def open_approval() -> list[Command[Any]]:
         name="secret",
         journal_name="secret",
     )
-    return [creation(execution_id), claim, request]
+    cost = RecordCostArgs(execution_id=execution_id, fence=request.fence, amounts={"cents": 1}, dedup_key="k")
+    return [creation(execution_id), claim, cost, request]
 
 
 def creation(execution_id: str) -> CreateExecutionArgs:

@@ -33,7 +33,6 @@ if TYPE_CHECKING:
 
     from flowfabric.contracts.base import Command
     from flowfabric.engine.cache import RecordCache
-    from flowfabric.engine.observer import Observer
     from flowfabric.engine.outages import FaultLog
     from flowfabric.stores.base import Commit
 
@@ -100,7 +99,7 @@ class Tallies:
         submit: Callable[[Command[bool]], Awaitable[object]],
         fault_log: FaultLog,
         cache: RecordCache,
-        observer: Observer | None,
+        observer: object,
     ) -> None:
         self._fault_log = fault_log
         self._submit = submit
