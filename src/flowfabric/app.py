@@ -94,6 +94,8 @@ class FlowFabric(HandlerRegistry):
             tags, and its handler runs with the variables set to them.
         codec: an object, or a list of objects, that transform inputs, results, step results, states and
             signals before they are stored, such as ``flowfabric.codec.Encrypt``.
+        store_logs: whether handlers' log records are stored with their runs. By default they are, unless a
+            codec encrypts: log records are always stored as plain text.
 
     Attributes:
         dependency_overrides: replacements for ``Depends`` providers, as in
@@ -116,7 +118,10 @@ class FlowFabric(HandlerRegistry):
         dependencies: Iterable[Any] = (),
         carry: Carry | None = None,
         codec: Codec | Sequence[Codec] | None = None,
+        store_logs: bool | None = None,
     ) -> None:
+        require(store_logs, bool | None, "store_logs", "True, False or None")
+        self._store_logs = store_logs
         for name, value in (("url", url), ("namespace", namespace)):
             if value is not None and not value.strip():
                 raise empty_setting_error(name)
@@ -497,8 +502,9 @@ class FlowFabric(HandlerRegistry):
         schedule: str | None = None,
         version: int | None = None,
         lane: str | None = None,
+        idempotency_key: str | None = None,
     ) -> Runs:
-        """Select the runs that match all the given filters, to iterate over, count, replay or cancel them.
+        """Select the runs that match all the given filters, to iterate over them or to act on them.
 
         Args:
             kind: the execution kind, which is the handler's name.
@@ -510,6 +516,7 @@ class FlowFabric(HandlerRegistry):
             schedule: the name of the schedule that submitted the run.
             version: the handler version with which the run started.
             lane: the lane that the run was submitted to.
+            idempotency_key: the key that the run was submitted with, even if its ``key_window`` has ended.
 
         Raises:
             InvalidInput: the state is unknown, or ``since`` is a naive datetime.
@@ -523,6 +530,7 @@ class FlowFabric(HandlerRegistry):
             schedule=schedule,
             version=version,
             lane=lane,
+            idempotency_key=idempotency_key,
         )
         run_of = partial(self._submissions.run_of, self._engine_of_runs)
         return Runs(lambda: self.engine, self.namespace, selection, run_of)
@@ -708,6 +716,7 @@ class FlowFabric(HandlerRegistry):
             declarations=self._declarations,
             dependencies=self._dependencies,
             carried=self._carried,
+            store_logs=self._store_logs,
             sweeps_blobs=self._engines.simulated is None and not self._is_opened_once(),
             open_engine=self._open_second_engine
             if self._store is None and self._engines.simulated is None

@@ -241,6 +241,7 @@ class FlowFabric(HandlerRegistry):
         schedule: str | None = None,
         version: int | None = None,
         lane: str | None = None,
+        idempotency_key: str | None = None,
     ) -> Runs:
         """Select the runs that match all the given filters; see ``flowfabric.FlowFabric.runs``."""
         selection = self._app.runs(
@@ -252,6 +253,7 @@ class FlowFabric(HandlerRegistry):
             schedule=schedule,
             version=version,
             lane=lane,
+            idempotency_key=idempotency_key,
         )
         return Runs(self._portal, selection)
 

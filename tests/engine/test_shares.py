@@ -105,6 +105,7 @@ USERS = {
     "engine/operations/admission.py": "reads no counter",
     "engine/operations/budgets.py": "adds shares up",
     "engine/operations/children.py": "adds shares up",
+    "engine/operations/costs.py": "adds shares up",
     "engine/operations/explain.py": "adds shares up",
     "engine/operations/locks.py": "reads no counter; an unnoticed end of a child only lengthens its search",
     "engine/operations/quotas.py": "reads counters only of quota keys, which are never split",

@@ -1,5 +1,6 @@
 """A reader that catches up receives updates in the order in which they happened."""
 
+from functools import partial
 from itertools import groupby, pairwise
 
 from msgspec.structs import replace
@@ -57,6 +58,28 @@ async def test_the_latest_values_follow_the_frames_before_them_from_any_cursor(s
         ]
         for index in (0, FRAMES - 1, 2 * FRAMES - 1):
             assert [update async for update in run.follow(after=seen[index].cursor)] == seen[index + 1 :]
+
+
+@everywhere
+async def test_notes_and_progress_keep_their_places_among_the_frames(simulating):
+    ff = FlowFabric()
+
+    @ff.handler
+    async def report(task: Task, calls: list[str]):
+        for call in calls:
+            await {"note": partial(task.note, page=1), "progress": partial(task.progress, 1)}.get(
+                call, partial(task.emit, "word")
+            )()
+
+    async with simulating(ff):
+        for calls in (
+            ["note", "frame", "progress", "frame"],
+            [*["frame"] * updates.FRAME_ROWS, "progress", "note", "frame"],
+            ["frame", "note", "progress"],
+        ):
+            run = await ff.submit(report, calls)
+            await run.result()
+            assert [update.name async for update in run.follow()] == [*calls, "state", "ended"]
 
 
 async def test_the_active_state_precedes_the_frames_of_its_attempt():

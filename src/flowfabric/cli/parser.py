@@ -207,9 +207,28 @@ def _reading_verbs(verbs: Any) -> None:
     verb.add("--by KEY", "key of the tag to group by, such as customer", required=True)
     _filter_options(verb, by_reason=True)
 
-    summary = "show an execution's state, attempts, waitpoints, timeline and result"
+    summary = "write the executions that match a filter to standard output, with their inputs and results"
+    verb = _verb(verbs, "export", summary, "exports:export")
+    text = "jsonl (one JSON object per line) or csv"
+    verb.add("--format FORMAT", text, choices=("jsonl", "csv"), default="jsonl", shown="jsonl")
+    _filter_options(verb, by_reason=True)
+
+    summary = "show an execution's state, running steps, result or error, failed children and last steps"
     verb = _verb(verbs, "show", summary, "show:show")
+    verb.add("[ID]", "the execution's full id; omit it with --key", values.execution_id, dest="execution_id")
+    verb.add("--key KEY", "show the newest execution that was submitted with this idempotency key")
+    verb.add("--all", "also show all attempts, the whole journal and the latest events")
+
+    verb = _verb(verbs, "steps", "list an execution's steps with their durations", "history:list_steps")
     _id(verb)
+    verb.add("--slowest", "list the slowest steps first, instead of in the order in which they returned")
+    _page_options(verb, limit=constants.PAGE_ROWS_MAX)
+
+    summary = "print the records that an execution's handler has written with Python's logging"
+    verb = _verb(verbs, "logs", summary, "history:print_logs")
+    _id(verb)
+    verb.add("--level LOWEST", "only records of this level and above: info, warning, error or critical")
+    verb.add("--cursor CURSOR", "continue after a page that --json has printed")
 
     summary = "explain why an execution is not running, and how to unblock it"
     verb = _verb(verbs, "explain", summary, "show:explain")
@@ -244,6 +263,8 @@ def _operating_verbs(verbs: Any) -> None:
     verb = _verb(verbs, "replay", "run finished executions again", "executions:operate")
     _ids_or_filter(verb, by_reason=True)
     verb.add("--keep-journal", "reuse the recorded results of steps instead of running the steps again")
+    text = f"a corrected input for one execution, which may also be held back for its input: {_JSON}"
+    verb.add("--input INPUT", text, shown="the stored input")
 
     summary = "submit a copy of an execution that continues from a given step"
     verb = _verb(verbs, "fork", summary, "executions:fork")
@@ -258,6 +279,11 @@ def _operating_verbs(verbs: Any) -> None:
 
     verb = _verb(verbs, "unpause", "let workers claim paused executions again", "executions:operate")
     _ids_or_filter(verb)
+
+    summary = "delete finished executions and their descendants for good, with all their data"
+    verb = _verb(verbs, "delete", summary, "executions:operate")
+    _ids_or_filter(verb)
+    verb.add("--reason TEXT", _REASON, default="")
 
 
 def _signal_verbs(verbs: Any) -> None:
@@ -380,7 +406,7 @@ def _quota_verb(verbs: Any) -> None:
 
 
 def _flow_verb(verbs: Any) -> None:
-    verb = _verb_with_actions(verbs, "flow", "submit, inspect and cancel flows", "flows:manage_flows")
+    verb = _verb_with_actions(verbs, "flow", "submit, inspect, cancel and delete flows", "flows:manage_flows")
     verb.add("[SUBJECT]", _POSITIONAL)
     verb.add("--idempotency-key KEY", "deduplication key; submitting it again returns the existing flow")
     _page_options(verb)
@@ -394,12 +420,16 @@ def _flow_verb(verbs: Any) -> None:
         shown="cancel_all",
     )
 
+    verb.add("--yes", "do not ask for confirmation on a terminal")
+
     flow_id, file = {"ID": "the flow's id"}, {"FILE": "JSON file that describes the flow, or - for stdin"}
     verb.add_action("submit", "submit a flow from a JSON file", "--idempotency-key", takes=file)
     verb.add_action("list", "list flows", *_PAGE)
     verb.add_action("show", "show a flow's state and its graph of members", takes=flow_id)
     verb.add_action("members", "list a flow's members", *_PAGE, takes=flow_id)
     verb.add_action("cancel", "cancel a flow", "--reason", "--policy", takes=flow_id)
+    summary = "delete a flow that has ended for good, with its members and all their data"
+    verb.add_action("delete", summary, "--yes", takes=flow_id | {"--reason": _REASON})
 
 
 def _lane_verb(verbs: Any) -> None:
@@ -588,6 +618,10 @@ def _store_verbs(verbs: Any) -> None:
     verb.add("--insecure", text, action="store_const", const="on")
     _process_options(verb)
 
+    summary = "print the OpenAPI document of /v1/runs, to generate a typed client from it"
+    verb = _verb(verbs, "openapi", summary, "openapi:print_document")
+    verb.add("[APP]", _APP, shown="the declarations that workers have published in the store")
+
     summary = "create an API token for the server; the token is shown only once"
     verb = _verb(verbs, "new-token", summary, "server:make_token")
     verb.add("NAME", "name of the token's owner, recorded with its actions")
@@ -665,6 +699,7 @@ def _filter_options(verb: Parser, *, by_reason: bool) -> None:
         "a duration such as 3d, or an ISO 8601 time with a UTC offset",
         values.since,
     )
+    verb.add("--key KEY", "only executions submitted with this idempotency key")
     verb.add("--version N", "only executions that started with this handler version", values.whole)
     verb.add("--parent ID", "only the children of this execution", values.execution_id)
     verb.add("--schedule NAME", "only executions submitted by this schedule")
@@ -686,6 +721,6 @@ def _event_options(verb: Parser) -> None:
     verb.add("--everywhere", "print events of all namespaces, not only the current namespace")
 
 
-def _page_options(verb: Parser) -> None:
-    verb.add("--limit N", "maximum number of rows to list", values.positive, default=50, shown=50)
+def _page_options(verb: Parser, limit: int = 50) -> None:
+    verb.add("--limit N", "maximum number of rows to list", values.positive, default=limit, shown=limit)
     verb.add("--cursor CURSOR", "fetch the next page, using the cursor printed after the previous page")

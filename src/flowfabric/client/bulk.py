@@ -1,4 +1,4 @@
-"""Bulk operations on the runs that match a filter: iterating, counting, costs, replaying and cancelling."""
+"""Bulk operations on the runs that match a filter: iterating, counting, costs and bulk actions."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from datetime import datetime, timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from flowfabric import errors
 from flowfabric.client.run_calls import Sender, journalled
 from flowfabric.contracts.bulk import AdvanceBulkArgs, BulkAct, BulkState, BulkView, StartBulkArgs
 from flowfabric.contracts.check import check
@@ -130,12 +131,27 @@ class Runs:
         """Cancel the matching runs that have not ended, and return how many were cancelled."""
         return await self._act(BulkAct.CANCEL, reason=reason)
 
+    async def delete(self, reason: str = "") -> int:
+        """Delete the matching runs for good, as ``Run.delete`` does, and return how many were deleted.
+
+        Descendants are deleted too, but are not counted. Once started, the operation is finished by a worker
+        or the server even if this process dies.
+
+        Raises:
+            InvalidInput: the selection has no filter.
+            ExecutionNotTerminal, ExecutionNotEligible: a run is open, or is a child or a flow member whose
+                parent is not selected. All other runs have been deleted; ``details`` has the numbers.
+        """
+        return await self._act(BulkAct.DELETE, reason=reason)
+
     async def _act(self, act: BulkAct, **options: Any) -> int:
         async def perform(sender: Sender) -> int:
             request = StartBulkArgs(
                 bulk_id=sender.uuid(), namespace=sender.namespace, act=act, filter=self._filter, **options
             )
             bulk = await complete_bulk(sender, request)
+            if bulk.refused and act is BulkAct.DELETE:
+                raise _incomplete_deletion(bulk)
             if bulk.refused:
                 log.warning(
                     "could not %s %d of the runs in %r; the first error was: %s",
@@ -155,6 +171,18 @@ class Runs:
         return await journalled(self._sender, (f"runs.{act}",), perform, int, (self._filter,))
 
 
+def _incomplete_deletion(bulk: BulkView) -> errors.StateRefusal:
+    """Build the error for a deletion that has left runs, which an erasure request must not overlook."""
+    first = bulk.refusals[0]
+    is_open = first.code == errors.ExecutionNotTerminal.code
+    return (errors.ExecutionNotTerminal if is_open else errors.ExecutionNotEligible)(
+        f"Runs deleted: {bulk.done}; not deleted: {bulk.refused}. The first refusal: {first.message}",
+        execution_id=first.execution_id,
+        deleted=bulk.done,
+        refused=bulk.refused,
+    )
+
+
 async def sum_costs(
     engine: CommandExecutor, by: str, selection: ExecutionFilter
 ) -> dict[str, dict[str, int]]:
@@ -169,13 +197,16 @@ async def sum_costs(
             return {value: dict(sorted(totals[value].items())) for value in sorted(totals)}
 
 
-async def complete_bulk(engine: CommandExecutor, request: StartBulkArgs) -> BulkView:
-    """Start a bulk replay or cancellation, and drive it to completion from this process.
+async def complete_bulk(
+    engine: CommandExecutor, request: StartBulkArgs, on_progress: Callable[[BulkView], None] = lambda _: None
+) -> BulkView:
+    """Start a bulk action, and drive it to completion from this process.
 
     The action therefore completes even if no worker or server is running its background duties.
     """
     bulk = await engine.execute(request, namespace=request.namespace)
     while bulk.state is BulkState.RUNNING:
+        on_progress(bulk)
         # If the store lost the bulk action in a failover, start it again.
         advanced = await engine.execute(AdvanceBulkArgs(bulk_id=request.bulk_id), namespace=request.namespace)
         bulk = await engine.execute(request, namespace=request.namespace) if advanced is None else advanced

@@ -103,6 +103,8 @@ class HandlerOptions(TypedDict, total=False):
     ``try``/``finally``. True allows those too: they then stay open during the wait. False always re-runs the
     handler.
     """
+    store_logs: bool | None
+    """Whether the handler's log records are stored with its runs. Defaults to the app's setting."""
 
 
 _DEFAULTS: Final[Mapping[str, Any]] = {
@@ -187,8 +189,9 @@ class HandlerRegistry(Registering, Carrier):
         )
         require(lane, LaneId, "lane", f"a name of 1 to {LANE_BYTES_MAX} printable ASCII characters")
         require(process, bool, "process", "True or False")
-        if (resident := values.pop("resident")) is not None:
-            require(resident, bool, "resident", "True, False or None")
+        resident, store_logs = values.pop("resident"), values.pop("store_logs")
+        require(resident, bool | None, "resident", "True, False or None")
+        require(store_logs, bool | None, "store_logs", "True, False or None")
         require(priority, int, "priority", "a whole number")
         if version is not None:
             require(version, Version, "version", "a whole number of at least 1")
@@ -225,6 +228,7 @@ class HandlerRegistry(Registering, Carrier):
                 schedule=timing,
                 process=process,
                 resident=resident,
+                store_logs=store_logs,
                 retry_on=retry_on,
                 lock=lock,
                 overlap=overlap,

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import nullcontext
-from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, Generic, Literal, Protocol, TypeVar
 
 import msgspec
 
 from flowfabric import errors
+from flowfabric.client.history import Logs, Step, read_logs, read_steps
 from flowfabric.client.links import make_link
 from flowfabric.client.run_calls import (
     Awaited,
@@ -23,14 +25,17 @@ from flowfabric.client.run_calls import (
 from flowfabric.client.updates import Updates
 from flowfabric.codec import decode_result, encode_message
 from flowfabric.contracts.cursors import BEGINNING, StreamCursor
+from flowfabric.contracts.deletions import DeleteExecutionArgs
 from flowfabric.contracts.executions import CancelExecutionArgs, ReplayExecutionArgs
 from flowfabric.contracts.forks import ForkExecutionArgs
-from flowfabric.contracts.ids import Name
+from flowfabric.contracts.ids import Amount, Name
+from flowfabric.contracts.logs import LogsPage
 from flowfabric.contracts.notes import ReadNotesArgs
 from flowfabric.contracts.questions import AnswerQuestionArgs, RevokeAnswerArgs
 from flowfabric.contracts.runs import FindRunArgs, ReadRunArgs, RunView
 from flowfabric.contracts.signals import DeliverSignalResult, SendSignalArgs
 from flowfabric.contracts.states import PublicState, WaitpointState
+from flowfabric.contracts.steps import RecordedStep, StepOrder
 from flowfabric.contracts.streams import ReadSummaryArgs, StreamFrame, TailFramesArgs
 from flowfabric.contracts.suspensions import ListPendingWaitpointsArgs, ReadWaitpointTokenArgs
 from flowfabric.core.topics import ended_topic
@@ -244,19 +249,33 @@ class Run(Generic[T]):
         cancel = CancelExecutionArgs(execution_id=await self._id(), reason=reason, rollback=rollback)
         await send(self._sender, ("run.cancel", cancel.execution_id), cancel)
 
-    async def replay(self, *, keep_journal: bool = False, limits: Mapping[str, int] | None = None) -> None:
-        """Run a finished execution again, with the same id and input.
+    async def replay(
+        self,
+        *,
+        keep_journal: bool = False,
+        limits: Mapping[str, int] | None = None,
+        input: Any = None,  # noqa: A002 - the name that submit uses
+    ) -> None:
+        """Run a finished execution again, with the same id, idempotency key and parent.
 
         Args:
             keep_journal: whether recorded steps return their stored results instead of running again.
             limits: new usage limits, by dimension. The execution's earlier usage still counts against them.
+            input: an input, or a bound call of the handler, that replaces the stored input. With an input, an
+                execution that is held back because of its input can be replayed too.
 
         Raises:
             ExecutionNotTerminal: the execution has not ended.
             MaxReplaysExhausted: the execution has been replayed as often as its policy allows.
+            InvalidInput: the handler's published declaration does not accept the input.
         """
+        data, encoding = (None, None) if input is None else encode_by_name(None, input)
         replay = ReplayExecutionArgs(
-            execution_id=await self._id(), keep_journal=keep_journal, limits=amounts(limits, "limits") or None
+            execution_id=await self._id(),
+            keep_journal=keep_journal,
+            limits=amounts(limits, "limits") or None,
+            input_payload=data,
+            payload_encoding=encoding,
         )
         if handler_calls() is None:
             await self._sender.execute(replay)
@@ -294,6 +313,19 @@ class Run(Generic[T]):
         )
         forked = await send(self._sender, ("run.fork", fork.execution_id, step), fork)
         return Run(self._engine_now, forked.execution_id, self._namespace, result_type=self._result_type)
+
+    async def delete(self, reason: str = "") -> None:
+        """Delete the run and its attached descendants for good, and free its idempotency key.
+
+        Args:
+            reason: the reason to record in the operator log, which keeps the run's id.
+
+        Raises:
+            ExecutionNotTerminal: the run, a descendant or a run that still reads from them has not ended.
+            ExecutionNotEligible: the run is a child or a flow member; delete its parent or its flow.
+        """
+        deletion = DeleteExecutionArgs(execution_id=await self._id(), reason=reason)
+        await send(self._sender, ("run.delete", deletion.execution_id), deletion)
 
     async def signal(
         self,
@@ -425,6 +457,32 @@ class Run(Generic[T]):
         read = ReadNotesArgs(execution_id=await self._id())
         notes = await send(self._sender, ("run.notes", read.execution_id), read)
         return msgspec.json.decode(notes.document, type=dict[str, Any])
+
+    async def steps(
+        self, order: Literal["recorded", "latest", "slowest"] = "recorded", *, limit: int | None = None
+    ) -> list[Step]:
+        """Return the steps that have returned, with their durations and results.
+
+        Args:
+            order: ``recorded`` (as they returned), ``latest`` (the reverse) or ``slowest``.
+            limit: the maximum number of steps. By default, all are returned.
+        """
+        require(order, StepOrder, "order", "recorded, latest or slowest")
+        require(limit, Amount | None, "limit", "a number of steps, or None")
+        execution_id = await self._id()
+        read = partial(read_steps, execution_id=execution_id, order=StepOrder(order), limit=limit)
+        name = "run.steps", execution_id
+        return [*map(Step, await journalled(self._sender, name, read, list[RecordedStep], (order, limit)))]
+
+    async def logs(self, level: str | int | None = None) -> Logs:
+        """Return the records that the handler has logged with ``logging``, from all attempts.
+
+        Args:
+            level: the lowest level to return, such as ``"warning"`` or ``logging.WARNING``.
+        """
+        execution_id = await self._id()
+        read = partial(read_logs, execution_id=execution_id, level=None if level is None else str(level))
+        return Logs(await journalled(self._sender, ("run.logs", execution_id), read, LogsPage, (level,)))
 
     async def summary(self, attempt: int | None = None) -> dict[str, Any] | None:
         """Return the summary document built from ``SummaryMode`` frames, or None if there were none.

@@ -241,6 +241,7 @@ class RunSource:
         self._sent: dict[str, Any] = {"note": {}, "progress": None, "state": None}
         self._notes: dict[str, Any] = {}
         self._notes_version = (0, 0)
+        self._notes_position: tuple[int, ...] = ()
         self.is_finished = False
 
     @property
@@ -259,6 +260,10 @@ class RunSource:
         """
         view = await self._read_view()
         entries = await self._timeline.read(view)
+        has_frames = any(entry.name == "frame" for entry in entries)
+        if has_frames and view.completed_at is None:
+            # Values may have been written between the first read and these frames.
+            view = await self._read_view()
         changes = self._changes(view)
         messages = []
         for entry in entries:
@@ -267,9 +272,10 @@ class RunSource:
             entry.advance()
             messages.append(Message(entry.name, entry.content, self.cursor))
         if not self._timeline.is_behind:
-            # The frames may be newer than the view, so the next read confirms a change of state.
-            has_frames = any(entry.name == "frame" for entry in entries)
-            messages += [self._message_of(one) for one in changes if one.name != "state" or not has_frames]
+            if has_frames:
+                # More frames may precede the remaining values, so the next read places those that it can.
+                changes = [one for one in changes if one.after == AFTER_ALL_FRAMES and one.name != "state"]
+            messages += map(self._message_of, changes)
         if view.completed_at is not None and not entries:
             self.is_finished = True
             messages.append(Message("ended", _state_of(view), END))
@@ -281,14 +287,15 @@ class RunSource:
         if (version := (view.generation, view.notes_version)) != self._notes_version:
             notes = await self._execute(ReadNotesArgs(execution_id=self._execution_id))
             self._notes, self._notes_version = msgspec.json.decode(notes.document), version
+            self._notes_position = notes.position
         return view
 
     def _changes(self, view: RunView) -> list[Change]:
         """Return the current values that have not been sent, in their order among the frames."""
         is_active = view.public_state is PublicState.ACTIVE
         values = [
-            Change(AFTER_ALL_FRAMES, "note", self._notes),
-            Change(AFTER_ALL_FRAMES, "progress", _progress_of(view)),
+            Change(self._notes_position or AFTER_ALL_FRAMES, "note", self._notes),
+            Change(view.progress_position or AFTER_ALL_FRAMES, "progress", _progress_of(view)),
             Change(
                 (view.current_attempt_index,) if is_active else AFTER_ALL_FRAMES, "state", _state_of(view)
             ),

@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from flowfabric.contracts.counts import *
     from flowfabric.contracts.cursors import *
     from flowfabric.contracts.declarations import *
+    from flowfabric.contracts.deletions import *
     from flowfabric.contracts.events import *
     from flowfabric.contracts.executions import *
     from flowfabric.contracts.explaining import *
@@ -41,6 +42,7 @@ if TYPE_CHECKING:
     from flowfabric.contracts.leases import *
     from flowfabric.contracts.limits import *
     from flowfabric.contracts.locks import *
+    from flowfabric.contracts.logs import *
     from flowfabric.contracts.notes import *
     from flowfabric.contracts.overlap import *
     from flowfabric.contracts.overrides import *
@@ -56,8 +58,10 @@ if TYPE_CHECKING:
     from flowfabric.contracts.signals import *
     from flowfabric.contracts.spending import *
     from flowfabric.contracts.states import *
+    from flowfabric.contracts.steps import *
     from flowfabric.contracts.streams import *
     from flowfabric.contracts.suspensions import *
+    from flowfabric.contracts.tags import *
     from flowfabric.contracts.tallies import *
     from flowfabric.contracts.workers import *
 else:

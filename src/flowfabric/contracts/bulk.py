@@ -1,4 +1,4 @@
-"""Bulk actions: replaying, cancelling, pausing or unpausing every execution that matches a filter."""
+"""Bulk actions: replaying, cancelling, pausing, unpausing or deleting the executions that match a filter."""
 
 from __future__ import annotations
 
@@ -22,6 +22,7 @@ class BulkAct(Word):
     CANCEL = "cancel"
     PAUSE = "pause"
     UNPAUSE = "unpause"
+    DELETE = "delete"
 
 
 class BulkState(Word):
@@ -93,14 +94,19 @@ class PreviewBulkArgs(Command[BulkPreview]):
     filter: ExecutionFilter
     cursor: OptionalName | None = None
 
+    def validate(self) -> None:
+        """Reject a deletion without a filter."""
+        _require_selective(self.act, self.filter)
+
 
 class StartBulkArgs(Command[BulkView]):
     """Start a bulk action and process its first batch. The remaining batches run in the background.
 
-    Only executions that already exist are affected: finished executions for a replay, unfinished executions
-    for the other actions. A replay skips attached (not detached) children, which are replayed through their
-    parents, unless the filter selects the children of a given parent. Repeating the command with the same id
-    returns the existing bulk action.
+    Only executions that already exist are affected: finished executions for a replay or a deletion,
+    unfinished executions for the other actions. A replay skips attached (not detached) children, which are
+    replayed through their parents, unless the filter selects the children of a given parent. A deletion lists
+    each match that it cannot delete as a refusal. Repeating the command with the same id returns the existing
+    bulk action.
     """
 
     bulk_id: BulkId
@@ -115,7 +121,8 @@ class StartBulkArgs(Command[BulkView]):
     """A cut-off time, such as the time of a preview. Executions submitted or ended later are excluded."""
 
     def validate(self) -> None:
-        """Reject ``keep_journal`` and ``at_once`` unless the action is a replay."""
+        """Reject ``keep_journal`` and ``at_once`` unless the action is a replay, and deleting everything."""
+        _require_selective(self.act, self.filter)
         if self.act is not BulkAct.REPLAY and (self.keep_journal or self.at_once):
             raise InvalidInput(field="act", value=self.act, rule="replay, to use keep_journal or at_once")
 
@@ -155,3 +162,8 @@ class ListBulksArgs(Command[ListBulksPage]):
 
     cursor: OptionalName | None = None
     limit: Annotated[int, Meta(ge=1, le=100)] = 20
+
+
+def _require_selective(act: BulkAct, criteria: ExecutionFilter) -> None:
+    if act is BulkAct.DELETE and criteria == ExecutionFilter():
+        raise InvalidInput(field="filter", rule="at least one condition, to delete; it cannot be undone")

@@ -147,7 +147,7 @@ class SignalEvent(FeedEvent, tag="Signal"):
 
 
 class TagEvent(FeedEvent, tag="Tag"):
-    """Tags were set on an execution, or cleared because the execution was deleted."""
+    """Tags were set on an execution, or cleared because retention has deleted the execution."""
 
     change: TagChange
     changed: dict[str, str]

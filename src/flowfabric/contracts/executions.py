@@ -281,6 +281,10 @@ class ExecutionHeldBack(Outcome, tag="HeldBack"):
 HoldBackExecutionResult: TypeAlias = ExecutionHeldBack
 
 
+INPUT_MISFIT: Final = "the input does not fit the handler's type"
+"""The start of the reason with which a worker holds back an execution whose input it cannot decode."""
+
+
 class HoldBackExecutionArgs(Command[HoldBackExecutionResult]):
     """Release the lease of an execution that this worker's version of the handler cannot continue.
 
@@ -416,6 +420,9 @@ class ReplayExecutionArgs(Command[ReplayExecutionResult]):
     """
     limits: AmountByDimension | None = None
     """New spending limits for the given dimensions. Other dimensions keep their limits."""
+    input_payload: Payload | None = None
+    """An input that replaces the stored one. An execution that is held back for its input accepts it too."""
+    payload_encoding: OptionalName | None = None
 
 
 class DelayedPromoted(Outcome, tag="Promoted"):

@@ -51,6 +51,8 @@ class ExecutionFilter(Value, forbid_unknown_fields=True, omit_defaults=True, rep
     flow_id: FlowId | None = None
     parent_id: ExecutionId | None = None
     schedule: Name | None = None
+    idempotency_key: Name | None = None
+    """The key that the execution was submitted with, even if the key is no longer in effect."""
     version: Amount | None = None
     """The handler version that the execution started with. 0 matches executions that have not started."""
 

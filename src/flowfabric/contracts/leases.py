@@ -44,6 +44,7 @@ from flowfabric.contracts.partitions import Partition, PartitionKey, parse_parti
 from flowfabric.contracts.policy import ExecutionPolicy, check_capabilities
 from flowfabric.contracts.rollback import RollbackInfo
 from flowfabric.contracts.states import AttemptType
+from flowfabric.contracts.steps import RUNNING_STEPS_MAX, StepInProgress
 
 LeaseTtlMs: TypeAlias = Annotated[int, Meta(ge=1, le=LEASE_TTL_MS_MAX)]
 GrantTtlMs: TypeAlias = Annotated[int, Meta(ge=1, le=GRANT_TTL_MS_MAX)]
@@ -310,6 +311,8 @@ class ClaimedWork(Value):
 
     This field is filled in only if ``closed_budget_ids`` is not empty.
     """
+    stale_quota_key: str | None = None
+    """The quota key, if it comes from an input that has since been replaced; see ``ChangeQuotaKeyArgs``."""
     cached_by: str = ""
     """The instance id of the worker that released the previous lease, if that worker caches the journal."""
     lock: str | None = None
@@ -399,6 +402,8 @@ class RenewLeaseArgs(Command[RenewLeaseResult]):
     lease_history_grace_ms: DurationMs = LEASE_HISTORY_GRACE_MS
     alone: bool = False
     """Whether this is the only execution in the worker's process, and so would be to blame for a crash."""
+    running_steps: Annotated[tuple[StepInProgress, ...], Meta(max_length=RUNNING_STEPS_MAX)] = ()
+    """The steps that have been running longest. They replace those of the previous renewal."""
 
 
 class StopReported(Outcome, tag="Reported"):

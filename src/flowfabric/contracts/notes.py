@@ -36,6 +36,8 @@ class NotesDocument(Value):
 
     document: bytes
     """The notes, as an encoded JSON object."""
+    position: tuple[int, ...] = ()
+    """A key that sorts the latest write among the frames and the progress, or empty if that is unknown."""
 
 
 class ReadNotesArgs(Command[NotesDocument]):

@@ -9,8 +9,10 @@ from msgspec import Meta
 from flowfabric.contracts.base import Command, Outcome, Value
 from flowfabric.contracts.ids import (
     Amount,
+    AttemptIndex,
     DurationMs,
     ExecutionId,
+    LeaseFence,
     Namespace,
     OptionalName,
     QuotaPolicyId,
@@ -267,3 +269,16 @@ def require_valid_rate(window_seconds: int, max_requests: int) -> None:
     if max_requests > QUOTA_REQUESTS_MAX:
         rule = f"at most {QUOTA_REQUESTS_MAX}"
         raise InvalidQuotaSpec(field="max_requests_per_window", value=max_requests, rule=rule)
+
+
+class QuotaKeyChanged(Outcome, tag="Changed"):
+    """The execution has its new quota key, and is back in its queue."""
+
+
+class ChangeQuotaKeyArgs(Command[QuotaKeyChanged]):
+    """Set the quota key of an execution whose input was replaced. Requires and releases its lease."""
+
+    execution_id: ExecutionId
+    fence: LeaseFence
+    attempt_index: AttemptIndex
+    quota_key: OptionalName

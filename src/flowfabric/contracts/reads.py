@@ -237,6 +237,7 @@ class ExecutionSummary(Value):
     failure_reason: str = ""
     failure_step: str = ""
     flow_id: FlowId | None = None
+    idempotency_key: str | None = None
     input_preview: str | None = None
     """The first 512 bytes of the input as text, if the request set ``with_input``."""
 

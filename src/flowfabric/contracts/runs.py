@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import msgspec
+
 from flowfabric.contracts.base import Command, Value
 from flowfabric.contracts.ids import Amount, AttemptIndex, ExecutionId, Name, Namespace, TimestampMs
 from flowfabric.contracts.rollback import RollbackInfo
 from flowfabric.contracts.states import PublicState
+from flowfabric.contracts.steps import RunningStep
 
 
 class RunView(Value):
@@ -33,13 +36,22 @@ class RunView(Value):
     """The step that raised the error, if one did."""
     failure_traceback: str = ""
     input: bytes | None = None
-    """The input as it is stored. Returned only for failed and expired executions."""
+    """The input as it is stored. Returned for failed and expired executions, or if it was requested."""
+    input_encoding: str | None = None
+    idempotency_key: str | None = None
+    tags: dict[str, str] = msgspec.field(default_factory=dict)
+    created_at: TimestampMs = 0
+    running_steps: tuple[RunningStep, ...] = ()
+    """Up to eight steps that were running at the latest lease renewal and have not ended, oldest first."""
+    progress_position: tuple[int, ...] = ()
+    """A key that sorts the progress among the frames and the notes, or empty if that is unknown."""
 
 
 class ReadRunArgs(Command[RunView]):
     """Read an execution's status and, once it has ended, its outcome."""
 
     execution_id: ExecutionId
+    with_input: bool = False
 
 
 class FindRunArgs(Command[str]):

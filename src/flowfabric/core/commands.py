@@ -16,9 +16,11 @@ from flowfabric.contracts.ids import (
     BudgetId,
     BulkId,
     ExecutionId,
+    FlowId,
     Name,
     Namespace,
     QuotaPolicyId,
+    Text,
     TimestampMs,
 )
 from flowfabric.contracts.leases import ClaimedWork, MarkLeaseExpiredResult
@@ -153,6 +155,13 @@ class ExpireWaitpointArgs(Command[Settled]):
     """Close a pending waitpoint that has expired before any suspension used it."""
 
     waitpoint_identity: str
+
+
+class IndexKeyArgs(Command[bool]):
+    """Add its idempotency key to an execution that an earlier release wrote."""
+
+    execution_id: ExecutionId
+    idempotency_key: Name
 
 
 class IndexExecutionArgs(Command[bool]):
@@ -293,6 +302,8 @@ class RemoveExecutionArgs(Command[RetentionSettled]):
 
     An execution is needed if others await it, or if its spending limits apply to an unfinished descendant.
     """
+    is_requested: bool = False
+    """Whether this is a step of a requested deletion. Retention leaves such an execution alone."""
 
 
 class TrimFlowArgs(Command[RetentionSettled]):
@@ -317,6 +328,36 @@ class RemoveFlowArgs(Command[RetentionSettled]):
     """
     keys: tuple[str, ...] = ()
     last: bool = False
+
+
+class BeginDeletionArgs(Command[bool]):
+    """Mark a finished execution as deleted, which hides it from all callers."""
+
+    execution_id: ExecutionId
+    reason: Text = ""
+    is_named: bool = False
+    """Whether the caller has named this execution, so that the operator log gets an entry."""
+
+
+class BeginFlowDeletionArgs(Command[bool]):
+    """Mark a finished flow as deleted, which hides it from all callers."""
+
+    flow_id: FlowId
+    reason: Text = ""
+
+
+class FreeKeyArgs(Command[bool]):
+    """Free an idempotency key that is bound to a deleted execution."""
+
+    namespace: Namespace
+    idempotency_key: Name
+    execution_id: ExecutionId
+
+
+class FinishDeletionArgs(Command[bool]):
+    """Continue the deletion of the execution or flow with this record key."""
+
+    key: str
 
 
 class CancelFlowMemberArgs(Command[Settled]):

@@ -264,6 +264,10 @@ def _active(facts: Facts) -> Reason:
         sentence = (
             f"It is running on {lease.worker_instance_id}, whose lease ends at {ends} unless it is renewed."
         )
+        if steps := execution.running_steps:
+            details |= {"running_step": steps[0].name, "running_step_since": steps[0].started_at}
+            listed = "; ".join(f"{step.name!r} since {shown_time(step.started_at)}" for step in steps)
+            sentence += f" It is in the {'step' if len(steps) == 1 else 'steps'} {listed}."
         return Reason(WaitingReason.RUNNING, sentence, "", details)
     fate = f"expired at {shown_time(lease.expires_at)}"
     if lease.state is LeaseState.REVOKED:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import re
+from functools import lru_cache
 from typing import TYPE_CHECKING, Final
 
 from flowfabric.contracts.executions import TRACE_TAGS
@@ -23,6 +24,9 @@ FAILURES: Final = frozenset({TerminalOutcome.FAILED, TerminalOutcome.EXPIRED})
 RETRYING: Final = "retrying"
 """The search term under which executions that are being retried are indexed."""
 
+KIND_TERM_CHARS: Final = 16
+"""The length of a kind's search term. It is short because every execution has one."""
+
 REASON_CHARS_COMPARED: Final = 300
 ELLIPSIS: Final = "…"
 _WORD: Final = re.compile(r"""\bb?'[^']*'|(?<!\w)'[^']*'|"[^"]*"|[^\s,;()\[\]{}<>='"]+""")
@@ -39,6 +43,7 @@ def matches(execution: Execution, criteria: ExecutionFilter) -> bool:
     """
     return (
         criteria.kind in (None, execution.execution_kind)
+        and criteria.idempotency_key in (None, execution.idempotency_key)
         and criteria.lane in (None, execution.lane_id)
         and criteria.flow_id in (None, execution.flow_id)
         and (criteria.parent_id is None or criteria.parent_id == execution.parent_id)
@@ -89,6 +94,22 @@ def search_terms(tags: Mapping[str, str], *, retrying: bool) -> list[str]:
     """
     terms = [digest(key, value) for key, value in tags.items() if key not in TRACE_TAGS.values()]
     return [*terms, RETRYING] if retrying else terms
+
+
+@lru_cache(4_096)
+def kind_term(kind: str) -> str:
+    """Return the search term of a kind. It cannot be a tag's term, because no tag has an empty key."""
+    return digest("", "kind", kind)[:KIND_TERM_CHARS]
+
+
+def key_term(idempotency_key: str) -> str:
+    """Return the search term of an idempotency key."""
+    return digest("", "key", idempotency_key)
+
+
+def failed_child_term(parent_id: str) -> str:
+    """Return the search term of an execution's failed and expired children."""
+    return digest("", "failed child", parent_id)
 
 
 def digest(*parts: str) -> str:

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Final
 from flowfabric.contracts.ids import flow_partition
 from flowfabric.contracts.limits import PRIORITY_MAX, TALLY_RETENTION_MS
 from flowfabric.contracts.states import LifecyclePhase
-from flowfabric.core.filters import digest, is_retrying, search_terms
+from flowfabric.core.filters import digest, failed_child_term, is_retrying, key_term, kind_term, search_terms
 from flowfabric.core.questions import is_for_anybody, open_question, people_missing
 from flowfabric.core.records import (
     Admission,
@@ -149,7 +149,7 @@ FAILED: Final = "failed"
 REASONS: Final = "reasons"
 """The index of failed and expired executions by end time, with a scope per state and failure group."""
 TAGGED: Final = "tagged"
-"""The index of executions by submission time, with a scope per search term."""
+"""The index of executions by submission time, with a scope per search term: a kind, a key or a tag."""
 BULKS: Final = "bulks"
 DUE_BULK: Final = "due_bulk"
 TALLIES: Final = "tallies"
@@ -173,6 +173,8 @@ DUE_ADMISSION: Final = "due_admission"
 DUE_PENDING_RELEASE: Final = "due_given_back"
 DUE_LOCK: Final = "due_lock"
 """The index of changes that a lock and an execution have yet to agree on; see ``lock_row``."""
+DUE_DELETION: Final = "due_deletion"
+"""The index of requested deletions that are unfinished. The member is the key of an execution or flow."""
 RETENTION: Final = "retention"
 """The index of finished executions by end time, used to delete them after their retention period.
 
@@ -256,6 +258,7 @@ NAMES: Final = PRIMARY | {
     DUE_ADMISSION,
     DUE_PENDING_RELEASE,
     DUE_LOCK,
+    DUE_DELETION,
     RETENTION,
     FLOW_RETENTION,
     DECLARATIONS,
@@ -421,13 +424,15 @@ def timers_of(execution: Execution) -> list[tuple[int, str]]:
 
 def _execution_rows(execution: Execution) -> set[IndexRow]:
     if execution.removing_since is not None:
-        return _retention_rows(execution)
+        return _deletion_rows(execution) if execution.is_deleted else _retention_rows(execution)
     member, namespace, phase = execution.execution_id, execution.namespace, execution.phase
     lane = f"{namespace}{SEPARATOR}{execution.lane_id}"
     rows: set[IndexRow] = {(CREATED, namespace, execution.created_at, member)}
+    if execution.kind_indexed:
+        rows.add((TAGGED, _kind_scope(namespace, execution.execution_kind), execution.created_at, member))
     if execution.parent is not None and execution.parent.depth:
         rows.add((CHILDREN, execution.parent.execution_id, execution.created_at, member))
-    if execution.indexed and (execution.tags or execution.reason_id or execution.retry_count):
+    if execution.tags or execution.reason_id or execution.retry_count or execution.idempotency_key:
         rows |= _search_rows(execution)
     if execution.awaited_headroom or execution.retained_executions:
         rows |= _awaiting_rows(execution)
@@ -479,13 +484,22 @@ def _awaiting_rows(execution: Execution) -> set[IndexRow]:
     }
 
 
+@lru_cache(4_096)
+def _kind_scope(namespace: str, kind: str) -> str:
+    return scope_of(namespace, kind_term(kind))
+
+
 def _search_rows(execution: Execution) -> set[IndexRow]:
     namespace, member = execution.namespace, execution.execution_id
-    terms = search_terms(execution.tags, retrying=is_retrying(execution))
+    terms = search_terms(execution.tags, retrying=is_retrying(execution)) if execution.indexed else []
+    if execution.idempotency_key:
+        terms.append(key_term(execution.idempotency_key))
+    if execution.reason_id and execution.kind_indexed and execution.parent_id is not None:
+        terms.append(failed_child_term(execution.parent_id))
     rows: set[IndexRow] = {
         (TAGGED, scope_of(namespace, term), execution.created_at, member) for term in terms
     }
-    if execution.reason_id:
+    if execution.reason_id and execution.indexed:
         state, ended_at = PUBLIC_OF_OUTCOME[execution.outcome], execution.completed_at or 0
         rows.add((FAILED, scope_of(namespace, state, digest(execution.execution_kind)), ended_at, member))
         rows.add((REASONS, scope_of(namespace, state, execution.reason_id), ended_at, member))
@@ -500,6 +514,10 @@ def _retention_rows(execution: Execution) -> set[IndexRow]:
     if until > (execution.completed_at or 0):
         return {(RETENTION, OWN_SCOPE, max(since, until), execution.execution_id)}
     return {(RETENTION, "", since, execution.execution_id)}
+
+
+def _deletion_rows(record: Execution | Flow) -> set[IndexRow]:
+    return {(DUE_DELETION, "", record.removing_since or 0, record.key)}
 
 
 def _blocked_rows(execution: Execution, lane: str) -> set[IndexRow]:
@@ -593,7 +611,7 @@ def _message_rows(message: Message) -> set[IndexRow]:
 def _flow_rows(flow: Flow) -> set[IndexRow]:
     """Return a flow's rows, listing it both under its namespace and under all namespaces."""
     if flow.removing_since is not None:
-        return set()
+        return _deletion_rows(flow) if flow.is_deleted else set()
     partition = str(flow_partition(flow.flow_id))
     rows: set[IndexRow] = {
         (FLOWS, scope_of(namespace, partition), 0, flow.identity)
@@ -613,10 +631,9 @@ def _bulk_rows(bulk: Bulk) -> set[IndexRow]:
 
 def _tally_rows(tally: Tally) -> set[IndexRow]:
     member = tally.identity
-    return {
-        (TALLIES, tally.namespace, tally.hour_at, member),
-        (DUE_TALLY, "", tally.hour_at + TALLY_RETENTION_MS, member),
-    }
+    rows = {(DUE_TALLY, "", tally.hour_at + TALLY_RETENTION_MS, member)}
+    # Tallies of kinds are loaded by their ids, and would only slow the charts that read this index.
+    return rows if tally.kinds else rows | {(TALLIES, tally.namespace, tally.hour_at, member)}
 
 
 def _member_rows(member: FlowMember) -> set[IndexRow]:

@@ -853,8 +853,8 @@ def owner_key(row: IndexRow) -> Key:
         return f"{kind}/{identities.get(kind, ticket)}"
     if index == indexes.WAITPOINTS:
         return key_for(Waitpoint, f"{scope}/{member}")
-    if index == indexes.DUE_HEADROOM:
-        # The `due_headroom` index stores full record keys, because it lists both budgets and quota policies.
+    if index in (indexes.DUE_HEADROOM, indexes.DUE_DELETION):
+        # These indexes store full record keys, because each lists two kinds of records.
         return member
     return key_for(_OWNERS.get(index, Execution), member)
 

@@ -24,7 +24,7 @@ from msgspec.structs import replace
 
 from flowfabric.codec import Offload, Undecodable, Unencodable
 from flowfabric.contracts.children import SubmitChildrenArgs
-from flowfabric.contracts.executions import CreateExecutionArgs
+from flowfabric.contracts.executions import CreateExecutionArgs, ReplayExecutionArgs
 from flowfabric.contracts.flows import ParentResult, SubmitFlowArgs
 from flowfabric.contracts.forks import ForkExecutionArgs
 from flowfabric.contracts.history import SignalInfo
@@ -34,6 +34,7 @@ from flowfabric.contracts.locks import LockInfo
 from flowfabric.contracts.reads import ExecutionContext, GetExecutionResultArgs
 from flowfabric.contracts.runs import RunView
 from flowfabric.contracts.signals import BufferSignalArgs, DeliverSignalArgs, ResumeSignal, SendSignalArgs
+from flowfabric.contracts.steps import RecordedStep
 from flowfabric.core.coded_payloads import (
     MARKER,
     PARTS,
@@ -63,6 +64,7 @@ _RESERVED: Final = ("arguments", PARTS)
 _SENT: Final[dict[type, str]] = {
     CreateExecutionArgs: "input_payload",
     ForkExecutionArgs: "input_payload",
+    ReplayExecutionArgs: "input_payload",
     SendSignalArgs: "payload",
     DeliverSignalArgs: "payload",
     BufferSignalArgs: "payload",
@@ -74,7 +76,8 @@ _RECEIVED: Final[dict[type, tuple[tuple[str, str | None], ...]]] = {
     ClaimedWork: (("input_payload", "payload_encoding"),),
     CreateExecutionArgs: (("input_payload", "payload_encoding"),),
     ExecutionContext: (("input_payload", None),),
-    RunView: (("result", "result_encoding"), ("input", None)),
+    RunView: (("result", "result_encoding"), ("input", "input_encoding")),
+    RecordedStep: (("result", "result_encoding"),),
     ParentResult: (("result", "encoding"),),
     LockInfo: (("state", "state_encoding"),),
     ResumeSignal: (("payload", "payload_encoding"),),

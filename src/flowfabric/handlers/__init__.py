@@ -122,6 +122,7 @@ class Handler(Generic[P, R]):
         retry_on: tuple[str | type[Exception], ...] = (),
         lock: str | KeyOption | None = None,
         overlap: OverlapPolicy | None = None,
+        store_logs: bool | None = None,
     ) -> None:
         self.function = function
         self.kind = kind
@@ -133,6 +134,7 @@ class Handler(Generic[P, R]):
         self.schedule = schedule
         self.process = process
         self.resident = resident
+        self.store_logs = store_logs
         self.retried_classes = tuple(condition for condition in retry_on if not isinstance(condition, str))
         self.dependencies = dependencies_of(function)
         self.is_async = _is_async(function)

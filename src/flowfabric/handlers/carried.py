@@ -8,15 +8,14 @@ import sys
 from collections.abc import Mapping
 from contextvars import Context, ContextVar, copy_context
 from dataclasses import KW_ONLY, dataclass
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 from flowfabric.contracts.executions import TRACE_TAGS
 from flowfabric.contracts.ids import TagKey
 from flowfabric.contracts.limits import NAME_CHARS_MAX, TAGS_MAX
+from flowfabric.contracts.tags import ENGINE_TAG_PREFIX
 from flowfabric.errors import InvalidInput
 from flowfabric.util.arguments import refusal, require
-
-_ENGINE_PREFIX: Final = "flowfabric."
 
 log = logging.getLogger("flowfabric.worker")
 
@@ -58,7 +57,7 @@ class CarriedVariables:
         self.uncompared: tuple[str, ...] = ()
         for tag, given in (carry or {}).items():
             require(tag, TagKey, "carry", f"tags of 1 to {NAME_CHARS_MAX} characters")
-            if tag.startswith(_ENGINE_PREFIX) or tag in TRACE_TAGS.values():
+            if tag.startswith(ENGINE_TAG_PREFIX) or tag in TRACE_TAGS.values():
                 raise refusal("carry", tag, "a tag that FlowFabric does not set itself")
             carried = given if isinstance(given, Carried) else Carried(given)
             if not isinstance(carried.variable, ContextVar) or carried.variable in self.variables.values():

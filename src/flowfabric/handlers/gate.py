@@ -110,7 +110,7 @@ class Gate:
         self.store, self.order = store, order
         self.fired: list[Timer] = []
         self._is_nested = is_nested
-        self._is_catching_up = has_history
+        self._is_catching_up = self._may_repeat = has_history
         self._calls: dict[str, Call] = {}
         self._looking: set[Call] = set()
         """The calls that are still looking up whether their outcome is already recorded."""
@@ -192,6 +192,11 @@ class Gate:
         if is_holding or any(call.is_cancel_requested for call in self._calls.values()):
             return True
         return bool(self.threads) and None in thread_states(self.threads.values())
+
+    @property
+    def is_replaying(self) -> bool:
+        """Whether the gate's code may still be on its way to calls that an earlier run has made."""
+        return not self._is_closed and (self.store is None or self._may_repeat or bool(self.order.ahead))
 
     @property
     def has_history_ready(self) -> bool:
@@ -282,6 +287,7 @@ class Gate:
                 self._parked = [other for other in self._parked if other is not parked]
                 raise
         if not is_wait:
+            self._may_repeat &= call.is_optional
             self.stop_looking(call)
 
     def start_looking(self, call: Call) -> None:

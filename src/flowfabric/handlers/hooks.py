@@ -21,7 +21,7 @@ import threading
 from collections import Counter
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from contextlib import suppress
-from contextvars import Context, copy_context
+from contextvars import Context, ContextVar, copy_context
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
@@ -45,6 +45,9 @@ if TYPE_CHECKING:
 # ruff: noqa: SLF001 - these are asyncio's internals
 
 NAMES: Final = ("tasks", "callbacks", "timers", "timeouts", "as_completed", "task groups", "threads")
+
+executor_caller: Final[ContextVar[Context | None]] = ContextVar("flowfabric_executor_caller", default=None)
+"""In a thread of ``run_in_executor``, the context of the handler code that has called it."""
 
 _lock: Final = threading.Lock()
 _installed: Final[dict[asyncio.AbstractEventLoop, LoopHooks]] = {}
@@ -378,13 +381,15 @@ def _noting_threads(run_in_executor: Callable[..., Any]) -> Callable[..., Any]:
         is_thread = executor is None or isinstance(executor, ThreadPoolExecutor)
         if branch is None or branch.run.is_over or not is_thread or current_call.get() is not None:
             return run_in_executor(executor, function, *args)
-        begun = threading.Event()
+        begun, caller = threading.Event(), copy_context()
 
         def call() -> Any:
             begun.set()
+            token = executor_caller.set(caller)
             try:
                 return function(*args)
             finally:
+                executor_caller.reset(token)
                 ended()
 
         ended = branch.run.add_thread()

@@ -99,6 +99,27 @@ def without_secrets(text: str) -> str:
     return _SECRETS.sub(rf"\g<before>\g<option>\g<bearer>\g<kid>\g<link>{STRUCK_OUT}", text)
 
 
+def message_of(record: logging.LogRecord, size: int) -> str:
+    """Return a record's message and traceback without secrets, in at most ``size`` bytes of UTF-8.
+
+    A long traceback loses its start, because its end names the error.
+    """
+    try:
+        message = record.getMessage()
+    except Exception as error:  # noqa: BLE001 - arguments may not fit the format, or fail in `__str__`
+        message = f"{record.msg!r} cannot be formatted: {type(error).__name__}"
+    trace = record.exc_text or ""
+    if record.exc_info and record.exc_info[1] is not None and not trace:
+        trace = "".join(traceback.format_exception(record.exc_info[1])).rstrip("\n")
+    # Redact before cutting, because a part of a secret would not be recognised.
+    head, tail = (
+        without_secrets(text).replace("\0", "\\x00").encode(errors="backslashreplace")
+        for text in (message[: 4 * size], trace[-4 * size :])
+    )
+    tail = tail and b"\n" + tail[-max(size // 2, size - len(head) - 1) :]
+    return (head[: size - len(tail)] + tail).decode(errors="ignore")
+
+
 class FieldsFilter(logging.Filter):
     """A logging filter that adds the context fields as ``record.fields``, for your own log handlers."""
 

@@ -33,8 +33,8 @@ class SentRecord:
     attributes: dict[str, Any]
     handled_by: frozenset[str]
 
-    def write(self) -> None:
-        """Pass the record to the worker's log handlers."""
+    def write(self) -> logging.LogRecord:
+        """Pass the record to the worker's log handlers, and return it."""
         record = logging.makeLogRecord(self.attributes)
         loggers = list(_loggers_of(record))
         handlers = [
@@ -45,6 +45,7 @@ class SentRecord:
         for handler in handlers:
             if record.levelno >= handler.level:
                 handler.handle(record)
+        return record
 
 
 @dataclass(frozen=True)

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from flowfabric.contracts.base import Command
 from flowfabric.contracts.budgets import CreateBudgetArgs, DeclareBudgetArgs
+from flowfabric.contracts.bulk import BulkAct, StartBulkArgs
 from flowfabric.contracts.keyring import (
     ListWaitpointHmacKidsArgs,
     RotateWaitpointHmacSecretAllArgs,
@@ -107,12 +108,14 @@ _GROUPS: Final[dict[frozenset[Role], tuple[str, ...]]] = {
         "read_frames",
         "read_journal",
         "read_lock",
+        "read_logs",
         "read_notes",
         "read_next_claim",
         "read_parent_results",
         "read_quota_policy_limits",
         "read_run",
         "read_state_vector",
+        "read_steps",
         "read_summary",
         "read_tallies",
         "read_total_attempt_count",
@@ -141,7 +144,9 @@ _GROUPS: Final[dict[frozenset[Role], tuple[str, ...]]] = {
     ),
     _WORKS: (
         "append_frame",
+        "append_logs",
         "cancel_children",
+        "change_quota_key",
         "claim_batch",
         "claim_compensation",
         "claim_execution",
@@ -178,6 +183,7 @@ _GROUPS: Final[dict[frozenset[Role], tuple[str, ...]]] = {
         "update_progress",
         "withdraw_declaration",
         "write_notes",
+        "write_tags",
     ),
     _SUBMITS | _WORKS | _OPERATES: (
         "create_budget",
@@ -242,6 +248,8 @@ _GROUPS: Final[dict[frozenset[Role], tuple[str, ...]]] = {
         "trigger_schedule",
     ),
     frozenset({Role.ADMIN}): (
+        "delete_execution",
+        "delete_flow",
         "rotate_waitpoint_hmac_secret",
         "rotate_waitpoint_hmac_secret_all",
         "seed_waitpoint_hmac_secret",
@@ -266,13 +274,17 @@ def as_principal(principal: Principal, command: C) -> C:
 
     Raises:
         Unauthorized: the command answers for another person, lists another person's inbox without the role
-            ``read``, or affects all namespaces while the principal is bound to one.
+            ``read``, deletes without the role ``admin``, or affects all namespaces while the principal is
+            bound to one.
     """
     if principal.namespace is not None and type(command) in STORE_WIDE:
         raise Unauthorized(
             "This operation affects all namespaces, but the token is bound to a single namespace. "
             "Use a token from `flowfabric new-token --everywhere`."
         )
+    is_deletion = isinstance(command, StartBulkArgs) and command.act is BulkAct.DELETE
+    if is_deletion and not principal.may(roles_for("delete_execution")):
+        raise Unauthorized("Deleting runs requires the role admin.")
     if isinstance(command, AnswerQuestionArgs) and not principal.may(_OPERATES):
         return replace(command, by=_own_name(principal, command.by))
     if isinstance(command, ListQuestionsArgs) and not principal.may(_READS):

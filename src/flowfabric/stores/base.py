@@ -220,6 +220,8 @@ class Store(RecordStore, Protocol):
       several processes share.
     - ``async list_owned_many(identities, *, limit) -> list[list[Key]]`` is ``list_owned`` in bulk.
       Recommended for a store on a server.
+    - ``async rewrite_events(execution_ids, change)`` replaces each event of these executions by
+      ``change(event)``, which is idempotent, and keeps its sequence number. Deleting a run needs it.
     - ``pipelines_reads`` is true if concurrent reads share a round trip.
     - ``for_scan() -> Store`` returns a view that pipelines reads, for a store in which pipelining would slow
       down single reads.

@@ -20,7 +20,7 @@ from flowfabric.core.events import UNTRIMMED_FAMILIES, Event, Family, StoredEven
 from flowfabric.stores.keys import stored_name
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Sequence
+    from collections.abc import Callable, Collection, Sequence
 
 log = logging.getLogger("flowfabric.retention")
 
@@ -34,6 +34,8 @@ A fixed number is used because the read has not yet seen what fraction of the ev
 """
 ENTRIES_MAX: Final = 128
 """The maximum number of log entries read in one page."""
+TOPICS_MAX: Final = 64
+"""The maximum number of executions whose log entries one read asks for."""
 TRIMMED_AT_ONCE: Final = 1_000
 
 _ZLIB: Final = b"\x78"
@@ -51,15 +53,16 @@ class Entry(NamedTuple):
 
 
 class Rewrite(NamedTuple):
-    """A change that trimming makes to one log entry.
+    """A change to one log entry.
 
     ``data`` is the entry's new content, or None to delete the entry. ``topics`` are the index topics under
-    which the entry must no longer be listed.
+    which the entry must no longer be listed. ``before`` is the content from which ``data`` was derived.
     """
 
     sequence: int
     data: bytes | None
     topics: set[str]
+    before: bytes
 
 
 def entries_of(events: Sequence[Event]) -> list[Entry]:
@@ -104,7 +107,8 @@ class PackedLog(ABC):
     async def rewrite_entries(self, rewrites: list[Rewrite], trimmed: int, upto: int) -> None:
         """Atomically apply the rewrites and advance the log's trim position from ``trimmed`` to ``upto``.
 
-        Do nothing if the trim position is no longer ``trimmed``.
+        Do nothing if the trim position is no longer ``trimmed``, or if an entry that is to get new data no
+        longer has its ``before``. Otherwise one rewrite could bring back what another has erased.
         """
 
     @abstractmethod
@@ -177,6 +181,25 @@ class PackedLog(ABC):
                 return
             await self.rewrite_entries(rewrites, trimmed, trimmed)
 
+    async def rewrite_events(self, execution_ids: Sequence[str], change: Callable[[Event], Event]) -> None:
+        """Replace each event of the given executions by ``change(event)``; see ``Store``."""
+        wanted = set(execution_ids)
+        for first in range(0, len(execution_ids), TOPICS_MAX):
+            topics, after = [*map(stored_name, execution_ids[first : first + TOPICS_MAX])], 0
+            while entries := await self.read_entries(topics, after, ENTRIES_MAX):
+                rewrites = []
+                for last, data in entries:
+                    events = unpack(data)
+                    changed = [change(one) if one and one.execution_id in wanted else one for one in events]
+                    if changed != events:
+                        rewrites.append(Rewrite(last, _pack(changed), set(), data))
+                # Move on only once a read shows the result, because a concurrent rewrite cancels this one.
+                if rewrites:
+                    trimmed = await self.trimmed_events()
+                    await self.rewrite_entries(rewrites, trimmed, trimmed)
+                else:
+                    after = entries[-1][0]
+
     async def _trim_rewrites(
         self, entries: list[tuple[int, bytes]], sparing: Collection[Family], after: int, upto: int
     ) -> list[Rewrite]:
@@ -198,7 +221,7 @@ class PackedLog(ABC):
                 if last <= upto and not (spared and spared[0][0] == last):
                     # Empty the entry instead of deleting it: the index still lists it under topics that
                     # can no longer be determined.
-                    rewrites.append(Rewrite(last, _pack([]), {family.value for family in Family}))
+                    rewrites.append(Rewrite(last, _pack([]), {family.value for family in Family}, data))
             else:
                 kept = [
                     None if event and after < sequence <= upto and event.family not in sparing else event
@@ -206,7 +229,7 @@ class PackedLog(ABC):
                 ]
                 if kept != events:
                     lost = topics_of(events) - topics_of(kept)
-                    rewrites.append(Rewrite(last, _pack(kept) if any(kept) else None, lost))
+                    rewrites.append(Rewrite(last, _pack(kept) if any(kept) else None, lost, data))
             if last >= upto:
                 break
         return rewrites

@@ -18,7 +18,7 @@ from flowfabric.stores.clock import StoreClock
 from flowfabric.stores.keys import owned_bounds, stored_prefix_bounds
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Callable, Iterable, Iterator, Sequence
 
     from flowfabric.core.indexes import IndexRow
 
@@ -236,6 +236,19 @@ class MemoryStore:
                 self._sequences[execution_id] = remaining
         del self._events[:count]
         self._trimmed_events += count
+
+    async def rewrite_events(self, execution_ids: Sequence[str], change: Callable[[Event], Event]) -> None:
+        """Replace each event of the given executions by ``change(event)``; see ``Store``."""
+        wanted = set(execution_ids)
+        for execution_id in wanted:
+            for sequence in self._sequences.get(execution_id, ()):
+                position = sequence - self._trimmed_events - 1
+                self._events[position] = change(self._events[position])
+        for position, stored in enumerate(self._spared_events):
+            if stored.event.execution_id in wanted:
+                self._spared_events[position] = StoredEvent(
+                    sequence=stored.sequence, event=change(stored.event)
+                )
 
     async def forget_events(self, family: Family, upto: int) -> None:
         self._spared_events = [

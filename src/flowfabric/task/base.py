@@ -97,7 +97,7 @@ class TaskBase(TaskParameter):
         code: Deployment | None = None,
     ) -> None:
         self.execution_id = claim.execution_id
-        self.tags = claim.tags
+        self.tags = dict(claim.tags)
         self.kind = claim.execution_kind
         self.lane = claim.lane_id
         self.lock = claim.lock

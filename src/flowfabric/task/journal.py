@@ -382,6 +382,8 @@ class JournalCall(Call):
             self.log = self._outer.log
             return self
         is_ordered = branch.is_calling
+        if (logs := journal.leased.lease.logs) and self._journal_key in journal.recorded:
+            logs.discard_repeats(gate, may_diverge=journal.guard.has_read_run_state)
         if self.is_journalled:
             branch.note_progress()
         elif gate.store is None or not is_ordered or not gate.line(branch.path).count_call(self.key):

@@ -13,23 +13,30 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import time
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Final, NoReturn, TypeVar
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
 
 from flowfabric import errors
 from flowfabric.codec import Undecodable, Unencodable, require_decoded
 from flowfabric.contracts.leases import RenewLeaseArgs
 from flowfabric.contracts.reads import ServerTimeArgs
+from flowfabric.contracts.steps import RUNNING_STEPS_MAX, StepInProgress
+from flowfabric.engine.operations.registry import unwrap
 from flowfabric.engine.outages import is_outage, may_pass
 from flowfabric.handlers.interrupts import HeldBackInterrupt, LeaseLostInterrupt
+from flowfabric.task.logs import LogBuffer
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable
 
     from flowfabric.contracts.base import Command
     from flowfabric.contracts.leases import ClaimedWork
+    from flowfabric.contracts.logs import AppendLogsArgs
     from flowfabric.engine.interface import AnyEngine
+    from flowfabric.handlers.branches import Branch, Try
     from flowfabric.task.outages import Outage
 
 R = TypeVar("R")
@@ -74,13 +81,20 @@ class Lease:
         has_ended: whether the handler has ended, leaving nothing to stop.
         is_cached: whether the worker keeps the execution's journal after the lease is released.
         must_stop: whether the store has forbidden new work under this lease.
+        logs: the log records that are not stored yet, or None before the first one.
+        steps: the monotonic start time of each running try of a step, oldest first.
+        reported_steps: the tries that the latest renewal has listed as running.
     """
+
+    logs: LogBuffer | None = None
+    reported_steps: tuple[Try, ...] = ()
 
     def __init__(self, claim: ClaimedWork, asked_at: float) -> None:
         self.claim = claim
         self.is_abandoned = self.is_leaving = False
         self.alone = self.is_given_up = self.must_stop = self.has_ended = self.is_cached = False
         self.has_compensations = claim.has_compensations
+        self.steps: dict[Try, float] = {}
         self._ttl_s = claim.lease_ttl_ms / 1_000
         self.keep(asked_at)
 
@@ -123,14 +137,34 @@ class Lease:
         return False
 
     def renewal(self) -> RenewLeaseArgs:
-        """Return the command that renews the lease."""
+        """Return the command that renews the lease and reports its running steps."""
+        # The watchdog's thread renews leases too, so work on a copy.
+        steps, now = self.steps.copy(), time.monotonic()
+        self.reported_steps = reported = tuple(islice(steps, RUNNING_STEPS_MAX))
         return RenewLeaseArgs(
             execution_id=self.claim.execution_id,
             attempt_index=self.claim.attempt_index,
             fence=self.claim.fence,
             lease_ttl_ms=self.claim.lease_ttl_ms,
             alone=self.alone,
+            running_steps=tuple(
+                StepInProgress(
+                    journal_name=step.journal_key[0], running_ms=round((now - steps[step]) * 1_000)
+                )
+                for step in reported
+            ),
         )
+
+    @property
+    def has_outdated_steps(self) -> bool:
+        """Whether the store lists a step as running that has ended."""
+        return bool(self.reported_steps) and any(step not in self.steps for step in self.reported_steps)
+
+    def settle_logs(self, command: AppendLogsArgs, result: object) -> None:
+        """Remove the log records of a command from the buffer, unless sending them again may help."""
+        assert self.logs is not None
+        if not (isinstance(result, Exception) and may_pass(result)):
+            self.logs.forget(command)
 
 
 class LeasedEngine:
@@ -143,8 +177,11 @@ class LeasedEngine:
         sent: the types of the commands that were passed to ``execute``.
         namespace: the execution's namespace.
         lease: the lease under which commands are sent.
+        stores_logs: whether the handler's log records are stored with the execution.
         notifier: the engine's notifier, which wakes waiters in this process.
     """
+
+    stores_logs = _is_sending_logs = False
 
     def __init__(self, engine: AnyEngine, namespace: str, lease: Lease, outage: Outage) -> None:
         self.gone = False
@@ -237,6 +274,26 @@ class LeasedEngine:
 
         return await self._outage.outlast(self._sender_of(command), should_repeat)
 
+    def keep_log(self, record: logging.LogRecord, branch: Branch | None, step: str | None = None) -> None:
+        """Add a record of the handler to the lease's buffer, if it is to be stored. Any thread may call this.
+
+        A handler that has given up its lease is only unwinding, and runs the same code again later.
+        """
+        lease, is_own = self.lease, str(record.name).partition(".")[0] == "flowfabric"
+        if self.stores_logs and record.levelno >= logging.INFO and not (is_own or lease.is_given_up):
+            logs = lease.logs if lease.logs is not None else LogBuffer(lease.claim)
+            vars(lease).setdefault("logs", logs).add(record, branch, step)
+
+    async def flush_logs(self) -> None:
+        """Send the log records that no commit has taken along. They are lost if the store is unreachable."""
+        lease = self.lease
+        while lease.logs and not lease.is_abandoned and (command := lease.logs.command(held_for_s=0)):
+            try:
+                await self._engine.execute(command, namespace=self.namespace)
+            except errors.FlowFabricError:
+                return
+            lease.logs.forget(command)
+
     @property
     def submitter_id(self) -> str:
         """The execution's id; see ``OutageGuard``."""
@@ -282,9 +339,38 @@ class LeasedEngine:
         return self.lease.must_stop or self.lease.is_stopped
 
     def _sender_of(self, command: Command[R]) -> Callable[[str], Awaitable[R]]:
-        return lambda request_id: self._engine.execute(
-            command, request_id=request_id, namespace=self.namespace
-        )
+        def send(request_id: str) -> Awaitable[R]:
+            lease = self.lease
+            if (lease.logs or lease.has_outdated_steps) and hasattr(command, "fence"):
+                return self._send_with_reports(command, request_id, lease)
+            return self._engine.execute(command, request_id=request_id, namespace=self.namespace)
+
+        return send
+
+    async def _send_with_reports(self, command: Command[R], request_id: str, lease: Lease) -> R:
+        """Send a command in one batch with the unsent log records, and the end of reported steps."""
+        is_last, logs, appending = lease.has_ended or lease.is_leaving, lease.logs, None
+        if logs and (is_last or not self._is_sending_logs):
+            appending = logs.command(held_for_s=0 if is_last else math.inf)
+            while is_last and appending is not None and not logs.is_last(appending):
+                [result] = await self._engine.execute_many([appending], namespace=self.namespace)
+                lease.settle_logs(appending, result)
+                appending = None if isinstance(result, Exception) else logs.command(held_for_s=0)
+        batch: list[Command[Any]] = [] if appending is None else [appending]
+        if lease.has_outdated_steps and not lease.has_ended:
+            batch.append(lease.renewal())
+        request_ids = [*(None for _ in batch), request_id]
+        self._is_sending_logs |= appending is not None
+        try:
+            results = await self._engine.execute_many(
+                [*batch, command], request_ids=request_ids, namespace=self.namespace
+            )
+        finally:
+            self._is_sending_logs &= appending is None
+        if appending is not None:
+            lease.settle_logs(appending, results[0])
+        outcome: R = unwrap(results[-1])
+        return outcome
 
     def _should_repeat(self, error: Exception, since: float) -> bool:
         if not may_pass(error) or self.is_ending():

@@ -35,6 +35,7 @@ from flowfabric.observability.process_logs import LogContext, SentRecord
 from flowfabric.task.exceptions import StepFailure, error_of, failure_of, summary
 
 if TYPE_CHECKING:
+    from logging import LogRecord
     from multiprocessing.connection import Connection
 
     from flowfabric.handlers.carried import SentValue
@@ -81,6 +82,7 @@ class ProcessPool:
         timeout_ms: int | None = None,
         in_trace: Callable[[], AbstractContextManager[object]] = nullcontext,
         carried: Sequence[SentValue] = (),
+        on_log: Callable[[LogRecord], None] = lambda _: None,
     ) -> Answer:
         """Call a function in a pool process. Cancelling the call kills the process.
 
@@ -92,6 +94,7 @@ class ProcessPool:
                 not count.
             in_trace: a function that continues the caller's trace in the process.
             carried: the values of the app's carried variables.
+            on_log: a function that receives each log record of the call, in another thread.
 
         Raises:
             Unencodable: the function or an argument cannot be pickled. The function has not run.
@@ -109,7 +112,7 @@ class ProcessPool:
             self._busy.add(process)
             try:
                 usage, value, error = await run_in_thread(
-                    process.call, request, call_context, timeout_ms, name="flowfabric-process"
+                    process.call, request, call_context, timeout_ms, on_log, name="flowfabric-process"
                 )
             except BaseException:
                 process.kill()
@@ -140,7 +143,9 @@ class _Process:
     def is_alive(self) -> bool:
         return not self._is_killed and self._process.is_alive()
 
-    def call(self, request: bytes, call_context: bytes, timeout_ms: int | None) -> _Outcome:
+    def call(
+        self, request: bytes, call_context: bytes, timeout_ms: int | None, on_log: Callable[[LogRecord], None]
+    ) -> _Outcome:
         """Send a call to the process and block until it has finished."""
         if self._process.pid is None:
             with self._far_end:
@@ -157,7 +162,7 @@ class _Process:
             self._receive(math.inf)
             deadline = time.monotonic() + timeout_s
             while isinstance(message := self._receive(deadline), SentRecord):
-                message.write()
+                on_log(message.write())
                 if time.monotonic() >= deadline:
                     # Check the deadline here too, because `_receive` never times out while the process keeps
                     # sending log records.

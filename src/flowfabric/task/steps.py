@@ -213,12 +213,18 @@ class Tries:
 
     async def _try_once(self, function: functools.partial[Any], gate: Gate) -> Any:
         """Call the function once, within the step's timeout."""
-        timeout_ms = self._options.timeout_ms
-        self._began = time.monotonic()
-        if self._options.process:
-            return await call_in_process(self._task, self._journal_key, function)
-        if timeout_ms is None:
-            return await self._call_function(function, gate, self._invoke)
+        timeout_ms, running = self._options.timeout_ms, self._journal.leased.lease.steps
+        running[self._try] = self._began = time.monotonic()
+        try:
+            if self._options.process:
+                return await call_in_process(self._task, self._journal_key, function)
+            if timeout_ms is None:
+                return await self._call_function(function, gate, self._invoke)
+            return await self._call_within(timeout_ms, function, gate)
+        finally:
+            del running[self._try]
+
+    async def _call_within(self, timeout_ms: int, function: functools.partial[Any], gate: Gate) -> Any:
         # Run a sync function in a separate thread. Otherwise it would block, and the timeout could not fire.
         invoke = None if inspect.iscoroutinefunction(function) else run_branch_in_thread
         limit = asyncio.timeout(timeout_ms / 1_000)
@@ -290,12 +296,15 @@ class Tries:
         return not is_last
 
 
-async def call_in_process(task: TaskBase, journal_key: JournalKey, function: functools.partial[Any]) -> Any:
-    """Run one try of a step in the worker's process pool, and record the try's resource usage."""
+async def call_in_process(
+    task: TaskBase, journal_key: JournalKey, function: functools.partial[Any], *, is_step: bool = True
+) -> Any:
+    """Run one try of a step, or a whole handler, in the worker's process pool, and record its usage."""
     journal = task._journal
     in_trace = nullcontext if journal.tracing is None else journal.tracing.for_process()
     carried = task._submissions.carried.for_process(str(getattr(function.func, "__module__", "")))
-    answer = await task._processes.call(function, task._options.timeout_ms, in_trace, carried)
+    on_log = functools.partial(journal.leased.keep_log, branch=None, step=journal_key[0] if is_step else None)
+    answer = await task._processes.call(function, task._options.timeout_ms, in_trace, carried, on_log)
     await journal.record_sleep(
         companion_key(journal_key, PROCESS, journal.count(journal_key, PROCESS)), 0, process=answer.usage
     )

@@ -196,6 +196,10 @@ class SyncTask(Claimed):
         """Update the execution's notes; see ``Task.note``."""
         self._wait(self._task.note(**notes))
 
+    def set_tags(self, tags: Mapping[str, str]) -> None:
+        """Add or replace the execution's tags; see ``Task.set_tags``."""
+        self._wait(self._task.set_tags(tags))
+
     @overload
     def state(self, state_type: type[T]) -> T | None: ...
 

@@ -41,7 +41,7 @@ from flowfabric.task import child_runs, children, groups, rollback, signal_waits
 from flowfabric.task.approvals import ApprovalWait, call_approval
 from flowfabric.task.base import Claimed
 from flowfabric.task.entries import JournalKey
-from flowfabric.task.notes import write_notes
+from flowfabric.task.notes import write_notes, write_tags
 from flowfabric.task.reservations import Reservation
 from flowfabric.task.signals import PublishedWaitpoint, ReceivedSignal, prompt_for
 from flowfabric.task.step_options import step_options
@@ -522,6 +522,18 @@ class Task(Claimed):
             Unencodable: a value cannot be encoded as JSON.
         """
         await write_notes(self, notes)
+
+    async def set_tags(self, tags: Mapping[str, str]) -> None:
+        """Add or replace tags, so that the run can be found by them: ``task.set_tags({"invoice": number})``.
+
+        Outside steps, this call is journalled. Tags persist across attempts and replays, so in a re-run
+        ``task.tags`` already has the tags that the handler sets further on in its code.
+
+        Raises:
+            InvalidInput: a value is not a str, the app carries a tag, or the execution would have more than
+                64 tags. Nothing was changed.
+        """
+        await write_tags(self, tags)
 
     @overload
     async def state(self, state_type: type[T]) -> T | None: ...

@@ -59,15 +59,15 @@ _KEY_END: Final = re.compile(r"\[(\d+)\](?: |/\d+ > )")
 
 Such an entry holds extra data about the call with that key, or belongs to a call nested in that call.
 """
-_NO_STEP: Final = re.compile(r"note '.*|ff\.(?!submit).*|[0-9a-f]{64}|.*\[\d+\] [a-z ]+")
+_NO_STEP: Final = re.compile(r"(?:note|set_tags) '.*|ff\.(?!submit).*|[0-9a-f]{64}|.*\[\d+\] [a-z ]+")
 """A pattern for the journal names that the check for skipped steps ignores.
 
-It matches notes, calls to other runs except submissions, and entries with extra data about a call. It also
-matches names that were shortened to a digest, because a digest does not reveal the entry's branch.
+It matches notes, tags, calls to other runs except submissions, and entries with extra data about a call. It
+also matches names that were shortened to a digest, because a digest does not reveal the entry's branch.
 """
 _INSIDE_A_CALL: Final = re.compile(r"\[\d+\] > |(?:^| > )map\[\d+\]/")
 _COMPANION_NAME: Final = re.compile(r"\[\d+\] |^[0-9a-f]{64}$")
-_MAY_BE_ADDED: Final = ("note '", "usage ", "on_rollback ")
+_MAY_BE_ADDED: Final = ("note '", "set_tags '", "usage ", "on_rollback ")
 
 
 class JournalGuard:

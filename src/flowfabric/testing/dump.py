@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from flowfabric.core.records import Execution, Key, Record, StreamMeta
+from flowfabric.core.records import Execution, Key, Record, RunLog, StreamMeta
 from flowfabric.core.streams import stream_keys
 from flowfabric.stores.scan import all_events, all_frames, all_rows, key_pages
 
@@ -26,16 +26,17 @@ async def dump(store: Store) -> Dump:
     through the records of their streams.
     """
     records = {key: record async for key, record in all_records(store)}
-    streams = [record for record in records.values() if isinstance(record, StreamMeta)]
+    streams: list[str] = []
+    for record in records.values():
+        if isinstance(record, StreamMeta):
+            streams += stream_keys(record.execution_id, record.attempt_index)
+        elif isinstance(record, RunLog):
+            streams += [record.stream(attempt.attempt_index) for attempt in record.attempts]
     return {
         "records": {key: _to_builtins(records[key]) for key in sorted(records)},
         "rows": sorted([row async for row in all_rows(store)]),
         "events": [_to_builtins(event) async for event in all_events(store)],
-        "frames": {
-            key: [_to_builtins(frame) async for frame in all_frames(store, key)]
-            for stream in streams
-            for key in stream_keys(stream.execution_id, stream.attempt_index)
-        },
+        "frames": {key: [_to_builtins(frame) async for frame in all_frames(store, key)] for key in streams},
     }
 
 

@@ -17,10 +17,12 @@ from flowfabric.contracts.executions import ExpireReason
 from flowfabric.contracts.leases import LeaseRenewed, ReportStopArgs
 from flowfabric.engine.outages import is_outage
 from flowfabric.task.lease import Lease
+from flowfabric.task.logs import HELD_AT_RENEWAL_S
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from flowfabric.contracts.base import Command
     from flowfabric.contracts.leases import ClaimedWork
     from flowfabric.engine.interface import AnyEngine
     from flowfabric.task.outages import Outage
@@ -158,12 +160,17 @@ class Heartbeat:
         return list(self._held.values())
 
     def due(self) -> list[HeldLease]:
-        """Return the leases that are due for renewal because a third of their TTL has passed."""
+        """Return the leases that are due for renewal because a third of their TTL has passed.
+
+        A lease is also due if the store lists one of its steps as running although the step has ended.
+        """
         now = time.monotonic()
         return [
             lease
             for lease in self.held()
-            if now - lease.asked_at >= self.period_s or lease.may_have_expired()
+            if now - lease.asked_at >= self.period_s
+            or lease.may_have_expired()
+            or (lease.has_outdated_steps and not lease.has_ended)
         ]
 
     def is_late(self) -> bool:
@@ -209,13 +216,22 @@ class Heartbeat:
 
 
 async def renew(engine: AnyEngine, namespace: str, leases: Sequence[HeldLease]) -> list[Any]:
-    """Renew leases and return the results.
+    """Renew leases, send their unsent log records along, and return the results of the renewals.
 
     If a renewal is refused for an execution with a quota slot, report that its handler is still running, so
     that the slot stays occupied.
     """
     asked_at = time.monotonic()
-    results = await engine.execute_many([lease.renewal() for lease in leases], namespace=namespace)
+    appends = [
+        (lease, command)
+        for lease in leases
+        if lease.logs and (command := lease.logs.command(held_for_s=HELD_AT_RENEWAL_S))
+    ]
+    commands: list[Command[Any]] = [*(lease.renewal() for lease in leases), *(pair[1] for pair in appends)]
+    answers = await engine.execute_many(commands, namespace=namespace)
+    results = answers[: len(leases)]
+    for (lease, command), answer in zip(appends, answers[len(leases) :], strict=True):
+        lease.settle_logs(command, answer)
     still_running = []
     for lease, result in zip(leases, results, strict=True):
         if isinstance(result, LeaseRenewed):

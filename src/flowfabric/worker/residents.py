@@ -245,6 +245,7 @@ class Resident:
             resumed=last.resumed,
             journal=last.journal,
             notes=last.notes,
+            tags=last.tags if self._attached and self._attached.tags == claim.tags else claim.tags,
             has_compensations=last.has_compensations,
         )
 

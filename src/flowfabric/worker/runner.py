@@ -20,6 +20,7 @@ from flowfabric import errors
 from flowfabric.client.submissions import Submissions
 from flowfabric.codec import Undecodable, Unencodable, encode_result, encode_value, require_size
 from flowfabric.contracts.executions import (
+    INPUT_MISFIT,
     CompleteExecutionArgs,
     DelayExecutionArgs,
     ExecutionCompleted,
@@ -31,7 +32,6 @@ from flowfabric.contracts.executions import (
 )
 from flowfabric.contracts.journal import JOURNAL_FORMAT, JournalEntry
 from flowfabric.contracts.limits import RESULT_BYTES_MAX
-from flowfabric.contracts.locks import RequestLockArgs
 from flowfabric.contracts.rollback import BeginRollbackArgs
 from flowfabric.core.rules.shared.transitions import SUSPECT_LOSSES
 from flowfabric.engine.outages import current_guard
@@ -39,7 +39,7 @@ from flowfabric.handlers import hooks
 from flowfabric.handlers.activity import STEPS_S
 from flowfabric.handlers.branches import BranchingRun, call_as_branch_owner
 from flowfabric.handlers.carried import CarriedVariables
-from flowfabric.handlers.interrupts import ExecutionSuspendedInterrupt, HeldBackInterrupt, Interrupt
+from flowfabric.handlers.interrupts import HeldBackInterrupt, Interrupt
 from flowfabric.handlers.threads import HandlerThread, run_in_thread
 from flowfabric.observability.logs import bind
 from flowfabric.task import SyncTask, Task
@@ -65,6 +65,8 @@ from flowfabric.worker.failures import (
 from flowfabric.worker.heartbeat import HeldLease, Stop
 from flowfabric.worker.isolation import GIVEN_BACK_MS, isolation_here
 from flowfabric.worker.journals import JournalCopy
+from flowfabric.worker.keys import settle_keys
+from flowfabric.worker.logs import start_capture, stop_capture
 from flowfabric.worker.residents import CacheLimits, Resident, may_reside
 
 if TYPE_CHECKING:
@@ -120,7 +122,9 @@ class Runner:
         cache_limits: CacheLimits | None = None,
         dependencies: Sequence[Dependency] = (),
         carried: CarriedVariables | None = None,
+        store_logs: bool | None = None,
     ) -> None:
+        self._store_logs = store_logs
         self.loop: asyncio.AbstractEventLoop | None = None
         """The event loop.
 
@@ -148,6 +152,7 @@ class Runner:
         self.loop = asyncio.get_running_loop()
         self.providers.context = self._carried.context_for({})
         self._hooks = hooks.install(self.loop)
+        start_capture(self)
         self._broken_hooks = await hooks.verify()
         if self._broken_hooks:
             log.warning(
@@ -161,6 +166,7 @@ class Runner:
         """Empty the cache, shut down the process pool and remove the asyncio hooks."""
         self.cache.close()
         self.processes.close()
+        stop_capture(self)
         if self._hooks is not None and self.loop is not None:
             self._hooks = None
             hooks.uninstall(self.loop)
@@ -220,22 +226,9 @@ class Runner:
                 isolation_here().end(lease)
 
         if report is not None:
-            try:
-                result = await self._report(lease, leased, report)
-            except LEASE_LOST as error:
-                lease.must_stop = True
-                log.warning("the outcome of %s came too late to be stored: %s", claim.execution_id, error)
-            except (Exception, HeldBackInterrupt):
-                log.exception(
-                    "the outcome of %s could not be recorded, so the execution will run again",
-                    claim.execution_id,
-                )
-            else:
-                if lease.error is not None:
-                    _log_failure(claim, lease.error, is_final=isinstance(result, TerminalFailed))
-                elif type(result) is ExecutionCompleted and result.unread_signals:
-                    unread = "%s has completed without reading the signals that it accepted: %s"
-                    log.warning(unread, claim.execution_id, ", ".join(result.unread_signals))
+            await self._report_and_log(lease, leased, report)
+        if lease.logs:
+            await leased.flush_logs()
         if lease.has_compensations and (lease.must_stop or lease.stopped is not None):
             current_guard.set(None)
             stopped = BeginRollbackArgs(execution_id=claim.execution_id, fence=claim.fence)
@@ -244,6 +237,26 @@ class Runner:
             with suppress(errors.FlowFabricError):
                 await self._engine.execute(stopped, namespace=self._namespace)
         return report
+
+    async def _report_and_log(self, lease: HeldLease, leased: LeasedEngine, report: Command[Any]) -> None:
+        """Report the handler's outcome, and log a failure of the handler or of the report."""
+        claim = lease.claim
+        try:
+            result = await self._report(lease, leased, report)
+        except LEASE_LOST as error:
+            lease.must_stop = True
+            log.warning("the outcome of %s came too late to be stored: %s", claim.execution_id, error)
+        except (Exception, HeldBackInterrupt):
+            log.exception(
+                "the outcome of %s could not be recorded, so the execution will run again",
+                claim.execution_id,
+            )
+        else:
+            if lease.error is not None:
+                _log_failure(claim, lease.error, is_final=isinstance(result, TerminalFailed))
+            elif type(result) is ExecutionCompleted and result.unread_signals:
+                unread = "%s has completed without reading the signals that it accepted: %s"
+                log.warning(unread, claim.execution_id, ", ".join(result.unread_signals))
 
     async def _report(self, lease: HeldLease, leased: LeasedEngine, report: Command[Any]) -> Any:
         """Report the handler's outcome.
@@ -289,8 +302,8 @@ class Runner:
         if handler is None:
             known = ", ".join(sorted(self._handlers)) or "none"
             leased.hold_back(f"no handler for kind {claim.execution_kind!r}; there are: {known}")
-        if handler.lock is not None and claim.lock is None:
-            await _request_lock(handler, leased)
+        if (handler.lock is not None and claim.lock is None) or claim.stale_quota_key is not None:
+            await settle_keys(handler, leased)
         if self._hooks is not None:
             self._hooks.keep_factory()
         resident = self.cache.take_resident(claim.execution_id)
@@ -338,11 +351,13 @@ class Runner:
         A resident handler may end under a later lease than ``lease``. ``leased`` always has the current one.
         """
         claim = lease.claim
+        wanted = self._store_logs if handler.store_logs is None else handler.store_logs
+        leased.stores_logs = not leased.hides_values if wanted is None else wanted
         try:
             arguments, named = arguments_of(handler, claim, has_begun=bool(journal))
         except Undecodable as error:
             leased.has_begun = bool(journal)
-            leased.hold_back(f"the input does not fit the handler's type: {error}")
+            leased.hold_back(f"{INPUT_MISFIT}: {error}")
         has_dependencies = handler.dependencies or self.providers.common
         if handler.is_async and not (
             handler.takes_task or has_dependencies or handler.process or claim.rollback
@@ -415,7 +430,8 @@ class Runner:
                     await roll_back(task, handler.bound(arguments, provided), is_async=handler.is_async)
                     return None
                 if handler.process:
-                    value = await call_in_process(task, (handler.kind, 0), handler.bound(arguments, provided))
+                    function = handler.bound(arguments, provided)
+                    value = await call_in_process(task, (handler.kind, 0), function, is_step=False)
                 else:
                     value = await _invoke(handler, arguments, provided, claim)
             except BaseException as error:
@@ -479,25 +495,6 @@ class Runner:
             retry_after_ms=retry_after_ms,
             source=LEASE_HOLDER,
         )
-
-
-async def _request_lock(handler: Handler[..., Any], leased: LeasedEngine) -> None:
-    """Queue an execution that was submitted without its lock, and end this run, unless it needs no lock."""
-    claim = leased.lease.claim
-    try:
-        lock = handler.lock_of(claim.input_payload, claim.payload_encoding)
-    except Undecodable as error:
-        leased.has_begun = claim.lease_epoch > 1
-        leased.hold_back(f"the input does not fit the handler's type: {error}")
-    if lock is None:
-        return
-    request = RequestLockArgs(
-        execution_id=claim.execution_id, fence=claim.fence, attempt_index=claim.attempt_index, lock=lock
-    )
-    async with leased.lease.leaving():
-        await leased.execute(request)
-        leased.gone = leased.lease.is_given_up = True
-    raise ExecutionSuspendedInterrupt
 
 
 def arguments_of(

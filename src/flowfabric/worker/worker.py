@@ -125,6 +125,7 @@ class Worker:
         dependencies: the dependencies that are opened around every handler.
         carried: the context variables that are set from each execution's tags.
         sweeps_blobs: whether to remove the unreferenced blobs of the engine's ``Offload`` codec once a day.
+        store_logs: whether handlers' log records are stored. By default they are, unless a codec encrypts.
 
     Raises:
         InvalidInput: an option is invalid.
@@ -145,6 +146,7 @@ class Worker:
         dependencies: Sequence[Dependency] = (),
         carried: CarriedVariables | None = None,
         sweeps_blobs: bool = False,
+        store_logs: bool | None = None,
     ) -> None:
         self._sweeps_blobs = sweeps_blobs
         self.options = _validated(options or WorkerOptions())
@@ -178,6 +180,7 @@ class Worker:
             dependency_overrides=dependency_overrides,
             dependencies=dependencies,
             carried=carried,
+            store_logs=store_logs,
             cache_limits=CacheLimits(
                 journal_bytes=self.options.journal_cache_mb << 20,
                 min_entries=self.options.journal_cache_min_entries,

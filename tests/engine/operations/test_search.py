@@ -49,6 +49,7 @@ async def listed(bed, wanted, limit=2, *, newest_first=True):
 async def as_of_an_earlier_release(bed, ids):
     def forget(work, execution):
         execution.indexed, execution.reason_id = False, ""
+        execution.kind_indexed, execution.idempotency_key = False, ""
 
     for execution_id in ids:
         await plant(bed, execution_id, forget)

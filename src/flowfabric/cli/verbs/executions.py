@@ -1,4 +1,4 @@
-"""The ``cancel``, ``replay``, ``pause``, ``unpause`` and ``fork`` subcommands.
+"""The ``cancel``, ``replay``, ``pause``, ``unpause``, ``delete`` and ``fork`` subcommands.
 
 All of them except ``fork`` take either execution ids or a filter.
 """
@@ -6,11 +6,19 @@ All of them except ``fork`` take either execution ids or a filter.
 from __future__ import annotations
 
 import asyncio
-import sys
 from typing import TYPE_CHECKING, Any, Final
 
+from flowfabric.cli.confirmation import counted, is_confirmed, is_interactive
 from flowfabric.cli.exits import OK, REFUSED, UsageError
-from flowfabric.cli.output import print_note, print_refusal, print_result, printable
+from flowfabric.cli.options import given_options
+from flowfabric.cli.output import (
+    end_progress,
+    print_note,
+    print_progress,
+    print_refusal,
+    print_result,
+    printable,
+)
 from flowfabric.cli.session import execute, open_engine, pages, run
 from flowfabric.cli.values import json_payload
 from flowfabric.cli.verbs.lists import filter_of
@@ -29,6 +37,7 @@ from flowfabric.contracts.bulk import (
     StartBulkArgs,
     StopBulkArgs,
 )
+from flowfabric.contracts.deletions import DeleteExecutionArgs, DeleteFlowArgs, ExecutionsDeleted
 from flowfabric.contracts.executions import CancelExecutionArgs, ExecutionCancelled, ReplayExecutionArgs
 from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.forks import ForkExecutionArgs
@@ -47,6 +56,7 @@ ACTS: Final[dict[str, tuple[Callable[..., Command[Any]], str, str]]] = {
     BulkAct.CANCEL: (CancelExecutionArgs, "Cancel them?", "cancelled"),
     BulkAct.PAUSE: (PauseExecutionArgs, "Pause them?", "paused"),
     BulkAct.UNPAUSE: (UnpauseExecutionArgs, "Unpause them?", "unpaused"),
+    BulkAct.DELETE: (DeleteExecutionArgs, "Delete them for good, with their descendants?", "deleted"),
 }
 """For each bulk action: its command class, its confirmation prompt, and the verb that reports success."""
 
@@ -62,7 +72,7 @@ async def fork(arguments: Namespace) -> int:
 
 
 def operate(arguments: Namespace) -> int:
-    """Run ``flowfabric cancel``, ``replay``, ``pause`` or ``unpause``."""
+    """Run ``flowfabric cancel``, ``replay``, ``pause``, ``unpause`` or ``delete``."""
     ids, selection = arguments.execution_ids, filter_of(arguments)
     fields = {name: getattr(arguments, name) for name in ("reason", "keep_journal") if name in arguments}
     if getattr(arguments, "no_rollback", False):
@@ -72,13 +82,49 @@ def operate(arguments: Namespace) -> int:
                 "because you will have to undo each execution's effects by hand."
             )
         fields["rollback"] = False
+    if getattr(arguments, "input", None) is not None:
+        if len(ids) != 1:
+            raise UsageError("--input takes exactly one id, because each execution has its own input.")
+        fields |= {"input_payload": json_payload(arguments.input, "the input"), "payload_encoding": "json"}
     if bool(ids) == (selection != ExecutionFilter()):
         raise UsageError(
             f"{arguments.verb} takes either ids or a filter (such as --kind invoice), but not both."
         )
     command_class, _, _ = ACTS[arguments.verb]
     commands = [command_class(execution_id=execution_id, **fields) for execution_id in ids]
-    return run(_execute_each(arguments, commands)) if commands else _act_on_filter(arguments, selection)
+    if not commands:
+        return _act_on_filter(arguments, selection)
+    if arguments.verb == BulkAct.DELETE and not arguments.yes and not _is_deletion_confirmed(arguments):
+        return REFUSED
+    return run(_execute_each(arguments, commands))
+
+
+def _is_deletion_confirmed(arguments: Namespace) -> bool:
+    """Count the trees of the named executions and ask. If all would be refused, print why instead."""
+
+    async def count() -> int:
+        checks = [DeleteExecutionArgs(execution_id=one, dry_run=True) for one in arguments.execution_ids]
+        async with open_engine(arguments) as engine:
+            results = await engine.execute_many(checks)
+        refusals = [result for result in results if isinstance(result, Exception)]
+        if len(refusals) == len(results):
+            for check, refusal in zip(checks, refusals, strict=True):
+                print_refusal(arguments, refusal, check.execution_id)
+        return sum(result.executions for result in results if not isinstance(result, Exception))
+
+    total = run(count())
+    return bool(total) and is_confirmed(f"{counted(total)}, including descendants.", "Delete them for good?")
+
+
+def delete_flow(arguments: Namespace, flow_id: str) -> int:
+    """Run ``flowfabric flow delete``."""
+    if not arguments.yes and is_interactive():
+        total = run(execute(arguments, DeleteFlowArgs(flow_id=flow_id, dry_run=True))).executions
+        if not is_confirmed(f"The flow has {counted(total)}.", "Delete it for good?"):
+            return REFUSED
+    reason = arguments.reason if "--reason" in given_options(arguments) else ""
+    deleted = run(execute(arguments, DeleteFlowArgs(flow_id=flow_id, reason=reason)))
+    return print_result(arguments, deleted, f"deleted the flow {flow_id} with {counted(deleted.executions)}")
 
 
 async def _execute_each(arguments: Namespace, commands: list[Command[Any]]) -> int:
@@ -100,12 +146,12 @@ def _act_on_filter(arguments: Namespace, selection: ExecutionFilter) -> int:
     """
     request, count, oldest_at = run(_prepare(arguments, selection))
     _, question, done = ACTS[request.act]
-    summary = f"{_executions(count)}, the oldest from {shown_time(oldest_at)}."
-    if count and not arguments.yes and not _is_confirmed(summary, question):
+    summary = f"{counted(count)}, the oldest from {shown_time(oldest_at)}."
+    if count and not arguments.yes and not is_confirmed(summary, question):
         return REFUSED
-    bulk = run(_complete(arguments, request)) if count else None
+    bulk = run(_complete(arguments, request, count)) if count else None
     count = 0 if bulk is None else bulk.done
-    print_result(arguments, {"count": count}, f"{done} {_executions(count)}")
+    print_result(arguments, {"count": count}, f"{done} {counted(count)}")
     if bulk is None or not (bulk.refused or bulk.state is BulkState.STOPPED):
         return OK
     for refusal in bulk.refusals:
@@ -138,28 +184,24 @@ async def _prepare(arguments: Namespace, selection: ExecutionFilter) -> tuple[St
     return request, sum(part.count for part in parts), min(part.oldest_at or now for part in parts)
 
 
-async def _complete(arguments: Namespace, request: StartBulkArgs) -> BulkView:
+async def _complete(arguments: Namespace, request: StartBulkArgs, count: int) -> BulkView:
+    has_progress = False
+
+    def show_progress(bulk: BulkView) -> None:
+        nonlocal has_progress
+        has_progress = True
+        print_progress(f"{ACTS[request.act][2]} {bulk.done} of {count}")
+
     async with open_engine(arguments) as engine:
         try:
-            return await complete_bulk(engine, request)
+            return await complete_bulk(engine, request, show_progress)
         except asyncio.CancelledError:
             # On Ctrl-C, stop the bulk action explicitly. Otherwise the workers would continue it to the end.
             await engine.execute(StopBulkArgs(bulk_id=request.bulk_id, reason="interrupted"))
             raise
-
-
-def _is_confirmed(summary: str, question: str) -> bool:
-    if sys.stdin is None or not sys.stdin.isatty():
-        print_note(
-            f"{summary} Standard input is not a terminal, so nothing was changed. Add --yes to go ahead."
-        )
-        return False
-    print(f"{summary} {question} [y/N] ", end="", file=sys.stderr, flush=True)
-    return sys.stdin.readline().strip().lower() in ("y", "yes")
-
-
-def _executions(count: int) -> str:
-    return "1 execution" if count == 1 else f"{count} executions"
+        finally:
+            if has_progress:
+                end_progress()
 
 
 def _result_line(execution_id: str, result: Any) -> str:
@@ -168,6 +210,8 @@ def _result_line(execution_id: str, result: Any) -> str:
             return f"cancelled {execution_id}" + (f", which was {before}" if before else "")
         case ExecutionCancelled():
             return f"{execution_id} is rolling back, and will end when the rollback is complete"
+        case ExecutionsDeleted(executions=count):
+            return f"deleted {execution_id}" + (f" and {counted(count - 1)} below it" if count > 1 else "")
         case ExecutionPaused():
             return f"paused {execution_id}, which is {result.public_state}"
         case ExecutionUnpaused():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from flowfabric.cli.verbs.executions import delete_flow
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -59,6 +60,8 @@ def manage_flows(arguments: Namespace) -> int:
             "a file name (or - for standard input)" if arguments.action == "submit" else "the flow's id"
         )
         raise UsageError(f"'flow {arguments.action}' needs {expected}")
+    if arguments.action == "delete":
+        return delete_flow(arguments, arguments.subject)
     return run(_ACTIONS[arguments.action](arguments))
 
 

@@ -62,6 +62,7 @@ def filter_of(arguments: Namespace) -> ExecutionFilter:
         schedule=arguments.schedule,
         version=arguments.version,
         parent_id=arguments.parent,
+        idempotency_key=arguments.key,
         open=arguments.open,
         retrying=arguments.retrying,
     )

@@ -10,10 +10,12 @@ import msgspec
 from msgspec.structs import asdict
 
 from flowfabric import errors
+from flowfabric.cli.exits import UsageError
 from flowfabric.cli.output import (
     field_lines,
     print_result,
     printable,
+    shorten,
     shown_age,
     shown_payload,
     table,
@@ -21,12 +23,14 @@ from flowfabric.cli.output import (
 from flowfabric.cli.session import execute, open_engine, pages
 from flowfabric.cli.values import decoded_json
 from flowfabric.cli.verbs.events import format_event, shown_details
+from flowfabric.cli.verbs.history import step_lines
 from flowfabric.cli.verbs.journal import JOURNAL_HEADERS, journal_rows
 from flowfabric.cli.verbs.submissions import run_to_wire
 from flowfabric.contracts.base import Command
 from flowfabric.contracts.children import ListChildrenArgs
 from flowfabric.contracts.events import ListEventsArgs, family_of
 from flowfabric.contracts.explaining import ExplainExecutionArgs, Explanation
+from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.history import AttemptInfo, ListAttemptsArgs
 from flowfabric.contracts.journal import JournalEntry, ReadJournalArgs
 from flowfabric.contracts.limits import PAGE_ROWS_MAX
@@ -35,12 +39,15 @@ from flowfabric.contracts.reads import (
     DescribeExecutionArgs,
     ExecutionInfo,
     ExecutionSnapshot,
+    ExecutionSummary,
+    ListExecutionSummariesArgs,
     ReadExecutionContextArgs,
     ReadExecutionInfoArgs,
 )
 from flowfabric.contracts.runs import ReadRunArgs, RunView
 from flowfabric.contracts.spending import Cost, ReadCostArgs
 from flowfabric.contracts.states import PublicState
+from flowfabric.contracts.steps import ReadStepsArgs, RunningStep, StepOrder
 from flowfabric.contracts.suspensions import KeptSignal, ListPendingWaitpointsArgs, PendingWaitpointInfo
 from flowfabric.core.instants import shown_time
 
@@ -57,6 +64,16 @@ EVENTS_SHOWN: Final = 20
 EVENTS_READ_MAX: Final = 10_000
 RESULT_CHARS: Final = 2_000
 DETAIL_CHARS: Final = 100
+LINES_MAX: Final = 58
+"""The length of the short form. With the hint about ``--all``, it stays within 60 lines."""
+ROWS_SHOWN: Final = 10
+TRACEBACK_LINES: Final = 6
+SUMMARY_CHARS: Final = 500
+FAILED_STATES: Final = (PublicState.FAILED, PublicState.EXPIRED)
+OUTCOME_FIELDS: Final = ("key", "running step", "failure", "failed in step", "cancelled because")
+ONLY_WITH_ALL: Final = frozenset(
+    {"phase", "ownership", "eligibility", "blocking reason", "attempt state", "outcome", "cost of steps"}
+)
 ENTRY_FIELDS: Final = (
     "name",
     "ordinal",
@@ -105,8 +122,15 @@ async def explain(arguments: Namespace) -> int:
 
 async def show(arguments: Namespace) -> int:
     """Run ``flowfabric show``."""
+    if (arguments.execution_id is None) == (arguments.key is None):
+        raise UsageError("show takes either an id or --key, but not both.")
+    is_complete = arguments.all or arguments.json
     async with open_engine(arguments) as engine:
-        report, now = await _read(engine, arguments.execution_id), await engine.now()
+        execution_id = arguments.execution_id or await _newest_with_key(engine, arguments.key)
+        report, now = await _read(engine, execution_id, is_complete=is_complete), await engine.now()
+        if not is_complete:
+            note = "for all attempts, the whole journal and the latest events, add --all"
+            return print_result(arguments, None, *await _summary(engine, report, now), note=note)
     document = asdict(report) | {
         "run": run_to_wire(report.run),
         "input": decoded_json(report.input, None),
@@ -114,21 +138,76 @@ async def show(arguments: Namespace) -> int:
         "notes": msgspec.json.decode(report.notes),
         "journal": [{name: getattr(entry, name) for name in ENTRY_FIELDS} for entry in report.journal],
     }
-    why = filter(None, [report.explanation.sentence, report.explanation.would_change_it])
-    lines = [*field_lines(_fields(report, now)), "", *map(printable, why)]
-    for title, headers, rows in _tables(report):
-        lines += ["", title, *table(headers, rows)] if rows else []
-    lines += ["", "input", shown_payload(report.input, RESULT_CHARS)]
-    failed = [attempt for attempt in report.attempts if attempt.failure_traceback]
-    if failed and report.run.public_state is not PublicState.COMPLETED:
-        lines += ["", f"traceback of attempt {failed[-1].attempt_index}"]
-        lines += map(printable, failed[-1].failure_traceback.splitlines())
+    lines = [*field_lines(_fields(report, now)), "", *_why(report)]
+    for title, rows in _tables(report).items():
+        lines += _section(title, rows)
+    lines += ["", "input", shown_payload(report.input, RESULT_CHARS), *_section(*_traceback(report))]
     if report.run.result is not None:
         lines += ["", "result", shown_payload(report.run.result, RESULT_CHARS)]
     return print_result(arguments, document, *lines)
 
 
-async def _read(engine: AnyEngine, execution_id: str) -> Report:
+async def _newest_with_key(engine: AnyEngine, key: str) -> str:
+    search = ListExecutionSummariesArgs(filter=ExecutionFilter(idempotency_key=key), limit=1)
+    if not (found := (await engine.execute(search)).executions):
+        raise errors.ExecutionNotFound(f"No retained execution has the key {key!r}.", idempotency_key=key)
+    return found[0].execution_id
+
+
+async def _summary(engine: AnyEngine, report: Report, now: int) -> list[str]:
+    """Return the short form of a report. Optional sections get the lines that the others leave."""
+    execution_id, failed = report.run.execution_id, list[ExecutionSummary]()
+    for state in FAILED_STATES:
+        if report.children[state] and len(failed) < ROWS_SHOWN:
+            children = ExecutionFilter(parent_id=execution_id, state=state)
+            search = ListExecutionSummariesArgs(filter=children, limit=ROWS_SHOWN - len(failed))
+            failed += (await engine.execute(search)).executions
+    rows = [
+        [child.execution_id, child.execution_kind, shorten(child.reason, DETAIL_CHARS)] for child in failed
+    ]
+    latest = ReadStepsArgs(execution_id=execution_id, order=StepOrder.LATEST, limit=ROWS_SHOWN)
+    steps = (await engine.execute(latest)).steps[::-1]
+
+    result = [] if report.run.result is None else [shown_payload(report.run.result, SUMMARY_CHARS)]
+    outcome = [*_section("result", result), *_section("input", [shown_payload(report.input, SUMMARY_CHARS)])]
+    work = [
+        *_section("failed children", table(["EXECUTION", "KIND", "WHY"], rows) if rows else []),
+        *_section("last steps", step_lines(steps) if steps else []),
+    ]
+    why = ["", *_why(report)]
+    fields = [(name, value) for name, value in _fields(report, now) if name not in ONLY_WITH_ALL]
+    # Where there are too many fields, those that say why the execution has ended stay.
+    fields.sort(key=lambda field: field[0] not in ("execution", "kind", "state", *OUTCOME_FIELDS))
+    room = LINES_MAX - len(why) - len(outcome) - len(work)
+    lines = [shorten(line, SUMMARY_CHARS) for line in field_lines(fields)[:room]] + why
+    title, traceback = _traceback(report)
+    optional = {title: traceback[-TRACEBACK_LINES:], **_tables(report)}
+    for title, rows_of_section in optional.items():
+        section = _section(title, rows_of_section)
+        if title not in ONLY_WITH_ALL and len(lines) + len(section) <= room + len(why):
+            lines += section
+    return [*lines, *outcome, *work]
+
+
+def _section(title: str, lines: list[str]) -> list[str]:
+    return ["", title, *lines] if lines else []
+
+
+def _why(report: Report) -> list[str]:
+    texts = report.explanation.sentence, report.explanation.would_change_it
+    return [printable(text) for text in texts if text]
+
+
+def _traceback(report: Report) -> tuple[str, list[str]]:
+    """Return the title and the lines of the latest traceback, unless the execution has since completed."""
+    failed = [attempt for attempt in report.attempts if attempt.failure_traceback]
+    if not failed or report.run.public_state is PublicState.COMPLETED:
+        return "", []
+    lines = failed[-1].failure_traceback.splitlines()
+    return f"traceback of attempt {failed[-1].attempt_index}", [*map(printable, lines)]
+
+
+async def _read(engine: AnyEngine, execution_id: str, *, is_complete: bool) -> Report:
     async def read(command_class: Callable[..., Command[T | None]], **fields: Any) -> T:
         result = await engine.execute(command_class(execution_id=execution_id, **fields))
         if result is None:
@@ -144,18 +223,6 @@ async def _read(engine: AnyEngine, execution_id: str) -> Report:
     async for family in pages(engine, ListChildrenArgs(execution_id=execution_id, limit=500), "after"):
         children.update(str(child.public_state) for child in family.children)
 
-    events: list[AnyEvent] = []
-    async for page in pages(engine, ListEventsArgs(execution_id=execution_id, limit=PAGE_ROWS_MAX)):
-        events += page.events
-        # The event log can only be read from oldest to newest, so finding the latest events means reading the
-        # earlier events too. Limit how many are read.
-        if len(events) >= EVENTS_READ_MAX:
-            break
-    timeline = [
-        {"cursor": event.cursor, "family": family_of(event), "name": name, "at_ms": event.at_ms, "data": data}
-        for event in events[-EVENTS_SHOWN:]
-        for name, data in [format_event(event)]
-    ]
     return Report(
         execution=await read(ReadExecutionInfoArgs),
         snapshot=snapshot,
@@ -169,9 +236,24 @@ async def _read(engine: AnyEngine, execution_id: str) -> Report:
         waitpoints=waitpoints.entries,
         mailbox=waitpoints.mailbox,
         notes=(await read(ReadNotesArgs)).document,
-        journal=(await read(ReadJournalArgs)).entries,
-        timeline=timeline,
+        journal=(await read(ReadJournalArgs)).entries if is_complete else (),
+        timeline=await _timeline(engine, execution_id) if is_complete else [],
     )
+
+
+async def _timeline(engine: AnyEngine, execution_id: str) -> list[dict[str, Any]]:
+    events: list[AnyEvent] = []
+    async for page in pages(engine, ListEventsArgs(execution_id=execution_id, limit=PAGE_ROWS_MAX)):
+        events += page.events
+        # The event log can only be read from oldest to newest, so finding the latest events means reading the
+        # earlier events too. Limit how many are read.
+        if len(events) >= EVENTS_READ_MAX:
+            break
+    return [
+        {"cursor": event.cursor, "family": family_of(event), "name": name, "at_ms": event.at_ms, "data": data}
+        for event in events[-EVENTS_SHOWN:]
+        for name, data in [format_event(event)]
+    ]
 
 
 def _fields(report: Report, now: int) -> list[tuple[str, object]]:
@@ -184,6 +266,8 @@ def _fields(report: Report, now: int) -> list[tuple[str, object]]:
         ("execution", info.execution_id),
         ("kind", info.execution_kind),
         ("state", vector.public_state),
+        ("key", view.idempotency_key),
+        *(("running step", _running(step, now)) for step in view.running_steps),
         ("phase", vector.lifecycle_phase),
         ("ownership", vector.ownership_state),
         ("eligibility", vector.eligibility_state),
@@ -218,8 +302,13 @@ def _fields(report: Report, now: int) -> list[tuple[str, object]]:
     ]
 
 
-def _tables(report: Report) -> list[tuple[str, list[str], list[list[str]]]]:
-    """Return the title, column headers and rows of each table that ``flowfabric show`` prints."""
+def _running(step: RunningStep, now: int) -> str:
+    name = " > ".join(filter(None, (step.branch, step.name)))
+    return f"{name}, started {shown_age(min(step.started_at, now), now)}"
+
+
+def _tables(report: Report) -> dict[str, list[str]]:
+    """Return the lines of each table that has rows, by title."""
     attempts = [
         [
             str(attempt.attempt_index),
@@ -253,7 +342,7 @@ def _tables(report: Report) -> list[tuple[str, list[str], list[list[str]]]]:
         ]
         for event in report.timeline
     ]
-    return [
+    tables = [
         ("attempts", ["#", "TYPE", "STATE", "STARTED", "ENDED", "WORKER", "FAILURE"], attempts),
         ("open waitpoints", ["WAITPOINT", "KEY", "STATE", "SIGNALS", "TOKEN"], waitpoints),
         ("buffered signals", ["SIGNAL", "NAME", "FROM"], signals),
@@ -261,6 +350,7 @@ def _tables(report: Report) -> list[tuple[str, list[str], list[list[str]]]]:
         ("cost of steps", ["STEP", "COST"], costs),
         ("timeline", ["AT", "FAMILY", "EVENT", "DETAIL"], events),
     ]
+    return {title: table(headers, rows) for title, headers, rows in tables if rows}
 
 
 def _failure(ended: RunView | AttemptInfo) -> str:

@@ -39,12 +39,15 @@ class Run(Twin[AsyncRun[T]]):
     wait = journalled(AsyncRun.wait)
     cancel = journalled(AsyncRun.cancel)
     replay = journalled(AsyncRun.replay)
+    delete = journalled(AsyncRun.delete)
     signal = journalled(AsyncRun.signal)
     approve = journalled(AsyncRun.approve)
     refuse = journalled(AsyncRun.refuse)
     revoke = journalled(AsyncRun.revoke)
     waitpoint_link = journalled(AsyncRun.waitpoint_link)
     notes = journalled(AsyncRun.notes)
+    steps = journalled(AsyncRun.steps)
+    logs = journalled(AsyncRun.logs)
     summary = journalled(AsyncRun.summary)
 
     @property
@@ -89,6 +92,7 @@ class Runs(Twin[AsyncRuns]):
     cost = journalled(AsyncRuns.cost)
     replay = journalled(AsyncRuns.replay)
     cancel = journalled(AsyncRuns.cancel)
+    delete = journalled(AsyncRuns.delete)
 
     def __iter__(self) -> Iterator[Run[Any]]:
         with Each(self._portal, aiter(self._inner), is_journalled=True) as runs:

@@ -18,6 +18,7 @@ from flowfabric.core.records.forks import *
 from flowfabric.core.records.journal import *
 from flowfabric.core.records.keyring import *
 from flowfabric.core.records.locks import *
+from flowfabric.core.records.logs import *
 from flowfabric.core.records.operators import *
 from flowfabric.core.records.outbox import *
 from flowfabric.core.records.overrides import *

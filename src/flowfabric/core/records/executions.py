@@ -19,6 +19,7 @@ from flowfabric.contracts.states import (
     LifecyclePhase,
     TerminalOutcome,
 )
+from flowfabric.contracts.steps import RunningStep
 from flowfabric.core.records.base import SHORT_NAMES, Record, in_order
 from flowfabric.core.records.locks import LockUse, OverlapUse, lock_identity
 from flowfabric.core.vocabulary import BlockerKind, Continuation, GrantKind, LeaseState
@@ -66,6 +67,8 @@ class Lease(msgspec.Struct, rename=SHORT_NAMES, frozen=True, kw_only=True, omit_
 
     True only if the lease occupies a quota slot.
     """
+    running_steps: tuple[RunningStep, ...] = ()
+    """The steps that the latest renewal reported as running."""
 
 
 class ReleasedLease(msgspec.Struct, rename=SHORT_NAMES, frozen=True, kw_only=True, gc=False):
@@ -382,6 +385,10 @@ class Execution(Record, rename=SHORT_NAMES):
 
     False for executions written by earlier releases, which did not have these indexes.
     """
+    kind_indexed: bool = False
+    """Whether the execution is listed under its kind. False for executions written by earlier releases."""
+    idempotency_key: str = ""
+    """The key that the execution was submitted with. It stays here after its reservation has expired."""
     inputs_of: str | None = None
     """The id of the flow member whose upstream results this execution reads as its inputs.
 
@@ -398,6 +405,8 @@ class Execution(Record, rename=SHORT_NAMES):
     progress_pct: int | None = None
     progress_message: str | None = None
     progress_updated_at: int | None = None
+    progress_position: tuple[int, ...] = ()
+    """The position of the latest progress among the frames; see ``position_among_frames``."""
     notes_version: int = 0
     """The number of times the execution's notes were written since the current journal began.
 
@@ -434,6 +443,10 @@ class Execution(Record, rename=SHORT_NAMES):
     """
     held_back_by: str = ""
     """The release of the worker code that most recently could not continue the execution."""
+    has_unfit_input: bool = False
+    """Whether the latest lease ended because the worker could not decode the input."""
+    has_stale_quota_key: bool = False
+    """Whether the input was replaced, so that a worker has yet to compute the quota key from the new one."""
     pause_reason: str | None = None
     """The operator's reason for a pause that has been requested but has not taken effect yet.
 
@@ -455,6 +468,8 @@ class Execution(Record, rename=SHORT_NAMES):
 
     From that time on, the execution is treated as nonexistent.
     """
+    is_deleted: bool = False
+    """Whether the deletion was requested. Unlike retention, it also covers descendants, events and keys."""
     resumed_entry: str = ""
     """The journal key (ordinal and name) of the entry that ended the execution's latest wait.
 
@@ -469,7 +484,7 @@ class Execution(Record, rename=SHORT_NAMES):
     """The instance id of the worker that released the latest lease, if that worker caches the journal."""
     lock: LockUse | None = None
     forked_lock: LockUse | None = None
-    """The lock that a fork's copied journal is based on, if a worker has yet to compute the fork's own."""
+    """The lock of a fork's original or of a replaced input, until a worker has computed the new lock."""
     overlap: OverlapUse | None = None
     hook_ids: tuple[str, ...] = ()
     """The ids of the latest runs of the execution's failure hook. It is kept until they have ended."""
@@ -505,6 +520,11 @@ class Execution(Record, rename=SHORT_NAMES):
     def first_claimed_at(self) -> int | None:
         """The time of the first claim since the execution was created or last replayed, or None."""
         return self.restarted_at if self.replay_count else self.started_at
+
+    @property
+    def running_steps(self) -> tuple[RunningStep, ...]:
+        """The steps that the worker has reported as running, unless it has lost its lease since."""
+        return self.lease.running_steps if self.lease and self.lease.state is LeaseState.HELD else ()
 
     @property
     def waited_ms(self) -> int | None:
@@ -626,7 +646,7 @@ def kept_until(execution: Execution) -> int:
 class Payload(Record):
     """The input of an execution.
 
-    It changes only before the first claim, and only in a commit that also writes the execution.
+    It changes only while no handler runs, and only in a commit that also writes the execution.
     """
 
     KIND = "payload"

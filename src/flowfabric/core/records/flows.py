@@ -65,6 +65,8 @@ class Flow(Record):
 
     From that time on, the flow is treated as nonexistent.
     """
+    is_deleted: bool = False
+    """Whether the deletion was requested, and is not due to retention."""
     graph: InlineGraph | None = None
 
     def __post_init__(self) -> None:

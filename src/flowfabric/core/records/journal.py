@@ -47,6 +47,8 @@ class Notes(Record):
 
     execution_id: str
     document: bytes
+    position: tuple[int, ...] = ()
+    """The position of the latest write among the frames; see ``position_among_frames``."""
 
     @property
     def identity(self) -> str:

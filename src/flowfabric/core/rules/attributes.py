@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+import msgspec
+
 from flowfabric import errors
 from flowfabric.contracts.executions import (
     ChangePriorityArgs,
@@ -19,11 +21,14 @@ from flowfabric.contracts.executions import (
 from flowfabric.contracts.ids import LeaseFence
 from flowfabric.contracts.limits import TAGS_MAX
 from flowfabric.contracts.states import LifecyclePhase
-from flowfabric.core.records import in_order
+from flowfabric.contracts.tags import WriteTagsArgs
+from flowfabric.core.records import Execution, in_order
 from flowfabric.core.registry import rule
+from flowfabric.core.rules.journal import journal_once
 from flowfabric.core.rules.shared.fencing import fenced
 from flowfabric.core.rules.shared.operator_log import log_action
 from flowfabric.core.rules.shared.transitions import publish_tags
+from flowfabric.core.rules.streams import position_among_frames
 from flowfabric.core.rules.submissions import clamp_priority
 
 if TYPE_CHECKING:
@@ -64,6 +69,7 @@ def update_progress(work: Work, args: UpdateProgressArgs) -> UpdateProgressResul
         execution.progress_pct = args.progress_pct
     if args.progress_message is not None:
         execution.progress_message = args.progress_message
+    execution.progress_position = position_among_frames(work, execution, is_progress=True)
     execution.progress_updated_at = execution.last_mutation_at = work.now
     return ProgressUpdated()
 
@@ -71,7 +77,27 @@ def update_progress(work: Work, args: UpdateProgressArgs) -> UpdateProgressResul
 @rule(SetExecutionTagsArgs, idempotent=False)
 def set_execution_tags(work: Work, args: SetExecutionTagsArgs) -> SetExecutionTagsResult:
     """Add or replace an execution's tags, even if the execution has ended."""
-    execution, tags = work.execution(args.execution_id), args.tags
+    return _merge_tags(work, work.execution(args.execution_id), args.tags)
+
+
+@rule(WriteTagsArgs, idempotent=False)
+def write_tags(work: Work, args: WriteTagsArgs) -> TagsSet:
+    """Add or replace tags for the lease holder. With a journal key, the commit also writes a journal entry.
+
+    Raises:
+        ExecutionNotActive, LeaseRevoked, StaleLease: see ``fenced``.
+        InvalidInput: the execution would have too many tags.
+    """
+    execution = work.execution(args.execution_id)
+    fenced(work, execution, args.fence, attempt_index=args.attempt_index)
+    if args.journal_name is not None:
+        value = msgspec.json.encode(in_order(args.tags)), "json"
+        if not journal_once(work, execution, (args.journal_name, args.journal_ordinal), value):
+            return TagsSet(count=len(args.tags))
+    return _merge_tags(work, execution, args.tags)
+
+
+def _merge_tags(work: Work, execution: Execution, tags: dict[str, str]) -> TagsSet:
     merged = in_order({**execution.tags, **tags})
     if len(merged) > TAGS_MAX:
         raise errors.InvalidInput(field="tags", value=str(len(merged)), rule=f"at most {TAGS_MAX} in all")

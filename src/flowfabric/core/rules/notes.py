@@ -15,6 +15,7 @@ from flowfabric.core.records import Execution, Key, Notes, key_for
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.journal import journal_once
 from flowfabric.core.rules.shared.fencing import fenced
+from flowfabric.core.rules.streams import position_among_frames
 
 if TYPE_CHECKING:
     from flowfabric.core.work import Work
@@ -47,17 +48,21 @@ def write_notes(work: Work, args: WriteNotesArgs) -> NotesWritten:
         )
     # Notes from before a replay may still be stored, and a rule must read a record before replacing it.
     work.read(Notes, args.execution_id)
-    work.add(Notes(execution_id=args.execution_id, document=document))
     execution = work.edit(execution)
     execution.notes_version += 1
     execution.last_mutation_at = work.now
+    position = position_among_frames(work, execution, is_progress=False)
+    work.add(Notes(execution_id=args.execution_id, document=document, position=position))
     return NotesWritten()
 
 
 @rule(ReadNotesArgs, reads=_notes_key, query=True)
 def read_notes(work: Work, args: ReadNotesArgs) -> NotesDocument:
     """Return an execution's current notes, or an empty document if it has none."""
-    return NotesDocument(document=notes_of(work, work.execution(args.execution_id)) or EMPTY_DOCUMENT)
+    notes = work.read(Notes, args.execution_id) if work.execution(args.execution_id).notes_version else None
+    if notes is None:
+        return NotesDocument(document=EMPTY_DOCUMENT)
+    return NotesDocument(document=notes.document, position=notes.position)
 
 
 def notes_of(work: Work, execution: Execution) -> bytes | None:

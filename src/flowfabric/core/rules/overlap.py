@@ -148,7 +148,9 @@ def _earlier_id(work: Work, args: CreateExecutionArgs) -> str | None:
     earlier = alias.decode()
     if args.idempotency_key:
         execution = work.read(Execution, earlier)
-        ended_at = 0 if execution is None else execution.completed_at
+        if execution is None or execution.removing_since is not None:
+            return None
+        ended_at = execution.completed_at
         if ended_at is not None and ended_at + idempotency_window_ms(args.policy) <= work.now:
             return None
         recall(work, *_alias(args), request_digest(args))

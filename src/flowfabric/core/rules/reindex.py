@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from flowfabric.core.commands import IndexExecutionArgs
+from flowfabric.core.commands import IndexExecutionArgs, IndexKeyArgs
 from flowfabric.core.filters import reason_id_of
 from flowfabric.core.records import Flow, flow_identity
 from flowfabric.core.registry import execution_subject, no_subject, rule
@@ -21,11 +21,22 @@ def index_execution(work: Work, args: IndexExecutionArgs) -> bool:
     Return False if the execution does not exist or is already indexed.
     """
     execution = find_execution(work, args)
-    if execution is None or execution.indexed:
+    if execution is None or execution.kind_indexed:
         return False
     execution = work.edit(execution)
-    execution.indexed, execution.reason_id = True, reason_id_of(execution)
+    execution.indexed = execution.kind_indexed = True
+    execution.reason_id = reason_id_of(execution)
     flow = None if execution.flow_id is None else work.read(Flow, flow_identity(execution.flow_id))
     if flow is not None and not flow.indexed:
         work.edit(flow).indexed = True
+    return True
+
+
+@rule(IndexKeyArgs, subject=no_subject, reads=lambda args: (execution_subject(args),))
+def index_key(work: Work, args: IndexKeyArgs) -> bool:
+    """Copy an idempotency key into an execution that is not indexed yet, and return whether it was copied."""
+    execution = find_execution(work, args)
+    if execution is None or execution.kind_indexed or execution.idempotency_key:
+        return False
+    work.edit(execution).idempotency_key = args.idempotency_key
     return True

@@ -32,6 +32,7 @@ from flowfabric.core.records import (
     Flow,
     FlowProgress,
     Key,
+    RunLog,
     StreamMeta,
     flow_identity,
     kept_until,
@@ -76,6 +77,8 @@ def remove_execution(work: Work, args: RemoveExecutionArgs) -> RetentionSettled:
     execution = work.read(Execution, args.execution_id)
     if execution is None or work.envelope.namespace not in (None, execution.namespace):
         return RetentionSettled(action=GONE)
+    if execution.is_deleted != args.is_requested:
+        return RetentionSettled(action=KEPT)
     if execution.removing_since is None and not _is_deletable(work, execution, args):
         return RetentionSettled(action=KEPT)
     may_be_needed = execution.is_awaited or bounds_others(execution)
@@ -100,7 +103,7 @@ def _is_deletable(work: Work, execution: Execution, args: RemoveExecutionArgs) -
         return False
     flow = None if execution.flow_id is None else work.read(Flow, flow_identity(execution.flow_id))
     if flow is not None:
-        return flow.removing_since is not None
+        return flow.removing_since is not None and not flow.is_deleted
     completed_at, until = execution.completed_at or 0, kept_until(execution)
     due_at = _due_at(work, execution, args)
     if due_at <= work.now:
@@ -185,6 +188,8 @@ def _remove_records(work: Work, identity: str, keys: tuple[Key, ...]) -> bool:
         record = work.peek(key)
         if isinstance(record, StreamMeta):
             frames = _remove_frames(work, record, frames)
+        elif isinstance(record, RunLog):
+            frames = _remove_logs(work, record, frames)
         elif isinstance(record, Owner):
             gather(work, record)  # This also removes the shares that were created after the keys were listed.
         if frames < 0:
@@ -208,6 +213,17 @@ def _remove_frames(work: Work, stream: StreamMeta, allowed: int) -> int:
         if keep:
             return -1
     return allowed
+
+
+def _remove_logs(work: Work, log: RunLog, allowed: int) -> int:
+    """Delete whole attempts' logs within an allowance. Return the unused part, or -1 if logs remain."""
+    for position, attempt in enumerate(log.attempts):
+        if allowed <= 0:
+            work.edit(log).attempts = log.attempts[position:]
+            return -1
+        allowed -= attempt.last - attempt.first + 1
+        work.trim(Trim(log.stream(attempt.attempt_index), 0))
+    return max(0, allowed)
 
 
 def _flow_reads(args: RemoveFlowArgs) -> tuple[Key, ...]:

@@ -73,6 +73,17 @@ def stream_identity(execution_id: str, attempt_index: int) -> str:
     return f"{execution_id}/{attempt_index}"
 
 
+def position_among_frames(work: Work, execution: Execution, *, is_progress: bool) -> tuple[int, ...]:
+    """Return a key that sorts a write of notes or progress after the frames and notes that precede it.
+
+    The key starts with the attempt and the id of its last frame, because times are too coarse to sort by.
+    """
+    attempt_index = execution.attempt_count - 1
+    stream = work.read(StreamMeta, stream_identity(execution.execution_id, attempt_index))
+    last = (0, 0) if stream is None else (stream.last_ms, stream.last_seq)
+    return attempt_index, *last, execution.notes_version, int(is_progress)
+
+
 def _subject(args: AppendFrameArgs) -> Key:
     return key_for(StreamMeta, stream_identity(args.execution_id, args.attempt_index))
 

@@ -200,6 +200,8 @@ def new_execution(args: CreateExecutionArgs, policy: ExecutionPolicy | None, now
         requirement=requirement_of(capabilities),
         tags=args.tags,
         indexed=True,
+        kind_indexed=True,
+        idempotency_key=args.idempotency_key or "",
         deadline_at=_deadline(now, args),
         submitted_deadline_at=args.execution_deadline_at,
         keyed_until=_keyed_until(now, args),

@@ -120,6 +120,7 @@ _ALWAYS: Final = (
         lambda member: commands.ForgetTallyArgs(tally_id=split_tag(member)[0]),
     ),
     Duty("index_backfill", "", 3_600_000, whole=backfill_indexes),
+    Duty("deletions", indexes.DUE_DELETION, 60_000, _each(commands.FinishDeletionArgs), grace_ms=30_000),
     Duty("message_delivery", indexes.DUE_MESSAGE, 15_000, deliver),
     Duty("waiter_wakeup", indexes.DUE_WAITERS, 15_000, _each(commands.WakeWaitersArgs)),
     Duty("flow_cancellation", indexes.DUE_MEMBER_CANCEL, 15_000, cancel_member),

@@ -33,6 +33,7 @@ from flowfabric.core.records import Bulk, BulkProgress, Execution, spread_identi
 from flowfabric.core.rules.bulk import view_of
 from flowfabric.core.state import is_terminal, public_state
 from flowfabric.core.vocabulary import BlockerKind
+from flowfabric.engine.operations.deletions import delete_executions
 from flowfabric.engine.operations.lists import EXAMINED_PER_CALL, load_executions, load_one, newest_records
 from flowfabric.engine.operations.registry import decide_one, operation
 from flowfabric.engine.operations.search import Search, summarize
@@ -46,6 +47,7 @@ if TYPE_CHECKING:
 ROUND: Final = 256
 REFUSALS_KEPT: Final = 100
 EXAMPLES: Final = 3
+ON_ENDED: Final = (BulkAct.REPLAY, BulkAct.DELETE)
 PASSES_OVER_OPEN_WORK: Final = 2
 """The number of scans that a bulk action makes over unfinished executions.
 
@@ -122,8 +124,9 @@ async def _do_round(engine: Context, bulk: Bulk) -> bool:
             return False
         revision += 1
     if progress.batch:
-        commands = [(_command(request, *chosen), envelope) for chosen in progress.batch.items()]
-        results = dict(zip(progress.batch, await engine.execute_many_direct(commands), strict=True))
+        results = dict(
+            zip(progress.batch, await _act(engine, request, progress.batch, envelope), strict=True)
+        )
         refusals = refusals_among(results)
         done = [member for member, result in results.items() if not isinstance(result, Exception)]
         progress = replace(
@@ -137,6 +140,19 @@ async def _do_round(engine: Context, bulk: Bulk) -> bool:
         if not await save():
             return False
     return len(progress.in_flight) < (request.at_once or ROUND)
+
+
+async def _act(
+    engine: Context, request: StartBulkArgs, batch: dict[str, int], envelope: Envelope
+) -> list[Any]:
+    """Apply a bulk action to a batch, and return each execution's outcome or error."""
+    if request.act is not BulkAct.DELETE:
+        return await engine.execute_many_direct(
+            [(_command(request, *one), envelope) for one in batch.items()]
+        )
+    results = await delete_executions(engine, list(batch), _reason(request), envelope)
+    # An execution that is gone was deleted by an interrupted round, or along with another execution.
+    return [0 if isinstance(result, errors.ExecutionNotFound) else result for result in results]
 
 
 async def _choose_batch(engine: Context, bulk: Bulk) -> BulkProgress:
@@ -157,7 +173,9 @@ async def _choose_batch(engine: Context, bulk: Bulk) -> BulkProgress:
     batch = {
         execution.execution_id: execution.replay_count
         for execution in selected
-        if ended_or_created_at(execution) <= until
+        # A deletion must not pass over an execution in silence because it has ended a moment ago.
+        if (execution.created_at if request.act is BulkAct.DELETE else ended_or_created_at(execution))
+        <= until
     }
     passes = progress.passes + (cursor is None)
     return replace(
@@ -189,9 +207,9 @@ async def _select(
         The selected executions, the number of skipped children, and the cursor of the next page.
     """
     search = await Search.begin(engine, namespace)
-    page = await search.page(
-        criteria if act is BulkAct.REPLAY else replace(criteria, open=True), cursor, limit
-    )
+    page = await search.page(criteria if act in ON_ENDED else replace(criteria, open=True), cursor, limit)
+    if act is BulkAct.DELETE:
+        return await search.topmost(page.executions, criteria), 0, page.next_cursor
     chosen = [execution for execution in page.executions if _would_change(act, execution)]
     if act is not BulkAct.REPLAY or criteria.parent_id is not None:
         return chosen, 0, page.next_cursor
@@ -213,11 +231,15 @@ def _would_change(act: BulkAct, execution: Execution) -> bool:
 
 
 def _passes(act: BulkAct) -> int:
-    return 1 if act is BulkAct.REPLAY else PASSES_OVER_OPEN_WORK
+    return 1 if act in ON_ENDED else PASSES_OVER_OPEN_WORK
+
+
+def _reason(request: StartBulkArgs) -> str:
+    return request.reason or f"bulk action {request.bulk_id}"
 
 
 def _command(request: StartBulkArgs, execution_id: str, generation: int) -> Command[Any]:
-    reason = request.reason or f"bulk action {request.bulk_id}"
+    reason = _reason(request)
     match request.act:
         case BulkAct.REPLAY:
             return ReplayExecutionArgs(
@@ -230,8 +252,7 @@ def _command(request: StartBulkArgs, execution_id: str, generation: int) -> Comm
             return CancelExecutionArgs(execution_id=execution_id, reason=reason)
         case BulkAct.PAUSE:
             return PauseExecutionArgs(execution_id=execution_id, reason=reason)
-        case BulkAct.UNPAUSE:
-            return UnpauseExecutionArgs(execution_id=execution_id)
+    return UnpauseExecutionArgs(execution_id=execution_id)
 
 
 def refusals_among(results: dict[str, Any]) -> list[BulkRefusal]:

@@ -10,19 +10,16 @@ import re
 from collections import Counter, defaultdict
 from typing import TYPE_CHECKING, Final
 
-from flowfabric.contracts.limits import CHILD_DEPTH_MAX, SAFE_INTEGER_MAX
+from flowfabric.contracts.limits import SAFE_INTEGER_MAX
 from flowfabric.contracts.spending import CostsPage, SumCostsArgs
-from flowfabric.core import filters
-from flowfabric.core.records import Execution, ExecutionCost
-from flowfabric.core.rules.lanes import under_lane
-from flowfabric.engine.operations.lists import lanes_set, load_all, load_executions
+from flowfabric.core.records import ExecutionCost
+from flowfabric.engine.operations.lists import load_all
 from flowfabric.engine.operations.registry import operation
 from flowfabric.engine.operations.search import Search
 from flowfabric.engine.shares import add_shares
 from flowfabric.errors import InvalidInput
 
 if TYPE_CHECKING:
-    from flowfabric.contracts.filters import ExecutionFilter
     from flowfabric.core.work import Envelope
     from flowfabric.engine.context import Context
 
@@ -46,7 +43,7 @@ async def sum_costs(engine: Context, args: SumCostsArgs, envelope: Envelope) -> 
     selected = {execution.execution_id: execution for execution in page.executions}
     costs = await load_all(engine.store, ExecutionCost, selected)
     spenders = [selected[cost.execution_id] for cost in costs]
-    topmost = await _topmost(engine, spenders, criteria, envelope.namespace)
+    topmost = {execution.execution_id for execution in await search.topmost(spenders, criteria)}
 
     totals: dict[str, Counter[str]] = defaultdict(Counter)
     for cost in await add_shares(engine.store, (cost for cost in costs if cost.execution_id in topmost)):
@@ -59,29 +56,3 @@ async def sum_costs(engine: Context, args: SumCostsArgs, envelope: Envelope) -> 
         },
         next_cursor=page.next_cursor and f"{now}@{page.next_cursor}",
     )
-
-
-async def _topmost(
-    engine: Context, executions: list[Execution], criteria: ExecutionFilter, namespace: str | None
-) -> set[str]:
-    """Return the ids of the executions that have no ancestor which matches the filter."""
-    topmost = {execution.execution_id for execution in executions}
-    next_ancestors = {child.execution_id: child.parent_id for child in executions if child.parent_id}
-    lanes = await lanes_set(engine, namespace) if next_ancestors else {}
-    for _ in range(CHILD_DEPTH_MAX):
-        loaded = await load_executions(engine, set(next_ancestors.values()), namespace)
-        matching = {
-            parent.execution_id
-            for parent in loaded
-            if filters.matches(under_lane(parent, lanes.get((parent.namespace, parent.lane_id))), criteria)
-        }
-        topmost -= {child for child, ancestor in next_ancestors.items() if ancestor in matching}
-        above = {parent.execution_id: parent.parent_id for parent in loaded if parent.parent_id}
-        next_ancestors = {
-            child: above[ancestor]
-            for child, ancestor in next_ancestors.items()
-            if child in topmost and ancestor in above
-        }
-        if not next_ancestors:
-            break
-    return topmost

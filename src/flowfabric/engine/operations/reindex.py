@@ -8,38 +8,56 @@ complete, searches use the older indexes.
 from __future__ import annotations
 
 import logging
-from typing import TYPE_CHECKING, Final
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final, NamedTuple
 
-from flowfabric.core.commands import IndexExecutionArgs
-from flowfabric.core.indexes import CREATED
-from flowfabric.engine.operations.lists import Row, load_executions, members, scopes_in
-from flowfabric.engine.operations.registry import execute_all
+from flowfabric.core.commands import IndexExecutionArgs, IndexKeyArgs
+from flowfabric.core.indexes import CREATED, DUE_RESERVATION
+from flowfabric.core.records import Reservation
+from flowfabric.engine.operations.lists import Row, index_pages, load_all, load_executions, members, scopes_in
+from flowfabric.engine.operations.registry import execute_all, unwrap
 from flowfabric.errors import StoreCorrupt
 
 if TYPE_CHECKING:
+    from collections.abc import AsyncIterator
+
     from flowfabric.engine.context import Context
+    from flowfabric.stores.base import Store
 
 log = logging.getLogger("flowfabric.scanners")
 
 PAGE: Final = 200
 
 
-async def is_indexed(engine: Context, namespace: str) -> bool:
-    """Return whether every execution of the namespace is in all indexes."""
+class Coverage(NamedTuple):
+    """The indexes that list every execution of a namespace."""
+
+    tags: bool
+    """Whether the indexes of tags and failures do."""
+    kinds: bool
+
+
+async def coverage_of(engine: Context, namespace: str) -> Coverage:
+    """Return which indexes are complete in a namespace."""
     rows = await engine.store.read_index(CREATED, namespace, limit=1)
     try:
         oldest = await load_executions(engine, members(rows), namespace)
     except StoreCorrupt:
-        return False
-    return len(oldest) == len(rows) and all(execution.indexed for execution in oldest)
+        oldest = []
+    if not oldest:
+        return Coverage(tags=not rows, kinds=not rows)
+    return Coverage(tags=oldest[0].indexed, kinds=oldest[0].kind_indexed)
 
 
 async def backfill_indexes(engine: Context) -> int:
     """Index every execution that is not indexed yet, and return how many there were."""
-    count = 0
-    for namespace in await scopes_in(engine, CREATED, None):
+    count, namespaces = 0, await scopes_in(engine, CREATED, None)
+    incomplete = [namespace for namespace in namespaces if not (await coverage_of(engine, namespace)).kinds]
+    if incomplete:
+        await _copy_keys(engine)
+    for namespace in incomplete:
         after: Row | None = None
-        while not await is_indexed(engine, namespace):
+        while not (await coverage_of(engine, namespace)).kinds:
             rows = await engine.store.read_index(CREATED, namespace, after=after, limit=PAGE, descending=True)
             if not rows:
                 break
@@ -58,9 +76,36 @@ async def backfill_indexes(engine: Context) -> int:
             commands = [
                 IndexExecutionArgs(execution_id=execution.execution_id)
                 for execution in executions
-                if not execution.indexed
+                if not execution.kind_indexed
             ]
             await execute_all(engine, commands)
             count += len(commands)
             after = rows[-1]
     return count
+
+
+async def _copy_keys(engine: Context) -> None:
+    """Copy idempotency keys from their reservations, the only place where earlier releases stored them."""
+    async for reservations in reservation_pages(engine.store):
+        copies = [
+            IndexKeyArgs(execution_id=reservation.execution_id, idempotency_key=reservation.idempotency_key)
+            for reservation in reservations
+        ]
+        for result in await engine.execute_unrestricted(copies):
+            if not isinstance(result, StoreCorrupt):
+                unwrap(result)
+
+
+async def reservation_pages(store: Store) -> AsyncIterator[list[Reservation]]:
+    """Yield the readable reservations of all idempotency keys."""
+    # Reservations only move from the first scope to the second, so this order misses none.
+    for scope in ("open", "confirmed"):
+        async for rows in index_pages(store, DUE_RESERVATION, scope, PAGE):
+            try:
+                page = await load_all(store, Reservation, members(rows))
+            except StoreCorrupt:
+                page = []
+                for identity in members(rows):
+                    with suppress(StoreCorrupt):
+                        page += await load_all(store, Reservation, [identity])
+            yield page

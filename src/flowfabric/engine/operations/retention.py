@@ -129,12 +129,12 @@ async def trim_executions(
 @operation(TrimExecutionArgs)
 async def trim_execution(engine: Context, args: TrimExecutionArgs, envelope: Envelope) -> RetentionSettled:
     """Delete an execution whose retention has expired, with all its records and frames."""
-    result = await _remove_all(engine, _removal(args), args.execution_id, envelope)
+    result = await remove_all(engine, _removal(args), args.execution_id, envelope)
     if result.action != MAY_BE_NEEDED:
         return result
     execution = await load_one(engine.store, Execution, args.execution_id)
     removal = replace(_removal(args), is_needed=execution is not None and await _is_needed(engine, execution))
-    return await _remove_all(engine, removal, args.execution_id, envelope)
+    return await remove_all(engine, removal, args.execution_id, envelope)
 
 
 async def _is_needed(engine: Context, execution: Execution) -> bool:
@@ -178,14 +178,14 @@ async def trim_flow(engine: Context, args: TrimFlowArgs, envelope: Envelope) -> 
         if any(result.action == KEPT for result in results):
             # A member is running again; the next sweep checks whether it has finished.
             return replace(begun, executions=executions)
-    return replace(await _remove_all(engine, removal, identity, envelope), executions=executions)
+    return replace(await remove_all(engine, removal, identity, envelope), executions=executions)
 
 
 def _removal(trim: TrimExecutionArgs) -> RemoveExecutionArgs:
     return RemoveExecutionArgs(**asdict(trim))
 
 
-async def _remove_all(
+async def remove_all(
     engine: Context, removal: _Removal, identity: str, envelope: Envelope
 ) -> RetentionSettled:
     """Delete an execution or flow and all the records that it owns, in as many commits as needed.

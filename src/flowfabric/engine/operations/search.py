@@ -16,8 +16,9 @@ from flowfabric.contracts.states import PublicState
 from flowfabric.core import filters, indexes
 from flowfabric.core.indexes import SEPARATOR, scope_of
 from flowfabric.core.projection import project
-from flowfabric.core.records import Execution, Flow, Lane, Payload, flow_identity
+from flowfabric.core.records import Execution, Flow, Lane, Payload, Reservation, flow_identity
 from flowfabric.core.rules.lanes import under_lane
+from flowfabric.core.rules.submissions import reservation_identity
 from flowfabric.core.state import blocking_detail, public_state
 from flowfabric.core.vocabulary import LeaseState
 from flowfabric.engine.operations import lists
@@ -34,7 +35,7 @@ from flowfabric.engine.operations.lists import (
     members,
 )
 from flowfabric.engine.operations.registry import operation
-from flowfabric.engine.operations.reindex import is_indexed
+from flowfabric.engine.operations.reindex import Coverage, coverage_of
 from flowfabric.errors import InvalidInput
 
 if TYPE_CHECKING:
@@ -114,7 +115,7 @@ class Search:
         self._namespace = namespace
         self._lanes = lanes
         self._scopes: dict[str, list[str]] = {}
-        self._is_indexed: bool | None = None
+        self._coverages: list[Coverage] | None = None
 
     @classmethod
     async def begin(cls, engine: Context, namespace: str | None) -> Search:
@@ -134,7 +135,10 @@ class Search:
         """Return the matching executions after a cursor. The filter's times must be in milliseconds."""
         plan = await self.plan(criteria, cursor)
         read = self.reader(plan, newest_first=newest_first)
-        if criteria.flow_id is not None:
+        if criteria.idempotency_key is not None:
+            read = await self._with_bound_execution(read, criteria.idempotency_key)
+            criteria = replace(criteria, idempotency_key=None)
+        elif criteria.flow_id is not None:
             read = self._flow_members(criteria.flow_id)
         elif plan.is_queue and newest_first and (not cursor or cursor.startswith(BY_SUBMISSION)):
             sorted_max = PAGES_SORTED * max(limit, 50)
@@ -148,13 +152,9 @@ class Search:
 
         async def keep(rows: list[Row]) -> list[tuple[Row, Execution]]:
             loaded = await load_executions(self.engine, set(members(rows)), self._namespace)
-            seen = (
-                under_lane(execution, self._lanes.get((execution.namespace, execution.lane_id)))
-                for execution in loaded
-            )
             matching = {
                 execution.execution_id: execution
-                for execution in seen
+                for execution in map(self._as_seen, loaded)
                 if filters.matches(execution, criteria)
             }
             return [
@@ -173,26 +173,55 @@ class Search:
             looked_back_to=None if stopped_at is None or plan.is_queue else stopped_at[0],
         )
 
+    async def topmost(self, executions: list[Execution], criteria: ExecutionFilter) -> list[Execution]:
+        """Return the executions that have no ancestor which matches the filter."""
+        above = {child.execution_id: child.parent_id for child in executions if child.parent_id}
+        covered = set[str]()
+        while above:
+            loaded = await load_executions(self.engine, set(above.values()), self._namespace)
+            matching = {one.execution_id for one in loaded if filters.matches(self._as_seen(one), criteria)}
+            covered.update(child for child, ancestor in above.items() if ancestor in matching)
+            parents = {one.execution_id: one.parent_id for one in loaded if one.parent_id}
+            above = {
+                child: parents[ancestor]
+                for child, ancestor in above.items()
+                if ancestor in parents and child not in covered
+            }
+        return [execution for execution in executions if execution.execution_id not in covered]
+
+    def _as_seen(self, execution: Execution) -> Execution:
+        return under_lane(execution, self._lanes.get((execution.namespace, execution.lane_id)))
+
     async def plan(self, criteria: ExecutionFilter, cursor: str | None = None) -> Plan:
         """Choose the index to read for a filter.
 
-        The choice is between the index for the filter's state and the index for its rarest tag. If a cursor
-        is given, the search stays in the order that the cursor uses.
+        The choice is between the indexes for the filter's state, its kind and its rarest tag. If a cursor is
+        given, the search stays in the order that the cursor uses.
         """
+        if criteria.idempotency_key is not None:
+            term = filters.key_term(criteria.idempotency_key)
+            return Plan(self.everywhere(indexes.TAGGED, term), order=BY_SUBMISSION)
         if criteria.flow_id is not None:
             return Plan([], is_queue=True)
+        if criteria.parent_id is not None and criteria.state in FAILED_STATES and await self._has_kinds():
+            return Plan(self.everywhere(indexes.TAGGED, filters.failed_child_term(criteria.parent_id)))
         if criteria.parent_id is not None:
             parents = await load_executions(self.engine, [criteria.parent_id], self._namespace)
             return Plan([(indexes.CHILDREN, parent.execution_id) for parent in parents])
         by_state = await self._plan_by_state(criteria)
-        terms = filters.search_terms(criteria.required_tags, retrying=criteria.retrying)
-        if not terms or (cursor and not cursor.startswith(BY_SUBMISSION)) or not await self.is_indexed():
+        if cursor and not cursor.startswith(BY_SUBMISSION):
             return by_state
+        terms = filters.search_terms(criteria.required_tags, retrying=criteria.retrying)
+        by_kind = await self._plan_by_kind(criteria, None if cursor else by_state)
+        if not terms or not await self.is_indexed():
+            return by_kind or by_state
         covers = (
             ("tags", "schedule", "retrying") if len(criteria.required_tags) + criteria.retrying == 1 else ()
         )
         plans = [Plan(self.everywhere(indexes.TAGGED, term), covers, order=BY_SUBMISSION) for term in terms]
-        if not cursor:
+        if by_kind is not None:
+            plans.append(by_kind)
+        elif not cursor:
             # If all indexes are too long to count, the first plan wins. Put the state's index first unless it
             # includes completed executions, which are the majority.
             is_rare = (
@@ -201,6 +230,22 @@ class Search:
             plans.insert(0 if is_rare else len(plans), by_state)
         sizes = [await self.count_rows(plan, ROWS_COMPARED) for plan in plans]
         return plans[sizes.index(min(sizes))]
+
+    async def _plan_by_kind(self, criteria: ExecutionFilter, by_state: Plan | None) -> Plan | None:
+        """Return the plan that reads the index of the filter's kind, unless ``by_state`` is better."""
+        if criteria.kind is None or not await self._has_kinds():
+            return None
+        scopes = self.everywhere(indexes.TAGGED, filters.kind_term(criteria.kind))
+        plan = Plan(scopes, ("kind",), order=BY_SUBMISSION)
+        if by_state is None or by_state.scopes == self.everywhere(indexes.CREATED):
+            return plan
+        # A state's index has its own order, such as that of the queue, so keep it while it is quick to read.
+        if "kind" in by_state.covers or await self.count_rows(by_state, ROWS_COMPARED) < ROWS_COMPARED:
+            return None
+        is_all_completed = criteria.state is PublicState.COMPLETED and by_state.since is None
+        return (
+            plan if is_all_completed or await self.count_rows(plan, ROWS_COMPARED) < ROWS_COMPARED else None
+        )
 
     async def _plan_by_state(self, criteria: ExecutionFilter) -> Plan:
         state, lane = criteria.state, criteria.lane
@@ -271,10 +316,15 @@ class Search:
 
     async def is_indexed(self) -> bool:
         """Return whether the failure and tag indexes cover all executions; see ``reindex``."""
-        if self._is_indexed is None:
-            results = [await is_indexed(self.engine, namespace) for namespace in self.namespaces]
-            self._is_indexed = all(results)
-        return self._is_indexed
+        return all(coverage.tags for coverage in await self._read_coverages())
+
+    async def _has_kinds(self) -> bool:
+        return all(coverage.kinds for coverage in await self._read_coverages())
+
+    async def _read_coverages(self) -> list[Coverage]:
+        if self._coverages is None:
+            self._coverages = [await coverage_of(self.engine, namespace) for namespace in self.namespaces]
+        return self._coverages
 
     def reader(self, plan: Plan, *, newest_first: bool = False) -> Read:
         """Return a function that reads a plan's rows in order."""
@@ -307,6 +357,22 @@ class Search:
             return [row for row in ordered if after is None or row < after][:limit]
 
         return read
+
+    async def _with_bound_execution(self, read: Read, idempotency_key: str) -> Read:
+        """Return a function that also reads the execution to which an idempotency key is bound now.
+
+        That execution may lack the key: an overlap policy can bind several keys to one execution.
+        """
+        identities = [reservation_identity(namespace, idempotency_key) for namespace in self.namespaces]
+        ids = [bound.execution_id for bound in await load_all(self.engine.store, Reservation, identities)]
+        executions = await load_executions(self.engine, ids, self._namespace)
+        bound_rows = [(execution.created_at, execution.execution_id) for execution in executions]
+
+        async def read_all(after: Row | None, limit: int) -> list[Row]:
+            rows = {*await read(after, limit), *(row for row in bound_rows if after is None or row < after)}
+            return sorted(rows, reverse=True)[:limit]
+
+        return read_all
 
     def _flow_members(self, flow_id: str) -> Read:
         """Return a function that reads a flow's members in the order in which they were added."""
@@ -365,6 +431,7 @@ async def summarize(
             reason=filters.reason_of(execution),
             reason_id=filters.reason_id_of(execution),
             failure_step=filters.failure_step_of(execution),
+            idempotency_key=execution.idempotency_key or None,
             input_preview=previews.get(execution.execution_id),
         )
         for execution in executions

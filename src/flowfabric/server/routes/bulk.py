@@ -21,6 +21,7 @@ from flowfabric.contracts.check import check
 from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.ids import Text, TimestampMs
 from flowfabric.engine.ids import new_uuid4
+from flowfabric.server.permissions import as_principal
 from flowfabric.server.routes.views import convert_fields, outcome_response, view
 from flowfabric.server.routing import plain_route, text
 
@@ -45,14 +46,14 @@ class BulkDocument(msgspec.Struct, forbid_unknown_fields=True):
 
 @plain_route("POST", "/v1/bulk", "start_bulk", body=BulkDocument, statuses={200: BulkPreview, 202: BulkView})
 async def start_bulk(request: ApiRequest) -> Response:
-    """Replay, cancel, pause or unpause all executions that match a filter, or preview the action."""
+    """Replay, cancel, pause, unpause or delete all executions that match a filter, or preview the action."""
     fields = msgspec.structs.asdict(convert_fields(BulkDocument, await request.json()))
     namespace, is_dry_run = request.own_namespace, fields.pop("dry_run")
     key = request.request_id
     bulk_id = new_uuid4() if key is None else str(uuid.uuid5(uuid.NAMESPACE_OID, f"bulk\n{namespace}\n{key}"))
     command = StartBulkArgs(bulk_id=bulk_id, namespace=namespace, **fields)
     if is_dry_run:
-        check(command)
+        check(as_principal(request.principal, command))
         preview = PreviewBulkArgs(act=command.act, filter=command.filter)
         return outcome_response(request, await request.engine.execute(preview, namespace=namespace))
     response = outcome_response(request, await request.execute(command))

@@ -225,14 +225,21 @@ class Statements:
         return f"({read_entries}) UNION ALL {self._pending_flag}"
 
     def rewrite_entries(self, rewrites: list[Rewrite], trimmed: int, upto: int) -> tuple[str, Values]:
-        """Build the statement that rewrites or deletes event log entries when the log is trimmed."""
+        """Build the statement that rewrites or deletes event log entries; see ``PackedLog``."""
         kept = [rewrite for rewrite in rewrites if rewrite.data is not None]
         values = Values([trimmed, upto, [rewrite.sequence for rewrite in rewrites if rewrite.data is None]])
         values += [[rewrite.sequence for rewrite in kept], [rewrite.data for rewrite in kept]]
         values.append([rewrite.sequence for rewrite in rewrites for _ in rewrite.topics])
         values.append([topic for rewrite in rewrites for topic in rewrite.topics])
+        values.append([rewrite.before for rewrite in kept])
+        # FOR UPDATE makes the comparison see a concurrent rewrite, which the statement's snapshot may lack.
         return (
-            f"WITH moved AS (UPDATE {self.schema}.state SET trimmed_event = $2 WHERE trimmed_event = $1 "
+            f"WITH unchanged AS (SELECT FROM {self.schema}.log, "
+            "unnest($4::bigint[], $8::bytea[]) AS old (sequence, data) WHERE log.sequence = ANY($4) "
+            "AND log.sequence = old.sequence AND log.data = old.data "
+            "ORDER BY log.sequence FOR UPDATE OF log), "
+            f"moved AS (UPDATE {self.schema}.state SET trimmed_event = $2 WHERE trimmed_event = $1 "
+            "AND (SELECT count(*) FROM unchanged) = cardinality($4) "
             f"RETURNING id), removed AS (DELETE FROM {self.schema}.log USING moved "
             "WHERE sequence = ANY($3)), "
             f"changed AS (UPDATE {self.schema}.log SET data = kept.data FROM moved, "

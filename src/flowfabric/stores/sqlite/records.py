@@ -373,7 +373,12 @@ def rewrite_entries(connection: Connection, rewrites: list[Rewrite], trimmed: in
     """Rewrite or delete event log entries in the open transaction; see ``PackedLog.rewrite_entries``."""
     if trimmed_events(connection) != trimmed:
         return
-    for sequence, data, topics in rewrites:
+    unchanged = "SELECT 1 FROM ff_log WHERE sequence = ? AND data = ?"
+    if not all(
+        one.data is None or connection.rows(unchanged, (one.sequence, one.before)) for one in rewrites
+    ):
+        return
+    for sequence, data, topics, _ in rewrites:
         if data is None:
             connection.run("DELETE FROM ff_log WHERE sequence = ?", (sequence,))
         else:

@@ -449,8 +449,8 @@ class ValkeyStore(PackedLog):
     async def rewrite_entries(self, rewrites: list[Rewrite], trimmed: int, upto: int) -> None:
         home = self._shards.home
         arguments: list[records.Argument] = [trimmed, upto]
-        for sequence, data, topics in rewrites:
-            arguments += (sequence, data or b"", records.encode(topics))
+        for sequence, data, topics, before in rewrites:
+            arguments += (sequence, data or b"", records.encode(topics), before if data else b"")
         await self._client.invoke(
             home.slot, "rewrite_entries", [home.state, home.log, home.topics], arguments
         )

@@ -17,6 +17,7 @@ from flowfabric.contracts.executions import ExpireReason
 from flowfabric.contracts.flows import CreateFlowArgs
 from flowfabric.contracts.ids import FlowId, LeaseFence, budget_id_of, partition_of, quota_policy_id_of
 from flowfabric.contracts.keyring import WaitpointToken
+from flowfabric.contracts.logs import NewLogRecord
 from flowfabric.contracts.partitions import Partition
 from flowfabric.contracts.quotas import CreateQuotaPolicyArgs
 from flowfabric.contracts.suspensions import FreshWaitpoint
@@ -79,7 +80,9 @@ def command_types() -> dict[str, tuple[CommandType, dict[str, Any]]]:
     return {name: named[name] for name in sorted(named) if name not in NOT_ABOUT_ONE}
 
 
-NOT_ABOUT_ONE: Final = frozenset({"rebind_idempotency_key", "reserve_idempotency_key", "tail_events"})
+NOT_ABOUT_ONE: Final = frozenset(
+    {"free_key", "rebind_idempotency_key", "reserve_idempotency_key", "tail_events"}
+)
 """Commands that have an ``execution_id`` field but do not act on that execution."""
 
 
@@ -174,6 +177,12 @@ _VALUES_BY_OPERATION: Final[dict[str, dict[str, Any]]] = {
     "revoke_answer": {"person": "ada"},
     "request_lock": {"lock": "lock"},
     "write_notes": {"notes": b"{}"},
+    "append_logs": {
+        "first": 0,
+        "records": (NewLogRecord(age_ms=0, severity=20, level="INFO", logger="app", message="text"),),
+    },
+    "change_quota_key": {"quota_key": "key"},
+    "index_key": {"idempotency_key": "key"},
     "append_frame": {"payload": b"frame"},
     "record_spend": {"deltas": {"tokens": 1}},
 }

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 
 from flowfabric.contracts.executions import (
+    INPUT_MISFIT,
     DelayedNotPromoted,
     DelayedPromoted,
     DelayExecutionArgs,
@@ -104,6 +105,7 @@ def hold_back_execution(work: Work, args: HoldBackExecutionArgs) -> HoldBackExec
     )
     yield_lease(work, execution, HELD_BACK, blocker)
     execution.held_back_count, execution.held_back_by = times + 1, args.release
+    execution.has_unfit_input = args.reason.startswith(INPUT_MISFIT)
     if not args.has_begun:
         execution.set_version(0)
     outcome = ExecutionHeldBack(

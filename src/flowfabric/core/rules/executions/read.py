@@ -165,16 +165,21 @@ def read_execution_context(work: Work, args: ReadExecutionContextArgs) -> Execut
     )
 
 
-@rule(ReadRunArgs, reads=first_result, query=True)
+def _run_keys(args: ReadRunArgs) -> tuple[Key, ...]:
+    return (
+        (*first_result(args), key_for(Payload, args.execution_id)) if args.with_input else first_result(args)
+    )
+
+
+@rule(ReadRunArgs, reads=_run_keys, query=True)
 def read_run(work: Work, args: ReadRunArgs) -> RunView:
     """Return an execution's state and progress and, once it has ended, its result or failure."""
     execution = work.execution(args.execution_id)
     result = result_of(work, execution) if is_terminal(execution) else None
-    payload, traceback = None, ""
-    if execution.outcome in FAILURES:
-        payload = work.read(Payload, args.execution_id)
-        if execution.attempt is not None and execution.attempt.generation == execution.replay_count:
-            [traceback] = tracebacks_of(work, execution, [execution.attempt])
+    has_failed, attempt, traceback = execution.outcome in FAILURES, execution.attempt, ""
+    payload = work.read(Payload, args.execution_id) if has_failed or args.with_input else None
+    if has_failed and attempt is not None and attempt.generation == execution.replay_count:
+        [traceback] = tracebacks_of(work, execution, [attempt])
     return RunView(
         execution_id=execution.execution_id,
         execution_kind=execution.execution_kind,
@@ -190,9 +195,15 @@ def read_run(work: Work, args: ReadRunArgs) -> RunView:
         rollback=rollback_info(execution),
         progress_pct=execution.progress_pct,
         progress_message=execution.progress_message,
+        progress_position=execution.progress_position,
         notes_version=execution.notes_version,
         completed_at=execution.completed_at,
         failure_step=failure_step_of(execution),
         failure_traceback=traceback,
         input=None if payload is None else payload.data,
+        input_encoding=None if payload is None else execution.payload_encoding,
+        idempotency_key=execution.idempotency_key or None,
+        tags=execution.tags,
+        created_at=execution.created_at,
+        running_steps=execution.running_steps,
     )

@@ -451,4 +451,5 @@ def claimed_work(work: Work, execution: Execution, payload: Payload, *, resumed:
         retry_count=execution.retry_count,
         lost_leases=execution.lost_leases,
         cached_by=execution.cached_by,
+        stale_quota_key=execution.quota_key if execution.has_stale_quota_key else None,
     )

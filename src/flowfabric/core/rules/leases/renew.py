@@ -25,12 +25,14 @@ from flowfabric.contracts.leases import (
     RevokeLeaseResult,
 )
 from flowfabric.contracts.states import LifecyclePhase
+from flowfabric.contracts.steps import RunningStep
 from flowfabric.core.commands import EndReclaimGraceArgs, ExpireLeaseArgs, Settled
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.executions.read import find_execution
 from flowfabric.core.rules.shared.fencing import fenced
 from flowfabric.core.rules.shared.operator_log import log_action
 from flowfabric.core.rules.shared.transitions import extend_lease, mark_lease_lost, release_quota_slot
+from flowfabric.core.steps import branch_and_name
 from flowfabric.core.vocabulary import LeaseState
 
 if TYPE_CHECKING:
@@ -50,7 +52,15 @@ def renew_lease(work: Work, args: RenewLeaseArgs) -> RenewLeaseResult:
     """
     execution = work.execution(args.execution_id)
     fenced(work, execution, args.fence, attempt_index=args.attempt_index)
-    lease = extend_lease(work, work.edit(execution), args.lease_ttl_ms, alone=args.alone)
+    execution = work.edit(execution)
+    lease = extend_lease(work, execution, args.lease_ttl_ms, alone=args.alone)
+    if args.running_steps or lease.running_steps:
+        steps = []
+        for step in args.running_steps:
+            branch, name = branch_and_name(step.journal_name)
+            started_at = max(work.now - step.running_ms, lease.acquired_at)
+            steps.append(RunningStep(name=name, started_at=started_at, branch=branch))
+        execution.lease = replace(lease, running_steps=tuple(steps))
     return LeaseRenewed(expires_at=lease.expires_at)
 
 

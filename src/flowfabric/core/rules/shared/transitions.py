@@ -371,7 +371,7 @@ def release_lease(work: Work, execution: Execution, reason: str) -> None:
         note_stopping(work, execution)
     count_lease_time(work, execution)
     execution.lease = None
-    execution.held_back_count, execution.cached_by = 0, ""
+    execution.held_back_count, execution.has_unfit_input, execution.cached_by = 0, False, ""
     if attempt.timeout_at is not None:
         remaining = max(0, attempt.timeout_at - work.now)
         execution.attempt = replace(attempt, timeout_ms=remaining, timeout_at=None)
@@ -593,6 +593,7 @@ def reopen_execution(work: Work, execution: Execution, *, keep_journal: bool) ->
     execution.reason_id, execution.restarted_at = "", None
     execution.due_at, execution.ran_ms = work.now, 0
     execution.progress_pct = execution.progress_message = execution.progress_updated_at = None
+    execution.progress_position = ()
     execution.has_result = False
     if execution.lock is not None:
         request_again(work, execution, keep_journal=keep_journal)

@@ -63,15 +63,21 @@ local function read_entries(keys, arguments)
   return {numbers, #numbers > 0 and server.call('HMGET', keys[2], unpack(numbers)) or {}}
 end
 
--- Rewrite or delete trimmed log entries, and advance the trim position.
+-- Rewrite or delete log entries, and advance the trim position.
 --
 -- ARGV  1 the expected trim position; nothing is changed if it differs   2 the new trim position
---       then for each entry: its number, its remaining data or '' to delete it, the topics to remove
+--       then for each entry: its number, its remaining data or '' to delete it, the topics to remove,
+--       and the data that it must have now unless it is deleted
 local function rewrite_entries(keys, arguments)
   if (server.call('HGET', keys[1], 'trimmed') or '0') ~= arguments[1] then
     return 0
   end
-  for i = 3, #arguments, 3 do
+  for i = 3, #arguments, 4 do
+    if arguments[i + 1] ~= '' and server.call('HGET', keys[2], arguments[i]) ~= arguments[i + 3] then
+      return 0
+    end
+  end
+  for i = 3, #arguments, 4 do
     local number, data, members = arguments[i], arguments[i + 1], cmsgpack.unpack(arguments[i + 2])
     local suffix = topic_suffix(number)
     for index, topic in ipairs(members) do
@@ -80,7 +86,7 @@ local function rewrite_entries(keys, arguments)
     if data == '' then
       server.call('HDEL', keys[2], number)
       members[#members + 1] = suffix
-    elseif server.call('HEXISTS', keys[2], number) == 1 then
+    else
       server.call('HSET', keys[2], number, data)
     end
     if #members > 0 then

@@ -1,0 +1,34 @@
+"""Deleting finished executions and flows on request, with all the data that they hold."""
+
+from __future__ import annotations
+
+from flowfabric.contracts.base import Command, Outcome
+from flowfabric.contracts.ids import Amount, ExecutionId, FlowId, Text
+
+
+class ExecutionsDeleted(Outcome, tag="Deleted"):
+    """The executions are gone, or would be if the command were not a dry run."""
+
+    executions: Amount
+    """The number of executions, including descendants and failure hooks."""
+
+
+class DeleteExecutionArgs(Command[ExecutionsDeleted]):
+    """Delete a finished execution with its attached descendants, whatever the retention settings say.
+
+    Its idempotency key is freed, and its events lose their tags and texts.
+    """
+
+    execution_id: ExecutionId
+    reason: Text = ""
+    """The reason for the deletion, recorded in the operator log."""
+    dry_run: bool = False
+    """Whether to only check that the execution can be deleted, and to count."""
+
+
+class DeleteFlowArgs(Command[ExecutionsDeleted]):
+    """Delete a flow whose members have all ended, and each member as ``DeleteExecutionArgs`` does."""
+
+    flow_id: FlowId
+    reason: Text = ""
+    dry_run: bool = False

@@ -1,0 +1,129 @@
+"""Requested deletions: marking executions and flows, freeing their keys, and erasing their events.
+
+A marked record is invisible to all callers, and stays in an index until ``engine.operations.deletions`` has
+removed all its data, so an interrupted deletion is always finished.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from msgspec.structs import replace
+
+from flowfabric import errors
+from flowfabric.core.commands import BeginDeletionArgs, BeginFlowDeletionArgs, FreeKeyArgs
+from flowfabric.core.events import Event, Family
+from flowfabric.core.filters import digest
+from flowfabric.core.records import Execution, Flow, FlowProgress, Reservation, flow_identity, key_for
+from flowfabric.core.registry import execution_subject, no_subject, rule
+from flowfabric.core.rules.failure_hooks import has_open_hook
+from flowfabric.core.rules.shared.operator_log import log_action
+from flowfabric.core.rules.submissions import reservation_identity
+from flowfabric.core.state import is_terminal, public_state
+
+if TYPE_CHECKING:
+    from flowfabric.core.work import Envelope, Work
+
+DELETED: Final = "deleted"
+FLOW_DELETED: Final = "flow_deleted"
+KEPT_IN_EVENTS: Final = frozenset({
+    "attempt_id", "budget_id", "effect", "failure_category", "kind", "lane_id", "lease_id",
+    "previous_worker_instance_id", "signal_id", "suspension_id", "waitpoint_id", "worker_id",
+    "worker_instance_id",
+})  # fmt: skip
+"""The text fields that the events of a deleted execution keep. None of them comes from its data."""
+
+
+@rule(BeginDeletionArgs, subject=no_subject, reads=lambda args: (execution_subject(args),))
+def begin_deletion(work: Work, args: BeginDeletionArgs) -> bool:
+    """Mark a finished execution as deleted, and return whether this command has marked it.
+
+    Raises:
+        ExecutionNotTerminal: the execution or its failure hook has not ended.
+    """
+    execution = work.read(Execution, args.execution_id)
+    if (
+        execution is None
+        or execution.is_deleted
+        or work.envelope.namespace not in (None, execution.namespace)
+    ):
+        return False
+    if not is_terminal(execution):
+        raise not_ended(execution)
+    if has_open_hook(work, execution):
+        raise errors.ExecutionNotTerminal(
+            f"The failure hook of {args.execution_id} has not ended. Wait for it or cancel it first.",
+            execution_id=args.execution_id,
+        )
+    execution = work.edit(execution)
+    execution.removing_since, execution.is_deleted, execution.tags = work.now, True, {}
+    if args.is_named:
+        log_action(
+            work, DELETED, execution=execution, reason=args.reason, request=request_mark(work.envelope)
+        )
+    return True
+
+
+@rule(
+    BeginFlowDeletionArgs,
+    subject=no_subject,
+    reads=lambda args: (key_for(Flow, flow_identity(args.flow_id)),),
+)
+def begin_flow_deletion(work: Work, args: BeginFlowDeletionArgs) -> bool:
+    """Mark a flow as deleted, and return whether this command has marked it.
+
+    Raises:
+        ExecutionNotTerminal: the flow has not counted the end of every member.
+    """
+    identity = flow_identity(args.flow_id)
+    flow, progress = work.read(Flow, identity), work.read(FlowProgress, identity)
+    if flow is None or progress is None or flow.is_deleted:
+        return False
+    if sum(progress.outcomes.values()) < flow.node_count:
+        raise errors.ExecutionNotTerminal(
+            f"The flow {args.flow_id} has not ended. Wait for it or cancel it first.", flow_id=args.flow_id
+        )
+    flow = work.edit(flow)
+    flow.removing_since, flow.is_deleted = work.now, True
+    log_action(work, FLOW_DELETED, flow=flow, reason=args.reason, request=request_mark(work.envelope))
+    return True
+
+
+@rule(
+    FreeKeyArgs,
+    subject=no_subject,
+    reads=lambda args: (key_for(Reservation, reservation_identity(args.namespace, args.idempotency_key)),),
+)
+def free_key(work: Work, args: FreeKeyArgs) -> bool:
+    """Free an idempotency key if it is bound to the given execution, and return whether it was."""
+    bound = work.read(Reservation, reservation_identity(args.namespace, args.idempotency_key))
+    if bound is None or bound.execution_id != args.execution_id:
+        return False
+    work.remove(bound)
+    return True
+
+
+def not_ended(execution: Execution, role: str = "") -> errors.ExecutionNotTerminal:
+    """Build the refusal of a deletion that an open execution prevents. ``role`` says how it is related."""
+    named = f"{execution.execution_id}, {role}," if role else execution.execution_id
+    return errors.ExecutionNotTerminal(
+        f"{named} is {public_state(execution)}. Wait for it to end or cancel it, and delete again.",
+        execution_id=execution.execution_id,
+        lifecycle_phase=execution.phase,
+    )
+
+
+def request_mark(envelope: Envelope) -> str:
+    """Return the value by which the operator log recognises a deletion whose reply was lost."""
+    return digest(envelope.request_id)[:12]
+
+
+def erased(event: Event) -> Event:
+    """Return an event of a deleted execution without its tags, and without texts that may hold its data."""
+    if event.family is Family.OPERATOR:
+        return replace(event, tags={})
+    data = {
+        name: "" if isinstance(value, str) and name not in KEPT_IN_EVENTS else value
+        for name, value in event.data.items()
+    }
+    return replace(event, tags={}, data={} if event.family is Family.TAG else data)

@@ -1,0 +1,284 @@
+"""Deleting executions and flows on request.
+
+A deletion checks that nothing open depends on the data, and marks its record. It then deletes the dependants,
+frees the idempotency keys, erases the events, and removes the records as retention does. Each of these steps
+can be repeated, and the marked record goes last, so a background duty can finish an interrupted deletion.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Final
+
+from flowfabric import errors
+from flowfabric.contracts.deletions import DeleteExecutionArgs, DeleteFlowArgs, ExecutionsDeleted
+from flowfabric.core.commands import (
+    BeginDeletionArgs,
+    BeginFlowDeletionArgs,
+    FinishDeletionArgs,
+    FreeKeyArgs,
+    RemoveExecutionArgs,
+    RemoveFlowArgs,
+)
+from flowfabric.core.events import Family
+from flowfabric.core.indexes import CHILDREN, WAITERS, scope_of
+from flowfabric.core.records import Execution, Flow, flow_identity
+from flowfabric.core.rules.deletions import DELETED, erased, not_ended, request_mark
+from flowfabric.core.rules.retention import KEPT
+from flowfabric.core.state import is_terminal
+from flowfabric.engine.operations.lists import (
+    index_pages,
+    load_all,
+    load_executions,
+    load_member_ids,
+    load_one,
+    load_records,
+    members,
+)
+from flowfabric.engine.operations.registry import decide_one, operation, unwrap
+from flowfabric.engine.operations.reindex import reservation_pages
+from flowfabric.engine.operations.retention import remove_all
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Sequence
+
+    from flowfabric.core.work import Envelope
+    from flowfabric.engine.context import Context
+
+PAGE: Final = 256
+REMOVED_AT_ONCE: Final = 32
+"""The number of executions whose records are loaded and removed concurrently."""
+
+
+@operation(DeleteExecutionArgs)
+async def delete_execution(
+    engine: Context, args: DeleteExecutionArgs, envelope: Envelope
+) -> ExecutionsDeleted:
+    """Delete an execution and its dependants.
+
+    Raises:
+        ExecutionNotFound: the execution does not exist.
+        ExecutionNotEligible: the execution is an attached child or a flow member.
+        ExecutionNotTerminal: the execution, a dependant, or an execution that reads from them has not ended.
+    """
+    [result] = await delete_executions(
+        engine, [args.execution_id], args.reason, envelope, dry_run=args.dry_run
+    )
+    if isinstance(result, errors.ExecutionNotFound) and await _was_deleted(engine, args, envelope):
+        return ExecutionsDeleted(executions=1)
+    return ExecutionsDeleted(executions=unwrap(result))
+
+
+async def delete_executions(
+    engine: Context, ids: Sequence[str], reason: str, envelope: Envelope, *, dry_run: bool = False
+) -> list[int | Exception]:
+    """Delete executions together. Return the size of each one's tree, or the error that has refused it."""
+    loaded = {execution.execution_id: execution for execution in await load_all(engine.store, Execution, ids)}
+    results: dict[str, int | Exception] = {}
+    for execution_id in ids:
+        try:
+            results[execution_id] = await _require_deletable(engine, execution_id, loaded, envelope)
+        except (errors.NotFound, errors.StateRefusal) as refusal:
+            results[execution_id] = refusal
+    allowed = [execution_id for execution_id, result in results.items() if isinstance(result, int)]
+    if allowed:
+        _require_erasable_events(engine)
+    if allowed and not dry_run:
+        beginnings = [
+            (BeginDeletionArgs(execution_id=execution_id, reason=reason, is_named=True), envelope)
+            for execution_id in allowed
+        ]
+        begun = zip(allowed, await engine.decide(beginnings), strict=True)
+        results |= {execution_id: result for execution_id, result in begun if isinstance(result, Exception)}
+        await _finish(engine, allowed, envelope)
+    return [results[execution_id] for execution_id in ids]
+
+
+@operation(DeleteFlowArgs)
+async def delete_flow(engine: Context, args: DeleteFlowArgs, envelope: Envelope) -> ExecutionsDeleted:
+    """Delete a flow, its members and their dependants.
+
+    Raises:
+        FlowNotFound: the flow does not exist.
+        ExecutionNotTerminal: a member, a dependant, or an execution that reads from them has not ended.
+    """
+    flow = await load_one(engine.store, Flow, flow_identity(args.flow_id))
+    is_expiring = flow is not None and flow.removing_since is not None and not flow.is_deleted
+    if flow is None or is_expiring or envelope.namespace not in (None, flow.namespace):
+        raise errors.FlowNotFound(flow_id=args.flow_id)
+    count = 0
+    async for ids in _member_pages(engine, flow):
+        count += await _require_ended(engine, await load_executions(engine, ids, None), "a member")
+    _require_erasable_events(engine)
+    if not args.dry_run:
+        await decide_one(engine, BeginFlowDeletionArgs(flow_id=args.flow_id, reason=args.reason), envelope)
+        await _finish_flow(engine, flow.identity, envelope)
+    return ExecutionsDeleted(executions=count)
+
+
+@operation(FinishDeletionArgs)
+async def finish_deletion(engine: Context, args: FinishDeletionArgs, envelope: Envelope) -> bool:
+    """Continue an interrupted deletion, and return whether it is complete."""
+    [record] = await load_records(engine.store, [args.key])
+    if isinstance(record, Flow):
+        return await _finish_flow(engine, record.identity, envelope)
+    return record is None or await _finish(engine, [record.identity], envelope)
+
+
+# Checking
+
+
+async def _require_deletable(
+    engine: Context, execution_id: str, loaded: dict[str, Execution], envelope: Envelope
+) -> int:
+    """Return the size of the tree that deleting an execution removes, or raise the reason to refuse."""
+    execution = loaded.get(execution_id)
+    is_expiring = execution is not None and execution.removing_since is not None and not execution.is_deleted
+    if execution is None or is_expiring or envelope.namespace not in (None, execution.namespace):
+        raise errors.ExecutionNotFound(execution_id=execution_id)
+    if execution.is_deleted:
+        return 1
+    if execution.flow_id is not None:
+        raise errors.ExecutionNotEligible(
+            f"{execution_id} is a member of the flow {execution.flow_id}. Delete the flow instead.",
+            execution_id=execution_id,
+            flow_id=execution.flow_id,
+        )
+    if execution.parent_id is not None and await load_executions(engine, [execution.parent_id], None):
+        raise errors.ExecutionNotEligible(
+            f"{execution_id} is a child of {execution.parent_id}. Delete that parent instead.",
+            execution_id=execution_id,
+            parent_id=execution.parent_id,
+        )
+    return await _require_ended(engine, [execution], "")
+
+
+async def _require_ended(engine: Context, executions: Sequence[Execution], role: str) -> int:
+    """Count executions and their dependants, and raise if one of them, or a reader of them, is open."""
+    count = len(executions)
+    for execution in executions:
+        own_id = execution.execution_id
+        if not is_terminal(execution):
+            raise not_ended(execution, role)
+        waiters = scope_of(execution.namespace, own_id)
+        rows = await engine.store.read_index(WAITERS, waiters, limit=1) if execution.is_awaited else []
+        for reader in await load_executions(engine, [*members(rows), *execution.fork_ids], None):
+            if not is_terminal(reader):
+                raise not_ended(reader, f"which still reads from {own_id}")
+        async for ids in _dependant_pages(engine, execution):
+            dependants = await load_executions(engine, ids, None)
+            count += await _require_ended(engine, dependants, f"which belongs to {own_id}")
+    return count
+
+
+def _require_erasable_events(engine: Context) -> None:
+    if not hasattr(engine.store, "rewrite_events"):
+        raise errors.InvalidInput(
+            "This store has no rewrite_events method, so a deleted run's data would stay in its event log.",
+            field="store",
+        )
+
+
+async def _was_deleted(engine: Context, args: DeleteExecutionArgs, envelope: Envelope) -> bool:
+    """Return whether this very request has deleted the execution before, and its reply was lost."""
+    after = 0
+    while events := await engine.store.read_events(
+        after, families=frozenset({Family.OPERATOR}), execution_id=args.execution_id, limit=PAGE
+    ):
+        for stored in events:
+            event, after = stored.event, stored.sequence
+            is_own = event.name == DELETED and event.data.get("request") == request_mark(envelope)
+            if is_own and envelope.namespace in (None, event.namespace):
+                return True
+    return False
+
+
+async def _dependant_pages(engine: Context, execution: Execution) -> AsyncIterator[list[str]]:
+    """Yield the ids of an execution's attached children, and of its failure hooks, which copy its input."""
+    if execution.hook_ids:
+        yield list(execution.hook_ids)
+    if execution.next_child:
+        async for rows in index_pages(engine.store, CHILDREN, execution.execution_id, PAGE):
+            yield members(rows)
+
+
+async def _member_pages(engine: Context, flow: Flow) -> AsyncIterator[list[str]]:
+    for first in range(0, flow.node_count, PAGE):
+        yield list((await load_member_ids(engine.store, flow, first, PAGE)).values())
+
+
+# Removing
+
+
+async def _finish_flow(engine: Context, identity: str, envelope: Envelope) -> bool:
+    flow = await load_one(engine.store, Flow, identity)
+    if flow is None or not flow.is_deleted:
+        return flow is None
+    results = [await _mark_and_finish(engine, ids, envelope) async for ids in _member_pages(engine, flow)]
+    if all(results):
+        await remove_all(engine, RemoveFlowArgs(flow_identity=identity), identity, envelope)
+    return all(results)
+
+
+async def _mark_and_finish(engine: Context, ids: Sequence[str], envelope: Envelope) -> bool:
+    """Delete the dependants of a marked record, and return whether they are gone.
+
+    A dependant that was replayed since the check is left for a later try, after it has ended.
+    """
+    results = await engine.decide([(BeginDeletionArgs(execution_id=member), envelope) for member in ids])
+    for result in results:
+        if not isinstance(result, errors.ExecutionNotTerminal):
+            unwrap(result)
+    return await _finish(engine, ids, envelope)
+
+
+async def _finish(engine: Context, ids: Sequence[str], envelope: Envelope) -> bool:
+    """Remove all data of the executions that are marked, and return whether none of the given ones is left.
+
+    An execution is left if its handler still occupies a quota slot, or if one of its dependants is left.
+    """
+    stored = await load_all(engine.store, Execution, ids)
+    marked = [execution for execution in stored if execution.is_deleted]
+    await _free_keys(engine, marked, envelope)
+    await getattr(engine.store, "rewrite_events")([one.execution_id for one in marked], erased)  # noqa: B009
+    removable = []
+    for execution in marked:
+        pages = _dependant_pages(engine, execution)
+        results = [await _mark_and_finish(engine, dependants, envelope) async for dependants in pages]
+        if all(results):
+            removable.append(execution.execution_id)
+    left = len(stored) - len(removable)
+    for first in range(0, len(removable), REMOVED_AT_ONCE):
+        removals = [
+            remove_all(engine, RemoveExecutionArgs(execution_id=member, is_requested=True), member, envelope)
+            for member in removable[first : first + REMOVED_AT_ONCE]
+        ]
+        for result in await asyncio.gather(*removals, return_exceptions=True):
+            if isinstance(result, BaseException):
+                raise result
+            left += result.action == KEPT
+    return not left
+
+
+async def _free_keys(engine: Context, executions: Sequence[Execution], envelope: Envelope) -> None:
+    """Free the idempotency keys that are bound to executions."""
+    keys = {
+        (one.namespace, one.idempotency_key, one.execution_id) for one in executions if one.idempotency_key
+    }
+    # An overlap policy can bind further keys to an execution with a lock, and earlier releases did not store
+    # the key in the execution. Only the reservations know about those.
+    doubtful = {
+        one.execution_id
+        for one in executions
+        if one.lock or one.forked_lock or (one.keyed_until is not None and not one.idempotency_key)
+    }
+    if doubtful:
+        async for page in reservation_pages(engine.store):
+            bound = (one for one in page if one.execution_id in doubtful)
+            keys.update((one.namespace, one.idempotency_key, one.execution_id) for one in bound)
+    freeing = [
+        (FreeKeyArgs(namespace=namespace, idempotency_key=key, execution_id=execution_id), envelope)
+        for namespace, key, execution_id in sorted(keys)
+    ]
+    for result in await engine.decide(freeing):
+        unwrap(result)

@@ -1,0 +1,47 @@
+"""Computing the lock and the quota key of an execution whose submitter could not compute them."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from flowfabric.codec import Undecodable
+from flowfabric.contracts.executions import INPUT_MISFIT
+from flowfabric.contracts.journal import ListStepsArgs
+from flowfabric.contracts.locks import RequestLockArgs
+from flowfabric.contracts.quotas import ChangeQuotaKeyArgs
+from flowfabric.handlers.interrupts import ExecutionSuspendedInterrupt
+
+if TYPE_CHECKING:
+    from flowfabric.contracts.base import Command
+    from flowfabric.handlers import Handler
+    from flowfabric.task.lease import LeasedEngine
+
+
+async def settle_keys(handler: Handler[..., Any], leased: LeasedEngine) -> None:
+    """Return an execution to its queue with a missing lock or a corrected quota key, and end this run.
+
+    If the execution has the right lock and key already, do nothing.
+    """
+    claim = leased.lease.claim
+    fields: dict[str, Any] = {
+        "execution_id": claim.execution_id,
+        "fence": claim.fence,
+        "attempt_index": claim.attempt_index,
+    }
+    command: Command[Any] | None = None
+    try:
+        if claim.stale_quota_key is not None and handler.quota_key is not None:
+            key = handler.quota_key_of(claim.input_payload, claim.payload_encoding or "json") or ""
+            command = None if key == claim.stale_quota_key else ChangeQuotaKeyArgs(**fields, quota_key=key)
+        if command is None and claim.lock is None:
+            lock = handler.lock_of(claim.input_payload, claim.payload_encoding)
+            command = None if lock is None else RequestLockArgs(**fields, lock=lock)
+    except Undecodable as error:
+        leased.has_begun = bool((await leased.execute(ListStepsArgs(execution_id=claim.execution_id))).steps)
+        leased.hold_back(f"{INPUT_MISFIT}: {error}")
+    if command is None:
+        return
+    async with leased.lease.leaving():
+        await leased.execute(command)
+        leased.gone = leased.lease.is_given_up = True
+    raise ExecutionSuspendedInterrupt

@@ -1,0 +1,148 @@
+"""``run.replay(input=...)``."""
+
+from dataclasses import dataclass
+
+import pytest
+
+from flowfabric import FlowFabric, Task, errors
+from flowfabric.audit import audit
+from flowfabric.codec import Encrypt
+from flowfabric.contracts import CreateExecutionArgs
+from flowfabric.core.records import Execution
+from flowfabric.engine.ids import new_execution_id
+from flowfabric.engine.operations.lists import load_one
+from flowfabric.testing.dump import dump
+from tests.simulations import everywhere
+
+
+@dataclass
+class Parcel:
+    zip: str
+    customer: str = "acme"
+
+
+def shipping(ff, **options):
+    async def ship(task: Task, parcel: Parcel) -> list:
+        packed = await task.step("pack", str.upper, parcel.zip)
+        return [packed, await task.step("label", int, parcel.zip), task.lock]
+
+    return ff.handler(**options)(ship)
+
+
+async def submit_unchecked(ff, payload, **fields):
+    creation = CreateExecutionArgs(
+        execution_id=new_execution_id(),
+        namespace="default",
+        lane_id="default",
+        execution_kind="ship",
+        input_payload=payload,
+        priority=0,
+        creator_identity="",
+        declared_parts=(),
+        **fields,
+    )
+    return ff.run((await ff.engine.execute(creation)).execution_id)
+
+
+@everywhere
+async def test_the_run_keeps_its_id_key_and_journal_and_its_submission_stays_a_duplicate(ff, simulating):
+    ship = shipping(ff)
+    async with simulating(ff):
+        run = await ff.submit(ship, Parcel("x"), idempotency_key="parcel")
+        await run.wait()
+        with pytest.raises(errors.InvalidInput, match="zip"):
+            await run.replay(input={"zip": 10115})
+        assert await run.state() == "failed"
+        await run.replay(input={"zip": "10115"}, keep_journal=True)
+        assert await run.result() == ["X", 10115, None]
+        await run.replay(input=ship.bind(Parcel("7")))
+        assert await run.result() == ["7", 7, None]
+        again = await ff.submit(ship, Parcel("x"), idempotency_key="parcel")
+        assert (again.duplicate, again.execution_id) == (True, run.execution_id)
+        assert await ff.runs(state="failed").count() == 0
+
+
+@everywhere
+async def test_only_an_open_run_that_is_held_back_for_its_input_takes_a_new_one(ff, sim):
+    ship = shipping(ff)
+    delayed, held = await ff.submit(ship, Parcel("1"), delay=3_600), await submit_unchecked(ff, b'{"zip": 5}')
+    await sim.settle()
+    for run, options in ((delayed, {"input": {"zip": "2"}}), (held, {})):
+        with pytest.raises(errors.ExecutionNotTerminal):
+            await run.replay(**options)
+    began = sim.now
+    await held.replay(input={"zip": "5"})
+    assert await held.result() == ["5", 5, None]
+    assert (sim.now - began).total_seconds() < 1
+
+
+async def test_a_run_that_began_before_it_was_held_back_continues_with_its_journal(ff, sim):
+    @ff.handler(name="ship")
+    async def old(task: Task, parcel: int) -> list:
+        await task.step("pack", str, parcel)
+        await task.sleep(60)
+        return []
+
+    run = await ff.submit(old, 5)
+    await sim.settle()
+    shipping(new := FlowFabric("memory://"))
+    await sim.deploy(new)
+    await sim.advance(61)
+    with pytest.raises(errors.ReplayNotAllowed, match="Keep its journal"):
+        await run.replay(input={"zip": "6"})
+    await run.replay(input={"zip": "6"}, keep_journal=True)
+    assert await run.result() == ["5", 6, None]
+
+
+@everywhere
+async def test_the_lock_and_the_quota_key_follow_the_new_input(ff, sim):
+    await ff.create_quota("per-customer", max_concurrent=1)
+    options = {"lock": lambda parcel: f"lock-{parcel.customer}", "quota_key": lambda parcel: parcel.customer}
+    run = await ff.submit(shipping(ff, quota="per-customer", **options), Parcel("x"))
+    for customer, keep_journal in (("bolt", True), ("bolt", False), ("core", False)):
+        await run.wait()
+        await run.replay(input={"zip": "1", "customer": customer}, keep_journal=keep_journal)
+        assert (await run.result())[2] == f"lock-{customer}"
+        assert (await load_one(sim.engine.store, Execution, run.execution_id)).quota_key == customer
+    held = await submit_unchecked(ff, b"5", lock="lock-stale", is_handler_lock=True)
+    await sim.settle()
+    await held.replay(input={"zip": "5"})
+    assert (await held.result())[2] == "lock-acme"
+    await sim.advance(60)
+    assert not [key for key in (await dump(sim.engine.store))["records"] if key.startswith("lock")]
+    assert not (await audit(sim.engine)).violations
+
+
+async def test_a_lock_that_the_submitter_chose_stays(ff, sim):
+    run = await ff.submit(shipping(ff, lock=lambda parcel: parcel.customer), Parcel("x"), lock="chosen")
+    await run.wait()
+    await run.replay(input={"zip": "1", "customer": "bolt"})
+    assert (await run.result())[2] == "chosen"
+
+
+async def test_a_parent_that_is_replayed_sees_its_corrected_child(ff, sim):
+    ship = shipping(ff)
+
+    @ff.handler
+    async def order(task: Task) -> list:
+        return await task.call(ship, Parcel("x"))
+
+    parent = await ff.submit(order)
+    await parent.wait()
+    [child] = [run async for run in ff.runs(kind="ship")]
+    await child.replay(input=Parcel("3"))
+    await child.result()
+    await parent.replay(keep_journal=True)
+    assert await parent.result() == ["3", 3, None]
+
+
+async def test_the_new_input_and_the_steps_pass_through_the_codec(simulating):
+    ff = FlowFabric("memory://", codec=Encrypt({"k1": bytes(32)}))
+    ship = shipping(ff)
+    async with simulating(ff) as sim:
+        run = await ff.submit(ship, Parcel("x"))
+        await run.wait()
+        await run.replay(input=Parcel("918273"))
+        assert await run.result() == ["918273", 918273, None]
+        assert [step.result for step in await run.steps()] == ["918273", 918273]
+        assert "918273" not in repr(await dump(sim.engine.store))
