@@ -70,7 +70,7 @@ async def test_a_form_is_sent_by_its_buttons_and_not_by_enter(open_page, shop, s
     await page.get_by_label("Cents").fill("250")
     await page.keyboard.press("Enter")
     await page.get_by_label("Method").select_option("voucher")
-    await page.get_by_text("Comment").click()
+    await page.get_by_text("Comment").first.click()
     await page.get_by_label("Comment").fill("zu spät")
     await button(page, "Decline").click()
     assert await run.result() == [

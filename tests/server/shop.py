@@ -1,8 +1,9 @@
 """A shop with real handlers, and work in every state for the page to show."""
 
 import asyncio
-from datetime import timedelta
-from typing import Literal
+from datetime import date, datetime, timedelta
+from decimal import Decimal
+from typing import Annotated, Literal
 from urllib.parse import quote
 
 import msgspec
@@ -12,7 +13,7 @@ from flowfabric.contracts.bulk import ListBulksArgs
 from flowfabric.contracts.ids import budget_id_of, short_execution_id
 
 LISTS = {"overview": "/ui/"} | {
-    name: f"/ui/{name}" for name in ("executions", "inbox", "flows", "lanes", "budgets")
+    name: f"/ui/{name}" for name in ("executions", "inbox", "flows", "schedules", "lanes", "budgets")
 }
 CUSTOMERS = ("ada", "bo", "chen", "dara", "emil", "femi")
 MARKUP = "\"'><img src=x id=injected><script>x()</script>"
@@ -23,6 +24,28 @@ class Refund(msgspec.Struct):
     cents: int = 0
     method: Literal["card", "voucher"] = "card"
     comment: str = ""
+
+
+class Purchase(msgspec.Struct):
+    customer: str
+    quantity: Annotated[int, msgspec.Meta(ge=1, le=99, description="The number of lamps.")]
+    price: Decimal
+    deliver_on: date
+    carrier: Literal["road", "air"] = "road"
+    gift: bool = False
+    call_at: datetime | None = None
+    discount: int | None = 5
+    greeting: str = "\n Dear customer,\nthank you. "
+    serial: int = 2**70 + 1
+    extras: list[str] = []
+
+
+class Payment(msgspec.Struct):
+    amount: Decimal
+    reference: Annotated[str, msgspec.Meta(min_length=4)]
+
+
+PURCHASE = Purchase("Ada", 2, Decimal("19.90"), date(2027, 1, 2))
 
 
 def order(number: int) -> dict:
@@ -49,6 +72,7 @@ class Shop:
         """What `write_reply` emits; an empty one ends it."""
         self.pace_s = 0.002
         ff.handler(lane="mail")(self.send_invoice)
+        ff.handler(signals={"paid": Payment, "packed": bool})(self.purchase)
         ff.handler(retries=5)(self.sync_stock)
         ff.handler(name=MARKUP, lane=MARKUP)(self.markup)
         for handler in (
@@ -83,6 +107,10 @@ class Shop:
         await task.step("render", render)
         await task.step("send", send)
         return "sent"
+
+    async def purchase(self, task: Task, purchase: Purchase) -> tuple[Purchase, Payment]:
+        """Take an order, and wait for its payment."""
+        return purchase, (await task.wait_for_signal("paid", payload_type=Payment)).payload
 
     async def sync_stock(self, task: Task) -> None:
         raise Retry("the warehouse answered 503", after=timedelta(hours=1))
@@ -161,6 +189,9 @@ class Shop:
             await self.ff.submit(kind, None if kind == "publish" else order(73104)), "suspended"
         )
 
+    async def unpaid(self):
+        return await reach(await self.ff.submit("purchase", PURCHASE), "suspended")
+
     async def budget(self):
         limits = {"hard": {"tokens": 500_000, "cents": 2_000}, "soft": {"tokens": 300_000}}
         return await self.ff.create_budget(
@@ -220,6 +251,7 @@ class Shop:
             "execution-running": address_of(reply),
             "execution-retrying": address_of(retrying),
             "execution-suspended": address_of(refund),
+            "execution-unpaid": address_of(await self.unpaid()),
             "execution-tree": address_of(parent),
             "flow": f"/ui/flows/{flow.flow_id}",
             "schedule": "/ui/schedule?ns=shop&name=close+books",

@@ -20,7 +20,7 @@ from flowfabric.core.topics import execution_topic
 
 if TYPE_CHECKING:
     from flowfabric.contracts.questions import AnswerQuestionArgs
-    from flowfabric.contracts.signals import DeliverSignalArgs, DeliverSignalResult
+    from flowfabric.contracts.signals import DeliverSignalArgs, DeliverSignalResult, SendSignalArgs
     from flowfabric.server.request import ApiRequest
 
 VERDICT_S: Final = 3.0
@@ -37,7 +37,7 @@ def has_validators(schema: str) -> bool:
 
 
 async def send_answer(
-    request: ApiRequest, answer: DeliverSignalArgs | AnswerQuestionArgs, schema: str
+    request: ApiRequest, answer: DeliverSignalArgs | SendSignalArgs | AnswerQuestionArgs, schema: str
 ) -> DeliverSignalResult:
     """Deliver an answer, and wait briefly to see whether the handler rejects it.
 

@@ -7,6 +7,7 @@ const ANSWERED = "This question has already been answered. Nothing was changed."
 const UNCHECKED = "Thank you. Your answer was received. Its fields are checked once enough people have answered.";
 const NOT_SENT = "Your answer may not have been received. Please send it again.";
 
+const controls = new Map(); // field name -> element
 const element = (id) => document.getElementById(id);
 const make = (tag, properties) => Object.assign(document.createElement(tag), properties);
 const showStatus = (text) => { element("status").textContent = text; };
@@ -43,6 +44,7 @@ async function send(link, answer) {
   }
   if (!element("form").reportValidity()) return "";
   const { status, body } = await post("answer", link, { name: link.n, who, ...answer });
+  showErrors(body.field_errors || {});
   if (status === 400 && body.details && body.details.field === "payload") {
     return `This answer is not valid. ${body.details.rule}`;
   }
@@ -65,24 +67,31 @@ function addButton(link, label, answerOf) {
   element("choices").append(button);
 }
 
+// The server has chosen the element and its attributes, as it does for the forms of the web page.
 function addField(field, index) {
   if (field.kind === "hidden") return () => [field.name, field.default];
-  let input;
-  if (field.kind === "choice") {
-    input = make("select");
-    input.append(...["", ...field.options].map((option) => new Option(option, option)));
-  } else if (field.kind === "boolean") {
-    input = make("input", { type: "checkbox", checked: field.default === "true" });
-  } else if (field.kind === "integer" || field.kind === "number") {
-    input = make("input", { type: "number", step: field.kind === "integer" ? "1" : "any" });
-  } else {
-    input = make("textarea", { rows: 2, maxLength: 10000 });
-  }
-  Object.assign(input, { id: `field-${index}`, value: field.default, required: field.required });
+  const input = make(field.tag, { id: `field-${index}`, name: `answer.${field.name}`, required: field.required });
+  for (const [name, value] of Object.entries(field.attributes)) input.setAttribute(name, value);
+  if (field.tag === "select") input.append(...["", ...field.options].map((option) => new Option(option, option)));
+  if (field.kind === "boolean") input.checked = field.default === "true";
+  else input.value = field.default;
   if (field.read_only) input[["boolean", "choice"].includes(field.kind) ? "disabled" : "readOnly"] = true;
   const label = field.kind === "json" ? `${field.label} (JSON)` : field.label;
-  element("fields").append(make("label", { htmlFor: input.id, textContent: label }), input);
+  const error = make("p", { id: `${input.id}-error`, className: "error" });
+  const hint = make("p", { id: `${input.id}-hint`, className: "hint", textContent: field.description });
+  input.setAttribute("aria-describedby", `${error.id} ${hint.id}`);
+  element("fields").append(make("label", { htmlFor: input.id, textContent: label }), input, error, hint);
+  controls.set(field.name, input);
   return () => [field.name, field.kind === "boolean" ? String(input.checked) : input.value];
+}
+
+function showErrors(errors) {
+  const messages = new Map(Object.entries(errors));
+  for (const [name, input] of controls) {
+    element(`${input.id}-error`).textContent = messages.get(name) ?? "";
+    input.setAttribute("aria-invalid", messages.has(name));
+  }
+  document.querySelector("[aria-invalid=true]")?.focus();
 }
 
 function showForm(link, question) {

@@ -29,8 +29,8 @@ from flowfabric.contracts.suspensions import (
 )
 from flowfabric.core.tokens import personal_token
 from flowfabric.engine.ids import new_signal_id
-from flowfabric.server.forms import FormField, question_fields, question_payload
-from flowfabric.server.problems import refused
+from flowfabric.server.forms import FormField, field_errors, question_fields, question_payload
+from flowfabric.server.problems import Problem, Refused, refused
 from flowfabric.server.request import NO_STORE
 from flowfabric.server.routing import PageText, plain_route, route
 from flowfabric.server.verdicts import has_validators, send_answer
@@ -142,14 +142,23 @@ async def answer_waitpoint(request: ApiRequest) -> Response:
     answer: LinkAnswer = await _read_link(request, LinkAnswer)
     if not answer.who.strip():
         raise errors.InvalidInput(field="who", rule="the name of the person answering")
-    payload, encoding = encode_value(answer.payload)
-    schema = ""
-    if answer.form is not None:
-        _, question = await _open_waitpoint(request, answer)
-        if question is None:
-            raise _invalid_link()
-        schema = question.payload_schema
+    if answer.form is None:
+        return await _deliver(request, answer, *encode_value(answer.payload), schema="")
+    _, question = await _open_waitpoint(request, answer)
+    if question is None:
+        raise _invalid_link()
+    try:
         payload = question_payload(question, answer.form, approved=answer.approved)
+        return await _deliver(request, answer, payload, "json", schema=question.payload_schema)
+    except errors.InvalidInput as error:
+        problem = request.report(error, "an answer")
+        body = {**problem.body, "field_errors": field_errors(question_fields(question), error)}
+        raise Refused(Problem(problem.status, body)) from error
+
+
+async def _deliver(
+    request: ApiRequest, answer: LinkAnswer, payload: bytes, encoding: str, *, schema: str
+) -> Response:
     signal = DeliverSignalArgs(
         execution_id=answer.execution_id,
         waitpoint_id=answer.waitpoint_id,

@@ -26,11 +26,12 @@ from flowfabric.contracts.runs import ReadRunArgs, RunView
 from flowfabric.contracts.spending import ReadCostArgs
 from flowfabric.contracts.states import PublicState
 from flowfabric.server.ui.formats import look
-from flowfabric.server.ui.inbox import fields_of
+from flowfabric.server.ui.inbox import form_of
 from flowfabric.server.ui.lanes import NEEDS_OPERATOR
 from flowfabric.server.ui.live import FRAMES_AT_ONCE, is_renewal, output_text, read_frames
 from flowfabric.server.ui.request import FlashMessage, PageRequest
 from flowfabric.server.ui.routing import JOURNAL, Context, Dialog, action, page
+from flowfabric.server.ui.signals import sendable_signals
 from flowfabric.server.ui.timeline import Bar, timeline
 
 STEPS_SHOWN: Final = 100
@@ -91,7 +92,8 @@ async def execution(request: PageRequest) -> Context:
         "explanation": explanation,
         "needs_operator": explanation.code in NEEDS_OPERATOR,
         "questions": (await request.read(ListQuestionsArgs(execution_id=execution_id))).questions,
-        "fields_of": fields_of,
+        "form_of": form_of,
+        "signals": {} if is_over else await sendable_signals(request),
         "input": (await request.read(ReadExecutionContextArgs(execution_id=execution_id))).input_payload,
         "notes": (await request.read(ReadNotesArgs(execution_id=execution_id))).document,
         "cost": await request.read(ReadCostArgs(execution_id=execution_id)),

@@ -2,41 +2,45 @@
 
 from __future__ import annotations
 
-from typing import Final
+import uuid
+from typing import TYPE_CHECKING, Final
 
 from starlette.responses import Response
 
+from flowfabric import errors
 from flowfabric.contracts.questions import AnswerQuestionArgs, ListQuestionsArgs, QuestionInfo
-from flowfabric.server.forms import FormField, form_payload, question_fields, question_payload
+from flowfabric.server.forms import is_outdated, question_fields, question_payload
 from flowfabric.server.problems import refused
+from flowfabric.server.routing import DATA_BODY_BYTES
+from flowfabric.server.ui.forms import FieldSet
 from flowfabric.server.ui.request import FlashMessage, PageRequest
-from flowfabric.server.ui.routing import Context, page, route
+from flowfabric.server.ui.routing import Context, describe_error, page, route
 from flowfabric.server.verdicts import send_answer
 
-FIELD_PREFIX: Final = "answer."
-"""The prefix of the HTML input names that hold the fields of an answer.
+if TYPE_CHECKING:
+    from collections.abc import Mapping
 
-The prefix prevents clashes with the form's other inputs, such as ``by``.
-"""
+PREFIX: Final = "answer"
 
 
 @page("inbox", "inbox", "list_questions", query=("cursor",))
 async def inbox(request: PageRequest) -> Context:
     """Show a page of open questions, earliest deadline first."""
     listed = await request.read(ListQuestionsArgs(cursor=request.query("cursor")))
-    return {"listed": listed, "fields_of": fields_of}
+    return {"listed": listed, "form_of": form_of}
 
 
-def fields_of(question: QuestionInfo) -> list[FormField]:
-    """Return the form fields for a question. A question with fixed choices has only buttons."""
-    return [] if question.choices else question_fields(question)
+def form_of(question: QuestionInfo, submitted: Mapping[str, str] | None = None) -> FieldSet:
+    """Return the fields for a question. A question with fixed choices has only buttons."""
+    return FieldSet(PREFIX, [] if question.choices else question_fields(question), submitted)
 
 
 @route(
     "POST",
     "inbox/{execution_id}/{waitpoint_id}",
     "answer_question",
-    fields={"pressed": (), "by": (), f"{FIELD_PREFIX}*": ()},
+    fields={"request": (), "pressed": (), "by": (), PREFIX: (), f"{PREFIX}.*": ()},
+    body_bytes_max=DATA_BODY_BYTES,
 )
 async def answer(request: PageRequest) -> Response:
     """Submit the user's answer to an open question.
@@ -52,26 +56,39 @@ async def answer(request: PageRequest) -> Response:
         raise refused(
             409, "This question is closed: it was answered, it timed out, or its execution has ended."
         )
+    form = form_of(question, request.form)
+    try:
+        summary = await _send(request, question, form.values or {})
+    except errors.InvalidInput as error:
+        status, problem = describe_error(request, error)
+        if error.field == "payload":
+            problem = f"This answer is not valid. {error.rule}"
+        if is_outdated(question, form.values or {}):
+            form = form_of(question)
+            problem = "The arguments have been edited since this form was opened. These are the current ones."
+        else:
+            form.reject(error)
+        return request.render("answer", status, question=question, form=form, problem=problem, namespaces=())
+    return request.go_back(FlashMessage(f"{summary}: {question.question or question.name}"))
+
+
+async def _send(request: PageRequest, question: QuestionInfo, submitted: Mapping[str, str]) -> str:
+    """Deliver the answer, and return the words that report it."""
     pressed = request.form.get("pressed", "")
-    submitted = {
-        name.removeprefix(FIELD_PREFIX): text
-        for name, text in request.form.items()
-        if name.startswith(FIELD_PREFIX)
-    }
     if pressed in question.choices:
         summary, payload = f"Answered “{pressed}”", question.choices[pressed].encode()
     elif question.quorum and pressed in ("Approve", "Decline"):
-        summary, payload = (
-            f"{pressed}d",
-            question_payload(question, submitted, approved=pressed == "Approve"),
-        )
+        summary, payload = f"{pressed}d", question_payload(question, submitted, approved=pressed == "Approve")
     elif not question.quorum and not question.choices:
-        summary, payload = "Answered", form_payload(question.payload_schema, submitted)
+        summary, payload = "Answered", question_payload(question, submitted, approved=None)
     else:
         raise refused(400, "Choose one of the question's buttons.")
+    if request.request_id:
+        # The same answer from the same form counts once, but a different one replaces it.
+        request.request_id = str(uuid.uuid5(uuid.UUID(request.request_id), payload.hex()))
     by = request.form.get("by", "")
     command = AnswerQuestionArgs(
         execution_id=question.execution_id, name=question.waitpoint_id, by=by, payload=payload
     )
     await send_answer(request, command, question.payload_schema)
-    return request.go_back(FlashMessage(f"{summary}: {question.question or question.name}"))
+    return summary

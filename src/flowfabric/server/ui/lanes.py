@@ -1,4 +1,4 @@
-"""The lanes page: lane load, workers, schedules, and unfinished executions by version."""
+"""The lanes page: lane load, workers, and unfinished executions by version."""
 
 from __future__ import annotations
 
@@ -9,7 +9,6 @@ from flowfabric.contracts.explaining import ExplainExecutionArgs, Explanation, W
 from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.lanes import DescribeLaneArgs, SetLaneStateArgs
 from flowfabric.contracts.reads import ListExecutionSummariesArgs, ListLanesArgs
-from flowfabric.contracts.schedules import ListSchedulesArgs
 from flowfabric.contracts.states import LaneState, PublicState
 from flowfabric.contracts.tallies import ReadTalliesArgs, TallyGrouping
 from flowfabric.contracts.workers import ListWorkersArgs
@@ -81,9 +80,10 @@ async def stalled_queues(request: PageRequest) -> list[StalledQueue]:
     return stalled
 
 
+# Old addresses may have a cursor, from the time when this page listed the schedules.
 @page("lanes", "lanes", "list_lanes", probe=live_workers, query=("cursor", "versions"))
 async def lanes(request: PageRequest) -> Context:
-    """Show lanes, workers and schedules.
+    """Show lanes and workers.
 
     Executions are counted by handler version only if the user asks for it, because that count is expensive.
     """
@@ -118,7 +118,6 @@ async def lanes(request: PageRequest) -> Context:
         "lanes": sorted(rows, key=lambda row: row[-1] is None),
         "more_lanes": listed.next_cursor is not None,
         "workers": workers,
-        "schedules": await request.read(ListSchedulesArgs(cursor=request.query("cursor"), limit=25)),
         "versions": request.query("versions") and await request.read(CountVersionsArgs()),
         "live": {"tallies": 1},
     }

@@ -69,6 +69,11 @@ class PageRequest(ApiRequest):
         """The execution id in the path."""
         return self.path_id("execution_id")
 
+    @property
+    def form_key(self) -> str | None:
+        """The idempotency key that all copies of the submitted form share, or None if it has no id."""
+        return self.request_id and f"form:{self.request_id}"
+
     def required(self, name: str) -> str:
         """Return a required query parameter, raising a 400 error if it is missing."""
         value = self.query(name)
@@ -195,9 +200,9 @@ class PageRequest(ApiRequest):
             self.set_cookie(response, FLASH_COOKIE, "", 0)
         return response
 
-    def go_back(self, flash: FlashMessage) -> Response:
-        """Redirect to the page that the action was started from, with a flash message."""
-        response = RedirectResponse(self.back, 303)
+    def go_back(self, flash: FlashMessage, address: str | None = None) -> Response:
+        """Redirect to ``address`` or to the page that the action was started from, with a flash message."""
+        response = RedirectResponse(address or self.back, 303)
         short = msgspec.structs.replace(flash, text=flash.text[:FLASH_CHARS_MAX])
         self.set_cookie(
             response, FLASH_COOKIE, base64.urlsafe_b64encode(msgspec.json.encode(short)).decode(), FLASH_S

@@ -13,8 +13,9 @@ from flowfabric.contracts.counts import CappedCount, ListFailureReasonsArgs
 from flowfabric.contracts.questions import ListQuestionsArgs
 from flowfabric.server.problems import Refused
 from flowfabric.server.routes.live import live_response
-from flowfabric.server.routing import BODY_BYTES, Route, route_roles, text
+from flowfabric.server.routing import BODY_BYTES, DATA_BODY_BYTES, Route, route_roles, text
 from flowfabric.server.ui.formats import total
+from flowfabric.server.ui.forms import PayloadForm
 from flowfabric.server.ui.live import PageSource, Probe, position_of
 from flowfabric.server.ui.request import FlashMessage, PageRequest
 
@@ -37,8 +38,10 @@ class Dialog(msgspec.Struct, frozen=True, kw_only=True):
     title: str
     text: str = ""
     button: str
-    act: Callable[[str], Awaitable[FlashMessage]]
+    act: Callable[[str], Awaitable[FlashMessage | Response]]
     """The function that performs the action. It receives the user's reason, for the operator log."""
+    form: PayloadForm | None = None
+    """The fields of the payload that the action sends."""
     template: str = "dialog"
     context: Context = {}
 
@@ -51,6 +54,7 @@ def route(
     query: Iterable[str] = (),
     fields: Fields | None = None,
     ignores_query: bool = False,
+    body_bytes_max: int = BODY_BYTES,
 ) -> Callable[[View], View]:
     """Register a route under ``/ui/`` for the roles that may execute ``operation``.
 
@@ -66,7 +70,7 @@ def route(
                 roles=route_roles(operation),
                 operation=operation,
                 endpoint=view,
-                body_bytes_max=BODY_BYTES,
+                body_bytes_max=body_bytes_max,
                 query={name: text(name) for name in ("ns", "back", *query)},
                 fields=dict(fields or {}),
                 ignores_query=ignores_query,
@@ -116,29 +120,51 @@ def page(
 
 
 def action(
-    path: str, operation: str, *, query: tuple[str, ...] = (), fields: Fields | None = None
+    path: str,
+    operation: str,
+    *,
+    query: tuple[str, ...] = (),
+    fields: Fields | None = None,
+    payload: str | None = None,
+    needs_reason: bool = True,
 ) -> Callable[[Action], Action]:
-    """Register an action: GET shows a dialog that asks for a reason, and POST performs the action.
+    """Register an action: GET shows a dialog, and POST performs the action.
 
-    ``query`` lists the accepted query parameters, and ``fields`` the form's fields other than the reason.
+    Args:
+        path: the action's path under ``/ui/``.
+        operation: the operation whose roles may use the action.
+        query: the accepted query parameters.
+        fields: the form's fields, other than the reason and the payload's fields.
+        payload: the prefix of the dialog's ``PayloadForm``, if it has one.
+        needs_reason: whether the dialog asks for a reason, for the operator log.
     """
+    accepted = {"request": (), **({"reason": ()} if needs_reason else {}), **(fields or {})}
+    if payload is not None:
+        accepted |= {payload: (), f"{payload}.*": (), "format": ()}
+    limit = BODY_BYTES if payload is None else DATA_BODY_BYTES
+
+    def render(request: PageRequest, dialog: Dialog, status: int = 200, problem: str = "") -> Response:
+        context = {"dialog": dialog, "problem": problem, "needs_reason": needs_reason, **dialog.context}
+        return request.render(dialog.template, status, **context)
 
     def register(describe: Action) -> Action:
         @route("GET", path, operation, query=query)
         async def ask(request: PageRequest) -> Response:
-            dialog = await describe(request)
-            return request.render(dialog.template, dialog=dialog, **dialog.context)
+            return render(request, await describe(request))
 
-        @route("POST", path, operation, query=query, fields={"request": (), "reason": (), **(fields or {})})
+        @route("POST", path, operation, query=query, fields=accepted, body_bytes_max=limit)
         async def act(request: PageRequest) -> Response:
-            dialog = await describe(request)
-            status, problem = 400, "Give a reason. It is recorded in the operator log."
+            dialog, reason = await describe(request), request.form.get("reason", "").strip()
+            if needs_reason and not reason:
+                return render(request, dialog, 400, "Give a reason. It is recorded in the operator log.")
             try:
-                if reason := request.form.get("reason", "").strip():
-                    return request.go_back(await dialog.act(reason))
+                outcome = await dialog.act(reason)
             except (errors.FlowFabricError, Refused) as error:
                 status, problem = describe_error(request, error)
-            return request.render(dialog.template, status, dialog=dialog, problem=problem, **dialog.context)
+                if dialog.form is not None and dialog.form.reject(error):
+                    problem = "Correct the marked fields, and send the form again."
+                return render(request, dialog, status, problem)
+            return outcome if isinstance(outcome, Response) else request.go_back(outcome)
 
         return describe
 

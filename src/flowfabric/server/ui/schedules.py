@@ -1,10 +1,11 @@
-"""The schedule page and its actions. It shows upcoming times, recent runs, and missed or skipped times."""
+"""The list of schedules, the page of one schedule, and their actions."""
 
 from __future__ import annotations
 
 from flowfabric.contracts.reads import ReadExecutionStateArgs
 from flowfabric.contracts.schedules import (
     DescribeScheduleArgs,
+    ListSchedulesArgs,
     PauseScheduleArgs,
     RemoveScheduleOverridesArgs,
     ResumeScheduleArgs,
@@ -14,6 +15,12 @@ from flowfabric.contracts.schedules import (
 from flowfabric.server.ui.overrides import removal_dialog
 from flowfabric.server.ui.request import FlashMessage, PageRequest
 from flowfabric.server.ui.routing import Context, Dialog, action, page
+
+
+@page("schedules", "schedules", "list_schedules", query=("cursor",))
+async def schedules(request: PageRequest) -> Context:
+    """Show a page of schedules, with their last and next runs."""
+    return {"schedules": await request.read(ListSchedulesArgs(cursor=request.query("cursor")))}
 
 
 @page("schedule", "schedule", "describe_schedule", query=("name",))

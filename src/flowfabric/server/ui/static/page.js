@@ -1,5 +1,6 @@
 // Adds live updates, dialogs, undo and keyboard shortcuts. All pages also work without this script.
 const REFRESH_MS = 2000, UNDO_MS = 5000, FLASH_MS = 10000;
+const KEEPALIVE_BYTES = 60000; // browsers refuse a larger request that may outlive its page
 const FIELDS = "input:not([type=checkbox]), textarea";
 const one = (selector, root = document) => root.querySelector(selector);
 const all = (selector, root = document) => [...root.querySelectorAll(selector)];
@@ -16,12 +17,15 @@ async function show(address, { body, form, refresh } = {}) {
   if (!refresh) activeRequests++;
   try {
     const headers = refresh ? { "FlowFabric-Refresh": "1" } : {};
-    const response = await fetch(address, body ? { method: "POST", body, keepalive: true } : { signal, headers });
+    const keepalive = `${body}`.length < KEEPALIVE_BYTES;
+    const response = await fetch(address, body ? { method: "POST", body, keepalive } : { signal, headers });
     const page = new DOMParser().parseFromString(await response.text(), "text/html");
     const main = one("#main", page), url = new URL(response.url);
     if (url.pathname.endsWith("/ui/sign-in") || (refresh && response.status === 404)) return location.reload();
     if (!main || (refresh && !response.ok)) throw new Error(response.statusText);
     if (one("#dialog-title", main)) return openDialog(main);
+    const refused = body && !response.ok && form.id && page.getElementById(form.id);
+    if (refused) return showErrors(form, refused);
     edited.delete(form);
     if (dialog.contains(form ?? null)) dialog.close();
     if (signal.aborted || (refresh && isBusy())) refreshSoon();
@@ -60,6 +64,14 @@ function openDialog(main) {
   dialog.replaceChildren(...main.childNodes);
   dialog.showModal();
   one("[autofocus]", dialog)?.focus();
+}
+
+// Shows a refused answer in its card. The card counts as edited, so that a refresh keeps its values.
+function showErrors(form, refused) {
+  const card = document.importNode(refused, true);
+  form.replaceWith(card);
+  edited.add(card);
+  (one("[aria-invalid]", card) ?? one("[name=pressed]", card)).focus();
 }
 
 function showFlash(...nodes) {
