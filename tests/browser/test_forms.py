@@ -122,7 +122,7 @@ async def test_every_form_is_accessible_in_both_schemes(open_page, shop, console
     assert not found, "\n".join(found)
 
 
-@pytest.mark.parametrize("width", [360, 760])
+@pytest.mark.parametrize("width", [360, 760, 1100])
 async def test_the_navigation_has_room_for_one_more_entry(open_page, width):
     page = await open_page("/ui/schedules", viewport={**PHONE, "width": width})
     overflow = await page.locator("#nav").evaluate(

@@ -42,10 +42,15 @@ async def test_a_link_shows_the_form_of_the_type_and_lets_its_person_correct_an_
         assert "#" not in page.url
         await page.get_by_label("Method").select_option("voucher")
         await page.get_by_label("Urgent").check()
-        for amount, told in (("", "must not be empty"), ("300", "at most 100"), ("30", "Thank you")):
+        await page.get_by_label("Amount").fill("300")
+        await button(page, "Approve").click()
+        await expect(page.locator("[type=number][max='100']:invalid")).to_be_focused()
+        for amount, told in (("", "must not be empty"), ("30", "Thank you")):
             await page.get_by_label("Amount").fill(amount)
             await button(page, "Approve").click()
             await expect(page.get_by_role("status")).to_contain_text(told)
+            if amount == "":
+                await expect(page.get_by_label("Amount")).to_have_accessible_description(told)
         assert await run.result() == Refund(approved=True, amount=30, method="voucher", urgent=True)
         await page.goto(link)
         await expect(page.get_by_role("status")).to_contain_text("closed")

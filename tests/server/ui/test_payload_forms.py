@@ -324,7 +324,9 @@ class TestWithSeveralNamespaces:
             for namespace, kind in (("lab", "count"), ("shop", "count"), ("lab", "weigh")):
                 declaration = HandlerDeclaration(kind=kind)
                 await engine.execute(
-                    PublishDeclarationArgs(namespace=namespace, worker_instance_id="w", declaration=declaration)
+                    PublishDeclarationArgs(
+                        namespace=namespace, worker_instance_id="w", declaration=declaration
+                    )
                 )
             yield engine
 

@@ -174,8 +174,7 @@ class Control:
             # The formats are checked strictly: a lenient check would let a mistyped time reach the worker.
             problem = _misfit(replace(self._schema, is_coercing=False), value)
         if problem:
-            example = _EXAMPLES.get(self._schema.format)
-            raise ValueError(f"{problem}, such as {example}" if example else problem)
+            raise ValueError(problem)
         return value
 
     def _empty(self) -> str:

@@ -10,6 +10,7 @@ from flowfabric.contracts.signals import SendSignalArgs
 from flowfabric.core.records import Dedup, Execution, Waitpoint
 from flowfabric.core.rules.shared.mailbox import mailbox_identity
 from flowfabric.core.rules.suspensions.payloads import sender_key_scope
+from flowfabric.core.state import is_terminal
 from flowfabric.engine.ids import new_signal_id
 from flowfabric.engine.operations.lists import load_all, load_one
 from flowfabric.server.problems import refused
@@ -78,12 +79,15 @@ async def signal(request: PageRequest) -> Dialog:
         await send_answer(request, command, known.schema)
         return request.go_back(FlashMessage(f"The signal {name} was sent."), address)
 
-    kind = execution.execution_kind
+    if is_terminal(execution):
+        text = "has ended, and accepts no signals."
+    elif known.is_awaited:
+        text = "is waiting for this signal."
+    else:
+        text = "is not waiting for this signal now. The signal is kept until the handler asks for it."
     return Dialog(
         title=f"Send the signal {name}",
-        text=f"{kind} is waiting for this signal."
-        if known.is_awaited
-        else f"{kind} is not waiting for this signal now. It is kept until the handler asks for it.",
+        text=f"{execution.execution_kind} {text}",
         button="Send",
         act=act,
         form=form,

@@ -69,6 +69,7 @@ function openDialog(main) {
 // Shows a refused answer in its card. The card counts as edited, so that a refresh keeps its values.
 function showErrors(form, refused) {
   const card = document.importNode(refused, true);
+  one("[autofocus]", card)?.removeAttribute("autofocus"); // it applies only when a page loads
   form.replaceWith(card);
   edited.add(card);
   (one("[aria-invalid]", card) ?? one("[name=pressed]", card)).focus();
