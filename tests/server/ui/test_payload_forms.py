@@ -18,10 +18,12 @@ import pytest
 from flowfabric import FlowFabric, Task
 from flowfabric.codec import Encrypt, Offload
 from flowfabric.contracts.declarations import HandlerDeclaration, PublishDeclarationArgs
+from flowfabric.contracts.keyring import SeedWaitpointHmacSecretArgs
 from flowfabric.contracts.reads import ListExecutionSummariesArgs, ReadExecutionContextArgs
 from flowfabric.engine.engine import Engine
 from flowfabric.server import Role, ServerOptions, entry_for
 from flowfabric.stores.memory import MemoryStore
+from tests.server.conftest import SECRET
 from tests.server.shop import MARKUP, address_of
 from tests.server.ui.html_forms import HtmlForm, open_form
 from tests.simulations import everywhere
@@ -321,6 +323,7 @@ class TestWithSeveralNamespaces:
     @pytest.fixture
     async def engine(self):
         async with Engine(MemoryStore()) as engine:
+            await engine.execute(SeedWaitpointHmacSecretArgs(kid="k1", secret_hex=SECRET))
             for namespace, kind in (("lab", "count"), ("shop", "count"), ("lab", "weigh")):
                 declaration = HandlerDeclaration(kind=kind)
                 await engine.execute(

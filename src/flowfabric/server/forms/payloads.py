@@ -23,7 +23,7 @@ WHOLE: Final = "$"
 FIELDS_MAX: Final = 50
 """The number of properties above which an object is shown as one JSON field."""
 
-_MEMBER_NAME: Final = re.compile(r'[{,]\s*(("(?:[^"\\]|\\.)*")\s*):\s*')
+_MEMBER_NAME: Final = re.compile(r'\s*[{,]\s*(("(?:[^"\\]|\\.)*")\s*):\s*')
 _PART: Final = re.compile(rb'"(?:[^"\\]|\\.)*"|[{\[]|[^\s,:{}\[\]"]+')
 """A key or a value in JSON text. Each has one type label."""
 _DECODER: Final = json.JSONDecoder()
@@ -89,7 +89,6 @@ class Form:
         ]
         names = [*known, *self._unknown]
         is_object = top.properties is not None and (current in (None, NULL) or current[0] == "{")
-        # Browsers alter line breaks in the name of a field.
         if not is_object or len(names) > FIELDS_MAX or not all(_is_name(name) for name in names):
             self._whole = Control(
                 root,
@@ -215,9 +214,8 @@ def members_of(text: str) -> dict[str, Member]:
     """Split the valid JSON text of an object into its members, by name. Any other value has none."""
     members, position = {}, 0
     while match := _MEMBER_NAME.match(text, position):
-        end = _DECODER.raw_decode(text, match.end())[1]
-        members[json.loads(match[2])] = Member(match[1], text[match.end() : end])
-        position = len(text) - len(text[end:].lstrip())
+        position = _DECODER.raw_decode(text, match.end())[1]
+        members[json.loads(match[2])] = Member(match[1], text[match.end() : position])
     return members
 
 
@@ -262,4 +260,5 @@ def _with_kept_labels(text: str, current: bytes) -> bytes:
 
 
 def _is_name(name: str) -> bool:
+    """Return whether a property's name can be a field's name. Browsers alter line breaks in names."""
     return name.isprintable() and name != WHOLE

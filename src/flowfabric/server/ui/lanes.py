@@ -80,7 +80,7 @@ async def stalled_queues(request: PageRequest) -> list[StalledQueue]:
     return stalled
 
 
-# Old addresses may have a cursor, from the time when this page listed the schedules.
+# The cursor is ignored. It is accepted so that addresses from earlier releases keep working.
 @page("lanes", "lanes", "list_lanes", probe=live_workers, query=("cursor", "versions"))
 async def lanes(request: PageRequest) -> Context:
     """Show lanes and workers.
