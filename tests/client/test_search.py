@@ -5,7 +5,12 @@ from contextvars import ContextVar
 import pytest
 
 from flowfabric import FlowFabric, SyncTask, Task, errors
-from flowfabric.contracts import ExecutionFilter, ListExecutionSummariesArgs, PublicState, SetExecutionTagsArgs
+from flowfabric.contracts import (
+    ExecutionFilter,
+    ListExecutionSummariesArgs,
+    PublicState,
+    SetExecutionTagsArgs,
+)
 from flowfabric.engine.operations import lists, search
 from tests.simulations import everywhere
 

@@ -335,8 +335,8 @@ class BeginDeletionArgs(Command[bool]):
 
     execution_id: ExecutionId
     reason: Text = ""
-    is_named: bool = False
-    """Whether the caller has named this execution, so that the operator log gets an entry."""
+    tree_size: int = 0
+    """The number of executions to record in the operator log. A descendant has 0, and gets no entry."""
 
 
 class BeginFlowDeletionArgs(Command[bool]):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from flowfabric.cli.verbs.executions import delete_flow
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -19,6 +18,7 @@ from flowfabric.cli.output import (
 )
 from flowfabric.cli.session import execute, open_engine, read_with_time, run
 from flowfabric.cli.values import json_payload
+from flowfabric.cli.verbs.executions import delete_flow
 from flowfabric.client.flow_documents import read_flow
 from flowfabric.client.flows import FAILURES_SHOWN, FlowRun
 from flowfabric.client.submissions import Submissions

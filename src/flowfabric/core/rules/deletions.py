@@ -36,18 +36,16 @@ KEPT_IN_EVENTS: Final = frozenset({
 
 @rule(BeginDeletionArgs, subject=no_subject, reads=lambda args: (execution_subject(args),))
 def begin_deletion(work: Work, args: BeginDeletionArgs) -> bool:
-    """Mark a finished execution as deleted, and return whether this command has marked it.
+    """Mark a finished execution as deleted, unless it is marked already. Return whether it exists.
 
     Raises:
         ExecutionNotTerminal: the execution or its failure hook has not ended.
     """
     execution = work.read(Execution, args.execution_id)
-    if (
-        execution is None
-        or execution.is_deleted
-        or work.envelope.namespace not in (None, execution.namespace)
-    ):
+    if execution is None or work.envelope.namespace not in (None, execution.namespace):
         return False
+    if execution.is_deleted:
+        return True
     if not is_terminal(execution):
         raise not_ended(execution)
     if has_open_hook(work, execution):
@@ -57,9 +55,10 @@ def begin_deletion(work: Work, args: BeginDeletionArgs) -> bool:
         )
     execution = work.edit(execution)
     execution.removing_since, execution.is_deleted, execution.tags = work.now, True, {}
-    if args.is_named:
+    if args.tree_size:
+        request = request_mark(work.envelope)
         log_action(
-            work, DELETED, execution=execution, reason=args.reason, request=request_mark(work.envelope)
+            work, DELETED, execution=execution, reason=args.reason, executions=args.tree_size, request=request
         )
     return True
 
@@ -70,22 +69,24 @@ def begin_deletion(work: Work, args: BeginDeletionArgs) -> bool:
     reads=lambda args: (key_for(Flow, flow_identity(args.flow_id)),),
 )
 def begin_flow_deletion(work: Work, args: BeginFlowDeletionArgs) -> bool:
-    """Mark a flow as deleted, and return whether this command has marked it.
+    """Mark a flow as deleted, unless it is marked already. Return whether it exists.
 
     Raises:
         ExecutionNotTerminal: the flow has not counted the end of every member.
     """
     identity = flow_identity(args.flow_id)
     flow, progress = work.read(Flow, identity), work.read(FlowProgress, identity)
-    if flow is None or progress is None or flow.is_deleted:
+    if flow is None or progress is None or work.envelope.namespace not in (None, flow.namespace):
         return False
+    if flow.is_deleted:
+        return True
     if sum(progress.outcomes.values()) < flow.node_count:
         raise errors.ExecutionNotTerminal(
             f"The flow {args.flow_id} has not ended. Wait for it or cancel it first.", flow_id=args.flow_id
         )
     flow = work.edit(flow)
     flow.removing_since, flow.is_deleted = work.now, True
-    log_action(work, FLOW_DELETED, flow=flow, reason=args.reason, request=request_mark(work.envelope))
+    log_action(work, FLOW_DELETED, flow=flow, reason=args.reason)
     return True
 
 
@@ -96,6 +97,7 @@ def begin_flow_deletion(work: Work, args: BeginFlowDeletionArgs) -> bool:
 )
 def free_key(work: Work, args: FreeKeyArgs) -> bool:
     """Free an idempotency key if it is bound to the given execution, and return whether it was."""
+    work.require_namespace(args.namespace)
     bound = work.read(Reservation, reservation_identity(args.namespace, args.idempotency_key))
     if bound is None or bound.execution_id != args.execution_id:
         return False

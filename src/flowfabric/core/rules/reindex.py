@@ -34,9 +34,10 @@ def index_execution(work: Work, args: IndexExecutionArgs) -> bool:
 
 @rule(IndexKeyArgs, subject=no_subject, reads=lambda args: (execution_subject(args),))
 def index_key(work: Work, args: IndexKeyArgs) -> bool:
-    """Copy an idempotency key into an execution that is not indexed yet, and return whether it was copied."""
+    """Copy an idempotency key into an execution that is not indexed yet, and return whether it has the key."""
     execution = find_execution(work, args)
-    if execution is None or execution.kind_indexed or execution.idempotency_key:
+    if execution is None or execution.kind_indexed:
         return False
-    work.edit(execution).idempotency_key = args.idempotency_key
-    return True
+    if not execution.idempotency_key:
+        work.edit(execution).idempotency_key = args.idempotency_key
+    return execution.idempotency_key in ("", args.idempotency_key)

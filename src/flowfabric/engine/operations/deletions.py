@@ -64,8 +64,8 @@ async def delete_execution(
     [result] = await delete_executions(
         engine, [args.execution_id], args.reason, envelope, dry_run=args.dry_run
     )
-    if isinstance(result, errors.ExecutionNotFound) and await _was_deleted(engine, args, envelope):
-        return ExecutionsDeleted(executions=1)
+    if isinstance(result, errors.ExecutionNotFound):
+        result = await _deleted_before(engine, args, envelope) or result
     return ExecutionsDeleted(executions=unwrap(result))
 
 
@@ -80,17 +80,17 @@ async def delete_executions(
             results[execution_id] = await _require_deletable(engine, execution_id, loaded, envelope)
         except (errors.NotFound, errors.StateRefusal) as refusal:
             results[execution_id] = refusal
-    allowed = [execution_id for execution_id, result in results.items() if isinstance(result, int)]
+    allowed = {execution_id: size for execution_id, size in results.items() if isinstance(size, int)}
     if allowed:
         _require_erasable_events(engine)
     if allowed and not dry_run:
         beginnings = [
-            (BeginDeletionArgs(execution_id=execution_id, reason=reason, is_named=True), envelope)
-            for execution_id in allowed
+            (BeginDeletionArgs(execution_id=execution_id, reason=reason, tree_size=size), envelope)
+            for execution_id, size in allowed.items()
         ]
         begun = zip(allowed, await engine.decide(beginnings), strict=True)
         results |= {execution_id: result for execution_id, result in begun if isinstance(result, Exception)}
-        await _finish(engine, allowed, envelope)
+        await _finish(engine, list(allowed), envelope)
     return [results[execution_id] for execution_id in ids]
 
 
@@ -179,8 +179,8 @@ def _require_erasable_events(engine: Context) -> None:
         )
 
 
-async def _was_deleted(engine: Context, args: DeleteExecutionArgs, envelope: Envelope) -> bool:
-    """Return whether this very request has deleted the execution before, and its reply was lost."""
+async def _deleted_before(engine: Context, args: DeleteExecutionArgs, envelope: Envelope) -> int:
+    """Return the number of executions that this request has deleted before its reply was lost, or 0."""
     after = 0
     while events := await engine.store.read_events(
         after, families=frozenset({Family.OPERATOR}), execution_id=args.execution_id, limit=PAGE
@@ -189,8 +189,8 @@ async def _was_deleted(engine: Context, args: DeleteExecutionArgs, envelope: Env
             event, after = stored.event, stored.sequence
             is_own = event.name == DELETED and event.data.get("request") == request_mark(envelope)
             if is_own and envelope.namespace in (None, event.namespace):
-                return True
-    return False
+                return int(event.data["executions"] or 0)
+    return 0
 
 
 async def _dependant_pages(engine: Context, execution: Execution) -> AsyncIterator[list[str]]:
