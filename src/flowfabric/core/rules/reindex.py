@@ -34,7 +34,7 @@ def index_execution(work: Work, args: IndexExecutionArgs) -> bool:
 
 @rule(IndexKeyArgs, subject=no_subject, reads=lambda args: (execution_subject(args),))
 def index_key(work: Work, args: IndexKeyArgs) -> bool:
-    """Copy an idempotency key into an execution that is not indexed yet, and return whether it has the key."""
+    """Copy an idempotency key into an unindexed execution, and return whether it has that key now."""
     execution = find_execution(work, args)
     if execution is None or execution.kind_indexed:
         return False
