@@ -252,8 +252,10 @@ class Rulebook:
         return {row for key in keys for row in index_rows(decode_record(key, self.data[key]))}
 
     def indexes(self, execution_id: str) -> set[str]:
-        """The names of the indexes in which the execution stands."""
-        return {index for index, _, _, member in self.rows(execution_id) if member == execution_id}
+        """The names of the indexes in which the execution stands, apart from that of its kind."""
+        names = {index for index, _, _, member in self.rows(execution_id) if member == execution_id}
+        assert ("kinds" in names) == ("created" in names)
+        return names - {"kinds"}
 
     def names(self, family: Family | None = None) -> list[str]:
         """The names of the events so far, in order."""

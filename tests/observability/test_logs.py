@@ -13,7 +13,14 @@ import pytest
 from flowfabric import FlowFabric, Task
 from flowfabric.engine.engine import Engine
 from flowfabric.observability import logs
-from flowfabric.observability.logs import FieldsFilter, JsonLines, TextLines, bound, without_secrets
+from flowfabric.observability.logs import (
+    FieldsFilter,
+    JsonLines,
+    TextLines,
+    bound,
+    message_of,
+    without_secrets,
+)
 from flowfabric.server import Role, ServerOptions, Service, entry_for, make_app
 from flowfabric.stores.memory import MemoryStore
 from tests.worker.stage import working
@@ -212,3 +219,15 @@ def test_an_ordinary_traceback_is_pythons_own() -> None:
 def test_every_logger_of_ours_escapes() -> None:
     source = "".join(path.read_text() for path in Path(logs.__file__).parents[1].rglob("*.py"))
     assert set(re.findall(r'getLogger\("(flowfabric[^"]*)"\)', source)) <= set(logs.OWN_LOGGERS)
+
+
+def test_a_stored_message_is_valid_bounded_text_that_ends_with_its_error():
+    def message(text, *args, error=None):
+        exc_info = error and (type(error), error, None)
+        return message_of(logging.LogRecord("shop", logging.INFO, "", 1, text, args, exc_info), 100)
+
+    assert message("a\0b\udc80") == "a\\x00b\\udc80"
+    assert message("%d", "text") == "'%d' cannot be formatted: TypeError"
+    assert message("x" * 80 + " k1:" + "a" * 64) == "x" * 80 + " k1:<redacted>"
+    both = message("é" * 500, error=ValueError("y" * 500 + " end"))
+    assert (len(both.encode()) <= 100, both[0], both[-4:]) == (True, "é", " end")

@@ -283,7 +283,7 @@ def _operating_verbs(verbs: Any) -> None:
     summary = "delete finished executions and their descendants for good, with all their data"
     verb = _verb(verbs, "delete", summary, "executions:operate")
     _ids_or_filter(verb)
-    verb.add("--reason TEXT", _REASON, default="")
+    verb.add("--reason TEXT", _REASON, str, default="")
 
 
 def _signal_verbs(verbs: Any) -> None:

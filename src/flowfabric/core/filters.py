@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import re
-from functools import lru_cache
 from typing import TYPE_CHECKING, Final
 
 from flowfabric.contracts.executions import TRACE_TAGS
@@ -23,9 +22,6 @@ if TYPE_CHECKING:
 FAILURES: Final = frozenset({TerminalOutcome.FAILED, TerminalOutcome.EXPIRED})
 RETRYING: Final = "retrying"
 """The search term under which executions that are being retried are indexed."""
-
-KIND_TERM_CHARS: Final = 16
-"""The length of a kind's search term. It is short because every execution has one."""
 
 REASON_CHARS_COMPARED: Final = 300
 ELLIPSIS: Final = "…"
@@ -96,14 +92,8 @@ def search_terms(tags: Mapping[str, str], *, retrying: bool) -> list[str]:
     return [*terms, RETRYING] if retrying else terms
 
 
-@lru_cache(4_096)
-def kind_term(kind: str) -> str:
-    """Return the search term of a kind. It cannot be a tag's term, because no tag has an empty key."""
-    return digest("", "kind", kind)[:KIND_TERM_CHARS]
-
-
 def key_term(idempotency_key: str) -> str:
-    """Return the search term of an idempotency key."""
+    """Return the search term of an idempotency key. It cannot be a tag's, because no tag has an empty key."""
     return digest("", "key", idempotency_key)
 
 

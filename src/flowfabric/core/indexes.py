@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Final
 from flowfabric.contracts.ids import flow_partition
 from flowfabric.contracts.limits import PRIORITY_MAX, TALLY_RETENTION_MS
 from flowfabric.contracts.states import LifecyclePhase
-from flowfabric.core.filters import digest, failed_child_term, is_retrying, key_term, kind_term, search_terms
+from flowfabric.core.filters import digest, failed_child_term, is_retrying, key_term, search_terms
 from flowfabric.core.questions import is_for_anybody, open_question, people_missing
 from flowfabric.core.records import (
     Admission,
@@ -149,7 +149,9 @@ FAILED: Final = "failed"
 REASONS: Final = "reasons"
 """The index of failed and expired executions by end time, with a scope per state and failure group."""
 TAGGED: Final = "tagged"
-"""The index of executions by submission time, with a scope per search term: a kind, a key or a tag."""
+"""The index of executions by submission time, with a scope per search term, such as a tag or a key."""
+KINDS: Final = "kinds"
+"""The index of executions by submission time, with a scope per kind."""
 BULKS: Final = "bulks"
 DUE_BULK: Final = "due_bulk"
 TALLIES: Final = "tallies"
@@ -237,6 +239,7 @@ NAMES: Final = PRIMARY | {
     FAILED,
     REASONS,
     TAGGED,
+    KINDS,
     BULKS,
     DUE_BULK,
     TALLIES,
@@ -375,6 +378,12 @@ def locked_scope(namespace: str, lock: str, kind: str) -> str:
     return scope_of(namespace, digest(lock, kind))
 
 
+@lru_cache(4_096)
+def kind_scope(namespace: str, kind: str) -> str:
+    """Return the scope of the ``kinds`` index for one kind. It is short, as every execution has a row."""
+    return scope_of(namespace, digest(kind)[:16])
+
+
 def lock_row(record: Record | None) -> IndexRow | None:
     """Return the outbox row of a lock that is requested, granted or released, or None if there is no change.
 
@@ -429,7 +438,7 @@ def _execution_rows(execution: Execution) -> set[IndexRow]:
     lane = f"{namespace}{SEPARATOR}{execution.lane_id}"
     rows: set[IndexRow] = {(CREATED, namespace, execution.created_at, member)}
     if execution.kind_indexed:
-        rows.add((TAGGED, _kind_scope(namespace, execution.execution_kind), execution.created_at, member))
+        rows.add((KINDS, kind_scope(namespace, execution.execution_kind), execution.created_at, member))
     if execution.parent is not None and execution.parent.depth:
         rows.add((CHILDREN, execution.parent.execution_id, execution.created_at, member))
     if execution.tags or execution.reason_id or execution.retry_count or execution.idempotency_key:
@@ -482,11 +491,6 @@ def _awaiting_rows(execution: Execution) -> set[IndexRow]:
         (WAITERS, scope_of(execution.namespace, awaited), execution.created_at, member)
         for awaited in execution.retained_executions
     }
-
-
-@lru_cache(4_096)
-def _kind_scope(namespace: str, kind: str) -> str:
-    return scope_of(namespace, kind_term(kind))
 
 
 def _search_rows(execution: Execution) -> set[IndexRow]:

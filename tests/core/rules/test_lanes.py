@@ -78,7 +78,7 @@ class TestSet:
         set_state(book, LaneState.PAUSED)
         assert {key: book.data[key] for key in before} == before
         assert len(book.data) == len(before) + 1
-        assert {"eligible"} == {row[0] for row in book.rows(waiting[0])} - {"created"}
+        assert {"eligible"} == {row[0] for row in book.rows(waiting[0])} - {"created", "kinds"}
 
     def test_lanes_of_one_name_in_two_namespaces_are_two_lanes(self, book):
         set_state(book, LaneState.PAUSED)

@@ -214,3 +214,19 @@ async def test_after_a_replay_a_row_tells_of_the_new_run(bed):
 )
 async def test_a_filter_that_cannot_be_read_is_refused(bed, wanted):
     assert isinstance(await bed.refused(c.CountExecutionsArgs(filter=wanted)), InvalidInput)
+
+
+async def test_the_backfill_indexes_the_kinds_and_keys_of_the_previous_format(bed):
+    ids = [await bed.create(idempotency_key=f"key-{number}", tags=ACME) for number in range(3)]
+
+    def forget(work, execution):
+        execution.kind_indexed, execution.idempotency_key = False, ""
+
+    for execution_id in ids:
+        await plant(bed, execution_id, forget)
+    kind = (await bed.execution(ids[0])).execution_kind
+    for count in (3, 0):
+        assert await listed(bed, Filter(idempotency_key="key-1")) == [ids[1]]
+        assert sorted(await listed(bed, Filter(kind=kind, tags=ACME))) == sorted(ids)
+        assert await reindex.backfill_indexes(bed.engine) == count
+    assert [(await bed.execution(one)).idempotency_key for one in ids] == ["key-0", "key-1", "key-2"]

@@ -32,7 +32,7 @@ from flowfabric.contracts.events import ListEventsArgs, family_of
 from flowfabric.contracts.explaining import ExplainExecutionArgs, Explanation
 from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.history import AttemptInfo, ListAttemptsArgs
-from flowfabric.contracts.journal import JournalEntry, ReadJournalArgs
+from flowfabric.contracts.journal import JournalEntry, ListStepsArgs, ReadJournalArgs
 from flowfabric.contracts.limits import PAGE_ROWS_MAX
 from flowfabric.contracts.notes import ReadNotesArgs
 from flowfabric.contracts.reads import (
@@ -72,7 +72,7 @@ SUMMARY_CHARS: Final = 500
 FAILED_STATES: Final = (PublicState.FAILED, PublicState.EXPIRED)
 OUTCOME_FIELDS: Final = ("key", "running step", "failure", "failed in step", "cancelled because")
 ONLY_WITH_ALL: Final = frozenset(
-    {"phase", "ownership", "eligibility", "blocking reason", "attempt state", "outcome", "cost of steps"}
+    {"phase", "ownership", "eligibility", "blocking reason", "attempt state", "outcome"}
 )
 ENTRY_FIELDS: Final = (
     "name",
@@ -170,9 +170,16 @@ async def _summary(engine: AnyEngine, report: Report, now: int) -> list[str]:
 
     result = [] if report.run.result is None else [shown_payload(report.run.result, SUMMARY_CHARS)]
     outcome = [*_section("result", result), *_section("input", [shown_payload(report.input, SUMMARY_CHARS)])]
+    tables = _tables(report)
+    journal = tables.pop("journal", [])
+    is_whole = 0 < len(journal) <= ROWS_SHOWN + 1
     work = [
         *_section("failed children", table(["EXECUTION", "KIND", "WHY"], rows) if rows else []),
-        *_section("last steps", step_lines(steps) if steps else []),
+        *(
+            _section("journal", journal)
+            if is_whole
+            else _section("last steps", step_lines(steps) if steps else [])
+        ),
     ]
     why = ["", *_why(report)]
     fields = [(name, value) for name, value in _fields(report, now) if name not in ONLY_WITH_ALL]
@@ -181,10 +188,10 @@ async def _summary(engine: AnyEngine, report: Report, now: int) -> list[str]:
     room = LINES_MAX - len(why) - len(outcome) - len(work)
     lines = [shorten(line, SUMMARY_CHARS) for line in field_lines(fields)[:room]] + why
     title, traceback = _traceback(report)
-    optional = {title: traceback[-TRACEBACK_LINES:], **_tables(report)}
+    optional = {title: traceback[-TRACEBACK_LINES:], **tables}
     for title, rows_of_section in optional.items():
         section = _section(title, rows_of_section)
-        if title not in ONLY_WITH_ALL and len(lines) + len(section) <= room + len(why):
+        if len(lines) + len(section) <= room + len(why):
             lines += section
     return [*lines, *outcome, *work]
 
@@ -223,6 +230,12 @@ async def _read(engine: AnyEngine, execution_id: str, *, is_complete: bool) -> R
     async for family in pages(engine, ListChildrenArgs(execution_id=execution_id, limit=500), "after"):
         children.update(str(child.public_state) for child in family.children)
 
+    # The short form has the journal and the timeline only if they are short too.
+    has_journal = has_timeline = is_complete
+    if not is_complete:
+        listed = await read(ListStepsArgs)
+        has_journal = len(listed.steps) <= ROWS_SHOWN and listed.next_cursor is None
+        has_timeline = (await read(ListEventsArgs, limit=ROWS_SHOWN)).next_cursor is None
     return Report(
         execution=await read(ReadExecutionInfoArgs),
         snapshot=snapshot,
@@ -236,8 +249,8 @@ async def _read(engine: AnyEngine, execution_id: str, *, is_complete: bool) -> R
         waitpoints=waitpoints.entries,
         mailbox=waitpoints.mailbox,
         notes=(await read(ReadNotesArgs)).document,
-        journal=(await read(ReadJournalArgs)).entries if is_complete else (),
-        timeline=await _timeline(engine, execution_id) if is_complete else [],
+        journal=(await read(ReadJournalArgs)).entries if has_journal else (),
+        timeline=await _timeline(engine, execution_id) if has_timeline else [],
     )
 
 

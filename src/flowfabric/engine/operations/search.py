@@ -235,7 +235,7 @@ class Search:
         """Return the plan that reads the index of the filter's kind, unless ``by_state`` is better."""
         if criteria.kind is None or not await self._has_kinds():
             return None
-        scopes = self.everywhere(indexes.TAGGED, filters.kind_term(criteria.kind))
+        scopes = [(indexes.KINDS, indexes.kind_scope(name, criteria.kind)) for name in self.namespaces]
         plan = Plan(scopes, ("kind",), order=BY_SUBMISSION)
         if by_state is None or by_state.scopes == self.everywhere(indexes.CREATED):
             return plan
