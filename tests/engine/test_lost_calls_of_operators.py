@@ -5,12 +5,14 @@ import pytest
 from flowfabric import errors
 from flowfabric.contracts.bulk import BulkAct, StartBulkArgs
 from flowfabric.contracts.declarations import DeleteDeclarationsArgs
-from flowfabric.contracts.executions import SetExecutionTagsArgs
+from flowfabric.contracts.deletions import DeleteExecutionArgs, DeleteFlowArgs
+from flowfabric.contracts.executions import ReplayExecutionArgs, SetExecutionTagsArgs
 from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.forks import ForkExecutionArgs
 from flowfabric.contracts.journal import RecordStepArgs
 from flowfabric.contracts.lanes import SetLaneStateArgs
 from flowfabric.contracts.limits import DAY_MS
+from flowfabric.contracts.logs import AppendLogsArgs, NewLogRecord
 from flowfabric.contracts.policy import ExecutionPolicy, StreamPolicy
 from flowfabric.contracts.schedules import (
     ChangeScheduleArgs,
@@ -21,6 +23,7 @@ from flowfabric.contracts.schedules import (
 )
 from flowfabric.contracts.states import LaneState
 from flowfabric.contracts.streams import BestEffortMode
+from flowfabric.contracts.tags import WriteTagsArgs
 from flowfabric.contracts.workers import DeregisterWorkerArgs
 from flowfabric.testing.conformance.declarations import NUMBER, by_name, publishing, withdrawing
 from flowfabric.testing.conformance.schedules import NAMED, PERIOD_MS, scheduling
@@ -33,6 +36,7 @@ from tests.engine.lost_calls import (
     completed,
     created,
     failed,
+    held,
     lost,
     started,
     submitted,
@@ -161,7 +165,49 @@ async def a_declaration_that_comes_and_goes(caller):
     await caller.ask(DeleteDeclarationsArgs(namespace=NAMESPACE, kind=KIND))
 
 
+# Logs, corrected inputs and deletions
+
+
+async def logs_and_tags(caller):
+    claim = await started(caller)
+    await caller.ask(WriteTagsArgs(**held(claim), tags={"invoice": "17"}, journal_name="tags"))
+    lease = {"execution_id": claim.execution_id, "attempt_index": 0, "lease_epoch": claim.fence.lease_epoch}
+    record = NewLogRecord(age_ms=0, severity=20, level="INFO", logger="shop", message="charged")
+    for first in (0, 2):
+        await caller.ask(AppendLogsArgs(**lease, first=first, records=(record, record)))
+    await completed(caller, claim)
+
+
+async def a_replay_with_another_input(caller):
+    claim = await started(caller, idempotency_key="order 7")
+    await failed(caller, claim, "permanent")
+    await caller.ask(ReplayExecutionArgs(execution_id=claim.execution_id, input_payload=b"2"))
+    await completed(caller, await claimed(caller, claim.execution_id))
+
+
+async def a_deletion(caller):
+    claim = await started(caller, idempotency_key="order 7", tags={"customer": "acme"})
+    await caller.ask(written(claim, b"word"))
+    await completed(caller, claim)
+    await caller.ask(DeleteExecutionArgs(execution_id=claim.execution_id, reason="erasure"))
+    await caller.pass_time(DAY_MS // 24)
+    await created(caller, idempotency_key="order 7")
+
+
+async def a_deletion_of_a_flow(caller):
+    flow_id, ids = await submitted(caller, 2, [(0, 1)])
+    for execution_id in ids:
+        await completed(caller, await claimed(caller, execution_id))
+    await caller.pass_time(0)
+    await caller.ask(DeleteFlowArgs(flow_id=flow_id, reason="erasure"))
+    await caller.pass_time(DAY_MS // 24)
+
+
 SCENARIOS = [
+    logs_and_tags,
+    a_replay_with_another_input,
+    a_deletion,
+    a_deletion_of_a_flow,
     a_declaration_that_comes_and_goes,
     a_bulk_replay,
     a_fork,

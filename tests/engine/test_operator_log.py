@@ -40,6 +40,7 @@ from flowfabric.contracts.declarations import (
     HandlerDeclaration,
     PublishDeclarationArgs,
 )
+from flowfabric.contracts.deletions import DeleteExecutionArgs, DeleteFlowArgs
 from flowfabric.contracts.events import FROM_START, Family, HistoryEvent, TailEventsArgs
 from flowfabric.contracts.executions import (
     CancelExecutionArgs,
@@ -406,6 +407,15 @@ async def deleting_declarations(engine: Engine) -> Command[Any]:
     return DeleteDeclarationsArgs(namespace=NAMESPACE, kind="k", reason="why")
 
 
+async def deleting(engine: Engine) -> Command[Any]:
+    return DeleteExecutionArgs(execution_id=await ended(engine), reason="why")
+
+
+async def deleting_a_flow(engine: Engine) -> Command[Any]:
+    await engine.execute(CreateFlowArgs(flow_id=FLOW, flow_kind="kind", namespace=NAMESPACE))
+    return DeleteFlowArgs(flow_id=FLOW, reason="why")
+
+
 async def trimming(engine: Engine) -> Command[Any]:
     return TrimRetentionArgs(retention_ms=86_400_000)
 
@@ -465,6 +475,8 @@ ACTS: Final[dict[str, tuple[Scene, str, dict[str, object]]]] = {
         {"reason": "why"},
     ),
     "delete_declarations": (deleting_declarations, "declarations_deleted", {"kind": "k", "reason": "why"}),
+    "delete_execution": (deleting, "deleted", {"executions": 1, "reason": "why"}),
+    "delete_flow": (deleting_a_flow, "flow_deleted", {"reason": "why"}),
     "delete_schedule": (
         on_a_paused_schedule(schedules.DeleteScheduleArgs),
         "schedule_deleted",

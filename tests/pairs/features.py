@@ -6,6 +6,7 @@ every open signal and approval is answered unless it is named ``NEVER``.
 """
 
 import asyncio
+import logging
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
@@ -38,6 +39,8 @@ class Feature:
 
 
 FEATURES = {}
+log = logging.getLogger("pairs")
+log.setLevel(logging.INFO)
 
 
 def feature(code=None, **traits):
@@ -424,6 +427,16 @@ async def notes(task, world):
     draft = await task.step("draft", world.effect, "draft")
     await task.note(phase=None, draft=draft)
     return draft
+
+
+@feature
+async def tags_and_logs(task, world):
+    log.info("looking for the invoice")
+    invoice = await task.step("invoice number", world.effect, "invoice number")
+    await task.set_tags({"invoice": invoice})
+    await task.sleep(HOUR)
+    log.info("found %s", invoice)
+    return task.tags["invoice"] == invoice
 
 
 @feature

@@ -344,6 +344,8 @@ class BeginFlowDeletionArgs(Command[bool]):
 
     flow_id: FlowId
     reason: Text = ""
+    tree_size: int = 0
+    """The number of executions that go with the flow, for the operator log."""
 
 
 class FreeKeyArgs(Command[bool]):

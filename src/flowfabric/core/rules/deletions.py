@@ -86,7 +86,8 @@ def begin_flow_deletion(work: Work, args: BeginFlowDeletionArgs) -> bool:
         )
     flow = work.edit(flow)
     flow.removing_since, flow.is_deleted = work.now, True
-    log_action(work, FLOW_DELETED, flow=flow, reason=args.reason)
+    request = request_mark(work.envelope)
+    log_action(work, FLOW_DELETED, flow=flow, reason=args.reason, executions=args.tree_size, request=request)
     return True
 
 

@@ -23,7 +23,7 @@ from flowfabric.core.commands import (
 from flowfabric.core.events import Family
 from flowfabric.core.indexes import CHILDREN, WAITERS, scope_of
 from flowfabric.core.records import Execution, Flow, flow_identity
-from flowfabric.core.rules.deletions import DELETED, erased, not_ended, request_mark
+from flowfabric.core.rules.deletions import DELETED, FLOW_DELETED, erased, not_ended, request_mark
 from flowfabric.core.rules.retention import KEPT
 from flowfabric.core.state import is_terminal
 from flowfabric.engine.operations.lists import (
@@ -65,7 +65,7 @@ async def delete_execution(
         engine, [args.execution_id], args.reason, envelope, dry_run=args.dry_run
     )
     if isinstance(result, errors.ExecutionNotFound):
-        result = await _deleted_before(engine, args, envelope) or result
+        result = await _deleted_before(engine, envelope, execution_id=args.execution_id) or result
     return ExecutionsDeleted(executions=unwrap(result))
 
 
@@ -105,14 +105,19 @@ async def delete_flow(engine: Context, args: DeleteFlowArgs, envelope: Envelope)
     flow = await load_one(engine.store, Flow, flow_identity(args.flow_id))
     is_expiring = flow is not None and flow.removing_since is not None and not flow.is_deleted
     if flow is None or is_expiring or envelope.namespace not in (None, flow.namespace):
-        raise errors.FlowNotFound(flow_id=args.flow_id)
+        if (deleted := await _deleted_before(engine, envelope, flow_id=args.flow_id)) is None:
+            raise errors.FlowNotFound(flow_id=args.flow_id)
+        return ExecutionsDeleted(executions=deleted)
     count = 0
     async for ids in _member_pages(engine, flow):
         count += await _require_ended(engine, await load_executions(engine, ids, None), "a member")
     _require_erasable_events(engine)
     if not args.dry_run:
-        await decide_one(engine, BeginFlowDeletionArgs(flow_id=args.flow_id, reason=args.reason), envelope)
+        beginning = BeginFlowDeletionArgs(flow_id=args.flow_id, reason=args.reason, tree_size=count)
+        await decide_one(engine, beginning, envelope)
         await _finish_flow(engine, flow.identity, envelope)
+        if flow.is_deleted:
+            count = await _deleted_before(engine, envelope, flow_id=args.flow_id) or count
     return ExecutionsDeleted(executions=count)
 
 
@@ -179,18 +184,24 @@ def _require_erasable_events(engine: Context) -> None:
         )
 
 
-async def _deleted_before(engine: Context, args: DeleteExecutionArgs, envelope: Envelope) -> int:
-    """Return the number of executions that this request has deleted before its reply was lost, or 0."""
-    after = 0
+async def _deleted_before(
+    engine: Context, envelope: Envelope, *, execution_id: str | None = None, flow_id: str | None = None
+) -> int | None:
+    """Return the number of executions that this request has deleted before its reply was lost, or None."""
+    after, mark = 0, request_mark(envelope)
     while events := await engine.store.read_events(
-        after, families=frozenset({Family.OPERATOR}), execution_id=args.execution_id, limit=PAGE
+        after,
+        families=frozenset({Family.OPERATOR}),
+        namespace=envelope.namespace,
+        execution_id=execution_id,
+        limit=PAGE,
     ):
         for stored in events:
             event, after = stored.event, stored.sequence
-            is_own = event.name == DELETED and event.data.get("request") == request_mark(envelope)
-            if is_own and envelope.namespace in (None, event.namespace):
+            is_own = event.name in (DELETED, FLOW_DELETED) and event.data.get("request") == mark
+            if is_own and event.flow_id == flow_id:
                 return int(event.data["executions"] or 0)
-    return 0
+    return None
 
 
 async def _dependant_pages(engine: Context, execution: Execution) -> AsyncIterator[list[str]]:
