@@ -74,7 +74,9 @@ nav:
       - stores.md
       - operations.md
       - page.md
+      - inspecting.md
       - failures.md
+      - deleting.md
       - troubleshooting.md
       - backup.md
       - security.md

@@ -35,6 +35,7 @@ NAMES = (
     "locks",
     "offload",
     "server",
+    "page",
     "crowd",
     "retention",
     "growth",

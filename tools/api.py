@@ -16,6 +16,9 @@ from tools.public import API, LOW_LEVEL, PUBLIC, documented_names
 
 RETURNED = [
     "flowfabric.contracts.runs.RunView",
+    "flowfabric.client.history.Step",
+    "flowfabric.client.history.Logs",
+    "flowfabric.client.kinds.KindList",
     "flowfabric.client.updates.Updates",
     "flowfabric.client.schedules.ScheduleView",
     "flowfabric.task.reservations.Reservation",

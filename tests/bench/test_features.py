@@ -1,6 +1,6 @@
 import pytest
 
-from bench import locks, offload
+from bench import locks, offload, page
 
 
 @pytest.mark.slow
@@ -15,3 +15,10 @@ async def test_the_benchmark_of_locks_does_its_work(tmp_path):
 async def test_the_benchmark_of_large_values_does_its_work(tmp_path):
     figures = await offload.measure(f"sqlite:///{tmp_path}/bench.db", size=2 * offload.MIB)
     assert [figure.value > 0 for figure in figures] == [True] * 4
+
+
+@pytest.mark.slow
+@pytest.mark.realtime
+async def test_the_benchmark_of_pages_does_its_work(tmp_path):
+    figures = await page.measure(f"sqlite:///{tmp_path}/bench.db", count=page.BATCH, samples=1)
+    assert [figure.value > 0 for figure in figures] == [True] * (len(page.PATHS) + 1)

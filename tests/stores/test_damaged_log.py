@@ -20,8 +20,17 @@ async def bed(request, path):
 
 async def damage_last_entry(store):
     sequence = await store.last_event()
-    await store.rewrite_entries([Rewrite(sequence, b"\xc1", set())], 0, 0)
+    [(_, data)] = await store.read_entries(None, sequence - 1, 1)
+    await store.rewrite_entries([Rewrite(sequence, b"\xc1", set(), data)], 0, 0)
     return sequence
+
+
+async def test_a_rewrite_of_an_entry_that_has_changed_meanwhile_does_nothing(bed):
+    await bed.execute(bed.creation())
+    sequence = await bed.store.last_event()
+    before = await bed.store.read_entries(None, sequence - 1, 1)
+    await bed.store.rewrite_entries([Rewrite(sequence, b"\xc1", set(), b"other content")], 0, 0)
+    assert await bed.store.read_entries(None, sequence - 1, 1) == before
 
 
 async def test_trimming_reports_a_damaged_entry_and_goes_on(bed, caplog):

@@ -19,11 +19,12 @@ if TYPE_CHECKING:
 FENCED: Final = tuple(
     name
     for name, (command_type, _) in command_types().items()
-    if {"fence", "lease_epoch"} & set(command_type.__struct_fields__) and name != "report_stop"
+    if {"fence", "lease_epoch"} & set(command_type.__struct_fields__)
+    and name not in ("append_logs", "report_stop")
 )
 """The names of the commands that check the caller's lease fence.
 
-``report_stop`` is excluded, because its fence only identifies a lease that has already ended.
+``append_logs`` and ``report_stop`` are excluded, because they accept a lease that has already ended.
 """
 STALE: Final = (errors.StaleLease, errors.StaleOwnerCannotAppend)
 
