@@ -49,5 +49,5 @@ async def corrected_input_and_deletion(case):
     await case.call(run.replay, input=case.job(number=4), if_repeated=errors.ExecutionNotTerminal)
     case.expect("the result", await case.call(run.result), 2)
     await case.call(run.delete, "erasure", if_repeated=errors.ExecutionNotFound)
-    await case.expect_refusal(errors.ExecutionNotFound, run.describe)
+    await case.expect_refusal(errors.ExecutionNotFound, run.view)
     await case.completes(await case.submit(halve, "first", 10), 5)
