@@ -43,7 +43,7 @@ from flowfabric.core.records import (
 )
 from flowfabric.core.vocabulary import BlockerKind
 from tests.core import requests
-from tests.core.harness import INSTANCE, KIND, LANE, NAMESPACE, START_MS, TTL_MS, Rulebook
+from tests.core.harness import INSTANCE, LANE, NAMESPACE, START_MS, TTL_MS, Rulebook
 
 LANE_SCOPE = scope_of(NAMESPACE, LANE)
 priorities = st.integers(0, PRIORITY_MAX)
@@ -92,7 +92,7 @@ class TestExecution:
         execution_id = book.create(priority=3)
         assert book.rows(execution_id) == {
             ("created", NAMESPACE, START_MS, execution_id),
-            ("kinds", kind_scope(NAMESPACE, KIND), START_MS, execution_id),
+            ("kinds", kind_scope(NAMESPACE, "kind"), START_MS, execution_id),
             (
                 "eligible",
                 scope_of(NAMESPACE, LANE, handler_for("kind"), ""),
@@ -120,7 +120,7 @@ class TestExecution:
         expires_at = START_MS + TTL_MS
         assert book.rows(execution_id) == {
             ("created", NAMESPACE, START_MS, execution_id),
-            ("kinds", kind_scope(NAMESPACE, KIND), START_MS, execution_id),
+            ("kinds", kind_scope(NAMESPACE, "kind"), START_MS, execution_id),
             ("active", LANE_SCOPE, expires_at, execution_id),
             ("due_execution", "", expires_at, execution_id),
             ("worker_leases", scope_of(NAMESPACE, INSTANCE), expires_at, execution_id),
@@ -132,7 +132,7 @@ class TestExecution:
         book.run(requests.cancel(execution_id))
         assert book.rows(execution_id) == {
             ("created", NAMESPACE, START_MS, execution_id),
-            ("kinds", kind_scope(NAMESPACE, KIND), START_MS, execution_id),
+            ("kinds", kind_scope(NAMESPACE, "kind"), START_MS, execution_id),
             ("terminal", scope_of(LANE_SCOPE, "cancelled"), START_MS + 3, execution_id),
             ("retention", "", START_MS + 3, execution_id),
         }

@@ -95,7 +95,9 @@ def test_delete_counts_and_asks_also_for_ids(shell, ff, monkeypatch):
     for answer, code in (("n", 1), ("y", 0)):
         monkeypatch.setattr("sys.stdin", Terminal(f"{answer}\n"))
         assert shell.run("delete", first)[0] == code
-    assert shell.json("delete", second, "--yes", "--reason", "erasure request")["executions"] == 1
+    assert shell.json("delete", second, "--yes", "--reason", "erasure request") == {
+        "Deleted": {"executions": 1}
+    }
     assert "erasure request" in shell.out("log")
     assert shell.json("list")["executions"] == []
 
