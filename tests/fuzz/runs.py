@@ -24,8 +24,8 @@ import msgspec
 HERE = Path(__file__).parent
 TOKEN = "token-of-the-fuzzer"
 START_S = 60.0
-ENDLESS = "^/v1/live/"
-ENDLESS_AND_COMMANDS = "^/v1/(live|commands)/"
+ENDLESS = "^/v1/live/|^/v1/runs/.*/follow$"
+ENDLESS_AND_COMMANDS = f"{ENDLESS}|^/v1/commands/"
 UNTRUE = "positive_data_acceptance"
 """Rules go further than a schema can: ids that belong together, policies, states."""
 

@@ -88,7 +88,7 @@ def everything() -> list[Command[Any]]:
     execution_id = f"{{fp:7}}:{OTHERS}"
     upstream, downstream = (new_execution_id(flow_id=OTHERS) for _ in range(2))
     return [
-        creation(execution_id),
+        msgspec.structs.replace(creation(execution_id), idempotency_key=OTHERS),
         creation(upstream),
         creation(downstream),
         *failure_and_retry(),
@@ -299,7 +299,7 @@ def body_of(route: Route) -> str | None:
     return json.dumps({name: value for name, value in raw.items() if name not in in_path})
 
 
-WITH_IDS = [route for route in ROUTES if "_id}" in route.path or "/schedules/" in route.path]
+WITH_IDS = [route for route in ROUTES if re.search(r"_id}|{key}|/schedules/", route.path)]
 
 
 @pytest.mark.parametrize("route", WITH_IDS, ids=lambda route: f"{route.method} {route.path}")

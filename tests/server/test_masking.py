@@ -20,6 +20,10 @@ DIGEST = f"sha256:{'ab' * 32}"
 PATHS = (
     "/v1/view/executions/{id}/journal",
     "/v1/runs/{id}",
+    "/v1/runs/{id}/steps",
+    "/v1/runs/{id}/follow",
+    "/v1/view/export",
+    "/v1/view/export?format=csv",
     "/v1/executions/{id}/result",
     "/v1/executions/{id}/attempts/0/stream",
     "/v1/live/executions/{id}/attempts/0",

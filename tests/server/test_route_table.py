@@ -158,11 +158,16 @@ def test_a_route_cannot_allow_more_than_its_operation(roles) -> None:
 
 
 def test_the_order_of_route_modules_decides_no_request() -> None:
+    """A path that fits both ``by-key`` and an id goes to ``by-key``; see ``test_run_routes``."""
     for table in (routes.ROUTES, [route for route in pages.ROUTES if ":path}" not in route.path]):
         for first, second in itertools.combinations(table, 2):
             segments = itertools.zip_longest(first.path.split("/"), second.path.split("/"))
             overlap = all(a == b or (a and b and "{" in a + b) for a, b in segments)
-            assert not (overlap and first.method == second.method), (name_of(first), name_of(second))
+            is_decided = ("/by-key/" in first.path) != ("/by-key/" in second.path)
+            assert is_decided or not (overlap and first.method == second.method), (
+                name_of(first),
+                name_of(second),
+            )
 
 
 # Host and origin

@@ -1,4 +1,4 @@
-"""The plain JSON form of stored values and steps, which ``/v1/runs`` and the command line share."""
+"""The plain JSON form of runs, steps and stored values, which ``/v1/runs`` and the command line share."""
 
 from __future__ import annotations
 
@@ -6,12 +6,51 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import msgspec
+from msgspec import UNSET, UnsetType
 
 from flowfabric.codec import JSON
+from flowfabric.contracts.states import PublicState
+from flowfabric.contracts.steps import RunningStep
 from flowfabric.core.payload_marks import ARGUMENTS, without_class_tags
+from flowfabric.core.projection import project
 
 if TYPE_CHECKING:
+    from flowfabric.contracts.runs import RunView
     from flowfabric.contracts.steps import RecordedSteps
+
+
+class RunSummary(msgspec.Struct, kw_only=True):
+    """A run without its input and result."""
+
+    execution_id: str
+    kind: str
+    public_state: PublicState
+    idempotency_key: str | None
+    tags: dict[str, str]
+    created_at: int
+    completed_at: int | None
+    attempts: int
+    running_steps: tuple[RunningStep, ...]
+    progress_pct: int | None
+    progress_message: str | None
+    failure_reason: str
+    failure_category: str
+    cancellation_reason: str
+
+
+class RunAnswer(RunSummary, kw_only=True):
+    """A run, with its result once it has completed. Reading a run adds its input."""
+
+    duplicate: bool
+    """Whether the submission found this run instead of creating it."""
+    input: Any = UNSET
+    """The input, if it is JSON."""
+    input_base64: bytes | UnsetType | None = UNSET
+    """The input, if it is not JSON."""
+    result: Any
+    """The result of a completed run, if the result is JSON."""
+    result_base64: bytes | None
+    """The result of a completed run, if the result is not JSON."""
 
 
 class StepDocument(msgspec.Struct):
@@ -47,6 +86,24 @@ def json_or_bytes(data: bytes | None, encoding: str | None) -> tuple[Any, bytes 
         with suppress(ValueError, msgspec.DecodeError, RecursionError):
             return msgspec.json.decode(without_class_tags(data)), None
     return None, data
+
+
+def run_document(view: RunView, *, with_input: bool = False, duplicate: bool = False) -> RunAnswer:
+    """Convert a run's view to plain JSON values."""
+    stored_result = view.result if view.public_state is PublicState.COMPLETED else None
+    result, result_base64 = json_or_bytes(stored_result, view.result_encoding)
+    value, data = json_or_bytes(view.input, view.input_encoding) if with_input else (UNSET, UNSET)
+    return project(
+        RunAnswer,
+        view,
+        kind=view.execution_kind,
+        attempts=view.total_attempt_count,
+        duplicate=duplicate,
+        input=value,
+        input_base64=data,
+        result=result,
+        result_base64=result_base64,
+    )
 
 
 def step_list(page: RecordedSteps) -> StepList:

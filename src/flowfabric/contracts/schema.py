@@ -10,13 +10,16 @@ from __future__ import annotations
 from datetime import datetime
 from enum import Enum, StrEnum
 from types import NoneType, UnionType
-from typing import Any, Final, Literal, Union, get_args, get_origin, get_type_hints
+from typing import TYPE_CHECKING, Any, Final, Literal, Union, get_args, get_origin, get_type_hints
 
 import msgspec
 
 from flowfabric.contracts.predicates import unwrap
 from flowfabric.contracts.streams import StreamFrame
 from flowfabric.contracts.wire import BARE, DIGITS, NEWTYPES, is_external
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
 
 
 class Form(StrEnum):
@@ -28,6 +31,7 @@ class Form(StrEnum):
 
 Schema = dict[str, Any]
 
+COMPONENTS: Final = "#/components/schemas/"
 _SCALARS: Final[dict[Any, Schema]] = {
     str: {"type": "string"},
     int: {"type": "integer"},
@@ -55,21 +59,30 @@ _FRAME: Final[Schema] = {
 class Schemas:
     """Generates JSON Schemas, and collects the schemas of structs as named components.
 
+    Args:
+        form: the JSON encoding to describe.
+        prefix: the start of every ``$ref``.
+        name_of: returns a struct's component name. The default is the names of the form and of the class.
+
     Attributes:
         found: the struct schemas generated so far, by component name.
     """
 
-    def __init__(self, form: Form, prefix: str = "#/components/schemas/") -> None:
+    def __init__(
+        self, form: Form, prefix: str = COMPONENTS, name_of: Callable[[type], str] | None = None
+    ) -> None:
         self.form = form
         self.found: dict[str, Schema] = {}
         self._prefix = prefix
+        self._name_of = name_of or (lambda kind: f"{form.title()}{kind.__name__}")
 
     def of(self, hint: Any) -> Schema:
         """Return the JSON Schema for a type hint."""
         base_type, rules, _ = unwrap(hint)
         origin = get_origin(base_type) or base_type
         if origin in (Union, UnionType):
-            return {"anyOf": [self.of(member) for member in get_args(base_type)]}
+            members = (member for member in get_args(base_type) if member is not msgspec.UnsetType)
+            return {"anyOf": [self.of(member) for member in members]}
         if origin is Literal:
             return {"enum": list(get_args(base_type))}
         schema = self._base_schema(base_type, origin)
@@ -95,7 +108,7 @@ class Schemas:
         """Return a ``$ref`` to a struct's schema, generating the schema on first use."""
         if self.form is Form.PUBLIC and kind in BARE:
             return {"type": "string"}
-        name = f"{self.form.title()}{kind.__name__}"
+        name = self._name_of(kind)
         if name not in self.found:
             self.found[name] = {}
             self.found[name] = self._struct(kind)

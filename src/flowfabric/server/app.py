@@ -88,9 +88,8 @@ class ApiRoute(Route):
     """A Starlette route for one entry of the route table, named after the entry's function."""
 
     def __init__(self, row: routing.Route, service: Service) -> None:
-        # The {key} parameter is an idempotency key, which is the only path parameter that may contain
-        # slashes.
-        path = row.path.replace("{key}", "{key:path}")
+        # Idempotency keys and signal names are the only path parameters that may contain slashes.
+        path = row.path.replace("{key}", "{key:path}").replace("/signals/{name}", "/signals/{name:path}")
         super().__init__(path, self.respond, methods=[row.method], name=row.endpoint.__name__)
         self.row = row
         self._service = service
@@ -197,12 +196,24 @@ class AccessMiddleware:
 
 
 def _routes_at(routes: list[BaseRoute], path: str) -> dict[str, tuple[Route, dict[str, str]]]:
-    """Return, for each HTTP method, the first route that matches ``path`` and its path parameters."""
-    matches: dict[str, tuple[Route, dict[str, str]]] = {}
-    for route in routes:
-        if isinstance(route, Route) and (fields := route.path_regex.fullmatch(path)):
-            matches = dict.fromkeys(route.methods or (), (route, fields.groupdict())) | matches
-    return matches
+    """Return, for each HTTP method, the route that matches ``path`` and its path parameters.
+
+    FlowFabric's routes come before those added by users. Among them, a fixed path segment such as ``by-key``
+    comes before a parameter.
+    """
+    matches = [
+        (route, fields.groupdict())
+        for route in routes
+        if isinstance(route, Route) and (fields := route.path_regex.fullmatch(path))
+    ]
+    matches.sort(key=lambda match: _precedence(match[0]))
+    return {method: match for match in reversed(matches) for method in match[0].methods or ()}
+
+
+def _precedence(route: Route) -> tuple[bool, ...]:
+    if not isinstance(route, ApiRoute):
+        return (True,)
+    return tuple(segment.startswith("{") for segment in route.path.split("/"))
 
 
 def _respond(problem: Problem) -> Response:

@@ -6,12 +6,22 @@ from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
 
+from flowfabric.client.exports import FORMATS
 from flowfabric.contracts.packed import JSON, MSGPACK
 from flowfabric.contracts.schema import Form, Schema, Schemas
 from flowfabric.core.registry import result_type_of
 from flowfabric.server.live.response import EVENT_STREAM
 from flowfabric.server.permissions import roles_for
-from flowfabric.server.routing import PATH_FIELD, ROUTES, EventText, PageText, Parameter, PlainText, Route
+from flowfabric.server.routing import (
+    PATH_FIELD,
+    ROUTES,
+    EventText,
+    ExportText,
+    PageText,
+    Parameter,
+    PlainText,
+    Route,
+)
 from flowfabric.util.version import installed_version
 
 if TYPE_CHECKING:
@@ -43,6 +53,7 @@ _TEXTS: Final = {
     PlainText: [_TEXT],
     PageText: ["text/html", "text/javascript", "text/css"],
     EventText: [EVENT_STREAM],
+    ExportText: [file_format.media_type for file_format in FORMATS.values()],
 }
 
 
@@ -52,15 +63,20 @@ def openapi_document() -> dict[str, Any]:
     paths: dict[str, dict[str, Any]] = {}
     for route in ROUTES:
         for row, name in _rows_of(route):
-            described = _operation(row, name, plain if row.form is Form.PLAIN else public)
+            schemas, forms = (plain, [JSON, MSGPACK]) if row.form is Form.PLAIN else (public, [JSON])
+            described = describe_route(row, name, schemas, forms)
             paths.setdefault(row.path, {})[row.method.lower()] = described
-    schemas = {"Problem": _PROBLEM, **public.found, **plain.found}
+    return document_of(paths, public.found | plain.found)
+
+
+def document_of(paths: dict[str, dict[str, Any]], schemas: dict[str, Schema]) -> dict[str, Any]:
+    """Return an OpenAPI document with these paths and schemas."""
     return {
         "openapi": VERSION,
         "info": {"title": "FlowFabric", "version": installed_version(), "license": {"name": "Apache-2.0"}},
         "paths": paths,
         "components": {
-            "schemas": schemas,
+            "schemas": {"Problem": _PROBLEM, **schemas},
             "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
         },
     }
@@ -86,9 +102,9 @@ def _rows_of(route: Route) -> Iterator[tuple[Route, str]]:
         yield row, f"command_{name}"
 
 
-def _operation(route: Route, name: str, schemas: Schemas) -> Schema:
+def describe_route(route: Route, name: str, schemas: Schemas, forms: list[str]) -> Schema:
+    """Return a route's OpenAPI operation, with ``name`` as its id and bodies in the media types ``forms``."""
     in_path = PATH_FIELD.findall(route.path)
-    forms = [JSON, MSGPACK] if route.form is Form.PLAIN else [JSON]
     headers = {} if route.method == "GET" else {"Idempotency-Key": _REQUEST_ID}
     if EventText in route.statuses.values():
         headers["Last-Event-ID"] = _LAST_EVENT_ID
@@ -125,7 +141,7 @@ def _operation(route: Route, name: str, schemas: Schemas) -> Schema:
         entry["description"] = f"Needs one of the roles: {', '.join(sorted(route.roles))}."
     if route.body is not None:
         body = _with_optional_fields(schemas.of(route.body), set(in_path), schemas)
-        entry["requestBody"] = {"required": True, "content": _content(body, forms)}
+        entry["requestBody"] = {"required": not route.is_body_optional, "content": _content(body, forms)}
     return entry
 
 

@@ -59,6 +59,7 @@ TOKEN_VIEWER_ROLES: Final = frozenset({Role.WORKER, Role.OPERATOR})
 
 Workers create these tokens, and operators can answer a waitpoint even without its token.
 """
+SUBMITTER_ROLES: Final = frozenset({Role.SUBMIT})
 SUBMITTER_READS: Final = (
     ReadRunArgs,
     GetExecutionResultArgs,
@@ -198,14 +199,24 @@ class ApiRequest:
 
     async def masked(self, command: Command[R], outcome: R) -> R:
         """Return the outcome with waitpoint tokens masked, unless the caller's roles may see them."""
-        viewers = (
-            TOKEN_VIEWER_ROLES | {Role.SUBMIT} if type(command) in SUBMITTER_READS else TOKEN_VIEWER_ROLES
-        )
-        if self.principal.may(viewers) or not may_hold_tokens(outcome):
+        if self.principal.may(TOKEN_VIEWER_ROLES):
             return outcome
+        if type(command) not in SUBMITTER_READS or not self.principal.may(SUBMITTER_ROLES):
+            return await self.masked_value(outcome, result_type_of(type(command)))
+        if isinstance(command, ReadRunArgs) and command.with_input:
+            # An input is not addressed to the submitter: a parent may pass a token to its child in it.
+            view: Any = outcome
+            masked: R = msgspec.structs.replace(view, input=await self.masked_value(view.input, bytes | None))
+            return masked
+        return outcome
+
+    async def masked_value(self, value: T, kind: Any) -> T:
+        """Return a value of type ``kind`` with waitpoint tokens masked, except for workers and operators."""
+        if self.principal.may(TOKEN_VIEWER_ROLES) or not may_hold_tokens(value):
+            return value
         keys = await self.engine.execute(ListWaitpointHmacKidsArgs())
         kids = [key.kid for key in keys.verifying] + ([keys.current_kid] if keys.current_kid else [])
-        return without_tokens(outcome, result_type_of(type(command)), kids) if kids else outcome
+        return without_tokens(value, kind, kids) if kids else value
 
     # Reading the request
 
@@ -347,9 +358,11 @@ class ApiRequest:
         Raises:
             Refused, InvalidInput: the body is not JSON or does not match ``kind``.
         """
-        if self.content_type != JSON:
+        if self.content_type == JSON:
+            data = await self.raw_body()
+        elif not self.route.is_body_optional or (data := await self.raw_body()):
             raise refused(415, f"send Content-Type: {JSON}")
-        return self.unpacked(await self.raw_body(), kind, JSON)
+        return self.unpacked(data or (b"{}" if self.route.is_body_optional else b""), kind, JSON)
 
     def unpacked(
         self, data: bytes | msgspec.Raw, kind: type[T], form: str, permit: Callable[[T], T] | None = None

@@ -40,6 +40,10 @@ class EventText:
     """The marker type for a stream of server-sent events in ``Route.statuses``."""
 
 
+class ExportText:
+    """The marker type for an export in ``Route.statuses``."""
+
+
 class Parameter(msgspec.Struct, frozen=True):
     """The description and JSON Schema of a query parameter or header."""
 
@@ -63,6 +67,7 @@ class Route(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     summary: str = ""
     body: Any = None
     """The type of the request body. Fields that appear in the path may be omitted from the body."""
+    is_body_optional: bool = False
     statuses: dict[int, Any] = {}
     """The response type for each success status, or None for an empty body."""
     query: dict[str, Parameter] = {}

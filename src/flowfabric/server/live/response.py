@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 from starlette.responses import Response
 
 from flowfabric import errors
-from flowfabric.server.problems import access_ended, problem_of
+from flowfabric.server.problems import Problem, access_ended, problem_of
 from flowfabric.util.sse import Message, encoded, heartbeat
 
 if TYPE_CHECKING:
@@ -33,6 +33,7 @@ log = logging.getLogger("flowfabric.server")
 EVENT_STREAM: Final = "text/event-stream"
 RETRY_MS: Final = 1_000
 """How long a disconnected client should wait before it reconnects."""
+STREAM_HEADERS: Final = {"Cache-Control": "no-store", "X-Accel-Buffering": "no"}
 ABORT: Final = "flowfabric.abort"
 """The ASGI scope key of a function that aborts the connection."""
 
@@ -55,16 +56,17 @@ class LiveResponse(Response):
     """A response that streams server-sent events from a source.
 
     The stream ends when the source is finished, the client disconnects, the server shuts down, or the
-    request's token becomes invalid.
+    request's token becomes invalid. With ``is_typed``, the data of an ``error`` message has a ``type`` field.
     """
 
-    def __init__(self, source: Source, first: list[Message], request: ApiRequest) -> None:
-        super().__init__(
-            media_type=EVENT_STREAM, headers={"Cache-Control": "no-store", "X-Accel-Buffering": "no"}
-        )
+    def __init__(
+        self, source: Source, first: list[Message], request: ApiRequest, *, is_typed: bool = False
+    ) -> None:
+        super().__init__(media_type=EVENT_STREAM, headers=STREAM_HEADERS)
         self.raw_headers = [pair for pair in self.raw_headers if pair[0] != b"content-length"]
         self._source = source
         self._first = first
+        self._error_fields = {"type": "error"} if is_typed else {}
         self._service = request.service
         self._tenant = request.slot.tenant
         self._grant = request.grant
@@ -80,7 +82,7 @@ class LiveResponse(Response):
         service = self._service
         with service.live_streams.taking(self._tenant), service.interruptions(self._grant) as interruptions:
             sending = asyncio.ensure_future(self._send_messages(scope, send))
-            disconnect = asyncio.ensure_future(_wait_for_disconnect(receive))
+            disconnect = asyncio.ensure_future(wait_for_disconnect(receive))
             try:
                 await asyncio.wait([sending, disconnect, *interruptions], return_when=asyncio.FIRST_COMPLETED)
             finally:
@@ -106,26 +108,36 @@ class LiveResponse(Response):
                 messages = await source.poll(options.heartbeat_ms)
             except errors.FlowFabricError as error:
                 # Send the error as the stream's last message, without advancing the cursor.
-                messages, source.is_finished = [Message("error", problem_of(error).body, source.cursor)], True
+                messages, source.is_finished = [self._error(problem_of(error), source.cursor)], True
             opening = b""
         await self._send(scope, send, self._token_error(), is_last=True)
 
     async def _send(self, scope: Scope, send: Send, data: bytes, *, is_last: bool) -> bool:
-        """Send data. If the client does not read it in time, abort the connection and return False."""
-        try:
-            async with asyncio.timeout(self._service.options.send_timeout_ms / 1_000):
-                await send({"type": "http.response.body", "body": data, "more_body": not is_last})
-        except TimeoutError:
-            log.info("disconnected a live stream whose client stopped reading")
-            if ABORT in scope:
-                scope[ABORT]()
-            return False
-        return True
+        return await send_in_time(scope, send, data, self._service.options.send_timeout_ms, is_last=is_last)
 
     def _token_error(self) -> bytes:
-        return encoded([Message("error", access_ended().problem.body, self._sent_cursor)])
+        return encoded([self._error(access_ended().problem, self._sent_cursor)])
+
+    def _error(self, problem: Problem, cursor: str) -> Message:
+        return Message("error", self._error_fields | problem.body, cursor)
 
 
-async def _wait_for_disconnect(receive: Receive) -> None:
+async def send_in_time(
+    scope: Scope, send: Send, data: bytes, timeout_ms: int, *, is_last: bool = False
+) -> bool:
+    """Send part of a body. If the client does not read it in time, abort the connection and return False."""
+    try:
+        async with asyncio.timeout(timeout_ms / 1_000):
+            await send({"type": "http.response.body", "body": data, "more_body": not is_last})
+    except TimeoutError:
+        log.info("disconnected a live stream whose client stopped reading")
+        if ABORT in scope:
+            scope[ABORT]()
+        return False
+    return True
+
+
+async def wait_for_disconnect(receive: Receive) -> None:
+    """Wait until the client has disconnected or the response is complete."""
     while (await receive())["type"] != "http.disconnect":
         pass

@@ -125,16 +125,45 @@ async def signal_run_by_key(request: ApiRequest) -> Response:
 
     The ``Idempotency-Key`` header deduplicates the signal.
     """
+    payload, namespace = await _signal_payload(request), request.own_namespace
+    execution_id = await request.execute(
+        FindRunArgs(namespace=namespace, idempotency_key=request.path("key"))
+    )
+    return await _send_signal(request, execution_id, payload, namespace)
+
+
+@plain_route(
+    "POST",
+    "/v1/runs/{execution_id}/signals/{name}",
+    "send_signal",
+    body=Any,
+    returns=Received,
+    body_bytes_max=SIGNAL_BODY_BYTES,
+)
+async def signal_run(request: ApiRequest) -> Response:
+    """Send the body as a signal to a run.
+
+    The ``Idempotency-Key`` header deduplicates the signal.
+    """
+    payload = await _signal_payload(request)
+    return await _send_signal(request, request.path_id("execution_id"), payload, request.namespace)
+
+
+async def _signal_payload(request: ApiRequest) -> bytes | None:
+    """Return the body, which must be JSON or empty."""
     if request.content_type != JSON:
         raise refused(415, f"send Content-Type: {JSON}")
     payload = await request.body() or None
     if payload is not None:
         unpack(payload, Any, JSON)
-    namespace = request.own_namespace
+    return payload
+
+
+async def _send_signal(
+    request: ApiRequest, execution_id: str, payload: bytes | None, namespace: str | None
+) -> Response:
     signal = SendSignalArgs(
-        execution_id=await request.execute(
-            FindRunArgs(namespace=namespace, idempotency_key=request.path("key"))
-        ),
+        execution_id=execution_id,
         signal_id=new_signal_id(),
         signal_name=request.path("name"),
         source_type="submitter",

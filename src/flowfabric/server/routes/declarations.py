@@ -1,4 +1,4 @@
-"""The route that lists the handlers' published declarations."""
+"""The routes that describe the published handlers: their declarations, and the typed OpenAPI document."""
 
 from __future__ import annotations
 
@@ -7,10 +7,12 @@ from typing import TYPE_CHECKING
 import msgspec
 from starlette.responses import Response
 
-from flowfabric.client.declarations import Declaration, declaration_view
+from flowfabric.client.declarations import Declaration, declaration_view, read_declarations
+from flowfabric.client.run_calls import Sender
 from flowfabric.contracts.declarations import ListDeclarationsArgs
 from flowfabric.contracts.limits import PAGE_ROWS_MAX
 from flowfabric.server.routing import CURSOR, plain_route, text, whole_number
+from flowfabric.server.runs_openapi import runs_document
 
 if TYPE_CHECKING:
     from flowfabric.server.request import ApiRequest
@@ -44,3 +46,10 @@ async def list_declarations(request: ApiRequest) -> Response:
     )
     page = await request.execute(command)
     return request.respond(DeclarationList(list(map(declaration_view, page.declarations)), page.next_cursor))
+
+
+@plain_route("GET", "/v1/openapi.json", "list_declarations", returns=dict[str, object])
+async def read_runs_openapi(request: ApiRequest) -> Response:
+    """Read the OpenAPI document of /v1/runs, with the types of the published kinds."""
+    declarations = await read_declarations(Sender(lambda: request.engine, request.own_namespace), None)
+    return request.respond(runs_document(map(declaration_view, declarations)))

@@ -121,7 +121,9 @@ def families_of(request: ApiRequest) -> frozenset[Family]:
         ) from error
 
 
-async def live_response(request: ApiRequest, source_from: Callable[[str | None], Source]) -> Response:
+async def live_response(
+    request: ApiRequest, source_from: Callable[[str | None], Source], *, is_typed: bool = False
+) -> Response:
     """Return a response that streams from a source, starting at the client's cursor.
 
     The source is polled once before the response starts, so that an invalid request gets an error status.
@@ -139,4 +141,4 @@ async def live_response(request: ApiRequest, source_from: Callable[[str | None],
     request.service.require_open()
     request.service.live_streams.require(request.slot.tenant)
     request.slot.wait()
-    return LiveResponse(source, first, request)
+    return LiveResponse(source, first, request, is_typed=is_typed)

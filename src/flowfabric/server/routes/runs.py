@@ -8,17 +8,17 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, Literal, Unpack
 
 import msgspec
 from starlette.responses import Response
 
 from flowfabric import errors
+from flowfabric.client.documents import RunAnswer, run_document
 from flowfabric.client.flow_documents import FlowDocument, build_flow
 from flowfabric.client.runs import ENDED, SAFETY_POLL_MS
 from flowfabric.client.submissions import Submissions, SubmitOptions
-from flowfabric.codec import JSON, Unencodable
+from flowfabric.codec import Unencodable
 from flowfabric.contracts.check import check
 from flowfabric.contracts.declarations import HandlerDeclaration, ListDeclarationsArgs
 from flowfabric.contracts.executions import CreateExecutionArgs, ExecutionDuplicate
@@ -27,8 +27,6 @@ from flowfabric.contracts.ids import DurationMs, Tags
 from flowfabric.contracts.overlap import OverlapPolicy
 from flowfabric.contracts.policy import policy_from_builtins
 from flowfabric.contracts.runs import ReadRunArgs, RunView
-from flowfabric.contracts.states import PublicState
-from flowfabric.core.payload_marks import without_class_tags
 from flowfabric.core.rules.declarations import require_fitting_input
 from flowfabric.core.topics import ended_topic
 from flowfabric.server.problems import Refused
@@ -65,25 +63,6 @@ class RunDocument(msgspec.Struct, forbid_unknown_fields=True):
     on_failure: str | None = None
     overlap: Literal["queue", "skip", "cancel"] | OverlapPolicy | None = None
     key_window_ms: DurationMs | None = None
-
-
-class RunAnswer(msgspec.Struct):
-    """A run's id and current state, and its result once it has completed."""
-
-    execution_id: str
-    public_state: str
-    duplicate: bool = False
-    result: Any = None
-    """The result of a completed run, if the result is JSON."""
-    result_base64: bytes | None = None
-    """The result of a completed run, if the result is not JSON."""
-    failure_reason: str = ""
-    failure_category: str = ""
-    cancellation_reason: str = ""
-    progress_pct: int | None = None
-    progress_message: str | None = None
-    attempts: int = 0
-    completed_at: int | None = None
 
 
 class ManyRuns(msgspec.Struct, forbid_unknown_fields=True):
@@ -139,14 +118,8 @@ async def submit_run(request: ApiRequest) -> Response:
     _prepare_wait(request)
     outcome = await request.execute(command)
     duplicate = isinstance(outcome, ExecutionDuplicate)
-    view = await _wait_for_run(request, outcome.execution_id)
-    return request.respond(_run_answer(view, duplicate=duplicate), 200 if duplicate else 201)
-
-
-@plain_route("GET", "/v1/runs/{execution_id}", "read_run", returns=RunAnswer, query=WAIT)
-async def read_run(request: ApiRequest) -> Response:
-    """Read a run's state, and optionally wait for it to end."""
-    return request.respond(_run_answer(await _wait_for_run(request, request.path_id("execution_id"))))
+    view = await wait_for_run(request, outcome.execution_id)
+    return request.respond(run_document(view, duplicate=duplicate), 200 if duplicate else 201)
 
 
 @plain_route(
@@ -239,12 +212,10 @@ def _idempotency_key(request: ApiRequest, key: str | None, position: int = 0) ->
 
 async def _creation(request: ApiRequest, document: RunDocument, position: int = 0) -> CreateExecutionArgs:
     """Build the command that creates the execution for a run document."""
-    if document.input is not None and document.input_base64 is not None:
-        raise errors.InvalidInput(field="input", rule="one of input and input_base64")
     command = await submission_of(
         request,
         document,
-        document.input if document.input_base64 is None else document.input_base64,
+        given_input(document.input, document.input_base64),
         idempotency_key=_idempotency_key(request, document.idempotency_key, position),
         delay=None if document.delay_ms is None else document.delay_ms / 1_000,
         policy=policy_from_builtins(document.policy),
@@ -253,6 +224,17 @@ async def _creation(request: ApiRequest, document: RunDocument, position: int = 
         creator=request.principal.name,
     )
     return msgspec.structs.replace(command, execution_deadline_at=document.execution_deadline_at)
+
+
+def given_input(value: Any, data: bytes | None) -> Any:
+    """Return a document's ``input`` or its ``input_base64``.
+
+    Raises:
+        InvalidInput: the document has both.
+    """
+    if value is not None and data is not None:
+        raise errors.InvalidInput(field="input", rule="one of input and input_base64")
+    return value if data is None else data
 
 
 async def submission_of(
@@ -269,7 +251,7 @@ async def submission_of(
     return command
 
 
-async def _wait_for_run(request: ApiRequest, execution_id: str) -> RunView:
+async def wait_for_run(request: ApiRequest, execution_id: str, *, with_input: bool = False) -> RunView:
     """Wait until a run ends, ``wait_ms`` elapses or the server stops, and return the run's current view.
 
     A request that has just submitted the run gets a normal response even if its token becomes invalid during
@@ -279,7 +261,7 @@ async def _wait_for_run(request: ApiRequest, execution_id: str) -> RunView:
     deadline = loop.time() + _prepare_wait(request) / 1_000
     with request.engine.notifier.subscribe(ended_topic(execution_id)) as changes:
         while True:
-            view = await request.execute(ReadRunArgs(execution_id=execution_id))
+            view = await request.execute(ReadRunArgs(execution_id=execution_id, with_input=with_input))
             remaining_ms = (deadline - loop.time()) * 1_000
             if view.public_state in ENDED or remaining_ms <= 0 or request.service.closing:
                 return view
@@ -301,28 +283,3 @@ def _prepare_wait(request: ApiRequest) -> int:
     if wait_ms:
         request.slot.wait()
     return wait_ms
-
-
-def _run_answer(view: RunView, *, duplicate: bool = False) -> RunAnswer:
-    answer = RunAnswer(
-        execution_id=view.execution_id,
-        public_state=view.public_state,
-        duplicate=duplicate,
-        failure_reason=view.failure_reason,
-        failure_category=view.failure_category,
-        cancellation_reason=view.cancellation_reason,
-        progress_pct=view.progress_pct,
-        progress_message=view.progress_message,
-        attempts=view.total_attempt_count,
-        completed_at=view.completed_at,
-    )
-    if view.public_state is PublicState.COMPLETED and view.result is not None:
-        answer.result_base64 = view.result
-        if view.result_encoding in (None, JSON):
-            # If the result is not valid JSON, for example because it contains NaN, it is returned as base64.
-            with suppress(ValueError, msgspec.DecodeError, RecursionError):
-                answer.result, answer.result_base64 = (
-                    msgspec.json.decode(without_class_tags(view.result)),
-                    None,
-                )
-    return answer

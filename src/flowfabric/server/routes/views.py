@@ -64,6 +64,10 @@ from flowfabric.server.routes.live import LOG_QUERY, events_command
 from flowfabric.server.routing import CURSOR, PATH_FIELD, Parameter, plain_route, text, whole_number
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from msgspec.structs import FieldInfo
+
     from flowfabric.contracts.base import Command
     from flowfabric.server.request import ApiRequest
 
@@ -72,6 +76,11 @@ T = TypeVar("T")
 _BEFORE_DOTTED_KEY: Final = re.compile(r",(?=\w+\.[\w.-]+=)")
 _BEFORE_ANY_KEY: Final = re.compile(r",(?=[\w.-]+=)")
 _LISTS: Final = (frozenset, tuple)
+_CONDITIONS: Final = {
+    name: hint
+    for name, hint in get_type_hints(ExecutionFilter, include_extras=True).items()
+    if name != "tags"
+}
 PAGE_ROWS: Final = 100
 _DESCRIPTIONS: Final = {
     "cursor": CURSOR.summary,
@@ -108,14 +117,10 @@ def view(path: str, kind: type[Command[Any]], summary: str, **defaults: Any) -> 
     """
     in_path = PATH_FIELD.findall(path)
     hints = get_type_hints(kind, include_extras=True)
+    has_filter = "filter" in hints
     query_fields = [
-        field for field in msgspec.structs.fields(kind) if field.name not in {*in_path, "namespace"}
+        field for field in msgspec.structs.fields(kind) if field.name not in {*in_path, "namespace", "filter"}
     ]
-    conditions = get_type_hints(ExecutionFilter, include_extras=True) if "filter" in hints else {}
-    if conditions:
-        hints |= conditions
-        query_fields += msgspec.structs.fields(ExecutionFilter)
-        query_fields = [field for field in query_fields if field.name not in ("filter", "tags")]
 
     async def endpoint(request: ApiRequest) -> Response:
         query = request.http.query_params
@@ -126,25 +131,41 @@ def view(path: str, kind: type[Command[Any]], summary: str, **defaults: Any) -> 
         fields = {name: _parse_parameter(name, value, hints[name]) for name, value in texts.items()}
         if "namespace" in hints:
             fields["namespace"] = request.namespace
-        if conditions:
-            fields["filter"] = {name: fields.pop(name) for name in conditions if name in fields}
-            fields["filter"]["tags"] = _tags(query.get("tag"))
+        if has_filter:
+            fields["filter"] = filter_of(request)
         return outcome_response(request, await request.execute(convert_fields(kind, defaults | fields)))
 
     operation = operation_name(kind)
     endpoint.__name__ = f"view_{operation}"
     endpoint.__doc__ = summary
+    parameters = _parameters(query_fields, hints) | (FILTER_QUERY if has_filter else {})
+    plain_route("GET", path, operation, returns=_without_none(result_type_of(kind)), query=parameters)(
+        endpoint
+    )
+
+
+def filter_of(request: ApiRequest) -> ExecutionFilter:
+    """Build the filter that the parameters of ``FILTER_QUERY`` describe.
+
+    Raises:
+        InvalidInput: a parameter is invalid.
+    """
+    query = request.http.query_params
+    fields = {
+        name: _parse_parameter(name, query[name], hint) for name, hint in _CONDITIONS.items() if name in query
+    }
+    return convert_fields(ExecutionFilter, fields | {"tags": _tags(query.get("tag"))})
+
+
+def _parameters(fields: Iterable[FieldInfo], hints: dict[str, Any]) -> dict[str, Parameter]:
+    """Describe the query parameters for the fields of a command or a filter."""
     schemas, parameters = Schemas(Form.PLAIN), {}
-    for field in query_fields:
+    for field in fields:
         description = _DESCRIPTIONS.get(field.name, field.name.removesuffix("_id").replace("_", " "))
         parameters[field.name] = Parameter(
             description, _query_schema(schemas, hints[field.name]), field.required
         )
-    if conditions:
-        parameters["tag"] = text("comma-separated key=value pairs; if any key has no dot, put it first")
-    plain_route("GET", path, operation, returns=_without_none(result_type_of(kind)), query=parameters)(
-        endpoint
-    )
+    return parameters
 
 
 def _tags(parameter: str | None) -> dict[str, str]:
@@ -210,6 +231,13 @@ def _query_schema(schemas: Schemas, hint: Any) -> dict[str, Any]:
     return schemas.of(members[-1]) if NoneType in get_args(plain) or hint == Since else schemas.of(hint)
 
 
+FILTER_QUERY: Final = {
+    **_parameters(
+        (one for one in msgspec.structs.fields(ExecutionFilter) if one.name in _CONDITIONS), _CONDITIONS
+    ),
+    "tag": text("comma-separated key=value pairs; if any key has no dot, put it first"),
+}
+"""The query parameters that filter executions."""
 EXECUTION: Final = "/v1/view/executions/{execution_id}"
 FLOW: Final = "/v1/view/flows/{flow_id}"
 

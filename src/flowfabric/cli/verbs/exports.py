@@ -1,0 +1,54 @@
+"""The ``export`` subcommand."""
+
+from __future__ import annotations
+
+import sys
+from contextlib import aclosing, suppress
+from typing import TYPE_CHECKING
+
+from flowfabric.cli.exits import OK
+from flowfabric.cli.output import end_progress, print_progress
+from flowfabric.cli.session import open_engine
+from flowfabric.cli.verbs.lists import filter_of
+from flowfabric.client.exports import FORMATS, export_runs
+from flowfabric.util.escapes import escape_json, escape_lines
+
+if TYPE_CHECKING:
+    from argparse import Namespace
+
+
+async def export(arguments: Namespace) -> int:
+    """Run ``flowfabric export``."""
+    criteria, file_format = filter_of(arguments), FORMATS[arguments.format]
+    exported, has_begun = 0, False
+    # On a terminal, the progress line would mix with the runs.
+    shows_progress = not sys.stdout.isatty()
+    async with (
+        open_engine(arguments) as engine,
+        aclosing(export_runs(engine.execute, criteria, file_format)) as chunks,
+    ):
+        try:
+            async for chunk in chunks:
+                has_begun = True
+                _write(chunk.data, arguments.format)
+                exported += chunk.runs
+                if shows_progress:
+                    print_progress(f"exported {exported:,}")
+        except BaseException:
+            if has_begun:
+                with suppress(OSError):
+                    _write(file_format.failure_mark, arguments.format)
+            raise
+        finally:
+            if has_begun and shows_progress:
+                end_progress()
+    return OK
+
+
+def _write(data: bytes, format_name: str) -> None:
+    """Write UTF-8 to standard output, whatever its encoding is. A terminal gets no control characters."""
+    if sys.stdout.isatty():
+        escape = escape_json if format_name == "jsonl" else escape_lines
+        data = "\n".join(map(escape, data.decode().replace("\r\n", "\n").split("\n"))).encode()
+    sys.stdout.buffer.write(data)
+    sys.stdout.buffer.flush()

@@ -1,0 +1,56 @@
+"""The ``openapi`` subcommand."""
+
+from __future__ import annotations
+
+import json
+import sys
+from contextlib import redirect_stdout
+from typing import TYPE_CHECKING
+
+from flowfabric.cli.exits import OK, needing_extra
+from flowfabric.cli.output import print_note
+from flowfabric.cli.session import open_engine, run
+from flowfabric.cli.verbs.worker import load_app
+from flowfabric.client.declarations import declaration_view, read_declarations
+from flowfabric.client.run_calls import Sender
+from flowfabric.contracts.declarations import DeclarationInfo
+from flowfabric.worker.declarations import declaration_of
+
+if TYPE_CHECKING:
+    from argparse import Namespace
+
+
+def print_document(arguments: Namespace) -> int:
+    """Run ``flowfabric openapi``."""
+    with needing_extra("server"):
+        from flowfabric.server.runs_openapi import runs_document
+
+    declarations = run(_published(arguments)) if arguments.app is None else _declared_by(arguments.app)
+    print(json.dumps(runs_document(map(declaration_view, declarations)), indent=2))
+    if not declarations:
+        print_note(
+            "no handlers were found, so inputs and results are untyped; name an app, or start a worker"
+        )
+    return OK
+
+
+async def _published(arguments: Namespace) -> list[DeclarationInfo]:
+    async with open_engine(arguments) as engine:
+        return await read_declarations(Sender(lambda: engine, arguments.namespace), None)
+
+
+def _declared_by(name: str) -> list[DeclarationInfo]:
+    """Return the declarations that a worker of an app would publish, without opening the app's store."""
+    # Keep the output of the app's module out of the document.
+    with redirect_stdout(sys.stderr):
+        app = load_app(name)
+    return [
+        DeclarationInfo(
+            namespace=app.namespace,
+            declaration=declaration_of(handler),
+            published_at=0,
+            is_served=False,
+            is_current=True,
+        )
+        for handler in app.handlers.values()
+    ]

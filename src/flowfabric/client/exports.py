@@ -1,0 +1,115 @@
+"""Exporting runs as JSON Lines or CSV, for the server and the command line.
+
+An export holds one page of ids and one batch of runs at a time, so its memory does not grow with its length.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import csv
+import io
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+import msgspec
+
+from flowfabric import errors
+from flowfabric.client.documents import RunAnswer, run_document
+from flowfabric.contracts.reads import ListExecutionSummariesArgs, ServerTimeArgs
+from flowfabric.contracts.runs import ReadRunArgs, RunView
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
+
+    from flowfabric.client.updates import Execute
+    from flowfabric.contracts.filters import ExecutionFilter
+
+PAGE_ROWS: Final = 256
+BATCH_RUNS_MAX: Final = 32
+"""The maximum number of runs that are read together. With the size limit of values, it bounds the memory."""
+BATCH_BYTES: Final = 2 * 1024 * 1024
+"""The size that a batch aims for. Sizes are unknown before the read, so the last batch predicts them."""
+COLUMNS: Final = RunAnswer.__struct_fields__
+JSON_COLUMNS: Final = frozenset({"tags", "running_steps", "input", "result"})
+FORMULA_STARTS: Final = ("=", "+", "-", "@", "\t", "\r")
+"""The first characters that make a spreadsheet evaluate a cell."""
+
+
+class ExportFormat(NamedTuple):
+    """A file format for exports."""
+
+    media_type: str
+    header: bytes
+    encode: Callable[[RunAnswer], bytes]
+    failure_mark: bytes
+    """The last bytes of an export that stops early. They are malformed, so that parsers reject the file."""
+
+
+class Chunk(NamedTuple):
+    """Some complete lines of an export."""
+
+    data: bytes
+    runs: int
+
+
+async def export_runs(
+    execute: Execute, criteria: ExecutionFilter, file_format: ExportFormat
+) -> AsyncGenerator[Chunk, None]:
+    """Yield the runs that match a filter, in the order of the list. Runs removed meanwhile are left out.
+
+    The first chunk is the format's header. It is yielded after the first search has accepted the filter.
+    """
+    criteria = criteria.at((await execute(ServerTimeArgs())).now_ms)
+    search = ListExecutionSummariesArgs(filter=criteria, limit=PAGE_ROWS)
+    page = await execute(search)
+    yield Chunk(file_format.header, 0)
+    batch_runs = 1
+    while True:
+        ids = [summary.execution_id for summary in page.executions]
+        while ids:
+            batch, ids = ids[:batch_runs], ids[batch_runs:]
+            chunk = await _read_chunk(execute, batch, file_format)
+            batch_runs = max(1, min(BATCH_RUNS_MAX, BATCH_BYTES * len(batch) // max(1, len(chunk.data))))
+            yield chunk
+        if page.next_cursor is None:
+            return
+        page = await execute(msgspec.structs.replace(search, cursor=page.next_cursor))
+
+
+async def _read_chunk(execute: Execute, ids: Sequence[str], file_format: ExportFormat) -> Chunk:
+    # Concurrent reads share their store loads, and their request to a server.
+    reads = (execute(ReadRunArgs(execution_id=execution_id, with_input=True)) for execution_id in ids)
+    lines = []
+    for view in await asyncio.gather(*reads, return_exceptions=True):
+        if isinstance(view, RunView):
+            lines.append(file_format.encode(run_document(view, with_input=True)))
+        elif not isinstance(view, errors.ExecutionNotFound):
+            raise view
+    return Chunk(b"".join(lines), len(lines))
+
+
+def _json_line(run: RunAnswer) -> bytes:
+    return msgspec.json.encode(run) + b"\n"
+
+
+def _csv_line(run: RunAnswer) -> bytes:
+    return _csv_row(_cell(name, getattr(run, name)) for name in COLUMNS)
+
+
+def _cell(name: str, value: Any) -> str:
+    if name not in JSON_COLUMNS:
+        value = msgspec.to_builtins(value)
+        if value is None or isinstance(value, str):
+            return value or ""
+    return msgspec.json.encode(value).decode()
+
+
+def _csv_row(cells: Iterable[str]) -> bytes:
+    row = io.StringIO()
+    csv.writer(row).writerow(f"'{cell}" if cell.startswith(FORMULA_STARTS) else cell for cell in cells)
+    return row.getvalue().encode()
+
+
+FORMATS: Final = {
+    "jsonl": ExportFormat("application/x-ndjson", b"", _json_line, b'{"error":"the export is incomplete'),
+    "csv": ExportFormat("text/csv", _csv_row(COLUMNS), _csv_line, b'"error: the export is incomplete'),
+}

@@ -1,0 +1,98 @@
+"""Routes below ``/v1/runs`` that cancel, replay and delete a run."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+from starlette.responses import Response
+
+from flowfabric import errors
+from flowfabric.client.documents import RunAnswer, run_document
+from flowfabric.codec import Unencodable, encode_message
+from flowfabric.contracts.deletions import DeleteExecutionArgs
+from flowfabric.contracts.executions import CancelExecutionArgs, ReplayExecutionArgs
+from flowfabric.contracts.runs import ReadRunArgs
+from flowfabric.server.routes.runs import given_input
+from flowfabric.server.routing import DATA_BODY_BYTES, plain_route, text
+
+if TYPE_CHECKING:
+    from flowfabric.server.request import ApiRequest
+
+
+class CancelOptions(msgspec.Struct, forbid_unknown_fields=True):
+    """The reason for cancelling a run."""
+
+    reason: str | None = None
+
+
+class ReplayOptions(msgspec.Struct, forbid_unknown_fields=True):
+    """The options for replaying a run. An input other than null replaces the stored input."""
+
+    reason: str | None = None
+    input: Any = None
+    input_base64: bytes | None = None
+    keep_journal: bool = False
+
+
+@plain_route(
+    "POST",
+    "/v1/runs/{execution_id}/cancel",
+    "cancel_execution",
+    body=CancelOptions,
+    is_body_optional=True,
+    returns=RunAnswer,
+)
+async def cancel_run(request: ApiRequest) -> Response:
+    """Cancel a run. A run that has compensations stays open until they have run."""
+    execution_id, options = request.path_id("execution_id"), await request.document(CancelOptions)
+    reason = options.reason or "cancelled by its submitter"
+    await request.execute(CancelExecutionArgs(execution_id=execution_id, reason=reason))
+    return await _run_response(request, execution_id)
+
+
+@plain_route(
+    "POST",
+    "/v1/runs/{execution_id}/replay",
+    "replay_execution",
+    body=ReplayOptions,
+    is_body_optional=True,
+    returns=RunAnswer,
+    body_bytes_max=DATA_BODY_BYTES,
+)
+async def replay_run(request: ApiRequest) -> Response:
+    """Run a finished run again, optionally with a corrected input."""
+    execution_id, options = request.path_id("execution_id"), await request.document(ReplayOptions)
+    value = given_input(options.input, options.input_base64)
+    try:
+        data, encoding = (None, None) if value is None else encode_message(value)
+    except Unencodable as error:
+        raise errors.InvalidInput(field="input", rule=str(error)) from error
+    await request.execute(
+        ReplayExecutionArgs(
+            execution_id=execution_id,
+            keep_journal=options.keep_journal,
+            reason=options.reason or "",
+            input_payload=data,
+            payload_encoding=encoding,
+        )
+    )
+    return await _run_response(request, execution_id)
+
+
+@plain_route(
+    "DELETE",
+    "/v1/runs/{execution_id}",
+    "delete_execution",
+    statuses={204: None},
+    query={"reason": text("the reason, recorded in the operator log")},
+)
+async def delete_run(request: ApiRequest) -> Response:
+    """Delete a finished run with its attached descendants, and free its idempotency key."""
+    execution_id, reason = request.path_id("execution_id"), request.query("reason") or ""
+    await request.execute(DeleteExecutionArgs(execution_id=execution_id, reason=reason))
+    return Response(status_code=204)
+
+
+async def _run_response(request: ApiRequest, execution_id: str) -> Response:
+    return request.respond(run_document(await request.execute(ReadRunArgs(execution_id=execution_id))))
