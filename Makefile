@@ -22,7 +22,7 @@ MAKEFLAGS += --no-builtin-rules --no-print-directory
 .SUFFIXES:
 .DELETE_ON_ERROR:
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-browser test-failover test-pgbouncer test-rest test-versions check format bench docs site failovers fuzz faults handlers lower-bounds model overtaking pairs peers races soak dist lock clean
+.PHONY: help demo test test-browser test-failover test-pgbouncer test-rest test-typescript test-versions check format bench docs site failovers fuzz faults handlers lower-bounds model overtaking pairs peers races soak dist lock clean
 
 help: ## show this list
 	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' Makefile | while IFS='	' read -r name text; do printf '  make %-14s %s\n' "$$name" "$$text"; done
@@ -46,6 +46,9 @@ test-failover: $(READY) ## test workers while standbys are promoted, Sentinels f
 
 test-pgbouncer: $(READY) ## test PostgreSQL behind PgBouncer (on the path or in /usr/sbin)
 	@$(PY) -m pytest tests/hosted/test_pgbouncer.py $(ARGS)
+
+test-typescript: $(READY) ## generate, type-check and run the TypeScript client; needs npm and its registry
+	@$(PY) -m pytest tests/examples/typescript_client.py $(ARGS)
 
 test-versions: $(READY) ## test the oldest and newest Python, servers and libraries; ARGS="--help" says what it needs
 	@$(PY) -m tests.project.versions --jobs $(JOBS) $(ARGS)

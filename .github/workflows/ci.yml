@@ -31,6 +31,7 @@ jobs:
       - run: make site
       - run: make dist
       - run: make demo
+      - run: make test-typescript # uses the runner's Node.js
 
   test:
     runs-on: ubuntu-24.04

@@ -50,6 +50,8 @@ class RunList(msgspec.Struct):
 async def list_runs(request: ApiRequest) -> Response:
     """List the runs that match a filter, without their inputs and results."""
     engine, limit = request.engine, request.query_number("limit", PAGE_ROWS, PAGE_ROWS_MAX)
+    if not limit:
+        raise errors.InvalidInput(field="limit", value=limit, rule=f"from 1 to {PAGE_ROWS_MAX}")
     args = ListExecutionSummariesArgs(filter=filter_of(request), cursor=request.query("cursor"), limit=limit)
     check(args)
     engine.require_running()

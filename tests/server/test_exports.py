@@ -1,0 +1,169 @@
+"""An export's batches, its CSV cells, and its end when it is interrupted."""
+
+import asyncio
+import csv
+import io
+import json
+import sys
+
+import httpx
+import pytest
+
+from flowfabric import errors
+from flowfabric.cli import main
+from flowfabric.client import exports
+from flowfabric.contracts.deletions import DeleteExecutionArgs
+from flowfabric.contracts.executions import CancelExecutionArgs
+from flowfabric.contracts.filters import ExecutionFilter
+from flowfabric.engine.engine import Engine
+from flowfabric.server import Role, ServerOptions, Service, entry_for
+from flowfabric.server.live.response import ABORT
+from flowfabric.stores.memory import MemoryStore
+from flowfabric.testing.stores import RecordingStore
+from tests.server.live import Follower
+from tests.server.test_run_routes import client_of
+from tests.server.threaded import served_from_a_thread
+
+JSONL = exports.FORMATS["jsonl"]
+
+
+async def submit(client, count, **fields):
+    response = await client.post("/v1/runs/batch", json={"runs": [{"kind": "k", **fields}] * count})
+    return [answer["execution_id"] for answer in response.json()["answers"]]
+
+
+@pytest.fixture
+def second_read(monkeypatch):
+    """Replace the second batch of an export by a coroutine function."""
+
+    def replace(by):
+        read, calls = exports._read_chunk, iter([None, by])
+
+        async def read_chunk(*args):
+            return await (next(calls, None) or read)(*args)
+
+        monkeypatch.setattr(exports, "_read_chunk", read_chunk)
+
+    return replace
+
+
+async def fail(*_):
+    raise errors.StoreUnreachable
+
+
+async def test_every_run_is_exported_once_with_few_loads():
+    store = RecordingStore(MemoryStore())
+    async with Engine(store) as engine, client_of(engine) as client:
+        ids = await submit(client, 300)
+        store.loads = 0
+        response = await client.get("/v1/view/export")
+    assert sorted(json.loads(line)["execution_id"] for line in response.text.splitlines()) == sorted(ids)
+    assert store.loads < 40
+    assert response.headers["content-disposition"] == 'attachment; filename="runs.jsonl"'
+
+
+async def test_large_values_are_read_in_small_batches(client, engine, monkeypatch):
+    monkeypatch.setattr(exports, "BATCH_BYTES", 25_000)
+    await submit(client, 7, input="x" * 10_000)
+    chunks = exports.export_runs(engine.execute, ExecutionFilter(), JSONL)
+    assert [chunk.runs async for chunk in chunks] == [0, 1, 2, 2, 2]
+
+
+async def test_a_run_that_is_deleted_meanwhile_is_left_out(client, engine):
+    deleted, kept = await submit(client, 2)
+    chunks = exports.export_runs(engine.execute, ExecutionFilter(), JSONL)
+    await anext(chunks)
+    await engine.execute(CancelExecutionArgs(execution_id=deleted, reason="erasure"))
+    await engine.execute(DeleteExecutionArgs(execution_id=deleted))
+    assert json.loads(b"".join([chunk.data async for chunk in chunks]))["execution_id"] == kept
+
+
+@pytest.mark.parametrize("start", ["=", "+", "-", "@", "\t", "\r"])
+async def test_no_cell_starts_a_formula(client, start):
+    [execution_id] = await submit(client, 1, kind="=k", input=-1)
+    await client.post(f"/v1/runs/{execution_id}/cancel", json={"reason": f'{start}1,"a"\n=b'})
+    [row] = csv.DictReader(io.StringIO((await client.get("/v1/view/export?format=csv")).text, newline=""))
+    assert (row["kind"], row["input"], row["cancellation_reason"]) == ("'=k", "'-1", f'\'{start}1,"a"\n=b')
+    assert (row["result"], row["result_base64"], row["attempts"]) == ("null", "", "0")
+
+
+@pytest.mark.parametrize("cause", ["disconnect", "shutdown", "token"])
+async def test_an_export_stops_reading_when_it_is_interrupted(client, engine, second_read, cause):
+    await submit(client, 2)
+    is_reading, aborted, cancelled = asyncio.Event(), [], []
+
+    async def hang(*_):
+        is_reading.set()
+        try:
+            await asyncio.Event().wait()
+        finally:
+            cancelled.append(True)
+
+    second_read(hang)
+    service = Service(engine, ServerOptions(tokens=[entry_for("t", "t", [Role.READ], None)]))
+    download = Follower(service, "/v1/view/export", {"Authorization": "Bearer t"})
+    download.scope[ABORT] = lambda: (aborted.append(True), download.leave())
+    async with download, asyncio.timeout(60):
+        await is_reading.wait()
+        if cause == "token":
+            service.tokens.replace([entry_for("other", "other", [Role.READ], None)])
+        else:
+            (download.leave if cause == "disconnect" else service.close)()
+        await download.ended.wait()
+    service.close()
+    assert (cancelled, aborted) == ([True], [] if cause == "disconnect" else [True])
+
+
+async def test_a_failed_export_is_an_error_for_any_asgi_server(client, second_read):
+    await submit(client, 2)
+    second_read(fail)
+    with pytest.raises(ConnectionAbortedError):
+        await client.get("/v1/view/export")
+
+
+@pytest.mark.slow
+@pytest.mark.realtime
+def test_a_failed_download_is_neither_completed_nor_well_formed(second_read, capsys):
+    with served_from_a_thread() as address, httpx.Client(base_url=address, timeout=60) as client:
+        client.post("/v1/runs/batch", json={"runs": [{"kind": "k"}] * 2})
+        assert main(["export", "--url", address]) == 0
+        assert capsys.readouterr().out == client.get("/v1/view/export").text
+        second_read(fail)
+        parts = []
+        with (
+            client.stream("GET", "/v1/view/export?format=csv") as response,
+            pytest.raises(httpx.TransportError),
+        ):
+            parts.extend(response.iter_text())
+    with pytest.raises(csv.Error):
+        list(csv.reader(io.StringIO("".join(parts)), strict=True))
+
+
+class TestTheCommand:
+    @pytest.fixture
+    def export(self, tmp_path, capsys):
+        url = f"sqlite:///{tmp_path / 'work.db'}"
+        for kind in ("mail", "mail", "video"):
+            main(["submit", kind, '"é\\u009b"', "--url", url])
+        capsys.readouterr()
+        return lambda *words: (main(["export", "--url", url, *words]), *capsys.readouterr())
+
+    def test_it_writes_the_matching_runs_and_its_progress(self, export, monkeypatch):
+        monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
+        code, out, err = export("--kind", "mail", "--format", "csv")
+        assert (code, [row["input"] for row in csv.DictReader(io.StringIO(out))]) == (0, ['"é\x9b"'] * 2)
+        assert err.endswith("exported 2\n")
+
+    @pytest.mark.parametrize("name", exports.FORMATS)
+    def test_a_terminal_gets_no_control_characters(self, export, monkeypatch, name):
+        monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+        assert export("--format", name)[1].replace("\n", "").isprintable()
+
+    @pytest.mark.parametrize(("error", "exit_code"), [(errors.StoreUnreachable, 3), (KeyboardInterrupt, 130)])
+    def test_it_marks_a_file_that_is_incomplete(self, export, second_read, error, exit_code):
+        async def stop(*_):
+            raise error
+
+        second_read(stop)
+        code, out, _ = export()
+        assert (code, out.splitlines()[1:]) == (exit_code, ['{"error":"the export is incomplete'])
