@@ -45,11 +45,11 @@ async def order(task: Task, payment: Card) -> Card:
     await task.step("check", lambda: payment)
     if payment.cents < 0:
         raise Fatal("=1+1")
+    await task.wait_for_signal("paid/now", payload_type=int)
     await task.note(payment=payment)
     await task.progress(50, "half")
     for payload in (payment, "text", b"\xff"):
         await task.emit("part", payload)
-    await task.wait_for_signal("paid/now", payload_type=int)
     return payment
 
 
