@@ -27,7 +27,7 @@ class CancelOptions(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class ReplayOptions(msgspec.Struct, forbid_unknown_fields=True):
-    """The options for replaying a run. An input other than null replaces the stored input."""
+    """The options for replaying a run. An input that is not null replaces the stored input."""
 
     reason: str | None = None
     input: Any = None
