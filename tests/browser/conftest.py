@@ -7,7 +7,7 @@ import pytest_asyncio
 from playwright.async_api import async_playwright, expect
 
 from tests.browser.chromium import FLAGS, MISSING, find_chromium
-from tests.browser.site import DESKTOP, PATIENCE_MS, open_site, sign_in
+from tests.browser.site import DESKTOP, PATIENCE_MS, TOKEN, open_site, sign_in
 
 expect.set_options(timeout=PATIENCE_MS)
 
@@ -43,17 +43,17 @@ def console():
 
 @pytest_asyncio.fixture(loop_scope="session")
 async def open_page(browser, site, console):
-    """Opens an address in a new browser profile, and signs in as an operator."""
+    """Opens an address in a new browser profile, and signs in, by default as an operator."""
     async with AsyncExitStack() as stack:
 
-        async def open_page(address, **options):
+        async def open_page(address, token=TOKEN, **options):
             options = {"base_url": site.address, "viewport": DESKTOP, "reduced_motion": "reduce", **options}
             page = await (await stack.enter_async_context(await browser.new_context(**options))).new_page()
             page.set_default_timeout(PATIENCE_MS)
             page.on("console", lambda message: console.append(f"{page.url}: {message.text}"))
             page.on("pageerror", lambda error: console.append(f"{page.url}: {error}"))
             await page.goto(address)
-            await sign_in(page)
+            await sign_in(page, token)
             return page
 
         yield open_page

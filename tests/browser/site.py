@@ -20,6 +20,7 @@ PATIENCE_MS = 30_000
 DESKTOP = {"width": 1280, "height": 860}
 PHONE = {"width": 390, "height": 844}
 TOKEN = "token-of-ana"
+ADMIN_TOKEN = "token-of-adam"
 
 
 class Site(NamedTuple):
@@ -31,7 +32,11 @@ class Site(NamedTuple):
 @asynccontextmanager
 async def open_site(url, public_url=None):
     shop = Shop(FlowFabric(url, namespace="shop"))
-    options = ServerOptions(tokens=(entry_for(TOKEN, "ana", [Role.OPERATOR], None),), public_url=public_url)
+    tokens = (
+        entry_for(TOKEN, "ana", [Role.OPERATOR], None),
+        entry_for(ADMIN_TOKEN, "adam", [Role.ADMIN], None),
+    )
+    options = ServerOptions(tokens=tokens, public_url=public_url)
     async with shop.ff, shop.ff.worker(drain_timeout_s=0.1), Engine(store_for(url)) as engine:
         server = make_server(engine, replace(read_settings({}, {}, None), options=options))
         with socket.create_server(("127.0.0.1", 0)) as listener:
@@ -43,8 +48,8 @@ async def open_site(url, public_url=None):
                 await serving
 
 
-async def sign_in(page):
-    await page.get_by_label("API token").fill(TOKEN)
+async def sign_in(page, token=TOKEN):
+    await page.get_by_label("API token").fill(token)
     await page.get_by_role("button", name="Sign in").click()
     await page.wait_for_url(lambda url: "sign-in" not in url)
 

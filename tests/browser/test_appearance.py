@@ -6,7 +6,7 @@ import pytest
 from axe_playwright_python.async_playwright import Axe
 from playwright.async_api import expect
 
-from tests.browser.site import DESKTOP, PHONE
+from tests.browser.site import ADMIN_TOKEN, DESKTOP, PHONE
 from tests.project.tree import ROOT
 
 pytestmark = [pytest.mark.asyncio(loop_scope="session"), pytest.mark.timeout(600)]
@@ -16,20 +16,36 @@ PICTURES = ROOT / "build/pictures"
 
 @pytest.mark.parametrize("size", ["desktop", "phone"])
 async def test_every_page_is_accessible_in_both_schemes(open_page, shop, size):
-    page = await open_page("/ui/inbox", viewport=PHONE if size == "phone" else DESKTOP, bypass_csp=True)
+    page = await open_page(
+        "/ui/inbox", ADMIN_TOKEN, viewport=PHONE if size == "phone" else DESKTOP, bypass_csp=True
+    )
     found = []
 
     async def inspect(name):
         for scheme in ("light", "dark"):
             await page.emulate_media(color_scheme=scheme)
-            await page.screenshot(path=PICTURES / f"{name}-{size}-{scheme}.png")
+            await page.screenshot(
+                path=PICTURES / f"{name}-{size}-{scheme}.png", full_page=name == "execution-family"
+            )
             broken = (await Axe().run(page)).response["violations"]
             found.extend(f"{name}, {scheme}: {rule['id']}: {rule['nodes'][0]['html']}" for rule in broken)
 
     await inspect("empty")
-    for name, address in (await shop.everything()).items():
+    pages = await shop.everything()
+    for name, address in pages.items():
         await page.goto(address)
         await inspect(name)
+    for name, start, label in (
+        ("replay-input", "execution-failed", "Replay…"),
+        ("delete", "execution-family", "Delete…"),
+        ("delete-filter", "executions-failed", "Delete…"),
+    ):
+        await page.goto(pages[start])
+        await page.get_by_role("link", name=label).click()
+        await expect(page.get_by_role("dialog")).to_be_visible()
+        await inspect(name)
+    await page.goto(f"{pages['execution-running']}/delete")
+    await inspect("delete-refused")
     await page.goto("/")
     await page.get_by_role("link", name="Replay…").first.click()
     await expect(page.get_by_role("dialog")).to_be_visible()
@@ -44,7 +60,7 @@ async def test_every_page_is_accessible_in_both_schemes(open_page, shop, size):
 
 @pytest.mark.parametrize("scripts", [True, False])
 async def test_every_page_keeps_the_policy_and_fits_360_pixels(open_page, shop, scripts):
-    page = await open_page("/", viewport={**PHONE, "width": 360}, java_script_enabled=scripts)
+    page = await open_page("/", ADMIN_TOKEN, viewport={**PHONE, "width": 360}, java_script_enabled=scripts)
     for address in (await shop.everything()).values():
         assert (await page.goto(address)).ok
         await expect(page.get_by_role("heading", level=1)).to_be_visible()

@@ -1,6 +1,7 @@
 """A shop with real handlers, and work in every state for the page to show."""
 
 import asyncio
+import logging
 from datetime import date, datetime, timedelta
 from decimal import Decimal
 from typing import Annotated, Literal
@@ -11,12 +12,21 @@ import msgspec
 from flowfabric import Cron, Flow, FlowFabric, Retry, Task
 from flowfabric.contracts.bulk import ListBulksArgs
 from flowfabric.contracts.ids import budget_id_of, short_execution_id
+from flowfabric.contracts.reads import ServerTimeArgs
+from flowfabric.core.commands import AddKindTalliesArgs
+from flowfabric.core.histograms import observe
+from flowfabric.core.records import KindTally
+from flowfabric.engine.tallies import HOUR_MS
+from flowfabric.errors import FlowFabricError
 
 LISTS = {"overview": "/ui/"} | {
-    name: f"/ui/{name}" for name in ("executions", "inbox", "flows", "schedules", "lanes", "budgets")
+    name: f"/ui/{name}" for name in ("executions", "inbox", "flows", "kinds", "schedules", "lanes", "budgets")
 }
 CUSTOMERS = ("ada", "bo", "chen", "dara", "emil", "femi")
 MARKUP = "\"'><img src=x id=injected><script>x()</script>"
+
+log = logging.getLogger(__name__)
+log.setLevel(logging.INFO)
 
 
 class Refund(msgspec.Struct):
@@ -43,6 +53,12 @@ class Purchase(msgspec.Struct):
 class Payment(msgspec.Struct):
     amount: Decimal
     reference: Annotated[str, msgspec.Meta(min_length=4)]
+
+
+class Parcel(msgspec.Struct):
+    order: int
+    zip: str
+    express: bool = False
 
 
 PURCHASE = Purchase("Ada", 2, Decimal("19.90"), date(2027, 1, 2))
@@ -82,6 +98,8 @@ class Shop:
             self.write_reply,
             self.fulfil,
             self.pack,
+            self.ship_all,
+            self.ship,
         ):
             ff.handler(handler)
         for name in ("download", "import_part", "import_prices", "check_prices", "merge", "warm_cache"):
@@ -160,6 +178,23 @@ class Shop:
         await task.report_usage("support", tokens=80_000, cents=120)
         return await task.call("pack", inner - 1) if inner else await self.work(3, "packed")
 
+    async def ship_all(self, task: Task, orders: list[dict]) -> None:
+        await task.set_tags({"tour": "north"})
+        await task.step("plan tour", self.work, 8, {"stops": len(orders)})
+        log.info("planned a tour with %d stops", len(orders))
+        for one in orders:
+            try:
+                await task.call("ship", one)
+            except FlowFabricError:
+                log.exception("could not ship order %d", one["order"])
+        await task.step("print labels", log.warning, "the printer is low on paper")
+
+    async def ship(self, task: Task, parcel: Parcel) -> str:
+        if not parcel.zip.isdigit():
+            raise ValueError(f"no such postcode: {parcel.zip}")
+        await task.report_usage("support", cents=7)
+        return parcel.zip
+
     async def catalogue(self, task: Task, price: str | None) -> float:
         return float(price) if price and self.is_broken else 0.0
 
@@ -167,6 +202,11 @@ class Shop:
         await task.step(MARKUP, str, MARKUP)
         await task.emit(MARKUP, MARKUP)
         await task.note(text=MARKUP)
+        await task.set_tags({MARKUP: MARKUP})
+        await task.report_usage("support", **{MARKUP: 1})
+        await task.step(
+            f"log {MARKUP}", logging.getLogger(f"{__name__}.{MARKUP}").error, f"{MARKUP}\n{MARKUP}"
+        )
         await task.progress(1, MARKUP)
         if given["asks"]:
             await task.wait_for_signal(MARKUP, question=MARKUP, choices={MARKUP: 1})
@@ -203,6 +243,31 @@ class Shop:
         return await reach(
             await self.ff.submit("write_reply", {"ticket": 881, "subject": "Where is my lamp?"}), "active"
         )
+
+    async def tour(self):
+        """The last of its three children fails."""
+        await self.budget()
+        parcels = [{"order": number, "zip": code} for number, code in enumerate(("10115", "20095", "8O331"))]
+        run = await self.ff.submit("ship_all", parcels, idempotency_key="tour-17", tags={"customer": "acme"})
+        return await reach(run, "completed")
+
+    async def history(self) -> None:
+        """Record statistics in which `send_invoice` got slower and `import_prices` fails more often."""
+        now = (await self.ff.engine.execute(ServerTimeArgs())).now_ms
+        periods = {
+            30: (("send_invoice", 1_480, 2, 400), ("import_prices", 310, 0, 90), ("pack", 920, 0, 35)),
+            2: (("send_invoice", 1_530, 3, 2_600), ("import_prices", 270, 41, 95), ("pack", 904, 0, 33)),
+        }
+        for hours_ago, rows in periods.items():
+            kinds = tuple(KindTally(kind, completed=done, failed=failed) for kind, done, failed, _ in rows)
+            for counts, (*_, running_ms) in zip(kinds, rows, strict=True):
+                for number in range(100):
+                    observe(counts.waiting, 20 + number)
+                    observe(counts.running, running_ms * (50 + number) // 100)
+            hour_at = (now // HOUR_MS - hours_ago) * HOUR_MS
+            await self.ff.engine.execute(
+                AddKindTalliesArgs(namespace="shop", hour_at=hour_at, writer="history", number=1, kinds=kinds)
+            )
 
     async def flow(self):
         flow = Flow("import_catalogue")
@@ -244,8 +309,14 @@ class Shop:
         await self.ff.submit("send_newsletter")
         await self.ff.runs(kind="send_newsletter").cancel("sent by mistake")
         [bulk] = (await self.ff.engine.execute(ListBulksArgs())).bulks
+        tour = address_of(await self.tour())
+        await self.history()
         return {
             **LISTS,
+            "execution-family": tour,
+            "steps": f"{tour}/steps",
+            "logs": f"{tour}/logs",
+            "costs": "/ui/costs?state=completed&by=customer",
             "executions-failed": "/ui/executions?state=failed&reason=mail",
             "execution-failed": address_of(failed),
             "execution-running": address_of(reply),
@@ -262,9 +333,16 @@ class Shop:
 
     async def everything_with_markup(self) -> list[str]:
         """Put markup into every field that users fill, and return the addresses that show it."""
+        await self.budget()
         runs = [
             await reach(
-                await self.ff.submit(MARKUP, {MARKUP: MARKUP, "asks": asks}, tags={"a.b": MARKUP}), state
+                await self.ff.submit(
+                    MARKUP,
+                    {MARKUP: MARKUP, "asks": asks},
+                    tags={"a.b": MARKUP},
+                    idempotency_key=f"{asks}{MARKUP}",
+                ),
+                state,
             )
             for asks, state in ((True, "suspended"), (False, "failed"))
         ]
@@ -276,8 +354,12 @@ class Shop:
         await budget.change_limits(hard={MARKUP: 2}, reason=MARKUP)
         await self.ff.create_quota(MARKUP)
         await (await self.schedule(MARKUP)).pause(MARKUP)
+        await self.ff.engine.tallies.save()
         return [
             *LISTS.values(),
+            *(f"{address_of(runs[1])}/{page}" for page in ("steps", "logs", "replay")),
+            "/ui/costs",
+            f"/ui/costs?by={quote(MARKUP)}",
             *map(address_of, runs),
             f"/ui/flows/{flow_run.flow_id}?box=0",
             f"/ui/schedule?ns=shop&name={quote(MARKUP)}",

@@ -1,6 +1,8 @@
-"""Bulk actions that replay or cancel all executions matching a filter, and their progress page."""
+"""Bulk actions that replay, cancel or delete all executions matching a filter, and their progress page."""
 
 from __future__ import annotations
+
+from typing import Final
 
 import msgspec
 
@@ -17,10 +19,12 @@ from flowfabric.contracts.limits import PAGE_ROWS_MAX
 from flowfabric.engine.ids import new_uuid4
 from flowfabric.server.problems import refused
 from flowfabric.server.request import parse_unsigned
-from flowfabric.server.ui.executions import FILTERS, filter_of
+from flowfabric.server.ui.executions import FILTERS, filter_of, filter_query
 from flowfabric.server.ui.formats import number
 from flowfabric.server.ui.request import FlashMessage, PageRequest
 from flowfabric.server.ui.routing import JOURNAL, Context, Dialog, action, page
+
+_PAST_TENSE: Final = {BulkAct.REPLAY: "replayed", BulkAct.CANCEL: "cancelled", BulkAct.DELETE: "deleted"}
 
 
 @action("replay", "start_bulk", query=(*FILTERS, "as_of"), fields={**JOURNAL, "at_once": ()})
@@ -35,6 +39,13 @@ async def cancel_all(request: PageRequest) -> Dialog:
     return await _bulk_dialog(
         request, BulkAct.CANCEL, "Children of these executions are cancelled too. You can replay them later."
     )
+
+
+@action("delete", "delete_execution", query=(*FILTERS, "as_of"))
+async def delete_all(request: PageRequest) -> Dialog:
+    """Delete all executions that match the filter in the query string. The engine refuses an empty filter."""
+    text = "Descendants are deleted too. Open executions, flow members and the children of other executions"
+    return await _bulk_dialog(request, BulkAct.DELETE, f"{text} are kept, and listed afterwards.")
 
 
 async def _bulk_dialog(request: PageRequest, bulk_act: BulkAct, text: str) -> Dialog:
@@ -66,9 +77,7 @@ async def _bulk_dialog(request: PageRequest, bulk_act: BulkAct, text: str) -> Di
                 as_of=as_of,
             )
         )
-        message = (
-            f"{number(started.done, 'execution')} {'replayed' if bulk_act is BulkAct.REPLAY else 'cancelled'}"
-        )
+        message = f"{number(started.done, 'execution')} {_PAST_TENSE[bulk_act]}"
         message += " so far" if started.state is BulkState.RUNNING else ""
         message += f", {started.refused:,} refused." if started.refused else "."
         return FlashMessage(message, link=request.url(f"bulk/{started.bulk_id}"))
@@ -81,6 +90,7 @@ async def _bulk_dialog(request: PageRequest, bulk_act: BulkAct, text: str) -> Di
         template="bulk_dialog",
         context={
             "bulk_act": bulk_act,
+            "filters": filter_query(request),
             "preview": preview,
             "choices": namespaces,
             "target": request.here(as_of=as_of),

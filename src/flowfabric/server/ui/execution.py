@@ -1,4 +1,4 @@
-"""The execution page: status explanation, timeline, output, children and costs."""
+"""The execution page: status explanation, timeline, logs, output, children and costs."""
 
 from __future__ import annotations
 
@@ -15,22 +15,30 @@ from flowfabric.contracts.events import (
     SignalEvent,
     TagEvent,
 )
-from flowfabric.contracts.executions import CancelExecutionArgs, ReplayExecutionArgs
+from flowfabric.contracts.executions import CancelExecutionArgs
 from flowfabric.contracts.explaining import ExplainExecutionArgs
+from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.history import ListAttemptsArgs
 from flowfabric.contracts.journal import ReadJournalArgs
 from flowfabric.contracts.notes import ReadNotesArgs
 from flowfabric.contracts.questions import ListQuestionsArgs
-from flowfabric.contracts.reads import DescribeExecutionArgs, ReadExecutionContextArgs
+from flowfabric.contracts.reads import (
+    DescribeExecutionArgs,
+    ListExecutionsResult,
+    ListExecutionSummariesArgs,
+    ReadExecutionContextArgs,
+)
 from flowfabric.contracts.runs import ReadRunArgs, RunView
 from flowfabric.contracts.spending import ReadCostArgs
 from flowfabric.contracts.states import PublicState
 from flowfabric.server.ui.formats import look
+from flowfabric.server.ui.history import read_logs
 from flowfabric.server.ui.inbox import form_of
 from flowfabric.server.ui.lanes import NEEDS_OPERATOR
 from flowfabric.server.ui.live import FRAMES_AT_ONCE, is_renewal, output_text, read_frames
+from flowfabric.server.ui.replay import has_unfit_input
 from flowfabric.server.ui.request import FlashMessage, PageRequest
-from flowfabric.server.ui.routing import JOURNAL, Context, Dialog, action, page
+from flowfabric.server.ui.routing import Context, Dialog, action, page
 from flowfabric.server.ui.signals import sendable_signals
 from flowfabric.server.ui.timeline import Bar, timeline
 
@@ -41,7 +49,9 @@ EVENTS_READ: Final = 500
 The number is high because most events are lease renewals, which the page does not show.
 """
 ATTEMPTS_SHOWN: Final = 20
+RECORDS_SHOWN: Final = 30
 CHILDREN_SHOWN: Final = 50
+FAILED_CHILDREN_SHOWN: Final = 20
 SUBTREES_SHOWN: Final = 10
 """How many descendants the execution page expands to list their first few children.
 
@@ -54,16 +64,17 @@ OUTPUT_READS_MAX: Final = 30
 async def _progress(request: PageRequest) -> object:
     """Read the parts of the execution page that can change without an event being logged.
 
-    These are the execution's children and, while the execution is running, its progress. The page's live
+    These are the execution's children and logs and, while it is running, its progress. The page's live
     stream polls this function to detect changes.
     """
     execution_id = request.execution_id
     run = await request.read(ReadRunArgs(execution_id=execution_id))
     children = await request.read(ListChildrenArgs(execution_id=execution_id, limit=CHILDREN_SHOWN))
+    always = children, await _failed_children(request, children), await read_logs(request, RECORDS_SHOWN)
     if run.public_state is not PublicState.ACTIVE:
-        return run.public_state, children
+        return run.public_state, always
     journal = await request.read(ReadJournalArgs(execution_id=execution_id))
-    return run, children, len(journal.entries), await request.read(ReadNotesArgs(execution_id=execution_id))
+    return run, always, len(journal.entries), await request.read(ReadNotesArgs(execution_id=execution_id))
 
 
 @page(
@@ -71,7 +82,7 @@ async def _progress(request: PageRequest) -> object:
     "execution",
     "describe_execution",
     probe=_progress,
-    query=("attempt", "cursor", "events", "frame", "steps"),
+    query=("attempt", "cursor", "events", "frame", "level", "steps"),
 )
 async def execution(request: PageRequest) -> Context:
     """Show one execution."""
@@ -84,20 +95,22 @@ async def execution(request: PageRequest) -> Context:
     )
     attempt = request.query_number("attempt", run.current_attempt_index)
     output, last_frame, has_more = await _output(request, attempt)
-    is_over = run.public_state in ENDED
+    is_over, tree = run.public_state in ENDED, await _tree(request)
     return {
         "snapshot": snapshot,
         "run": run,
         "is_over": is_over,
         "explanation": explanation,
         "needs_operator": explanation.code in NEEDS_OPERATOR,
+        "has_unfit_input": has_unfit_input(explanation),
         "questions": (await request.read(ListQuestionsArgs(execution_id=execution_id))).questions,
         "form_of": form_of,
         "signals": {} if is_over else await sendable_signals(request),
         "input": (await request.read(ReadExecutionContextArgs(execution_id=execution_id))).input_payload,
         "notes": (await request.read(ReadNotesArgs(execution_id=execution_id))).document,
         "cost": await request.read(ReadCostArgs(execution_id=execution_id)),
-        "tree": await _tree(request),
+        "tree": tree,
+        "failed_children": await _failed_children(request, tree[execution_id]),
         "events": [
             (event.at_ms, *_describe_event(event)) for event in events.events if not is_renewal(event)
         ],
@@ -105,7 +118,10 @@ async def execution(request: PageRequest) -> Context:
         "output": output,
         "output_attempt": attempt,
         "later_output": last_frame if has_more else None,
-        "live": None if is_over else {"attempt": attempt, "frame": last_frame},
+        "live": None
+        if is_over
+        else {"attempt": attempt, "frame": last_frame, "level": request.query("level")},
+        **await read_logs(request, RECORDS_SHOWN),
         **await _history(request, run, snapshot.created_at),
     }
 
@@ -133,7 +149,9 @@ async def _history(request: PageRequest, run: RunView, created_at: int) -> Conte
         if attempt.failure_reason and attempt.generation == run.generation
     ]
     return {
-        "timeline": timeline(entries[start:end], listed.attempts, run.completed_at or request.now, current),
+        "timeline": timeline(
+            entries[start:end], listed.attempts, run.completed_at or request.now, current, run.running_steps
+        ),
         "earlier_steps": start,
         "retried": failed[0] if failed and current else None,
     }
@@ -178,6 +196,19 @@ async def _tree(request: PageRequest) -> dict[str, ChildrenPage]:
     return tree
 
 
+async def _failed_children(request: PageRequest, family: ChildrenPage) -> dict[str, ListExecutionsResult]:
+    """Return the latest failed and the latest expired children, by state. Empty lists are left out."""
+    lists = {}
+    for state in (PublicState.FAILED, PublicState.EXPIRED) if family.total else ():
+        criteria = ExecutionFilter(parent_id=request.execution_id, state=state)
+        listed = await request.read(
+            ListExecutionSummariesArgs(filter=criteria, with_input=True, limit=FAILED_CHILDREN_SHOWN)
+        )
+        if listed.executions:
+            lists[str(state)] = listed
+    return lists
+
+
 def _describe_event(event: AnyEvent) -> tuple[str, str]:
     match event:
         case CompletionEvent():
@@ -191,15 +222,6 @@ def _describe_event(event: AnyEvent) -> tuple[str, str]:
         case _:
             details = (event.data.get(name) for name in ("actor", "reason"))
             return event.name.replace("_", " "), ": ".join(str(detail) for detail in details if detail)
-
-
-@action("executions/{execution_id}/replay", "replay_execution", fields=JOURNAL)
-async def replay(request: PageRequest) -> Dialog:
-    run = await request.read(ReadRunArgs(execution_id=request.execution_id))
-    keep_journal = request.form.get("journal") == "keep"
-    command = ReplayExecutionArgs(execution_id=run.execution_id, keep_journal=keep_journal)
-    act = request.act(command, FlashMessage(f"{run.execution_kind} will run again."))
-    return Dialog(title=f"Replay {run.execution_kind}?", button="Replay", act=act, template="replay_dialog")
 
 
 @action("executions/{execution_id}/cancel", "cancel_execution")

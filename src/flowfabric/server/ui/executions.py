@@ -5,9 +5,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 from msgspec.structs import replace
-from starlette.responses import RedirectResponse, Response
 
-from flowfabric import errors
 from flowfabric.contracts.counts import CappedCount, CountStatesArgs
 from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.ids import parse_any_execution_id
@@ -17,7 +15,7 @@ from flowfabric.server.routes.views import convert_fields
 from flowfabric.server.ui.formats import STATES, total
 from flowfabric.server.ui.lanes import WORKERS
 from flowfabric.server.ui.request import LANES_MAX, PageRequest
-from flowfabric.server.ui.routing import Context, page, route
+from flowfabric.server.ui.routing import Context, page
 
 FILTERS: Final = (
     "state",
@@ -31,13 +29,17 @@ FILTERS: Final = (
     "version",
     "schedule",
     "open",
+    "idempotency_key",
+    "parent",
 )
 ROWS_COUNTED: Final = 200
 """The maximum number of executions to scan when counting the matches of a filter that no index covers.
 
 If there are more executions, the count is marked as inexact.
 """
-_FIELDS: Final = {"why": "reason_id", "flow": "flow_id"}
+CHILDREN_COUNTED: Final = 50
+"""The same limit for the children of one parent, which are scanned once for each state."""
+_FIELDS: Final = {"why": "reason_id", "flow": "flow_id", "parent": "parent_id"}
 
 
 def filter_query(request: PageRequest) -> dict[str, str]:
@@ -55,6 +57,8 @@ def filter_of(request: PageRequest) -> ExecutionFilter:
     if "tag" in fields:
         key, _, value = fields.pop("tag").partition("=")
         fields["tags"] = {key: value}
+    if "parent_id" in fields:
+        fields["parent_id"] = parse_any_execution_id(fields["parent_id"])
     if fields.get("state") == "retrying":
         fields.update(state=None, retrying=True)
     return convert_fields(ExecutionFilter, fields, strict=False)
@@ -72,6 +76,8 @@ async def executions(request: PageRequest) -> Context:
         ListExecutionSummariesArgs(filter=conditions, newest_first=True, with_input=True, cursor=cursor)
     )
     rows_max = PAGE_ROWS_MAX if conditions.required_tags or conditions.flow_id else ROWS_COUNTED
+    if conditions.parent_id:
+        rows_max = CHILDREN_COUNTED
     counted = await request.read(
         CountStatesArgs(
             filter=replace(conditions, state=None, retrying=False), by_lane=False, rows_max=rows_max
@@ -92,20 +98,3 @@ async def executions(request: PageRequest) -> Context:
         "kinds": sorted(kinds | {row.execution_kind for row in listed.executions}),
         "lanes": (await request.read(ListLanesArgs(limit=LANES_MAX))).lanes,
     }
-
-
-@route("GET", "search", "list_execution_summaries", query=(*FILTERS, "q"))
-async def search(request: PageRequest) -> Response:
-    """Redirect to the execution whose id is the search term, or else to a filtered list of executions.
-
-    A term such as ``order.id=7`` filters by tag. Any other term is searched for in the executions' failure or
-    cancellation reasons.
-    """
-    term, filters = (request.query("q") or "").strip(), filter_query(request)
-    try:
-        return RedirectResponse(request.execution_url(parse_any_execution_id(term)), 303)
-    except errors.InvalidInput:
-        key, equals, _ = term.partition("=")
-    if term:
-        filters["tag" if equals and "." in key and " " not in key else "reason"] = term
-    return RedirectResponse(request.url("executions", **filters), 303)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
-from datetime import datetime
+from datetime import UTC, datetime
 from typing import Final, NamedTuple, Protocol
 from zoneinfo import ZoneInfo
 
@@ -25,6 +25,8 @@ SPANS: Final = {
 }
 _UNITS: Final = ((86_400_000, "d"), (3_600_000, "h"), (60_000, "min"), (1_000, "s"))
 _JSON_TOKEN: Final = re.compile(r'("(?:[^"\\]|\\.)*")|[{}\[\]"]|([:,])\s*')
+_UUID: Final = "[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}"
+_MENTION: Final = re.compile(rf"(\{{fp:\d+\}}:{_UUID})|(?<=flow )({_UUID})")
 
 
 class Look(NamedTuple):
@@ -111,6 +113,26 @@ def relative(at: int, now: int) -> str:
 def wall_time(at: int, zone: str) -> str:
     """Format a timestamp as local time in the given time zone."""
     return datetime.fromtimestamp(at / 1_000, ZoneInfo(zone)).strftime("%a %d %b %Y, %H:%M:%S %Z")
+
+
+def clock(at: int) -> str:
+    """Format the time of day in UTC, with milliseconds."""
+    return f"{datetime.fromtimestamp(at // 1_000, UTC):%H:%M:%S}.{at % 1_000:03}"
+
+
+def percent(rate: float) -> str:
+    """Format a fraction as a percentage. Only 0 and 1 are shown as 0 % and 100 %.
+
+    >>> percent(0), percent(0.0001), percent(0.125), percent(0.9999), percent(1)
+    ('0 %', '0.1 %', '12.5 %', '99.9 %', '100 %')
+    """
+    return f"{min(99.9, max(0.1, round(100 * rate, 1))) if 0 < rate < 1 else 100 * rate:g} %"
+
+
+def mentions(message: str) -> list[tuple[str, str | None, str | None]]:
+    """Split an error message into texts, each with the execution id or the flow id that follows it."""
+    parts = [*_MENTION.split(message), None, None]
+    return [(parts[index] or "", parts[index + 1], parts[index + 2]) for index in range(0, len(parts), 3)]
 
 
 def span(since: str) -> str:

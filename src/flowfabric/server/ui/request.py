@@ -35,6 +35,10 @@ FLASH_COOKIE: Final = "flowfabric_said"
 FLASH_S: Final = 10
 FLASH_CHARS_MAX: Final = 300
 LANES_MAX: Final = 100
+MISSING: Final = (
+    "This item was deleted by an admin or after its retention period, is in another namespace, "
+    "or never existed."
+)
 _OWN_ADDRESS: Final = re.compile(r"(?!/)[\w/:-]*(\?[!-~]*)?", re.ASCII)
 
 
@@ -108,11 +112,7 @@ class PageRequest(ApiRequest):
             self._reads[key] = await self.execute(command)
         outcome: R | None = self._reads[key]
         if outcome is None:
-            raise refused(
-                404,
-                "This item is in another namespace, was deleted after its retention period, "
-                "or never existed.",
-            )
+            raise refused(404, MISSING)
         return outcome
 
     def act(

@@ -17,7 +17,7 @@ from flowfabric.server.routing import BODY_BYTES, DATA_BODY_BYTES, Route, route_
 from flowfabric.server.ui.formats import total
 from flowfabric.server.ui.forms import PayloadForm
 from flowfabric.server.ui.live import PageSource, Probe, position_of
-from flowfabric.server.ui.request import FlashMessage, PageRequest
+from flowfabric.server.ui.request import MISSING, FlashMessage, PageRequest
 
 Context: TypeAlias = dict[str, Any]
 View: TypeAlias = Callable[[PageRequest], Awaitable[Response]]
@@ -174,6 +174,8 @@ def action(
 def describe_error(request: PageRequest, error: Exception) -> tuple[int, str]:
     """Return the status and message to show for an error. A store's own error text is only logged."""
     problem = request.report(error, f"{request.route.method} {request.route.path}")
+    if isinstance(error, errors.ExecutionNotFound | errors.FlowNotFound):
+        return problem.status, MISSING
     fallback = str(error) if isinstance(error, Refused) else "See the server's log for details."
     return problem.status, problem.body.get("message", fallback)
 

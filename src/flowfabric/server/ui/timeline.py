@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from flowfabric.contracts.history import AttemptInfo
+    from flowfabric.contracts.steps import RunningStep
 
 RESULT_CHARS_MAX: Final = 4_000
 _AUXILIARY_ENTRY: Final = re.compile(r"(.+)\[(\d+)\] ([a-z ]+)")
@@ -44,7 +45,11 @@ class Bar(msgspec.Struct, kw_only=True):
 
 
 def timeline(
-    entries: Sequence[JournalEntry], attempts: Sequence[AttemptInfo], now: int, current: Bar | None
+    entries: Sequence[JournalEntry],
+    attempts: Sequence[AttemptInfo],
+    now: int,
+    current: Bar | None,
+    running: Sequence[RunningStep],
 ) -> list[tuple[AttemptInfo | None, list[Bar]]]:
     """Return the bars of an execution's timeline, grouped by attempt.
 
@@ -55,6 +60,7 @@ def timeline(
         attempts: the most recent attempts.
         now: the current time, or the time at which the execution ended.
         current: a bar for the activity in progress. It starts no earlier than the end of the last bar.
+        running: the steps that are running. If there are any, their bars replace ``current``.
     """
     groups: list[tuple[AttemptInfo | None, list[Bar]]] = [
         (None, []),
@@ -81,7 +87,19 @@ def timeline(
                     tone="bad",
                 )
             )
-    if current is not None:
+    if current is not None and running:
+        groups[-1][1].extend(
+            Bar(
+                key=f"now-{index}",
+                name=step.name,
+                branch=step.branch,
+                start=min(step.started_at, now),
+                end=now,
+                tone="run",
+            )
+            for index, step in enumerate(running)
+        )
+    elif current is not None:
         last = groups[-1][1]
         current.start = max(current.start, *starts[-1:], *(bar.end for bar in last), 0)
         if current.start < current.end or current.tone or not last:
@@ -153,6 +171,9 @@ def _bars_of(entry: JournalEntry, default_start: int, now: int) -> list[Bar]:
             return []
         case _ if entry.name == LEFT_AT_WORK:
             return []
+        case _ if entry.started_at is None and name.startswith("set_tags '"):
+            # The time since the previous entry was spent in the handler's own code, not on the tags.
+            bar.name, bar.detail, bar.start = "set tags", _result(entry), entry.recorded_at
         case _ if entry.kind is JournalKind.SLEEP:
             bar.start, bar.is_wait = entry.recorded_at, True
             bar.end = max(bar.start, min(entry.wake_at or now, now))

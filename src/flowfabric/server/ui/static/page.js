@@ -53,7 +53,7 @@ function merge(page) {
     beforeNodeMorphed: (node) => !edited.has(node) && !(keepsStream && node.id === "output"),
     beforeAttributeUpdated: (name) => name !== "open" && name !== "style",
   };
-  for (const id of ["#nav", "#main"]) Idiomorph.morph(one(id), one(id, page), { callbacks });
+  for (const id of ["#nav", "#find", "#main"]) Idiomorph.morph(one(id), one(id, page), { callbacks });
   document.title = page.title;
   shown = location.pathname + location.search;
   if (!keepsStream) listen(live);

@@ -1,0 +1,74 @@
+"""The page that compares each kind's failure rate and durations with those of the preceding period."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from typing import Final, NamedTuple
+
+from flowfabric.contracts.tallies import OTHER_KINDS, KindSummary, ListKindsArgs
+from flowfabric.server.routes.views import convert_fields
+from flowfabric.server.ui.request import PageRequest
+from flowfabric.server.ui.routing import Context, page
+
+PERIODS: Final = ("1h", "6h", "24h", "7d", "30d")
+NOTABLE_FACTOR: Final = 1.5
+"""The growth from which a figure is marked. Durations are accurate within 25%, so less may be rounding."""
+NOTABLE_MS: Final = 100
+NOTABLE_RATE: Final = 0.02
+
+
+class Duration(NamedTuple):
+    """A percentile of a kind's waiting or running time."""
+
+    label: str
+    current_ms: int | None
+    previous_ms: int | None
+
+    @property
+    def slowdown(self) -> float:
+        """The factor by which the duration has grown, or 0 if the growth is not notable."""
+        if self.current_ms is None or self.previous_ms is None:
+            return 0
+        factor = self.current_ms / max(1, self.previous_ms)
+        return factor if factor >= NOTABLE_FACTOR and self.current_ms - self.previous_ms >= NOTABLE_MS else 0
+
+
+class KindRow(NamedTuple):
+    """A kind's figures, with the changes that deserve attention."""
+
+    figures: KindSummary
+    durations: list[Duration]
+    slowdown: float
+    previous_rate: float | None
+    fails_more: bool
+
+
+@page("kinds", "kinds", "list_kinds", query=("since",))
+async def kinds(request: PageRequest) -> Context:
+    """Show the kinds that got slower first, then those that fail more often, then the rest by frequency."""
+    since = request.query("since") or "24h"
+    listed = await request.read(convert_fields(ListKindsArgs, {"since": since}, strict=False))
+    return {
+        "since": since,
+        "periods": PERIODS,
+        "listed": listed,
+        "start": f"{datetime.fromtimestamp(listed.since / 1_000, UTC):%Y-%m-%dT%H:%MZ}",
+        "rows": sorted(map(_row, listed.kinds), key=lambda row: (-row.slowdown, not row.fails_more)),
+        "other": OTHER_KINDS,
+        "live": {"tallies": 1},
+    }
+
+
+def _row(figures: KindSummary) -> KindRow:
+    before, rate = figures.previous, figures.failure_rate
+    durations = [
+        Duration(f"{label} {rank}", getattr(current, rank), getattr(previous, rank, None))
+        for label, current, previous in (
+            ("Waiting", figures.waiting_ms, before and before.waiting_ms),
+            ("Running", figures.running_ms, before and before.running_ms),
+        )
+        for rank in ("p50", "p95")
+    ]
+    old_rate = before.failure_rate if before and before.completed + before.failed else None
+    fails_more = old_rate is not None and rate >= max(old_rate * NOTABLE_FACTOR, old_rate + NOTABLE_RATE)
+    return KindRow(figures, durations, max(one.slowdown for one in durations), old_rate, fails_more)

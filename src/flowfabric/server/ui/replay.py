@@ -1,0 +1,104 @@
+"""The dialog that replays one execution, with fields to correct its input."""
+
+from __future__ import annotations
+
+import hashlib
+from typing import Final
+
+from flowfabric.client.runs import ENDED
+from flowfabric.contracts.declarations import ListDeclarationsArgs
+from flowfabric.contracts.executions import INPUT_MISFIT, ReplayExecutionArgs
+from flowfabric.contracts.explaining import ExplainExecutionArgs, Explanation, WaitingReason
+from flowfabric.contracts.reads import DescribeExecutionArgs
+from flowfabric.contracts.runs import ReadRunArgs, RunView
+from flowfabric.core.payload_marks import ARGUMENTS
+from flowfabric.core.payload_schemas import LISTS_ARGUMENTS
+from flowfabric.server.problems import refused
+from flowfabric.server.ui.forms import PayloadForm
+from flowfabric.server.ui.request import FlashMessage, PageRequest
+from flowfabric.server.ui.routing import JOURNAL, Dialog, action
+
+INPUT_BYTES_MAX: Final = 256 * 1024
+"""The size of the largest input that gets fields."""
+
+
+def has_unfit_input(explanation: Explanation) -> bool:
+    """Return whether an execution is held back because its handler does not accept its input."""
+    return explanation.code is WaitingReason.NO_CAPABLE_WORKER and INPUT_MISFIT in explanation.sentence
+
+
+@action(
+    "executions/{execution_id}/replay", "replay_execution", fields={**JOURNAL, "seen": ()}, payload="input"
+)
+async def replay(request: PageRequest) -> Dialog:
+    """Replay an execution, or let one that is held back continue with a corrected input.
+
+    The hidden field ``seen`` identifies the outcome and the input that the form showed. A form that is sent
+    again, or after another operator's replay, no longer matches them and changes nothing.
+    """
+    run = await request.read(ReadRunArgs(execution_id=request.execution_id, with_input=True))
+    explanation = await request.read(ExplainExecutionArgs(execution_id=run.execution_id))
+    kind, is_held, form = run.execution_kind, has_unfit_input(explanation), await _input_form(request, run)
+    current = f"{run.generation}-{run.public_state in ENDED:d}-{hashlib.sha256(run.input or b'').hexdigest()}"
+    seen = request.form.get("seen")
+
+    async def act(reason: str) -> FlashMessage:
+        if seen not in (None, current):
+            return FlashMessage(f"{kind} has already been replayed or has moved on. Nothing more was done.")
+        payload = _changed_input(request, form, run.input)
+        if is_held and payload is None:
+            raise refused(400, "Change the input first. The handler does not accept the stored one.")
+        await request.execute(
+            ReplayExecutionArgs(
+                execution_id=run.execution_id,
+                keep_journal=is_held or request.form.get("journal") == "keep",
+                reason=reason,
+                generation=None if seen is None else run.generation,
+                input_payload=payload,
+                payload_encoding=None if payload is None else run.input_encoding,
+            )
+        )
+        changed = "" if payload is None else " with the new input"
+        return FlashMessage(f"{kind} will {'continue' if is_held else 'run again'}{changed}.")
+
+    return Dialog(
+        title=f"Correct the input of {kind}" if is_held else f"Replay {kind}?",
+        text=explanation.sentence if is_held else "",
+        button="Continue with this input" if is_held else "Replay",
+        act=act,
+        form=form,
+        template="replay_execution",
+        context={"is_held": is_held, "seen": seen or current},
+    )
+
+
+async def _input_form(request: PageRequest, run: RunView) -> PayloadForm | None:
+    """Return the fields for the stored input, or None if it is large, coded or not JSON."""
+    if (
+        not run.input
+        or len(run.input) > INPUT_BYTES_MAX
+        or "json" not in (run.input_encoding or "json").lower()
+    ):
+        return None
+    snapshot = await request.read(DescribeExecutionArgs(execution_id=run.execution_id))
+    page = await request.read(ListDeclarationsArgs(namespace=snapshot.namespace, kind=run.execution_kind))
+    declaration = next((info.declaration for info in page.declarations if info.is_current), None)
+    schema = "" if declaration is None else declaration.input_schema
+    if run.input_encoding == ARGUMENTS and f'"{LISTS_ARGUMENTS}"' not in schema:
+        # The schema describes one argument's value, but the input holds the arguments by name.
+        schema = ""
+    is_optional = declaration is None or declaration.input_is_optional
+    form = PayloadForm(request, "input", schema, current=run.input, is_optional=is_optional)
+    return form if form.fields else None
+
+
+def _changed_input(request: PageRequest, form: PayloadForm | None, stored: bytes | None) -> bytes | None:
+    """Return the submitted input, or None if the form is unchanged or has no input fields."""
+    has_fields = any(name.partition(".")[0] == "input" for name in request.form)
+    if form is None and has_fields:
+        raise refused(400, "This input cannot be edited in a form.")
+    # Browsers omit unticked boxes, so the dialog's own form may be changed although it sends no field.
+    if form is None or not (has_fields or "seen" in request.form):
+        return None
+    payload, _ = form.read()
+    return None if payload == stored else payload
