@@ -93,6 +93,20 @@ async def test_an_admin_deletes_a_customer_after_seeing_the_costs(open_page, sho
     assert await shop.ff.runs().count() == 0
 
 
+@in_every_setting
+async def test_a_download_saves_a_file_and_keeps_the_list(open_page, shop, options):
+    await shop.invoices(1, 2, 3)
+    page = await open_page("/ui/executions?state=failed", **options)
+    async with page.expect_download() as started:
+        await link(page, "Download CSV").click()
+    download = await started.value
+    assert (download.suggested_filename, (await download.path()).read_text().count("TimeoutError")) == (
+        "runs.csv",
+        2,
+    )
+    await expect(page.locator("main h1")).to_have_text("2 executions failed")
+
+
 async def test_a_live_page_says_that_its_execution_was_deleted(open_page, shop, console):
     run = await shop.question()
     page = await open_page(address_of(run))

@@ -1,7 +1,9 @@
 """Searching, steps, logs, corrected inputs, kinds, costs, downloads and deletions, over HTTP."""
 
 import asyncio
+import csv
 import html
+import json
 import logging
 import re
 from contextlib import suppress
@@ -227,7 +229,12 @@ async def test_a_wrong_parameter_gets_a_page_that_says_so(client, ran):
     for address in (
         *(f"{run}{query}=%00" for query in ("?level", "/logs?cursor", "/steps?order", "/steps?cursor")),
         *(f"/ui/{query}=x" for query in ("kinds?since", "executions?parent", "costs?by=a&cursor")),
-        *("/ui/costs?by=%00", f"{run}?level=loud", "/ui/executions?idempotency_key=%00"),
+        *(
+            "/ui/costs?by=%00",
+            "/ui/export?format=xml",
+            f"{run}?level=loud",
+            "/ui/executions?idempotency_key=%00",
+        ),
     ):
         response = await client.get(address)
         assert (response.status_code, 'role="alert"' in response.text) == (400, True), address
@@ -340,7 +347,7 @@ class TestWithoutFields:
         assert (await form.send(client, REASON)).status_code == 303
 
 
-# Kinds and costs
+# Kinds, costs and downloads
 
 
 async def test_the_kind_that_got_slower_is_named_and_comes_first(client, ff, sim, ran):
@@ -385,6 +392,20 @@ async def test_sums_that_do_not_fit_into_a_link_point_to_the_command(client, ran
     assert (await client.get(onwards.replace("sums=", "sums=x"))).status_code == 400
     monkeypatch.setattr("flowfabric.server.ui.costs.CARRIED_CHARS_MAX", 8)
     assert "flowfabric cost --by customer" in text(await read(client, "/ui/costs?by=customer"))
+
+
+@everywhere
+async def test_a_download_has_the_listed_executions_of_the_readers_namespace(client, ran):
+    await ran("send", Letter("1"))
+    await ran("send", Letter("x"), idempotency_key="=1+1")
+    await sign_in(client, "read")
+    page = await read(client, "/ui/executions?state=failed")
+    lines, table = [await client.get(link(page, f"Download {name}")) for name in ("JSONL", "CSV")]
+    assert [json.loads(line)["input"]["zip"] for line in lines.text.splitlines()] == ["x"]
+    assert [row["idempotency_key"] for row in csv.DictReader(table.text.splitlines())] == ["'=1+1"]
+    assert all(one.headers["content-disposition"].startswith("attachment") for one in (lines, table))
+    await sign_in(client, "stranger")
+    assert await read(client, link(page, "Download JSONL")) == ""
 
 
 # Deleting
@@ -445,6 +466,21 @@ async def test_deleting_by_filter_keeps_open_and_later_executions(client, sim, r
     progress = await read(client, link(page, "Deletion of 1 execution"))
     assert f'href="{address_of(waiting)}"' in progress
     assert "Tags customer=acme" in text(progress)
+
+
+async def test_a_bulk_deletion_can_be_stopped(client, sim, ran, monkeypatch):
+    async def stand_still(*_):
+        return False
+
+    monkeypatch.setattr("flowfabric.engine.operations.bulk._do_round", stand_still)
+    await ran("send", Letter("1"))
+    await (await open_form(client, "/ui/delete?kind=send")).send(client, REASON)
+    progress = link(await read(client, "/ui/"), "Deletion of 0 executions")
+    await (await open_form(client, link(await read(client, progress), "Stop…"))).send(client, REASON)
+    monkeypatch.undo()
+    await sim.advance(60)
+    assert text(await read(client, progress)).startswith("Deletion of 0 executions stopped")
+    assert len(await stored(sim.engine)) == 1
 
 
 async def test_an_empty_filter_deletes_nothing(client, engine, ran):

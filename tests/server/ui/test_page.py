@@ -191,6 +191,16 @@ async def test_every_link_leads_to_a_page_that_keeps_the_namespace(client, shop)
         await read(client, link)
 
 
+async def test_pages_outlive_the_executions_that_they_link_to(client, shop):
+    pages = await shop.everything()
+    await (await (await shop.schedule()).trigger()).wait()
+    for state in ("completed", "failed", "cancelled"):
+        await shop.ff.runs(state=state).delete("tidying up")
+    assert (await client.get(pages["execution-tree"])).status_code == 404
+    for name in (*LISTS, "schedule", "bulk", "flow", "costs"):
+        await read(client, pages[name])
+
+
 async def test_an_empty_page_says_what_fills_it(client):
     for address in LISTS.values():
         assert '<div class="empty">' in await read(client, address)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
 
@@ -11,11 +11,15 @@ from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.ids import parse_any_execution_id
 from flowfabric.contracts.limits import PAGE_ROWS_MAX
 from flowfabric.contracts.reads import ListExecutionSummariesArgs, ListLanesArgs
+from flowfabric.server.routes.exports import export_response
 from flowfabric.server.routes.views import convert_fields
 from flowfabric.server.ui.formats import STATES, total
 from flowfabric.server.ui.lanes import WORKERS
 from flowfabric.server.ui.request import LANES_MAX, PageRequest
-from flowfabric.server.ui.routing import Context, page
+from flowfabric.server.ui.routing import Context, page, route
+
+if TYPE_CHECKING:
+    from starlette.responses import Response
 
 FILTERS: Final = (
     "state",
@@ -98,3 +102,9 @@ async def executions(request: PageRequest) -> Context:
         "kinds": sorted(kinds | {row.execution_kind for row in listed.executions}),
         "lanes": (await request.read(ListLanesArgs(limit=LANES_MAX))).lanes,
     }
+
+
+@route("GET", "export", "read_run", query=(*FILTERS, "format"))
+async def export(request: PageRequest) -> Response:
+    """Download the executions that match the filter in the query string."""
+    return await export_response(request, filter_of(request), request.query("format") or "jsonl")
