@@ -3,6 +3,7 @@
 import asyncio
 import html
 import re
+from contextlib import suppress
 
 import httpx
 import pytest
@@ -11,6 +12,7 @@ from flowfabric import FlowFabric, Retry
 from flowfabric.contracts.events import Family, TailEventsArgs
 from flowfabric.engine.engine import Engine
 from flowfabric.engine.ids import new_uuid4
+from flowfabric.errors import ExecutionNotEligible
 from flowfabric.server import ServerOptions, Service, make_app
 from flowfabric.server.auth import Role, entry_for
 from flowfabric.server.ui.routing import ROUTES
@@ -195,7 +197,8 @@ async def test_pages_outlive_the_executions_that_they_link_to(client, shop):
     pages = await shop.everything()
     await (await (await shop.schedule()).trigger()).wait()
     for state in ("completed", "failed", "cancelled"):
-        await shop.ff.runs(state=state).delete("tidying up")
+        with suppress(ExecutionNotEligible):  # the members of the open flow stay
+            await shop.ff.runs(state=state).delete("tidying up")
     assert (await client.get(pages["execution-tree"])).status_code == 404
     for name in (*LISTS, "schedule", "bulk", "flow", "costs"):
         await read(client, pages[name])
