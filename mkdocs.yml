@@ -70,6 +70,7 @@ nav:
       - database-steps.md
       - declarations.md
       - server.md
+      - other-languages.md
   - Operating:
       - stores.md
       - operations.md
