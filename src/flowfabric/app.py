@@ -435,6 +435,7 @@ class FlowFabric(HandlerRegistry):
             self.namespace,
             idempotency_key=idempotency_key or "",
             result_type=result_type,
+            handlers=self.handlers,
         )
 
     @overload

@@ -146,3 +146,65 @@ async def test_the_new_input_and_the_steps_pass_through_the_codec(simulating):
         assert await run.result() == ["918273", 918273, None]
         assert [step.result for step in await run.steps()] == ["918273", 918273]
         assert "918273" not in repr(await dump(sim.engine.store))
+
+
+@pytest.mark.parametrize("new_keys", ["nnn", "ooo"])
+async def test_a_corrected_run_counts_in_the_window_of_its_new_key_only(ff, sim, new_keys):
+    begun = []
+
+    @ff.handler(quota="mail", quota_key=lambda address: address[0])
+    async def send(address: str) -> None:
+        begun.append(address)
+
+    await ff.create_quota("mail", max_requests=3, per=600)
+    runs = await ff.submit_many(send, ["o1", "o2", "o3"])
+    await (await ff.submit(send, "n0")).result()
+    await sim.settle()
+    begun.clear()
+    for run, key in zip(runs, new_keys, strict=True):
+        await run.replay(input=key)
+    await sim.advance(60)
+    assert begun == (["n", "n"] if new_keys == "nnn" else [])
+    await sim.advance(600)
+    assert begun == list(new_keys)
+    assert not (await audit(sim.engine)).violations
+
+
+@dataclass
+class Letter(Parcel):
+    pass
+
+
+async def test_an_input_is_encoded_by_the_handler_as_in_a_submission(ff, sim):
+    @ff.handler
+    async def classify(task: Task, parcel: Parcel | None) -> str:
+        return await task.step("name", lambda: type(parcel).__name__)
+
+    run = await ff.submit(classify, Parcel("1"))
+    await run.result()
+    assert await (await run.fork("name", input=Letter("1"))).result() == "Letter"
+    await ff.run(run.execution_id).replay(input=Letter("1"))
+    assert await run.result() == "Letter"
+    await run.replay(input=classify.bind(None))
+    assert await run.result() == "NoneType"
+
+
+@everywhere
+async def test_failed_children_get_the_inputs_that_a_corrected_parent_computes(ff, sim):
+    @ff.handler
+    async def parse(text: str) -> int:
+        return int(text)
+
+    @ff.handler
+    async def total(task: Task, texts: list[str]) -> list[int]:
+        return await task.map(parse, texts, concurrency=1)
+
+    @ff.handler
+    async def report(task: Task, texts: list[str]) -> list[int]:
+        return await task.call(total, texts)
+
+    run = await ff.submit(report, ["1", "two", "three"])
+    await run.wait()
+    await run.replay(input=["10", "2", "3"], keep_journal=True)
+    assert await run.result() == [1, 2, 3]
+    assert not (await audit(sim.engine)).violations

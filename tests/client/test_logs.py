@@ -328,3 +328,43 @@ async def test_a_renewal_takes_records_along_and_a_cancelled_handler_keeps_its_l
         await run.cancel()
         while await messages(run) != ["working", "stopped"]:
             await asyncio.sleep(0.02)
+
+
+async def test_each_attempt_logs_the_failure_of_a_step_that_has_run_again(ff, sim):
+    @ff.handler(retries=2)
+    async def order(task: Task) -> None:
+        log.info("starting")
+        try:
+            await task.step("call", int, "x")
+        except ValueError:
+            log.exception("the call failed")
+            raise
+
+    run = await ff.submit(order)
+    await run.wait()
+    records = [(record.message.splitlines()[0], record.attempt) for record in await run.logs()]
+    assert records == [("starting", 0), *(("the call failed", attempt) for attempt in range(3))]
+
+
+async def test_a_task_that_outlives_its_step_does_not_log_into_the_run(ff, sim):
+    asked, served, pool = asyncio.Event(), asyncio.Event(), []
+
+    async def serve():
+        await asked.wait()
+        log.info("mail to another customer")
+        served.set()
+
+    async def connect():
+        pool.append(asyncio.create_task(serve()))
+
+    async def use():
+        asked.set()
+        await served.wait()
+        log.info("mail to this customer")
+
+    @ff.handler
+    async def order(task: Task) -> None:
+        await task.step("connect", connect)
+        await task.step("use", use)
+
+    assert await messages(await ff.submit(order)) == ["mail to this customer"]

@@ -25,6 +25,8 @@ async def test_steps_are_listed_in_their_order_without_other_entries(ff, sim):
         await task.sleep(60)
         await ff.submit("other")
         await task.call("other")
+        await (await task.submit("other", delay=60)).cancel()
+        await task.report_usage(cents=1)
         await asyncio.gather(task.step("raw", bytes, 2), task.sleep(1))
 
     run = await ff.submit(order)

@@ -143,6 +143,14 @@ async def replays(ff, task, run):
     return (await run.view()).generation
 
 
+async def inspects_and_deletes(ff, task, run):
+    await run.wait()
+    seen = [[step.name for step in await run.steps()], len(await run.logs())]
+    with suppress(errors.ExecutionNotEligible, errors.ExecutionNotTerminal):
+        await run.delete()
+    return seen
+
+
 async def forks(ff, task, run):
     await run.wait()
     return await (await run.fork("count")).result()
@@ -171,6 +179,7 @@ METHODS = {
     cancels: ("job", 1, "cancelled", {}),
     answers: ("asker", None, [True, False], {}),
     replays: ("chatty", None, 1, {}),
+    inspects_and_deletes: ("job", 1, [["count"], 0], {1: 1}),
     forks: ("job", 1, 1, {1: 2}),
     refusals: ("job", 1, "refused", {1: 1}),
     timeouts: ("job", 3, [2, 3], {3: 1}),
@@ -221,6 +230,7 @@ async def cancels_a_flow(ff, task):
 async def acts_in_bulk(ff, task):
     await ff.submit_many("job", [1, 1])
     found = ff.runs(kind="job", since=DAY)
+    assert await found.cost("customer") == {}
     counts = [await found.count(), await found.cancel(), await found.replay()]
     return counts + [await run.result() async for run in found]
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Generic, Literal, Protocol, TypeVar
 
@@ -41,7 +41,7 @@ from flowfabric.contracts.suspensions import ListPendingWaitpointsArgs, ReadWait
 from flowfabric.core.topics import ended_topic
 from flowfabric.engine.ids import new_signal_id
 from flowfabric.errors import RunCancelled, RunExpired, RunFailed, RunSkipped
-from flowfabric.handlers import encode_by_name
+from flowfabric.handlers import BoundCall, encode_by_name
 from flowfabric.handlers.branches import waiting_for_others
 from flowfabric.handlers.calls import engine_code
 from flowfabric.util.arguments import amounts, require, seconds
@@ -54,6 +54,7 @@ if TYPE_CHECKING:
     from flowfabric.contracts.keyring import WaitpointToken
     from flowfabric.contracts.suspensions import PendingWaitpointInfo
     from flowfabric.engine.interface import AnyEngine
+    from flowfabric.handlers import Handler
 
 R = TypeVar("R")
 T = TypeVar("T")
@@ -89,6 +90,7 @@ class Run(Generic[T]):
         result_type: the type to decode the execution's result into.
         duplicate: whether the submission found an existing execution instead of creating a new execution.
         idempotency_key: the key that the execution was submitted with.
+        handlers: the app's handlers by kind, which encode a replaced input.
 
     Attributes:
         duplicate: whether the submission found an existing execution instead of creating a new execution.
@@ -103,7 +105,9 @@ class Run(Generic[T]):
         result_type: Any = Any,
         duplicate: bool = False,
         idempotency_key: str = "",
+        handlers: Mapping[str, Handler[..., Any]] | None = None,
     ) -> None:
+        self._handlers = handlers
         self._execution_id = execution_id
         self._idempotency_key = idempotency_key
         self.duplicate = duplicate
@@ -269,7 +273,7 @@ class Run(Generic[T]):
             MaxReplaysExhausted: the execution has been replayed as often as its policy allows.
             InvalidInput: the handler's published declaration does not accept the input.
         """
-        data, encoding = (None, None) if input is None else encode_by_name(None, input)
+        data, encoding = await self._encoded_input(input)
         replay = ReplayExecutionArgs(
             execution_id=await self._id(),
             keep_journal=keep_journal,
@@ -307,12 +311,36 @@ class Run(Generic[T]):
             InvalidInput: the execution has no such step; the message lists its steps.
             ReplayNotAllowed: a rollback has undone the steps before ``step``.
         """
-        data, encoding = (None, None) if input is None else encode_by_name(None, input)
+        data, encoding = await self._encoded_input(input)
         fork = ForkExecutionArgs(
             execution_id=await self._id(), step=step, input_payload=data, payload_encoding=encoding
         )
         forked = await send(self._sender, ("run.fork", fork.execution_id, step), fork)
-        return Run(self._engine_now, forked.execution_id, self._namespace, result_type=self._result_type)
+        return Run(
+            self._engine_now,
+            forked.execution_id,
+            self._namespace,
+            result_type=self._result_type,
+            handlers=self._handlers,
+        )
+
+    async def _encoded_input(self, value: Any) -> tuple[bytes, str] | tuple[None, None]:
+        """Encode a new input as a submission would: with the execution's handler, if the app has it."""
+        if value is None:
+            return None, None
+        if not self._handlers or isinstance(value, BoundCall):
+            return encode_by_name(None, value)
+        execution_id = await self._id()
+
+        async def read_kind(sender: Sender) -> str:
+            return (await sender.execute(ReadRunArgs(execution_id=execution_id))).execution_kind
+
+        kind = await journalled(self._sender, ("run.kind", execution_id), read_kind, str)
+        if kind in self._handlers:
+            # The workers may have a newer handler, so their published declaration decides about a misfit.
+            with suppress(errors.InvalidInput):
+                return self._handlers[kind].encode_input(value)
+        return encode_by_name(None, value)
 
     async def delete(self, reason: str = "") -> None:
         """Delete the run and its attached descendants for good, and free its idempotency key.

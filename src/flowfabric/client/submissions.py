@@ -387,6 +387,7 @@ class Submissions:
             self.namespace,
             result_type=self.result_type(handler),
             duplicate=duplicate,
+            handlers=self._handlers,
         )
 
     def require_child(self, handler: Handler[..., Any] | str, options: SubmitOptions) -> None:

@@ -42,6 +42,8 @@ class NewLogRecord(Value, omit_defaults=True):
     A record is not stored if its attempt has a record with this place, or if an earlier attempt has one
     with the same message too.
     """
+    is_new: bool = False
+    """Whether the record follows a step that has run again, and so is stored whatever its place is."""
 
 
 class LogsAppended(Outcome, tag="Appended"):

@@ -639,10 +639,13 @@ def _key_usage(execution: Execution, quota: QuotaPolicyLimits) -> str:
 
 def _by_route(facts: Facts, blocker: Blocker, details: dict[str, Detail]) -> Reason:
     if (at := blocker.until_ms) is not None:
+        remedy = "A worker with compatible code continues it"
+        if facts.execution.has_unfit_input:
+            remedy += ", and so does a replay with a corrected input (flowfabric replay ID --input)"
         return Reason(
             WaitingReason.NO_CAPABLE_WORKER,
             f"It is held back, because the worker's code cannot continue it: {blocker.detail}.",
-            f"A worker with compatible code continues it. Otherwise it is tried again at {shown_time(at)}.",
+            f"{remedy}. Otherwise it is tried again at {shown_time(at)}.",
             {"until_ms": at, "times": facts.execution.held_back_count, **details},
         )
     if _capable_workers(facts):

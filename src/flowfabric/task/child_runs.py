@@ -136,7 +136,7 @@ class ChildRun(Run[T]):
                 )
 
         journal_key = task._journal.next_key(f"cancel child {entry.group}")
-        await run_step(task._with(NO_OPTIONS), journal_key, partial(send))
+        await run_step(task._with(NO_OPTIONS), journal_key, partial(send), is_bookkeeping=True)
 
     @property
     def _is_in_parent(self) -> bool:

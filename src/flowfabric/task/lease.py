@@ -281,8 +281,19 @@ class LeasedEngine:
         """
         lease, is_own = self.lease, str(record.name).partition(".")[0] == "flowfabric"
         if self.stores_logs and record.levelno >= logging.INFO and not (is_own or lease.is_given_up):
-            logs = lease.logs if lease.logs is not None else LogBuffer(lease.claim)
-            vars(lease).setdefault("logs", logs).add(record, branch, step)
+            self._log_buffer().add(record, branch, step)
+
+    def note_try(self, path: str) -> None:
+        """Note that a branch has really run a step, so that its next log records are no repeats."""
+        if self.stores_logs and self.lease.claim.attempt_index:
+            self._log_buffer().tried_in.add(path)
+
+    def _log_buffer(self) -> LogBuffer:
+        lease = self.lease
+        logs: LogBuffer = vars(lease).setdefault(
+            "logs", LogBuffer(lease.claim) if lease.logs is None else lease.logs
+        )
+        return logs
 
     async def flush_logs(self) -> None:
         """Send the log records that no commit has taken along. They are lost if the store is unreachable."""

@@ -65,6 +65,8 @@ class LogBuffer:
         """The number of records that were numbered or pushed out."""
         self._sites: dict[str, tuple[str, Counter[tuple[str, int]]]] = {}
         """For each branch path, its latest call and how often each line has logged since."""
+        self.tried_in: set[str] = set()
+        """The paths of the branches in which a step's function has ended under this lease."""
 
     def __bool__(self) -> bool:
         return bool(self._fresh or self._numbered)
@@ -72,7 +74,10 @@ class LogBuffer:
     def add(self, record: logging.LogRecord, branch: Branch | None, step: str | None = None) -> None:
         """Add a record that a branch has logged, or that the given step has logged in another process."""
         if branch is not None and branch.is_in_step:
-            step = next(scope for scope in reversed(branch.scopes) if isinstance(scope, Try)).journal_key[0]
+            own_try = next(scope for scope in reversed(branch.scopes) if isinstance(scope, Try))
+            if own_try.has_returned:
+                return  # A task that outlives its step, such as a pool's, may be working for other runs.
+            step = own_try.journal_key[0]
         new = NewLogRecord(
             age_ms=0,
             severity=record.levelno,
@@ -84,7 +89,8 @@ class LogBuffer:
         gate = None if branch is None else branch.gate
         with self._lock:
             if branch is not None and gate is not None and not branch.is_in_step:
-                new = replace(new, place=self._place_of(record, branch.path, gate))
+                is_new = branch.path in self.tried_in if branch.path else bool(self.tried_in)
+                new = replace(new, place=self._place_of(record, branch.path, gate), is_new=is_new)
             elif not self._claim.resumed:
                 gate = None  # A step's code is repeated only if a wait inside it has ended.
             if len(self._fresh) == LOG_RECORDS_MAX:

@@ -61,6 +61,7 @@ async def run_step(
     *,
     invoke: Invoke | None = None,
     is_compensation: bool = False,
+    is_bookkeeping: bool = False,
     call: JournalCall | None = None,
 ) -> Any:
     """Return a step's recorded result, or run the step and record its result.
@@ -71,6 +72,8 @@ async def run_step(
         function: the step's function with its arguments.
         invoke: how to call the function in a sync handler's thread.
         is_compensation: whether the step is a compensation, whose result is discarded.
+        is_bookkeeping: whether the function is the engine's own. Its entry gets no duration, and is not
+            listed as a step.
         call: the step's ``JournalCall``, if the caller needs to inspect it afterwards.
     """
     journal = task._journal
@@ -105,7 +108,7 @@ async def run_step(
             journal_key,
             None if is_compensation else value,
             returns,
-            took_ms=tries.took_ms,
+            took_ms=None if is_bookkeeping else tries.took_ms,
             compensation=CompensationState.DONE if is_compensation else None,
             fingerprint=fingerprint,
             given_up=(waits_label(journal_key),) if tries.has_made_calls else (),
@@ -179,7 +182,10 @@ class Tries:
             gate = Gate(journal.run, self._call.task)
             try:
                 value = await try_once(function, gate)
+                self._try.has_returned = True
+                journal.leased.note_try(self._call.branch.path)
             except BaseException as error:
+                journal.leased.note_try(self._call.branch.path)
                 inner = journal.logs.pop(gate, None)
                 self.has_made_calls |= inner is not None
                 if inner is not None and isinstance(error, Exception):

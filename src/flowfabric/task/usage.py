@@ -45,6 +45,7 @@ async def report_usage(
         task._with(NO_OPTIONS),
         journal_key,
         functools.partial(_report_once, task, budgets, amounts, journal_key),
+        is_bookkeeping=True,
         call=journal.call(journal_key, is_optional=True),
     )
     if is_new and task._spending.is_paused and not reservations_around():

@@ -30,9 +30,11 @@ async def settle_keys(handler: Handler[..., Any], leased: LeasedEngine) -> None:
     }
     command: Command[Any] | None = None
     try:
-        if claim.stale_quota_key is not None and handler.quota_key is not None:
-            key = handler.quota_key_of(claim.input_payload, claim.payload_encoding or "json") or ""
-            command = None if key == claim.stale_quota_key else ChangeQuotaKeyArgs(**fields, quota_key=key)
+        if (key := claim.stale_quota_key) is not None:
+            if handler.quota_key is not None:
+                key = handler.quota_key_of(claim.input_payload, claim.payload_encoding or "json") or ""
+            # A claim with a stale key has not counted under that key, so an unchanged key must admit it too.
+            command = ChangeQuotaKeyArgs(**fields, quota_key=key) if key or claim.stale_quota_key else None
         if command is None and claim.lock is None:
             lock = handler.lock_of(claim.input_payload, claim.payload_encoding)
             command = None if lock is None else RequestLockArgs(**fields, lock=lock)

@@ -88,7 +88,8 @@ def operate(arguments: Namespace) -> int:
         fields |= {"input_payload": json_payload(arguments.input, "the input"), "payload_encoding": "json"}
     if bool(ids) == (selection != ExecutionFilter()):
         raise UsageError(
-            f"{arguments.verb} takes either ids or a filter (such as --kind invoice), but not both."
+            f"{arguments.verb} takes either ids or a filter (such as --kind invoice)"
+            + (", but not both." if ids else ", and has got neither.")
         )
     command_class, _, _ = ACTS[arguments.verb]
     commands = [command_class(execution_id=execution_id, **fields) for execution_id in ids]

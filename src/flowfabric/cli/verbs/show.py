@@ -150,7 +150,7 @@ async def show(arguments: Namespace) -> int:
 async def _newest_with_key(engine: AnyEngine, key: str) -> str:
     search = ListExecutionSummariesArgs(filter=ExecutionFilter(idempotency_key=key), limit=1)
     if not (found := (await engine.execute(search)).executions):
-        raise errors.ExecutionNotFound(f"No retained execution has the key {key!r}.", idempotency_key=key)
+        raise errors.ExecutionNotFound(idempotency_key=key)
     return found[0].execution_id
 
 

@@ -447,6 +447,10 @@ class Execution(Record, rename=SHORT_NAMES):
     """Whether the latest lease ended because the worker could not decode the input."""
     has_stale_quota_key: bool = False
     """Whether the input was replaced, so that a worker has yet to compute the quota key from the new one."""
+    owes_admission: bool = False
+    """Whether the latest claim only served to compute the quota key, so that the next one must count."""
+    input_generation: int = 0
+    """The replay count from which the current input is used; 0 for the submitted input."""
     pause_reason: str | None = None
     """The operator's reason for a pause that has been requested but has not taken effect yet.
 
@@ -587,9 +591,12 @@ class Execution(Record, rename=SHORT_NAMES):
     def counts_in_window(self) -> bool:
         """Whether the execution's next claim counts towards its quota's rate limit.
 
-        Every claim counts, except one that resumes an execution that has a quota key.
+        Every claim counts, except one that resumes an execution that has a quota key, or that only serves to
+        compute that key from a replaced input.
         """
-        return not self.quota_key or self.continuation is not Continuation.RESUME
+        if not self.quota_key or self.owes_admission:
+            return True
+        return self.continuation is not Continuation.RESUME and not self.has_stale_quota_key
 
     def begin_journal(self, version: int) -> None:
         """Set the journal format and the handler version when a new journal begins."""

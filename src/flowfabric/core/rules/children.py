@@ -16,6 +16,7 @@ Invariants:
 from __future__ import annotations
 
 from contextlib import suppress
+from hashlib import sha256
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -128,6 +129,7 @@ def submit_children(work: Work, args: SubmitChildrenArgs) -> SubmitChildrenResul
     if _runs_again(parent, group, resumes=args.resumes):
         gather(work, group)
         group.replays_failures = group.generation != parent.replay_count
+        group.replaces_inputs = group.generation < parent.input_generation
         group.generation = parent.replay_count
         group.submitted = group.started = 0
         group.has_failures = False
@@ -142,7 +144,7 @@ def submit_children(work: Work, args: SubmitChildrenArgs) -> SubmitChildrenResul
         elif child.parent is None or child.removing_since is not None:
             raise errors.InvalidInput(field="execution_id", value=execution_id, rule="is in use")
         elif is_terminal(child) and not _has_succeeded(child):
-            _replay(work, group, child)
+            _replay(work, group, child, creation)
         child = work.edit(child)
         child.parent = ParentLink(
             execution_id=parent.execution_id,
@@ -235,8 +237,10 @@ def _create(work: Work, parent: Execution, creation: CreateExecutionArgs, *, det
     return child
 
 
-def _replay(work: Work, group: ChildGroup, child: Execution) -> None:
-    """Replay an unsuccessful child.
+def _replay(
+    work: Work, group: ChildGroup, child: Execution, creation: CreateExecutionArgs | None = None
+) -> None:
+    """Replay an unsuccessful child, with the input of ``creation`` if the parent's input was replaced.
 
     The parent sees the existing outcome if the child has no replays left, or if the state of the child's lock
     has changed: its journal is then out of date, and a fresh replay would repeat the effects of its steps.
@@ -245,6 +249,11 @@ def _replay(work: Work, group: ChildGroup, child: Execution) -> None:
         return
     with suppress(errors.MaxReplaysExhausted, errors.ReplayNotAllowed):
         args = ReplayExecutionArgs(execution_id=child.execution_id, keep_journal=not is_undone(child))
+        # An unfinished rollback needs the input that its steps ran with.
+        is_replaceable = group.replaces_inputs and (child.rollback is None or is_undone(child))
+        if creation and is_replaceable and sha256(creation.input_payload).digest() != child.input_sha256:
+            data, encoding = creation.input_payload, creation.payload_encoding
+            args = replace(args, input_payload=data, payload_encoding=encoding)
         replay_execution(work, args)
 
 

@@ -57,7 +57,8 @@ def replace_input(work: Work, execution: Execution, args: ReplayExecutionArgs) -
     work.add(Payload(execution_id=execution.execution_id, data=args.input_payload))
     execution.input_sha256 = hashlib.sha256(args.input_payload).digest()
     execution.payload_encoding, execution.has_unfit_input = args.payload_encoding, False
-    execution.has_stale_quota_key = execution.quota_id is not None
+    execution.has_stale_quota_key, execution.owes_admission = execution.quota_id is not None, False
+    execution.input_generation = execution.replay_count + is_terminal(execution)
     use = execution.lock
     if use is None or not use.is_handler_lock or (declarations and declarations[0].lock == use.name):
         return

@@ -70,7 +70,8 @@ def _without_repeats(log: RunLog, records: Sequence[NewLogRecord], attempt_index
         if record.place:
             checksum, known = zlib.crc32(record.message.encode()), marks.get(record.place)
             marks[record.place] = LogMark(record.place, checksum, attempt_index)
-            if known is not None and (known.attempt_index == attempt_index or known.checksum == checksum):
+            is_known = known and (known.attempt_index == attempt_index or known.checksum == checksum)
+            if is_known and not record.is_new:
                 continue
         new.append(record)
     ordered = tuple(marks.values())

@@ -374,6 +374,7 @@ def _grant_lease(work: Work, execution: Execution, claimant: Claimant) -> Lease:
     attempt = execution.attempt
     assert attempt is not None
     count_lease_time(work, execution)
+    execution.owes_admission = execution.has_stale_quota_key
     execution.lease_epoch += 1
     execution.lease = Lease(
         lease_id=claimant.lease_id,
