@@ -42,6 +42,8 @@ DEFERRED = {
     "test_random_requests_find_nothing",
     "test_several_servers_share_the_background_duties_without_doing_anything_twice",
     "test_so_it_does_if_its_handler_stays_in_memory",
+    "test_the_benchmark_of_large_values_does_its_work",
+    "test_the_benchmark_of_pages_does_its_work",
     "test_the_document_keeps_the_rules_of_openapi",
     "test_the_fixtures_give_a_running_engine_and_its_clock",
     "test_the_plugin_imports_nothing_heavy_until_a_fixture_is_used",

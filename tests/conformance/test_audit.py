@@ -690,11 +690,13 @@ async def test_what_changes_while_it_is_looked_at_is_looked_at_again(bed):
 
 
 def test_every_index_knows_what_its_rows_are_derived_from():
+    members = {
+        indexes.DUE_DELETION: "flow/member",
+        indexes.DUE_HEADROOM: "budget/member",
+        indexes.DUE_LOCK: "lock ticket id",
+    }
     for index in indexes.NAMES:
-        member = {indexes.DUE_HEADROOM: "budget/member", indexes.DUE_LOCK: "lock ticket id"}.get(
-            index, "member"
-        )
-        assert owner_key((index, "scope", 1, member)).count("/") >= 1
+        assert owner_key((index, "scope", 1, members.get(index, "member"))).count("/") >= 1
     assert owner_key((indexes.JOURNAL, "scope", 1, "m")) == key_for(JournalRecord, "m")
 
 

@@ -293,7 +293,9 @@ class TestCost:
         queues.add_records(connection, take, queues.read_rows(connection, take))
         records.trimmed_events(connection)
         with connection:
-            records.rewrite_entries(connection, [Rewrite(1, None, {"lease"})], 0, 1)
+            [(_, data)] = records.read_entries(connection, None, 0, 1)
+            records.rewrite_entries(connection, [Rewrite(1, data, set(), data)], 0, 0)
+            records.rewrite_entries(connection, [Rewrite(1, None, {"lease"}, data)], 0, 1)
         records.list_owned(connection, execution_id(), 9)
         records.list_keys(connection, "stream/{fp:7}:0190", None, 9)
         assert len(connection.statements) > 15
