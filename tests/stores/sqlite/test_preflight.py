@@ -33,6 +33,14 @@ def log_exists(path: str) -> bool:
     return Path(f"{path}-wal").exists()
 
 
+async def test_the_page_cache_stays_small_until_the_first_commit(open_store: Any) -> None:
+    store = await open_store()
+    await store.load([counter().key])
+    assert store._file.writer.rows("PRAGMA cache_size") == [(-opening.READING_CACHE_KIB,)]
+    await store.commit(creation(counter()))
+    assert store._file.writer.rows("PRAGMA cache_size") == [(-opening.CACHE_KIB,)]
+
+
 class TestDurability:
     async def test_memory_survives_nothing(self) -> None:
         store = SqliteStore(":memory:")

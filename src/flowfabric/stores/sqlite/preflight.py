@@ -31,6 +31,9 @@ LEVEL_OF_SYNCHRONOUS: Final = {0: "D0", 1: "D1", 2: "D2", 3: "D2"}
 """The durability level of each ``PRAGMA synchronous`` value in WAL mode."""
 
 CACHE_KIB: Final = 64 * 1024
+"""The page cache size of the write connection, from its first write transaction on."""
+READING_CACHE_KIB: Final = 2 * 1024
+"""The page cache size until then. An export would fill a larger cache with pages that it reads once."""
 READER_PAGES: Final = 64
 """The page cache size of a read connection.
 
@@ -105,6 +108,7 @@ class OpenFile:
 
     reader: Connection | None = None
     scan_reader: Connection | None = None
+    _has_large_cache = False
 
     def __init__(self, settings: Settings) -> None:
         path, in_file = settings.path, settings.path != MEMORY
@@ -125,6 +129,13 @@ class OpenFile:
         except BaseException:
             self.close()
             raise
+
+    def begin(self) -> None:
+        """Begin a write transaction. The first one also enlarges the page cache."""
+        if not self._has_large_cache:
+            self.writer.run(f"PRAGMA cache_size = -{CACHE_KIB}")
+            self._has_large_cache = True
+        self.writer.run("BEGIN IMMEDIATE")
 
     def require_same_file(self) -> None:
         """Check, using the write connection, that the store's path still refers to the file that is open.
@@ -188,7 +199,7 @@ def _open_writer(settings: Settings, lock: FileLock | None) -> tuple[Connection,
             # systems they have no effect.
             "fullfsync = 1",
             "checkpoint_fullfsync = 1",
-            f"cache_size = -{CACHE_KIB}",
+            f"cache_size = -{READING_CACHE_KIB}",
             f"wal_autocheckpoint = {settings.wal_pages_max}",
             f"journal_size_limit = {WAL_BYTES_KEPT}",
             "temp_store = MEMORY",

@@ -26,7 +26,6 @@ from flowfabric.stores.tables import (
     EXECUTIONS,
     TABLES,
     Writes,
-    by_table,
     index_source,
     table_of,
     writes_of,
@@ -35,6 +34,7 @@ from flowfabric.stores.tables import (
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
+    from flowfabric.core.records import Record
     from flowfabric.core.work import Trim
     from flowfabric.stores.clock import StoreClock
     from flowfabric.stores.sqlite.driver import Connection
@@ -111,11 +111,16 @@ def read_notices(connection: Connection, after: int) -> tuple[int, list[str] | N
 
 def load_records(connection: Connection, keys: Iterable[Key], clock: StoreClock) -> Loaded:
     """Read records and the store's time from one snapshot."""
-    wanted = dict.fromkeys(keys)
-    (_, mark_ms, offset_ms), *record_rows = connection.rows(_LOAD, list(map(_json, by_table(wanted))))
-    stored = {row[0]: row[1:] for row in record_rows}
-    rows = [loaded_row(key, *stored.get(stored_key(key), ())) for key in wanted]
-    return Loaded(now=clock.read(mark_ms, offset_ms), rows=rows)
+    rows: dict[str, tuple[Key, int, Record | None]] = {}
+    names: dict[str, list[str]] = {table: [] for table in TABLES}
+    for key in keys:
+        if (name := stored_key(key)) not in rows:
+            rows[name] = key, 0, None
+            names[table_of(key)].append(name)
+    (_, mark_ms, offset_ms), *record_rows = connection.rows(_LOAD, list(map(_json, names.values())))
+    for name, version, data in record_rows:
+        rows[name] = loaded_row(rows[name][0], version, data)
+    return Loaded(now=clock.read(mark_ms, offset_ms), rows=list(rows.values()))
 
 
 def list_keys(connection: Connection, prefix: Key, after: Key | None, limit: int) -> list[Key]:

@@ -400,7 +400,7 @@ class SqliteStore(PackedLog):
         await lock.acquire()
         try:
             file = self._open_file()
-            await self._retry_if_busy(lambda: file.writer.run("BEGIN IMMEDIATE"))
+            await self._retry_if_busy(file.begin)
         except BaseException:
             # Release the same lock object that was acquired above, since close() may have replaced self._lock
             # meanwhile.
