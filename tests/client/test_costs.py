@@ -5,7 +5,7 @@ import pytest
 from flowfabric import Task, errors
 from flowfabric.contracts import ExecutionFilter, SumCostsArgs
 from flowfabric.core.records import ExecutionCost
-from flowfabric.engine.operations import costs
+from flowfabric.engine.operations import costs, search
 from flowfabric.engine.operations.lists import load_one
 from flowfabric.testing.shares import ForcedEscrow
 from tests.simulations import everywhere
@@ -78,3 +78,25 @@ async def test_a_cursor_keeps_the_meaning_of_a_relative_since(ff, sim, monkeypat
 async def test_an_empty_key_and_a_foreign_cursor_are_refused(ff, sim, fields):
     with pytest.raises(errors.InvalidInput):
         await ff.engine.execute(SumCostsArgs(**{"by": "customer"} | fields))
+
+
+async def test_only_the_runs_that_have_costs_are_loaded(ff, sim, monkeypatch):
+    spender = await order(ff, [3])
+    await ff.submit_many("unserved", range(3))
+    load, loaded = search.load_executions, []
+
+    async def record_and_load(engine, ids, namespace):
+        loaded.extend(ids)
+        return await load(engine, ids, namespace)
+
+    monkeypatch.setattr(search, "load_executions", record_and_load)
+    assert await ff.runs().cost(by="customer") == {"acme": {"cents": 3}}
+    assert loaded == [spender.execution_id]
+
+
+@everywhere
+async def test_a_run_that_is_in_two_indexes_counts_once_across_batches(ff, sim, monkeypatch):
+    monkeypatch.setattr(search, "ROWS_PER_BATCH", 1)
+    for _ in range(3):
+        await order(ff, [1, ["part", "child", [10]]])
+    assert await ff.runs(since=3_600).cost(by="customer") == {"acme": {"cents": 33}}

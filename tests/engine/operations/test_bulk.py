@@ -10,7 +10,7 @@ from flowfabric import errors
 from flowfabric.client.bulk import complete_bulk
 from flowfabric.contracts import BulkAct, BulkState, PublicState
 from flowfabric.core.rules.bulk import KEPT_MS, NEXT_ROUND_MS, ROUND_MS
-from flowfabric.engine.operations import bulk
+from flowfabric.engine.operations import bulk, search
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing import Bed
 from flowfabric.testing.harness import NAMESPACE
@@ -125,6 +125,21 @@ async def test_what_fails_after_the_preview_is_left_out(bed):
     await failures(bed, 1)
     view = await complete_bulk(bed.engine, replace(REPLAY, as_of=then))
     assert (preview.count, len(preview.examples), view.done) == (4, 3, 4)
+
+
+async def test_a_preview_adds_up_its_batches_and_continues_after_its_last_row(bed, monkeypatch):
+    monkeypatch.setattr(search, "ROWS_PER_BATCH", 2)
+    monkeypatch.setattr(bulk, "EXAMINED_PER_CALL", 5)
+    ids, began = [], bed.clock.now_ms
+    for _ in range(10):
+        ids += await failures(bed, 1)
+        bed.clock.now_ms += 1
+    preview = c.PreviewBulkArgs(act=REPLAY.act, filter=REPLAY.filter)
+    first = await bed.unchanging(preview)
+    second = await bed.unchanging(replace(preview, cursor=first.next_cursor))
+    assert [example.execution_id for example in first.examples] == ids[:-4:-1]
+    assert (first.count, first.exact, first.oldest_at) == (5, False, began + 5)
+    assert (second.count, second.exact, second.oldest_at) == (5, True, began)
 
 
 async def test_only_what_an_act_changes_is_counted(bed):

@@ -59,15 +59,20 @@ Such executions move between indexes during a scan, so a second scan finds any t
 async def preview_bulk(engine: Context, args: PreviewBulkArgs, envelope: Envelope) -> BulkPreview:
     """Count the executions that a bulk action would affect."""
     criteria = args.filter.at(await engine.store.now())
-    selected, children, cursor = await _select(
-        engine, envelope.namespace, args.act, criteria, args.cursor, limit=EXAMINED_PER_CALL
-    )
+    search = await Search.begin(engine, envelope.namespace)
+    scan = await search.scan(_candidates(args.act, criteria), args.cursor, EXAMINED_PER_CALL)
+    examples, times, children = list[Execution](), list[int](), 0
+    async for matches in scan.batches():
+        selected, skipped = await _select(search, args.act, criteria, matches)
+        examples += selected[: EXAMPLES - len(examples)]
+        times += map(ended_or_created_at, selected)
+        children += skipped
     return BulkPreview(
-        count=len(selected),
-        exact=cursor is None,
-        examples=await summarize(engine, selected[:EXAMPLES], with_input=True),
-        oldest_at=min(map(ended_or_created_at, selected), default=None),
-        next_cursor=cursor,
+        count=len(times),
+        exact=scan.next_cursor is None,
+        examples=await summarize(engine, examples, with_input=True),
+        oldest_at=min(times, default=None),
+        next_cursor=scan.next_cursor,
         children_left_out=children,
     )
 
@@ -166,9 +171,9 @@ async def _choose_batch(engine: Context, bulk: Bulk) -> BulkProgress:
     if not room:
         return progress
     criteria = request.filter.at(bulk.started_at)
-    selected, children, cursor = await _select(
-        engine, bulk.namespace, request.act, criteria, progress.cursor, limit=room
-    )
+    search = await Search.begin(engine, bulk.namespace)
+    matches, cursor, _ = await search.page(_candidates(request.act, criteria), progress.cursor, room)
+    selected, children = await _select(search, request.act, criteria, matches)
     until = bulk.started_at if request.as_of is None else min(request.as_of, bulk.started_at)
     batch = {
         execution.execution_id: execution.replay_count
@@ -188,37 +193,34 @@ async def _choose_batch(engine: Context, bulk: Bulk) -> BulkProgress:
     )
 
 
+def _candidates(act: BulkAct, criteria: ExecutionFilter) -> ExecutionFilter:
+    """Return the filter with which a bulk action searches."""
+    return criteria if act in ON_ENDED else replace(criteria, open=True)
+
+
 async def _select(
-    engine: Context,
-    namespace: str | None,
-    act: BulkAct,
-    criteria: ExecutionFilter,
-    cursor: str | None,
-    *,
-    limit: int,
-) -> tuple[list[Execution], int, str | None]:
-    """Read one page of search results, and select the executions that a bulk action would change.
+    search: Search, act: BulkAct, criteria: ExecutionFilter, matches: list[Execution]
+) -> tuple[list[Execution], int]:
+    """Select the search results that a bulk action would change.
 
     A bulk replay skips child executions whose parent still exists, because only the parent's handler can
     decide whether it still needs a child. If the filter names the parent, the children were chosen
     deliberately and are not skipped.
 
     Returns:
-        The selected executions, the number of skipped children, and the cursor of the next page.
+        The selected executions, and the number of skipped children.
     """
-    search = await Search.begin(engine, namespace)
-    page = await search.page(criteria if act in ON_ENDED else replace(criteria, open=True), cursor, limit)
     if act is BulkAct.DELETE:
-        return await search.topmost(page.executions, criteria), 0, page.next_cursor
-    chosen = [execution for execution in page.executions if _would_change(act, execution)]
+        return await search.topmost(matches, criteria), 0
+    chosen = [execution for execution in matches if _would_change(act, execution)]
     if act is not BulkAct.REPLAY or criteria.parent_id is not None:
-        return chosen, 0, page.next_cursor
+        return chosen, 0
     parents = await load_executions(
-        engine, {child.parent_id for child in chosen if child.parent_id}, namespace
+        search.engine, {child.parent_id for child in chosen if child.parent_id}, search.namespace
     )
     kept = {parent.execution_id for parent in parents}
     selected = [execution for execution in chosen if execution.parent_id not in kept]
-    return selected, len(chosen) - len(selected), page.next_cursor
+    return selected, len(chosen) - len(selected)
 
 
 def _would_change(act: BulkAct, execution: Execution) -> bool:

@@ -7,13 +7,13 @@ matches the filter too. That test reads the ancestors themselves, so it does not
 from __future__ import annotations
 
 import re
-from collections import Counter, defaultdict
+from collections import defaultdict
 from typing import TYPE_CHECKING, Final
 
 from flowfabric.contracts.limits import SAFE_INTEGER_MAX
 from flowfabric.contracts.spending import CostsPage, SumCostsArgs
 from flowfabric.core.records import ExecutionCost
-from flowfabric.engine.operations.lists import load_all
+from flowfabric.engine.operations.lists import load_all, members
 from flowfabric.engine.operations.registry import operation
 from flowfabric.engine.operations.search import Search
 from flowfabric.engine.shares import add_shares
@@ -39,20 +39,21 @@ async def sum_costs(engine: Context, args: SumCostsArgs, envelope: Envelope) -> 
         raise InvalidInput(field="cursor", value=repr(args.cursor[:64]), rule="the previous page's cursor")
     criteria = args.filter.at(now)
     search = await Search.begin(engine, envelope.namespace)
-    page = await search.page(criteria, cursor, RUNS_PER_CALL)
-    selected = {execution.execution_id: execution for execution in page.executions}
-    costs = await load_all(engine.store, ExecutionCost, selected)
-    spenders = [selected[cost.execution_id] for cost in costs]
-    topmost = {execution.execution_id for execution in await search.topmost(spenders, criteria)}
+    scan = await search.scan(criteria, cursor, RUNS_PER_CALL)
+    # The costs are read first: they are small, and an execution without costs need not be decoded.
+    costs = await load_all(engine.store, ExecutionCost, dict.fromkeys(members(scan.rows)))
+    spent = {cost.execution_id: cost.tree for cost in await add_shares(engine.store, costs) if cost.tree}
 
-    totals: dict[str, Counter[str]] = defaultdict(Counter)
-    for cost in await add_shares(engine.store, (cost for cost in costs if cost.execution_id in topmost)):
-        if cost.tree:
-            totals[selected[cost.execution_id].tags.get(args.by, "")].update(cost.tree)
+    totals: dict[str, dict[str, int]] = defaultdict(lambda: defaultdict(int))
+    async for spenders in scan.batches(among=spent):
+        for execution in await search.topmost(spenders, criteria):
+            total = totals[execution.tags.get(args.by, "")]
+            for name, amount in spent[execution.execution_id].items():
+                total[name] += amount
     return CostsPage(
         costs={
             value: {name: min(amount, SAFE_INTEGER_MAX) for name, amount in sorted(totals[value].items())}
             for value in sorted(totals)
         },
-        next_cursor=page.next_cursor and f"{now}@{page.next_cursor}",
+        next_cursor=scan.next_cursor and f"{now}@{scan.next_cursor}",
     )

@@ -39,13 +39,14 @@ from flowfabric.engine.operations.reindex import Coverage, coverage_of
 from flowfabric.errors import InvalidInput
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    from collections.abc import AsyncIterator, Awaitable, Callable, Container
 
     from flowfabric.contracts.filters import ExecutionFilter
     from flowfabric.core.work import Envelope
     from flowfabric.engine.context import Context
 
     Read = Callable[[Row | None, int], Awaitable[list[Row]]]
+    Keep = Callable[[list[Row]], Awaitable[list[tuple[Row, Execution]]]]
 
 FAILED_STATES: Final = (PublicState.FAILED, PublicState.EXPIRED)
 ROWS_COMPARED: Final = 2_000
@@ -55,6 +56,8 @@ PAGES_SORTED: Final = 10
 
 Sorting is needed because no index lists only the unfinished executions in submission order.
 """
+ROWS_PER_BATCH: Final = 256
+"""The number of executions that a scan loads together. Small batches stay in the processor's cache."""
 PREVIEW_BYTES: Final = 512
 PAYLOADS_PER_LOAD: Final = 50
 BY_SUBMISSION: Final = "s"
@@ -85,6 +88,26 @@ class SearchPage(NamedTuple):
     looked_back_to: int | None
 
 
+class Scan:
+    """One page of index rows, for callers that add up the matches and need not hold them all at once."""
+
+    def __init__(self, rows: list[Row], keep: Keep, next_cursor: str | None) -> None:
+        self.rows = rows
+        self.next_cursor = next_cursor
+        self._keep = keep
+
+    async def batches(self, among: Container[str] | None = None) -> AsyncIterator[list[Execution]]:
+        """Yield each matching execution once, in order. If ``among`` is given, load only those ids."""
+        rows = self.rows if among is None else [row for row in self.rows if row[1] in among]
+        seen = set[str]()
+        for first in range(0, len(rows), ROWS_PER_BATCH):
+            kept = await self._keep(
+                [row for row in rows[first : first + ROWS_PER_BATCH] if row[1] not in seen]
+            )
+            seen.update(row[1] for row, _ in kept)
+            yield [execution for _, execution in kept]
+
+
 @operation(ListExecutionSummariesArgs)
 async def list_execution_summaries(
     engine: Context, args: ListExecutionSummariesArgs, envelope: Envelope
@@ -112,7 +135,7 @@ class Search:
     ) -> None:
         self.engine = engine
         self.namespaces = namespaces
-        self._namespace = namespace
+        self.namespace = namespace
         self._lanes = lanes
         self._scopes: dict[str, list[str]] = {}
         self._coverages: list[Coverage] | None = None
@@ -133,6 +156,28 @@ class Search:
         rows_max: int | None = None,
     ) -> SearchPage:
         """Return the matching executions after a cursor. The filter's times must be in milliseconds."""
+        plan, read, keep = await self._prepare(criteria, cursor, limit, newest_first=newest_first)
+        page, more, stopped_at = await lists.fill_page(
+            read, keep, row_of(cursor), limit, rows_max or lists.EXAMINED_PER_CALL
+        )
+        last = page[-1][0] if more else stopped_at
+        return SearchPage(
+            [execution for _, execution in page],
+            next_cursor=None if last is None else plan.order + format_cursor(last),
+            looked_back_to=None if stopped_at is None or plan.is_queue else stopped_at[0],
+        )
+
+    async def scan(self, criteria: ExecutionFilter, cursor: str | None, rows_max: int) -> Scan:
+        """Read up to ``rows_max`` index rows after a cursor. The filter's times must be in milliseconds."""
+        plan, read, keep = await self._prepare(criteria, cursor, rows_max, newest_first=False)
+        rows = await read(row_of(cursor), rows_max + 1)
+        next_cursor = plan.order + format_cursor(rows[rows_max - 1]) if len(rows) > rows_max else None
+        return Scan(rows[:rows_max], keep, next_cursor)
+
+    async def _prepare(
+        self, criteria: ExecutionFilter, cursor: str | None, limit: int, *, newest_first: bool
+    ) -> tuple[Plan, Read, Keep]:
+        """Return a filter's plan, a function that reads its rows, and one that loads their matches."""
         plan = await self.plan(criteria, cursor)
         read = self.reader(plan, newest_first=newest_first)
         if criteria.idempotency_key is not None:
@@ -151,10 +196,10 @@ class Search:
         read_from = {index for index, _ in plan.scopes}
 
         async def keep(rows: list[Row]) -> list[tuple[Row, Execution]]:
-            loaded = await load_executions(self.engine, set(members(rows)), self._namespace)
+            loaded = await load_executions(self.engine, dict.fromkeys(members(rows)), self.namespace)
             matching = {
                 execution.execution_id: execution
-                for execution in map(self._as_seen, loaded)
+                for execution in (map(self._as_seen, loaded) if self._lanes else loaded)
                 if filters.matches(execution, criteria)
             }
             return [
@@ -163,22 +208,14 @@ class Search:
                 if row[1] in matching and not _is_second_row(row, matching[row[1]], read_from, plan.since)
             ]
 
-        page, more, stopped_at = await lists.fill_page(
-            read, keep, row_of(cursor), limit, rows_max or lists.EXAMINED_PER_CALL
-        )
-        last = page[-1][0] if more else stopped_at
-        return SearchPage(
-            [execution for _, execution in page],
-            next_cursor=None if last is None else plan.order + format_cursor(last),
-            looked_back_to=None if stopped_at is None or plan.is_queue else stopped_at[0],
-        )
+        return plan, read, keep
 
     async def topmost(self, executions: list[Execution], criteria: ExecutionFilter) -> list[Execution]:
         """Return the executions that have no ancestor which matches the filter."""
         above = {child.execution_id: child.parent_id for child in executions if child.parent_id}
         covered = set[str]()
         while above:
-            loaded = await load_executions(self.engine, set(above.values()), self._namespace)
+            loaded = await load_executions(self.engine, set(above.values()), self.namespace)
             matching = {one.execution_id for one in loaded if filters.matches(self._as_seen(one), criteria)}
             covered.update(child for child, ancestor in above.items() if ancestor in matching)
             parents = {one.execution_id: one.parent_id for one in loaded if one.parent_id}
@@ -206,7 +243,7 @@ class Search:
         if criteria.parent_id is not None and criteria.state in FAILED_STATES and await self._has_kinds():
             return Plan(self.everywhere(indexes.TAGGED, filters.failed_child_term(criteria.parent_id)))
         if criteria.parent_id is not None:
-            parents = await load_executions(self.engine, [criteria.parent_id], self._namespace)
+            parents = await load_executions(self.engine, [criteria.parent_id], self.namespace)
             return Plan([(indexes.CHILDREN, parent.execution_id) for parent in parents])
         by_state = await self._plan_by_state(criteria)
         if cursor and not cursor.startswith(BY_SUBMISSION):
@@ -301,7 +338,7 @@ class Search:
                 else state_indexes
             ):
                 if index not in self._scopes:
-                    self._scopes[index] = await lists.scopes_in(self.engine, index, self._namespace)
+                    self._scopes[index] = await lists.scopes_in(self.engine, index, self.namespace)
                 scopes.update(
                     (index, scope)
                     for scope in self._scopes[index]
@@ -348,7 +385,7 @@ class Search:
         return count
 
     async def _sorted_by_submission(self, rows: list[Row]) -> Read:
-        loaded = await load_executions(self.engine, set(members(rows)), self._namespace)
+        loaded = await load_executions(self.engine, set(members(rows)), self.namespace)
         ordered = sorted(
             ((execution.created_at, execution.execution_id) for execution in loaded), reverse=True
         )
@@ -365,7 +402,7 @@ class Search:
         """
         identities = [reservation_identity(namespace, idempotency_key) for namespace in self.namespaces]
         ids = [bound.execution_id for bound in await load_all(self.engine.store, Reservation, identities)]
-        executions = await load_executions(self.engine, ids, self._namespace)
+        executions = await load_executions(self.engine, ids, self.namespace)
         bound_rows = [(execution.created_at, execution.execution_id) for execution in executions]
 
         async def read_all(after: Row | None, limit: int) -> list[Row]:
