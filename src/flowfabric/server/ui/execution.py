@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from typing import Final
 
 from flowfabric.client.runs import ENDED
@@ -19,7 +20,7 @@ from flowfabric.contracts.executions import CancelExecutionArgs
 from flowfabric.contracts.explaining import ExplainExecutionArgs
 from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.history import ListAttemptsArgs
-from flowfabric.contracts.journal import ReadJournalArgs
+from flowfabric.contracts.journal import ListStepsArgs, ReadJournalArgs
 from flowfabric.contracts.notes import ReadNotesArgs
 from flowfabric.contracts.questions import ListQuestionsArgs
 from flowfabric.contracts.reads import (
@@ -73,8 +74,8 @@ async def _progress(request: PageRequest) -> object:
     always = children, await _failed_children(request, children), await read_logs(request, RECORDS_SHOWN)
     if run.public_state is not PublicState.ACTIVE:
         return run.public_state, always
-    journal = await request.read(ReadJournalArgs(execution_id=execution_id))
-    return run, always, len(journal.entries), await request.read(ReadNotesArgs(execution_id=execution_id))
+    entries = len(await _journal_times(request))
+    return run, always, entries, await request.read(ReadNotesArgs(execution_id=execution_id))
 
 
 @page(
@@ -131,15 +132,20 @@ async def _history(request: PageRequest, run: RunView, created_at: int) -> Conte
 
     If the ``steps`` query parameter is given, the timeline ends at that position in the journal instead.
     """
-    entries = (await request.read(ReadJournalArgs(execution_id=run.execution_id))).entries
-    end = request.query_number("steps", len(entries))
-    start = max(0, end - STEPS_SHOWN)
+    # Most of a long journal is not shown, so the entries before the first one shown are only counted.
+    times = await _journal_times(request)
+    earlier = times[: max(0, request.query_number("steps", len(times)) - STEPS_SHOWN)]
+    since = earlier[-1] if earlier else 0
+    entries = (await request.read(ReadJournalArgs(execution_id=run.execution_id, since=since))).entries
+    skipped = bisect_left(earlier, since)
+    end = request.query_number("steps", skipped + len(entries))
+    start = max(skipped, end - STEPS_SHOWN)
     omitted = run.total_attempt_count - ATTEMPTS_SHOWN
     listed = await request.read(
         ListAttemptsArgs(execution_id=run.execution_id, cursor=omitted - 1 if omitted > 0 else None)
     )
     current = None
-    if run.public_state not in ENDED and end >= len(entries):
+    if run.public_state not in ENDED and end >= skipped + len(entries):
         word, _, tone = look(run.public_state)
         is_wait = run.public_state is not PublicState.ACTIVE
         current = Bar(key="now", name=word, start=created_at, end=request.now, tone=tone, is_wait=is_wait)
@@ -150,11 +156,25 @@ async def _history(request: PageRequest, run: RunView, created_at: int) -> Conte
     ]
     return {
         "timeline": timeline(
-            entries[start:end], listed.attempts, run.completed_at or request.now, current, run.running_steps
+            entries[start - skipped : end - skipped],
+            listed.attempts,
+            run.completed_at or request.now,
+            current,
+            run.running_steps,
         ),
         "earlier_steps": start,
         "retried": failed[0] if failed and current else None,
     }
+
+
+async def _journal_times(request: PageRequest) -> list[int]:
+    """Return the time of each journal entry, in order, without loading the entries."""
+    times, cursor = list[int](), None
+    while True:
+        listed = await request.read(ListStepsArgs(execution_id=request.execution_id, cursor=cursor))
+        times += (step.recorded_at for step in listed.steps)
+        if (cursor := listed.next_cursor) is None:
+            return times
 
 
 async def _output(request: PageRequest, attempt: int) -> tuple[str, str, bool]:
