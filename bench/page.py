@@ -27,9 +27,11 @@ PATHS = (
     "/ui/executions?kind=archive",
     "/ui/executions?tag=batch.id=0",
     "/ui/executions?reason=mailbox",
+    "/ui/executions?parent={archive}",
     "/ui/search?q=the-archive",
     "/ui/replay?state=failed",
     "/ui/delete?tag=batch.id=0",
+    "/ui/delete?kind=invoice",
     "/ui/executions/{archive}",
     "/ui/executions/{archive}/steps",
     "/ui/executions/{archive}/logs",
@@ -66,7 +68,9 @@ log.setLevel(logging.INFO)
 log.propagate = False
 
 
-async def invoice(order: dict) -> None:
+async def invoice(task: Task, order: dict) -> None:
+    if order["number"] % 4 == 3:
+        await task.report_usage(cents=2)
     if order["number"] % 50 == 1:
         raise (TimeoutError, LookupError, OSError)[order["number"] % 3](f"mailbox {order['number']} is full")
 
@@ -87,7 +91,8 @@ async def archive(task: Task, size: int) -> None:
 async def fill(url: str, count: int) -> str:
     """Run the executions with a real worker, and return the id of the oldest, which is a long one.
 
-    One in fifty fails. Beside them are 60 questions, 500 runs that no worker takes, a flow and a budget.
+    One in fifty fails, and one in four has costs.
+    Beside them are 60 questions, 500 runs that no worker takes, a flow and a budget.
     """
     ff = FlowFabric(url)
     for handler in (invoice, refund, archive):
