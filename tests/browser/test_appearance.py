@@ -67,6 +67,12 @@ async def test_every_page_keeps_the_policy_and_fits_360_pixels(open_page, shop, 
         assert await page.evaluate("document.documentElement.scrollWidth") == 360, address
 
 
+async def test_the_namespace_is_not_cut_off_in_a_header_without_a_search_field(open_page):
+    page = await open_page("/ui/executions", viewport={**PHONE, "width": 360})
+    await expect(page.locator("#connection")).to_have_text("live")
+    assert await page.locator(".menu summary").evaluate("menu => menu.scrollWidth <= menu.clientWidth")
+
+
 async def test_markup_stays_text(open_page, shop):
     page = await open_page("/", viewport={**PHONE, "width": 360})
     for address in await shop.everything_with_markup():

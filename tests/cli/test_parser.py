@@ -69,6 +69,23 @@ def test_every_verb_has_help(verb: str, capsys: pytest.CaptureFixture[str]) -> N
     assert capsys.readouterr().out.startswith(f"usage: flowfabric {verb}")
 
 
+@pytest.mark.parametrize(
+    ("verb", "words"),
+    [
+        ("replay", "the complete corrected input"),
+        ("refuse", "every field that its type requires"),
+        ("steps", "show --key KEY"),
+        ("cost", "retained executions"),
+        ("worker", "ff_execution_ended_total"),
+    ],
+)
+def test_help_answers_an_operators_first_question(
+    verb: str, words: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert main([verb, "--help"]) == 0
+    assert words in " ".join(capsys.readouterr().out.split())
+
+
 def test_help_names_the_exit_codes_and_the_environment(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--help"]) == 0
     printed = capsys.readouterr().out

@@ -202,7 +202,7 @@ def _reading_verbs(verbs: Any) -> None:
     )
     verb.add("--since TIME", text, values.since, default="24h", shown="24h")
 
-    summary = "add up the costs of executions and their descendants by the value of a tag"
+    summary = "add up the costs of retained executions and their descendants by the value of a tag"
     verb = _verb(verbs, "cost", summary, "reports:show_costs")
     verb.add("--by KEY", "key of the tag to group by, such as customer", required=True)
     _filter_options(verb, by_reason=True)
@@ -263,7 +263,10 @@ def _operating_verbs(verbs: Any) -> None:
     verb = _verb(verbs, "replay", "run finished executions again", "executions:operate")
     _ids_or_filter(verb, by_reason=True)
     verb.add("--keep-journal", "reuse the recorded results of steps instead of running the steps again")
-    text = f"a corrected input for one execution, which may also be held back for its input: {_JSON}"
+    text = (
+        "the complete corrected input, not only the changed fields, for one ID that has finished or is "
+        f"held back for its input; `show` prints the stored one: {_JSON}"
+    )
     verb.add("--input INPUT", text, shown="the stored input")
 
     summary = "submit a copy of an execution that continues from a given step"
@@ -293,7 +296,8 @@ def _signal_verbs(verbs: Any) -> None:
         _id(verb)
         verb.add("--signal NAME", "name of the approval or signal", default="approval", shown="approval")
         payload = '{"approved": true}' if approved else '{"approved": false}'
-        verb.add("--payload JSON", f"the answer: {_JSON}", default=payload, shown=payload)
+        text = f'the answer, with every field that its type requires ("approved" is added): {_JSON}'
+        verb.add("--payload JSON", text, default=payload, shown=payload)
         identity = "the API token's name, else your user name"
         verb.add("--as PERSON", "name to record with the answer", dest="identity", shown=identity)
 
@@ -668,7 +672,12 @@ def _either(choices: Sequence[str]) -> str:
 
 
 def _id(verb: Parser) -> None:
-    verb.add("ID", "the execution's full id", values.execution_id, dest="execution_id")
+    verb.add(
+        "ID",
+        "the execution's full id, as `list` and `show --key KEY` print it",
+        values.execution_id,
+        dest="execution_id",
+    )
 
 
 def _process_options(verb: Parser) -> None:
@@ -678,7 +687,10 @@ def _process_options(verb: Parser) -> None:
     verb.add("--log-format FORMAT", text, choices=constants.LOG_FORMATS, shown=constants.DEFAULT_LOG_FORMAT)
     text = f"minimum log level: {_either(constants.LOG_LEVELS)}"
     verb.add("--log-level LEVEL", text, shown=constants.DEFAULT_LOG_LEVEL)
-    text = "serve GET /metrics on this address, such as 127.0.0.1:9464"
+    text = (
+        "serve Prometheus metrics at GET /metrics on this address, such as 127.0.0.1:9464; "
+        "ff_execution_ended_total counts failures, for alerts"
+    )
     verb.add("--metrics-listen ADDRESS", text, shown="FF_METRICS_LISTEN_ADDR")
 
 

@@ -145,6 +145,50 @@ async def test_a_search_tries_the_id_the_key_a_tag_and_then_the_reason(client, r
     assert "reason=" in (await client.get("/ui/search", params={"q": "plan=gold"})).headers["location"]
 
 
+async def test_a_search_for_a_tag_drops_an_earlier_term_only_if_it_found_nothing(client, ran):
+    await ran("send", Letter("x"), tags={"customer": "acme"})
+    await ran("send", Letter("1"), tags={"customer": "globex"})
+    for tag, earlier, kept in [("acme", "4711", None), ("acme", "503", "503"), ("globex", "503", "503")]:
+        query = {"q": f"customer={tag}", "reason": earlier, "kind": "send"}
+        found = (await client.get("/ui/search", params=query, follow_redirects=True)).url.params
+        assert (found["tag"], found["kind"], found.get("reason")) == (f"customer={tag}", "send", kept)
+
+
+async def test_a_search_without_matches_says_what_it_covers_and_offers_a_kind_of_that_name(client, ran):
+    await ran("send", Letter("x"))
+    assert "search-help" not in await read(client, "/ui/search?q=503")
+    page = await read(client, "/ui/search?q=4711")
+    assert "does not look into inputs" in page
+    assert "of the kind" not in page
+    page = await read(client, "/ui/search?q=send")
+    [address] = re.findall(r'href="([^"]+)">Show the executions of the kind send<', page)
+    assert "status=503 for x" in await read(client, html.unescape(address))
+
+
+async def test_only_a_failure_at_a_budget_links_to_the_budgets(client, ff, ran):
+    await ff.create_budget("postage", hard={"cents": 1})
+    over, other = await ran("send", Letter("1"), budgets=["postage"]), await ran("send", Letter("x"))
+    [address] = re.findall(r'href="([^"]+)">Budgets and their limits<', await read(client, address_of(over)))
+    assert "If a limit is reached, spending is refused." in await read(client, html.unescape(address))
+    assert "Budgets and their limits" not in await read(client, address_of(other))
+
+
+async def test_a_signal_to_an_ended_execution_is_refused_in_an_operators_words(client, sim, ran):
+    run = await ran("wait")
+    form = await open_form(client, f"{address_of(run)}/signal?name=go")
+    await run.cancel()
+    await sim.settle()
+    response = await form.send(client)
+    assert response.status_code == 409
+    assert "The signal was not sent, because the execution has ended." in response.text
+
+
+async def test_a_view_names_the_query_parameter_that_is_missing(client):
+    headers = {"Authorization": "Bearer read", "FlowFabric-Namespace": "shop"}
+    response = await client.get("/v1/view/costs", headers=headers)
+    assert (response.status_code, response.json()["details"]["field"]) == (400, "by")
+
+
 async def test_a_key_of_several_executions_leads_to_their_list(client, ff, sim, ran):
     for _ in range(2):
         await ran("send", Letter("1"), idempotency_key="daily", key_window=60)

@@ -65,6 +65,7 @@ def test_any_payload_can_be_shown(data, shown):
 
 def test_an_input_that_is_cut_off_still_reads_as_a_line():
     assert summary('{"order":7,"to":"a, \\u00e4","note":"cut of') == "order 7 · to a, ä · note cut of"
+    assert summary('{"items":[],"extra":{},"sizes":[1]}') == "items [] · extra {} · sizes 1"
 
 
 def test_vendored_scripts_are_unchanged_and_have_their_licences():

@@ -124,6 +124,9 @@ def view(path: str, kind: type[Command[Any]], summary: str, **defaults: Any) -> 
 
     async def endpoint(request: ApiRequest) -> Response:
         query = request.http.query_params
+        for field in query_fields:
+            if field.required and field.name not in query and field.name not in defaults:
+                raise errors.InvalidInput(field=field.name, rule="this query parameter is required")
         texts = {
             name: request.path_id(name) if name.endswith("_id") else request.path(name) for name in in_path
         }

@@ -24,7 +24,7 @@ SPANS: Final = {
     "30d": "30 days",
 }
 _UNITS: Final = ((86_400_000, "d"), (3_600_000, "h"), (60_000, "min"), (1_000, "s"))
-_JSON_TOKEN: Final = re.compile(r'("(?:[^"\\]|\\.)*")|[{}\[\]"]|([:,])\s*')
+_JSON_TOKEN: Final = re.compile(r'("(?:[^"\\]|\\.)*")|([:,])\s*|(\[\]|\{\})|[{}\[\]"]')
 _UUID: Final = "[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}"
 _MENTION: Final = re.compile(rf"(\{{fp:\d+\}}:{_UUID})|(?<=flow )({_UUID})")
 
@@ -156,7 +156,7 @@ def payload(data: bytes, chars_max: int = PAYLOAD_CHARS_MAX) -> str:
 
 
 def summary(preview: str | None) -> str:
-    """Format possibly truncated JSON as one line without JSON punctuation.
+    """Format possibly truncated JSON as one line without JSON punctuation, except for empty lists and objects.
 
     >>> summary('{"order":7,"to":"a, b","note":"cut of')
     'order 7 · to a, b · note cut of'
@@ -167,7 +167,7 @@ def summary(preview: str | None) -> str:
             return (
                 msgspec.json.decode(token[1], type=str)
                 if token[1]
-                else {":": " ", ",": " · "}.get(token[2], "")
+                else {":": " ", ",": " · "}.get(token[2], token[3] or "")
             )
         except msgspec.DecodeError:
             return token[1]

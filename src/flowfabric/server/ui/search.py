@@ -45,6 +45,9 @@ async def _find(request: PageRequest, term: str, filters: dict[str, str]) -> str
         return request.execution_url(found)
     name, equals, value = term.partition("=")
     is_tag = equals and await _first_matches(request, tags={name: value})
+    if is_tag and "reason" in filters and not await _first_matches(request, reason=filters["reason"]):
+        # A term that found nothing stays behind as a reason, and would hide the tag's executions.
+        filters = {key: text for key, text in filters.items() if key != "reason"}
     return request.url("executions", **{**filters, "tag" if is_tag else "reason": term})
 
 

@@ -65,6 +65,8 @@ async def signal(request: PageRequest) -> Dialog:
         scope = sender_key_scope(mailbox_identity(execution.execution_id, execution.journal_generation))
         if request.form_key and await load_one(request.engine.store, Dedup, f"{scope}/{request.form_key}"):
             return request.go_back(FlashMessage(f"This form has already sent the signal {name}."), address)
+        if is_terminal(execution):
+            raise refused(409, "The signal was not sent, because the execution has ended.")
         payload, encoding = form.read()
         command = SendSignalArgs(
             execution_id=execution.execution_id,
