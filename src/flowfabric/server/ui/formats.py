@@ -156,7 +156,7 @@ def payload(data: bytes, chars_max: int = PAYLOAD_CHARS_MAX) -> str:
 
 
 def summary(preview: str | None) -> str:
-    """Format possibly truncated JSON as one line without JSON punctuation, except for empty lists and objects.
+    """Format possibly truncated JSON as one line without JSON punctuation. Empty containers stay.
 
     >>> summary('{"order":7,"to":"a, b","note":"cut of')
     'order 7 · to a, b · note cut of'
