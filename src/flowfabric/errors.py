@@ -459,7 +459,7 @@ class ScheduleConflict(Conflict):
 
 
 class ExecutionNotActive(StateRefusal):
-    """The execution is not running. Stop working on it; the error's details give its phase and outcome."""
+    """The execution is not running, or has ended. The error's details give its phase and outcome."""
 
 
 class StaleLease(StateRefusal):

@@ -84,7 +84,10 @@ def operate(arguments: Namespace) -> int:
         fields["rollback"] = False
     if getattr(arguments, "input", None) is not None:
         if len(ids) != 1:
-            raise UsageError("--input takes exactly one id, because each execution has its own input.")
+            raise UsageError(
+                "--input takes exactly one id, because each execution has its own input. "
+                "`show --key KEY` prints the id for a key."
+            )
         fields |= {"input_payload": json_payload(arguments.input, "the input"), "payload_encoding": "json"}
     if bool(ids) == (selection != ExecutionFilter()):
         raise UsageError(
