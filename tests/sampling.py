@@ -1,8 +1,8 @@
 """The division of the suite into ``make test``, which must stay under ten minutes, and ``make test-rest``.
 
-Stores know no operation from another, so a conformance scenario runs in memory and on one other store, and a
-simulation on one of two similar stores. The protocol's own tests run on every store. Of the longest tables,
-one row in three runs. Naming a file or a folder on the command line runs all of its tests.
+Stores know no operation from another, so a conformance scenario or a simulation runs in memory and on one
+other store. The protocol's own tests run on every store. Of the longest tables, one row in four runs.
+Naming a file or a folder on the command line runs all of its tests.
 """
 
 import os
@@ -11,7 +11,7 @@ import zlib
 from flowfabric.testing.conformance import ProtocolConformance
 
 SUITES = ("TestSqliteFile", "TestPostgres", "TestValkey", "TestValkeyCluster")
-SIMILAR = (("sqlite", "postgres"), ("valkey", "cluster"))
+DURABLE = ("sqlite", "postgres", "valkey", "cluster")
 LONG_TABLES = {
     "test_a_feature_withstands_the_disturbances",
     "test_a_handler_sees_the_same_in_every_run",
@@ -36,6 +36,7 @@ DEFERRED = {
     "test_as_many_processes_as_must_win_each_round_on_a_valkey_cluster",
     "test_as_many_processes_as_must_win_each_round_on_postgres",
     "test_as_many_processes_as_must_win_each_round_on_valkey",
+    "test_every_environment_variable_that_is_read_is_among_the_settings",
     "test_mypy_in_strict_mode_finds_in_users_code_what_is_wrong_and_nothing_else",
     "test_nothing_is_lost_when_a_server_and_a_worker_are_killed",
     "test_processes_use_up_a_split_record_exactly_on_sql_stores",
@@ -60,20 +61,17 @@ def chosen(items):
 def _is_deferred(item, names):
     name = item.originalname
     if name in DEFERRED or name in LONG_TABLES:
-        return name in DEFERRED or _turn(item.name, 3) != 0
+        return name in DEFERRED or _turn(item.name, 4) != 0
     parameters = getattr(getattr(item, "callspec", None), "params", {})
     if item.path.parent.name == "conformance" and not hasattr(ProtocolConformance, name):
         store = getattr(item.cls, "__name__", "")
         return store in SUITES and store != SUITES[_turn(item.name, len(SUITES))]
     store = parameters.get("sim_backend")
-    for pair in SIMILAR:
-        if store in pair:
-            twins = [
-                item.nodeid.replace(f"[{store}", f"[{one}").replace(f"-{store}]", f"-{one}]") for one in pair
-            ]
-            if twins[0] != twins[1] and names.issuperset(twins):
-                return store != pair[_turn(twins[0], 2)]
-    return False
+    if store not in DURABLE:
+        return False
+    twins = [item.nodeid.replace(f"[{store}", f"[{one}").replace(f"-{store}]", f"-{one}]") for one in DURABLE]
+    twins = [twin for twin in dict.fromkeys(twins) if twin in names]
+    return item.nodeid != twins[_turn(twins[0], len(twins))]
 
 
 def _turn(name, turns):
