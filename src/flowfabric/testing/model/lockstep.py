@@ -8,7 +8,7 @@ of both stores are compared.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from random import Random
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Final, Self, TypeAlias
@@ -19,6 +19,7 @@ import msgspec
 
 from flowfabric import errors
 from flowfabric.contracts.backend import BackendCapabilities
+from flowfabric.contracts.check import check
 from flowfabric.contracts.events import EventHistory, EventsPage
 from flowfabric.core.records import Record
 from flowfabric.core.records.workers import worker_identity
@@ -225,7 +226,10 @@ class Lockstep:
             return [[0]]
         parts: dict[int, list[int]] = {}
         for number, send in enumerate(sends):
-            key = next(iter(RULES[type(send.command)].reads(send.command)), "")
+            key = ""
+            with suppress(errors.FlowFabricError):  # An invalid command is refused before it reads anything.
+                check(send.command)
+                key = next(iter(RULES[type(send.command)].reads(send.command)), "")
             parts.setdefault(self.subject.store.place_of(key), []).append(number)
         return list(parts.values())
 
