@@ -148,6 +148,7 @@ async def test_the_new_input_and_the_steps_pass_through_the_codec(simulating):
         assert "918273" not in repr(await dump(sim.engine.store))
 
 
+@everywhere
 @pytest.mark.parametrize("new_keys", ["nnn", "ooo"])
 async def test_a_corrected_run_counts_in_the_window_of_its_new_key_only(ff, sim, new_keys):
     begun = []

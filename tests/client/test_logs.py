@@ -330,6 +330,7 @@ async def test_a_renewal_takes_records_along_and_a_cancelled_handler_keeps_its_l
             await asyncio.sleep(0.02)
 
 
+@everywhere
 async def test_each_attempt_logs_the_failure_of_a_step_that_has_run_again(ff, sim):
     @ff.handler(retries=2)
     async def order(task: Task) -> None:

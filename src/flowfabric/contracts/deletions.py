@@ -14,7 +14,7 @@ class ExecutionsDeleted(Outcome, tag="Deleted"):
 
 
 class DeleteExecutionArgs(Command[ExecutionsDeleted]):
-    """Delete a finished execution with its attached descendants, whatever the retention settings say.
+    """Delete a finished execution and its attached descendants now, ignoring the retention periods.
 
     Its idempotency key is freed, and its events lose their tags and texts.
     """

@@ -43,7 +43,7 @@ class NewLogRecord(Value, omit_defaults=True):
     with the same message too.
     """
     is_new: bool = False
-    """Whether the record follows a step that has run again, and so is stored whatever its place is."""
+    """Whether the record follows a step that has run again. If so, it is never discarded as a repeat."""
 
 
 class LogsAppended(Outcome, tag="Appended"):

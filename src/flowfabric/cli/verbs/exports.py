@@ -46,7 +46,7 @@ async def export(arguments: Namespace) -> int:
 
 
 def _write(data: bytes, format_name: str) -> None:
-    """Write UTF-8 to standard output, whatever its encoding is. A terminal gets no control characters."""
+    """Write UTF-8 bytes to standard output. On a terminal, escape control characters first."""
     if sys.stdout.isatty():
         escape = escape_json if format_name == "jsonl" else escape_lines
         data = "\n".join(map(escape, data.decode().replace("\r\n", "\n").split("\n"))).encode()
