@@ -21,7 +21,7 @@ RETURNED = [
     "flowfabric.client.kinds.KindList",
     "flowfabric.client.updates.Updates",
     "flowfabric.client.schedules.ScheduleView",
-    "flowfabric.task.reservations.Reservation",
+    "flowfabric.task.calls.reservations.Reservation",
     "flowfabric.engine.operations.events.FeedOptions",
 ]
 """Types that programs receive or fill in without importing them."""

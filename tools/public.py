@@ -110,5 +110,11 @@ def render_modules() -> str:
     return "\n".join(lines)
 
 
-JOURNALS_ONLY = {"flowfabric.branching.branches"}
+JOURNALS_ONLY = {
+    "flowfabric.branching.branches",
+    "flowfabric.handlers.branches",
+    "flowfabric.handlers.interrupts",
+    "flowfabric.task.children",
+    "flowfabric.task.signals",
+}
 """Old paths that resolve in stored journals, but cannot be imported."""

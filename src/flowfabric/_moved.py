@@ -15,14 +15,16 @@ if TYPE_CHECKING:
 
 MOVED: Final = {
     "flowfabric.approvals": "flowfabric.client.approvals",
-    "flowfabric.branching.branches": "flowfabric.handlers.branches",  # only in journals, for `ExitInBranch`
+    "flowfabric.branching.branches": "flowfabric.reruns.branches",  # for `ExitInBranch`
     "flowfabric.budgeting": "flowfabric.client.budgets",
     "flowfabric.dependencies": "flowfabric.handlers.dependencies",
     "flowfabric.engine.feeds": "flowfabric.engine.operations.events",
     "flowfabric.engine.notifier": "flowfabric.engine.notifications.notifier",
     "flowfabric.flows": "flowfabric.client.flows",
     "flowfabric.following": "flowfabric.client.updates",
-    "flowfabric.interrupts": "flowfabric.handlers.interrupts",
+    "flowfabric.handlers.branches": "flowfabric.reruns.branches",  # for `ExitInBranch`
+    "flowfabric.handlers.interrupts": "flowfabric.reruns.interrupts",
+    "flowfabric.interrupts": "flowfabric.reruns.interrupts",
     "flowfabric.minting": "flowfabric.engine.ids",
     "flowfabric.observability.readings": "flowfabric.observability.gauges",
     "flowfabric.outcomes": "flowfabric.handlers.exceptions",
@@ -31,6 +33,8 @@ MOVED: Final = {
     "flowfabric.schedules": "flowfabric.client.schedules",
     "flowfabric.server.access": "flowfabric.server.auth",
     "flowfabric.submissions": "flowfabric.client.submissions",
+    "flowfabric.task.children": "flowfabric.task.calls.children",  # for `FailedChildren`
+    "flowfabric.task.signals": "flowfabric.task.journal.signals",  # for `SignalTimeout`
     "flowfabric.testing.bed": "flowfabric.testing.harness",
     "flowfabric.timing": "flowfabric.client.cron",
     "flowfabric.transactions": "flowfabric.client.transactions",

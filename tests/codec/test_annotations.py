@@ -17,7 +17,7 @@ from openai.types.chat import ParsedChatCompletion
 from starlette.concurrency import run_in_threadpool
 
 from flowfabric import Depends, FlowFabric
-from flowfabric.task.step_values import return_type
+from flowfabric.task.journal.step_values import return_type
 from tests.codec import samples
 from tests.codec.samples import Parts, picture
 

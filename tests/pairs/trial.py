@@ -12,7 +12,7 @@ from flowfabric.client.runs import ENDED
 from flowfabric.contracts.journal import RecordStepArgs
 from flowfabric.contracts.streams import AppendFrameArgs
 from flowfabric.core.registry import RULES
-from flowfabric.task.entries import FAILED, companion_key
+from flowfabric.task.journal.entries import FAILED, companion_key
 from flowfabric.testing import Simulation, Stuck
 from flowfabric.testing.simulation.answers import open_waits
 from tests.caches import cache_options

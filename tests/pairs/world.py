@@ -5,7 +5,7 @@ import tempfile
 from contextvars import ContextVar
 from functools import cache
 
-from flowfabric.handlers.branches import current_tries
+from flowfabric.reruns.branches import current_tries
 from flowfabric.testing.simulation.crashes import current_worker
 from tests.databases import sessions_of
 from tests.pairs.ledger import Effect, Execution

@@ -9,10 +9,11 @@ import msgspec
 import pytest
 
 import flowfabric
-from flowfabric import Fatal, Retry
+from flowfabric import Fatal, Retry, SignalTimeout
 from flowfabric._moved import MOVED
-from flowfabric.handlers.branches import ExitInBranch
-from flowfabric.task.exceptions import StepFailure, error_of, failure_of
+from flowfabric.reruns.branches import ExitInBranch
+from flowfabric.task.calls.children import FailedChildren
+from flowfabric.task.journal.exceptions import StepFailure, error_of, failure_of
 
 IMPORTABLE = [old for old in MOVED if not old.startswith("flowfabric.branching.")]
 
@@ -49,6 +50,9 @@ def test_a_path_that_never_existed_is_not_found():
         ("flowfabric.outcomes", Fatal),
         ("flowfabric.outcomes", Retry),
         ("flowfabric.branching.branches", ExitInBranch),
+        ("flowfabric.handlers.branches", ExitInBranch),
+        ("flowfabric.task.signals", SignalTimeout),
+        ("flowfabric.task.children", FailedChildren),
     ],
 )
 def test_a_failure_stored_under_an_old_module_is_rebuilt_as_its_class(module, kind, monkeypatch):

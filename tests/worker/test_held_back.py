@@ -9,7 +9,7 @@ import pytest
 from flowfabric import FlowFabric, Run, Task
 from flowfabric.contracts.explaining import ExplainExecutionArgs, Explanation
 from flowfabric.contracts.states import PublicState
-from flowfabric.handlers.interrupts import HeldBackInterrupt
+from flowfabric.reruns.interrupts import HeldBackInterrupt
 from tests.worker.stage import settled
 
 

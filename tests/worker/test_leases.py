@@ -14,7 +14,7 @@ from flowfabric.contracts.states import PublicState
 from flowfabric.contracts.streams import ReadFramesArgs
 from flowfabric.core.records import Execution, key_for
 from flowfabric.errors import StoreFull, StoreUnreachable
-from flowfabric.handlers.interrupts import LeaseLostInterrupt
+from flowfabric.reruns.interrupts import LeaseLostInterrupt
 from flowfabric.stores.base import Commit
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.task import SyncTask, Task

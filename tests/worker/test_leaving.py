@@ -6,7 +6,7 @@ import contextlib
 import pytest
 
 from flowfabric import Task
-from flowfabric.handlers import activity
+from flowfabric.reruns import activity
 
 
 async def test_a_step_is_at_work_in_every_turn_of_the_loop_while_it_settles_a_reservation(ff, sim):

@@ -15,12 +15,12 @@ from flowfabric.contracts.journal import RecordStepArgs
 from flowfabric.contracts.states import PublicState
 from flowfabric.core.commands import RetryHeldBackArgs
 from flowfabric.engine.outages import current_guard
-from flowfabric.handlers.interrupts import LeaseLostInterrupt
 from flowfabric.remote import HttpEngine
+from flowfabric.reruns.interrupts import LeaseLostInterrupt
 from flowfabric.server import Role, ServerOptions, Service, entry_for, make_app
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.stores.sqlite import SqliteStore
-from flowfabric.task import lease, outages
+from flowfabric.task.leases import lease, outages
 from flowfabric.testing.stores import StoreAround
 from tests.worker.stage import until, working
 

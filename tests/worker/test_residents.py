@@ -10,7 +10,7 @@ import pytest
 
 from flowfabric import Depends, FlowFabric, SignalTimeout, Task
 from flowfabric.contracts.branches import SuspendBranchesArgs
-from flowfabric.handlers.interrupts import LeaseLostInterrupt
+from flowfabric.reruns.interrupts import LeaseLostInterrupt
 from flowfabric.worker.heartbeat import Stop
 from tests.caches import EVERY_RUN
 from tests.simulations import everywhere

@@ -13,7 +13,7 @@ from flowfabric.contracts.leases import ClaimBatchArgs
 from flowfabric.core.indexes import JOURNAL
 from flowfabric.engine.operations.journal import READ_AHEAD_ENTRIES
 from flowfabric.stores.memory import MemoryStore
-from flowfabric.task.journal import JournalCall
+from flowfabric.task.journal.journal import JournalCall
 from flowfabric.testing.stores import StoreAround
 from tests.worker.stage import until_state, work_once, working
 

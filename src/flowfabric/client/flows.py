@@ -64,8 +64,8 @@ from flowfabric.core.topics import flow_topic
 from flowfabric.engine.ids import deterministic_execution_id, new_execution_id, new_flow_id, new_uuid4
 from flowfabric.errors import FlowNotFound, FlowRunCancelled, FlowRunFailed, IdempotencyConflict, InvalidInput
 from flowfabric.handlers import require_handler, unbound
-from flowfabric.handlers.branches import waiting_for_others
 from flowfabric.handlers.overlap import require_queued
+from flowfabric.reruns.branches import waiting_for_others
 from flowfabric.util.arguments import refusal, require, seconds
 
 if TYPE_CHECKING:

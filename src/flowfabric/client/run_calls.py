@@ -2,7 +2,7 @@
 
 ``Run``, ``FlowRun`` and the app implement each call as a function that takes a ``Sender``. Outside handlers,
 inside steps, and in handlers without a ``Task``, that function is called directly. Otherwise it is passed to
-the handler's ``RunCalls``, which journals it; see ``flowfabric.task.run_calls``.
+the handler's ``RunCalls``, which journals it; see ``flowfabric.task.calls.run_calls``.
 """
 
 from __future__ import annotations
@@ -11,8 +11,8 @@ import math
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeAlias, TypeVar
 
 from flowfabric.engine.ids import new_uuid4
-from flowfabric.handlers.branches import active_branch
-from flowfabric.handlers.calls import current_call
+from flowfabric.reruns.branches import active_branch
+from flowfabric.reruns.calls import current_call
 from flowfabric.util.arguments import seconds
 
 if TYPE_CHECKING:

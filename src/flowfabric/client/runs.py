@@ -42,8 +42,8 @@ from flowfabric.core.topics import ended_topic
 from flowfabric.engine.ids import new_signal_id
 from flowfabric.errors import RunCancelled, RunExpired, RunFailed, RunSkipped
 from flowfabric.handlers import BoundCall, encode_by_name
-from flowfabric.handlers.branches import waiting_for_others
-from flowfabric.handlers.calls import engine_code
+from flowfabric.reruns.branches import waiting_for_others
+from flowfabric.reruns.calls import engine_code
 from flowfabric.util.arguments import amounts, require, seconds
 
 if TYPE_CHECKING:

@@ -26,7 +26,7 @@ from flowfabric.contracts.runs import ReadRunArgs, RunView
 from flowfabric.contracts.states import PublicState
 from flowfabric.contracts.streams import FRAMES_REMOVED, StreamFrame, TailFramesArgs
 from flowfabric.core.topics import execution_topic
-from flowfabric.handlers.branches import waiting_for_others
+from flowfabric.reruns.branches import waiting_for_others
 from flowfabric.util.sse import END, Message, encoded, heartbeat
 
 if TYPE_CHECKING:

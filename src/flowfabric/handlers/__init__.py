@@ -33,7 +33,6 @@ from flowfabric.contracts.policy import (
 )
 from flowfabric.contracts.schedules import ScheduleTiming
 from flowfabric.errors import InvalidInput
-from flowfabric.handlers.branches import active_branch
 from flowfabric.handlers.dependencies import dependencies_of
 from flowfabric.handlers.exceptions import Fatal
 from flowfabric.handlers.failures import Failure
@@ -41,6 +40,7 @@ from flowfabric.handlers.key_functions import KeyFunction, KeyOption, lock_name
 from flowfabric.handlers.overlap import is_queued
 from flowfabric.handlers.parameters import Parameters
 from flowfabric.handlers.signatures import TaskParameter, type_of
+from flowfabric.reruns.branches import active_branch
 from flowfabric.util.arguments import amounts, milliseconds, names, refusal, require
 
 __all__ = [

@@ -13,7 +13,7 @@ from sqlalchemy.orm import scoped_session, sessionmaker
 
 from flowfabric.contracts.limits import JOURNAL_BYTES_MAX
 from flowfabric.errors import InvalidInput
-from flowfabric.task.database_steps import TABLE, DatabaseStep, ends_transaction
+from flowfabric.task.calls.database_steps import TABLE, DatabaseStep, ends_transaction
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine

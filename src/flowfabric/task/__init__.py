@@ -1,7 +1,7 @@
 """The API that a running handler uses: ``Task``, ``SyncTask`` and the types that they return."""
 
 from flowfabric.task.base import Claimed, TaskBase
-from flowfabric.task.signals import PublishedWaitpoint, ReceivedSignal, SignalTimeout
+from flowfabric.task.journal.signals import PublishedWaitpoint, ReceivedSignal, SignalTimeout
 from flowfabric.task.sync import SyncTask
 from flowfabric.task.task import Task
 

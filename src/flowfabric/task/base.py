@@ -17,20 +17,20 @@ from flowfabric.contracts.executions import DelayExecutionArgs
 from flowfabric.contracts.limits import EARLIER_REQUESTS_MAX, NAME_CHARS_MAX
 from flowfabric.contracts.schedules import SCHEDULED_AT_TAG
 from flowfabric.core.merge_patch import EMPTY_DOCUMENT
-from flowfabric.handlers.activity import NoSlot
-from flowfabric.handlers.branches import BranchingRun, Try, current_tries, is_inside_step
 from flowfabric.handlers.signatures import TaskParameter
+from flowfabric.reruns.activity import NoSlot
+from flowfabric.reruns.branches import BranchingRun, Try, current_tries, is_inside_step
 from flowfabric.task.budgets import Spending
 from flowfabric.task.child_groups import Children
-from flowfabric.task.deployment import Deployment
-from flowfabric.task.entries import JournalKey, label_of
-from flowfabric.task.journal import Journal
-from flowfabric.task.lease import LeasedEngine, Window
+from flowfabric.task.journal.deployment import Deployment
+from flowfabric.task.journal.entries import JournalKey, label_of
+from flowfabric.task.journal.journal import Journal
+from flowfabric.task.journal.reserved_blocks import enclosing_reservations
+from flowfabric.task.journal.step_options import NO_OPTIONS, StepOptions
+from flowfabric.task.journal.waits import Wait, Waits
+from flowfabric.task.leases.lease import LeasedEngine, Window
 from flowfabric.task.processes import ProcessPool
-from flowfabric.task.reserved_blocks import enclosing_reservations
 from flowfabric.task.state import RunState
-from flowfabric.task.step_options import NO_OPTIONS, StepOptions
-from flowfabric.task.waits import Wait, Waits
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

@@ -11,18 +11,18 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from flowfabric.contracts.branches import HeadroomWait
-from flowfabric.handlers.branches import current_tries, is_inside_step
-from flowfabric.handlers.calls import current_call, shortened
-from flowfabric.task.journal import JournalCall
-from flowfabric.task.reserved_blocks import reservations_around
-from flowfabric.task.waits import Wait
+from flowfabric.reruns.branches import current_tries, is_inside_step
+from flowfabric.reruns.calls import current_call, shortened
+from flowfabric.task.journal.journal import JournalCall
+from flowfabric.task.journal.reserved_blocks import reservations_around
+from flowfabric.task.journal.waits import Wait
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection
 
-    from flowfabric.handlers.branches import Try
-    from flowfabric.task.journal import Journal
-    from flowfabric.task.waits import Waits
+    from flowfabric.reruns.branches import Try
+    from flowfabric.task.journal.journal import Journal
+    from flowfabric.task.journal.waits import Waits
 
 
 class Spending:

@@ -7,7 +7,7 @@ from typing import Any, TypedDict
 from flowfabric.client.approvals import ApprovalRequest
 from flowfabric.contracts.policy import Backoff, TimeoutBehavior
 from flowfabric.contracts.suspensions import ResumePolicy, SuspensionReasonCode
-from flowfabric.task.signals import PublishedWaitpoint
+from flowfabric.task.journal.signals import PublishedWaitpoint
 
 
 class StepKwargs(TypedDict, total=False):

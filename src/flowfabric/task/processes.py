@@ -30,9 +30,9 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeAlias
 
 from flowfabric.codec import Unencodable
 from flowfabric.contracts.journal import ProcessUsage
-from flowfabric.handlers.threads import run_in_thread
 from flowfabric.observability.process_logs import LogContext, SentRecord
-from flowfabric.task.exceptions import StepFailure, error_of, failure_of, summary
+from flowfabric.reruns.threads import run_in_thread
+from flowfabric.task.journal.exceptions import StepFailure, error_of, failure_of, summary
 
 if TYPE_CHECKING:
     from logging import LogRecord

@@ -12,18 +12,18 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from flowfabric.handlers.awaits import State, context_of
-from flowfabric.handlers.cleanups import has_cleanup
-from flowfabric.task.reserved_blocks import enclosing_reservations
+from flowfabric.reruns.awaits import State, context_of
+from flowfabric.reruns.cleanups import has_cleanup
+from flowfabric.task.journal.reserved_blocks import enclosing_reservations
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
     from contextvars import Context
 
     from flowfabric.contracts.journal import JournalEntry
-    from flowfabric.handlers.activity import WorkerSlot
+    from flowfabric.reruns.activity import WorkerSlot
     from flowfabric.task.base import TaskBase
-    from flowfabric.task.lease import Lease
+    from flowfabric.task.leases.lease import Lease
 
 
 class PausedRun:

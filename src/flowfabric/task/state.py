@@ -28,7 +28,7 @@ from flowfabric.core.filters import digest
 from flowfabric.errors import InvalidInput
 
 if TYPE_CHECKING:
-    from flowfabric.task.journal import Journal
+    from flowfabric.task.journal.journal import Journal
 
 
 _ABSENT: Final = "absent"

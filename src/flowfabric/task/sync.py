@@ -13,14 +13,14 @@ from flowfabric.contracts.conditions import ResumeCondition
 from flowfabric.contracts.signals import ResumeSignal
 from flowfabric.contracts.streams import StreamMode
 from flowfabric.engine.event_loop import running_loop
-from flowfabric.handlers.interrupts import freeze_thread
-from flowfabric.handlers.threads import CallingThread, run_branch_in_thread
-from flowfabric.task.approvals import ApprovalWait, call_approval
+from flowfabric.reruns.interrupts import freeze_thread
+from flowfabric.reruns.threads import CallingThread, run_branch_in_thread
 from flowfabric.task.base import Claimed
-from flowfabric.task.groups import in_order, is_handler, map_items
-from flowfabric.task.reservations import Reservation
-from flowfabric.task.signals import PublishedWaitpoint, ReceivedSignal
-from flowfabric.task.steps import run_step
+from flowfabric.task.calls.approvals import ApprovalWait, call_approval
+from flowfabric.task.calls.groups import in_order, is_handler, map_items
+from flowfabric.task.calls.reservations import Reservation
+from flowfabric.task.calls.steps import run_step
+from flowfabric.task.journal.signals import PublishedWaitpoint, ReceivedSignal
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping

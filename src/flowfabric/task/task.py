@@ -37,15 +37,15 @@ from flowfabric.contracts.suspensions import (
     UsePendingWaitpoint,
 )
 from flowfabric.engine.ids import new_waitpoint_id
-from flowfabric.task import child_runs, children, groups, rollback, signal_waits, usage
-from flowfabric.task.approvals import ApprovalWait, call_approval
 from flowfabric.task.base import Claimed
-from flowfabric.task.entries import JournalKey
-from flowfabric.task.notes import write_notes, write_tags
-from flowfabric.task.reservations import Reservation
-from flowfabric.task.signals import PublishedWaitpoint, ReceivedSignal, prompt_for
-from flowfabric.task.step_options import step_options
-from flowfabric.task.steps import run_step
+from flowfabric.task.calls import child_runs, children, groups, rollback, signal_waits, usage
+from flowfabric.task.calls.approvals import ApprovalWait, call_approval
+from flowfabric.task.calls.notes import write_notes, write_tags
+from flowfabric.task.calls.reservations import Reservation
+from flowfabric.task.calls.steps import run_step
+from flowfabric.task.journal.entries import JournalKey
+from flowfabric.task.journal.signals import PublishedWaitpoint, ReceivedSignal, prompt_for
+from flowfabric.task.journal.step_options import step_options
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping

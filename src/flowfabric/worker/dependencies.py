@@ -12,12 +12,12 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric.handlers.dependencies import Dependency, Provider
-from flowfabric.handlers.interrupts import ExecutionSuspendedInterrupt
+from flowfabric.reruns.interrupts import ExecutionSuspendedInterrupt
 from flowfabric.task.provider_task import ProviderTask
 
 if TYPE_CHECKING:
     from flowfabric.contracts.leases import ClaimedWork
-    from flowfabric.handlers.threads import HandlerThread
+    from flowfabric.reruns.threads import HandlerThread
 
 log = logging.getLogger("flowfabric.worker")
 

@@ -22,10 +22,10 @@ from flowfabric.contracts.journal import JournalPage, ReadJournalArgs
 from flowfabric.contracts.leases import ReadNextClaimArgs, RenewLeaseArgs
 from flowfabric.contracts.streams import AppendFrameArgs
 from flowfabric.errors import StaleLease
-from flowfabric.handlers.activity import HandlerRun
-from flowfabric.handlers.awaits import Join
-from flowfabric.handlers.branches import current_branch
-from flowfabric.task.outages import Outage
+from flowfabric.reruns.activity import HandlerRun
+from flowfabric.reruns.awaits import Join
+from flowfabric.reruns.branches import current_branch
+from flowfabric.task.leases.outages import Outage
 from flowfabric.worker.heartbeat import HeldLease
 from flowfabric.worker.runner import Runner, arguments_of
 from flowfabric.worker.slots import Slots

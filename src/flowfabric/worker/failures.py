@@ -13,7 +13,7 @@ from flowfabric._moved import MOVED
 from flowfabric.codec import Undecodable, Unencodable
 from flowfabric.contracts.limits import NAME_CHARS_MAX, TEXT_CHARS_MAX, TRACEBACK_BYTES_MAX
 from flowfabric.handlers.exceptions import Fatal, Retry, is_marked_final
-from flowfabric.handlers.interrupts import HeldBackInterrupt
+from flowfabric.reruns.interrupts import HeldBackInterrupt
 from flowfabric.task.processes import RemoteTraceback
 
 if TYPE_CHECKING:

@@ -16,8 +16,8 @@ from flowfabric import errors
 from flowfabric.contracts.executions import ExpireReason
 from flowfabric.contracts.leases import LeaseRenewed, ReportStopArgs
 from flowfabric.engine.outages import is_outage
-from flowfabric.task.lease import Lease
-from flowfabric.task.logs import HELD_AT_RENEWAL_S
+from flowfabric.task.leases.lease import Lease
+from flowfabric.task.leases.logs import HELD_AT_RENEWAL_S
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from flowfabric.contracts.base import Command
     from flowfabric.contracts.leases import ClaimedWork
     from flowfabric.engine.interface import AnyEngine
-    from flowfabric.task.outages import Outage
+    from flowfabric.task.leases.outages import Outage
 
 log = logging.getLogger("flowfabric.worker")
 

@@ -18,7 +18,7 @@ from weakref import WeakKeyDictionary, WeakSet
 from flowfabric.core.rules.shared.transitions import SUSPECT_LOSSES
 
 if TYPE_CHECKING:
-    from flowfabric.task.lease import Lease
+    from flowfabric.task.leases.lease import Lease
     from flowfabric.worker.slots import Slots
 
 ALONE_S: Final = 60.0

@@ -9,12 +9,12 @@ from flowfabric.contracts.executions import INPUT_MISFIT
 from flowfabric.contracts.journal import ListStepsArgs
 from flowfabric.contracts.locks import RequestLockArgs
 from flowfabric.contracts.quotas import ChangeQuotaKeyArgs
-from flowfabric.handlers.interrupts import ExecutionSuspendedInterrupt
+from flowfabric.reruns.interrupts import ExecutionSuspendedInterrupt
 
 if TYPE_CHECKING:
     from flowfabric.contracts.base import Command
     from flowfabric.handlers import Handler
-    from flowfabric.task.lease import LeasedEngine
+    from flowfabric.task.leases.lease import LeasedEngine
 
 
 async def settle_keys(handler: Handler[..., Any], leased: LeasedEngine) -> None:

@@ -12,10 +12,10 @@ import threading
 from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric.engine.outages import current_guard
-from flowfabric.handlers.branches import active_branch
-from flowfabric.handlers.calls import current_call
-from flowfabric.handlers.hooks import executor_caller
-from flowfabric.task.lease import LeasedEngine
+from flowfabric.reruns.branches import active_branch
+from flowfabric.reruns.calls import current_call
+from flowfabric.reruns.hooks import executor_caller
+from flowfabric.task.leases.lease import LeasedEngine
 
 if TYPE_CHECKING:
     from collections.abc import Callable

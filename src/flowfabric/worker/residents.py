@@ -19,7 +19,7 @@ from flowfabric.contracts.leases import RenewLeaseArgs
 from flowfabric.contracts.reads import ServerTimeArgs
 from flowfabric.contracts.streams import AppendFrameArgs
 from flowfabric.engine.outages import current_guard
-from flowfabric.handlers.interrupts import ExecutionSuspendedInterrupt
+from flowfabric.reruns.interrupts import ExecutionSuspendedInterrupt
 from flowfabric.task.residence import PausedRun, release_journal
 from flowfabric.worker.failures import warn_of_swallowed_interrupt
 from flowfabric.worker.journals import JournalCopy, size_of
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from flowfabric.contracts.leases import ClaimedWork
     from flowfabric.handlers import Handler
     from flowfabric.task import Task
-    from flowfabric.task.lease import LeasedEngine
+    from flowfabric.task.leases.lease import LeasedEngine
     from flowfabric.worker.dependencies import Providers
     from flowfabric.worker.heartbeat import HeldLease
     from flowfabric.worker.slots import Slot

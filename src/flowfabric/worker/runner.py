@@ -35,22 +35,22 @@ from flowfabric.contracts.limits import RESULT_BYTES_MAX
 from flowfabric.contracts.rollback import BeginRollbackArgs
 from flowfabric.core.rules.shared.transitions import SUSPECT_LOSSES
 from flowfabric.engine.outages import current_guard
-from flowfabric.handlers import hooks
-from flowfabric.handlers.activity import STEPS_S
-from flowfabric.handlers.branches import BranchingRun, call_as_branch_owner
 from flowfabric.handlers.carried import CarriedVariables
-from flowfabric.handlers.interrupts import HeldBackInterrupt, Interrupt
-from flowfabric.handlers.threads import HandlerThread, run_in_thread
 from flowfabric.observability.logs import bind
+from flowfabric.reruns import hooks
+from flowfabric.reruns.activity import STEPS_S
+from flowfabric.reruns.branches import BranchingRun, call_as_branch_owner
+from flowfabric.reruns.interrupts import HeldBackInterrupt, Interrupt
+from flowfabric.reruns.threads import HandlerThread, run_in_thread
 from flowfabric.task import SyncTask, Task
-from flowfabric.task.backoff import timed_retry, wait_ms_of
-from flowfabric.task.deployment import Deployment, StepTracing
-from flowfabric.task.failures import is_out_of_budget
-from flowfabric.task.lease import LEASE_LOST, LeasedEngine
+from flowfabric.task.calls.backoff import timed_retry, wait_ms_of
+from flowfabric.task.calls.rollback import roll_back
+from flowfabric.task.calls.run_calls import JournalledCalls
+from flowfabric.task.calls.steps import call_in_process
+from flowfabric.task.journal.deployment import Deployment, StepTracing
+from flowfabric.task.journal.failures import is_out_of_budget
+from flowfabric.task.leases.lease import LEASE_LOST, LeasedEngine
 from flowfabric.task.processes import ProcessPool
-from flowfabric.task.rollback import roll_back
-from flowfabric.task.run_calls import JournalledCalls
-from flowfabric.task.steps import call_in_process
 from flowfabric.worker.cache import RunCache
 from flowfabric.worker.dependencies import Providers
 from flowfabric.worker.failures import (
@@ -78,7 +78,7 @@ if TYPE_CHECKING:
     from flowfabric.engine.interface import AnyEngine
     from flowfabric.handlers import Handler
     from flowfabric.handlers.dependencies import Dependency
-    from flowfabric.task.outages import Outage
+    from flowfabric.task.leases.outages import Outage
     from flowfabric.worker.slots import Slot
 
 log = logging.getLogger("flowfabric.worker")

@@ -29,7 +29,7 @@ from flowfabric.engine.claims.scopes import QueueMatcher
 from flowfabric.engine.event_loop import running_loop
 from flowfabric.engine.ids import new_uuid4
 from flowfabric.engine.notifications.topics import claimable_topic
-from flowfabric.task.outages import Outage
+from flowfabric.task.leases.outages import Outage
 from flowfabric.util import constants
 from flowfabric.worker.heartbeat import Heartbeat, HeldLease, Stop
 from flowfabric.worker.isolation import isolation_here

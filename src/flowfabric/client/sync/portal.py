@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, Final, Generic, ParamSpec, S
 
 from flowfabric.client.run_calls import handler_calls
 from flowfabric.engine.event_loop import OwnerLoop, running_loop
-from flowfabric.handlers.calls import engine_code
+from flowfabric.reruns.calls import engine_code
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 MARKS_KEPT: Final = 128
 """The number of marks that are kept from the start of a log, and also from its end.
 
-A worker recognises the repeats in between by itself; see ``flowfabric.task.logs``.
+A worker recognises the repeats in between by itself; see ``flowfabric.task.leases.logs``.
 """
 LEASES_KEPT: Final = 8
 

@@ -31,7 +31,7 @@ from flowfabric.contracts.limits import PAGE_ROWS_MAX
 from flowfabric.contracts.reads import ReadExecutionContextArgs, ReadExecutionInfoArgs
 from flowfabric.contracts.states import PublicState
 from flowfabric.engine.ids import new_execution_id
-from flowfabric.handlers.calls import engine_code
+from flowfabric.reruns.calls import engine_code
 from flowfabric.sync import FlowFabric
 from flowfabric.task import SyncTask
 

@@ -2,7 +2,7 @@
 
 from django.db import models
 
-from flowfabric.task.database_steps import TABLE
+from flowfabric.task.calls.database_steps import TABLE
 
 
 class Step(models.Model):

@@ -9,7 +9,7 @@ from django.db import DEFAULT_DB_ALIAS, IntegrityError, connections, transaction
 from django.utils import timezone
 
 from flowfabric.errors import InvalidInput
-from flowfabric.task.database_steps import TABLE, DatabaseStep, ends_transaction
+from flowfabric.task.calls.database_steps import TABLE, DatabaseStep, ends_transaction
 
 if TYPE_CHECKING:
     from collections.abc import Callable

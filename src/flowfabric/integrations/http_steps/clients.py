@@ -14,11 +14,11 @@ from types import ModuleType
 from typing import Any
 
 from flowfabric.engine.event_loop import running_loop
-from flowfabric.handlers.branches import current_branch
-from flowfabric.handlers.threads import run_in_thread
 from flowfabric.integrations.http_steps.exchanges import Exchange, Settings
 from flowfabric.integrations.http_steps.formats import token_usage
 from flowfabric.integrations.http_steps.transfers import Transfer
+from flowfabric.reruns.branches import current_branch
+from flowfabric.reruns.threads import run_in_thread
 from flowfabric.task.sync import SyncTask
 from flowfabric.task.task import Task
 from flowfabric.util.arguments import refusal

@@ -14,10 +14,10 @@ from typing import Any, Final
 from flowfabric.integrations.http_steps import formats
 from flowfabric.integrations.http_steps.recordings import FailedResponse, Headers, Recorder, Recording
 from flowfabric.integrations.http_steps.transfers import Transfer
-from flowfabric.task.backoff import hint_ms
-from flowfabric.task.entries import FAILED, RETRIED, JournalKey, companion_key
-from flowfabric.task.exceptions import StepFailure, error_of
-from flowfabric.task.steps import run_step
+from flowfabric.task.calls.backoff import hint_ms
+from flowfabric.task.calls.steps import run_step
+from flowfabric.task.journal.entries import FAILED, RETRIED, JournalKey, companion_key
+from flowfabric.task.journal.exceptions import StepFailure, error_of
 from flowfabric.task.task import Task
 
 RESENDS_MAX: Final = 5

@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Any
 
-from flowfabric.handlers.awaits import Join
-from flowfabric.handlers.branches import UNORDERED, Branch, BranchCoroutine, current_branch
 from flowfabric.integrations.http_steps.recordings import FailedResponse
+from flowfabric.reruns.awaits import Join
+from flowfabric.reruns.branches import UNORDERED, Branch, BranchCoroutine, current_branch
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine

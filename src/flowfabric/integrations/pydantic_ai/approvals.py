@@ -14,8 +14,8 @@ from flowfabric.codec import encode_value
 from flowfabric.contracts.limits import ARGUMENTS_CHARS_MAX, TEXT_CHARS_MAX
 from flowfabric.integrations.pydantic_ai.context import current_context
 from flowfabric.integrations.pydantic_ai.streaming import emit_text
-from flowfabric.task.approvals import ApprovalWait
-from flowfabric.task.call_questions import CallQuestion, question_text
+from flowfabric.task.calls.approvals import ApprovalWait
+from flowfabric.task.calls.call_questions import CallQuestion, question_text
 
 _ARGUMENTS: Final = uuid.UUID("5d0f6c1b-8f0b-4a55-9a7e-3c1f0e6b2d94")
 

@@ -23,7 +23,7 @@ from pydantic_ai import RunContext
 from pydantic_ai.messages import ModelResponse
 
 from flowfabric.engine.event_loop import running_loop
-from flowfabric.handlers.branches import framework_branch
+from flowfabric.reruns.branches import framework_branch
 from flowfabric.task import Task
 
 

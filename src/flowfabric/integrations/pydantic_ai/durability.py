@@ -25,11 +25,7 @@ from pydantic_ai.durable_exec import (
 from pydantic_ai.output import OutputContext
 from pydantic_ai.toolsets import AbstractToolset, WrapperToolset
 
-from flowfabric.handlers.activity import GRACE_S
-from flowfabric.handlers.awaits import Join
-from flowfabric.handlers.calls import engine_code
 from flowfabric.handlers.exceptions import Fatal
-from flowfabric.handlers.interrupts import Interrupt
 from flowfabric.integrations.pydantic_ai.approvals import wait_for_approvals
 from flowfabric.integrations.pydantic_ai.context import (
     AgentContext,
@@ -42,6 +38,10 @@ from flowfabric.integrations.pydantic_ai.context import (
 from flowfabric.integrations.pydantic_ai.external_events import SignalWaiter
 from flowfabric.integrations.pydantic_ai.output import needs_step, process_in_step
 from flowfabric.integrations.pydantic_ai.steps import StepBackend, marking_final_errors
+from flowfabric.reruns.activity import GRACE_S
+from flowfabric.reruns.awaits import Join
+from flowfabric.reruns.calls import engine_code
+from flowfabric.reruns.interrupts import Interrupt
 from flowfabric.task import SyncTask, Task
 
 T = TypeVar("T")

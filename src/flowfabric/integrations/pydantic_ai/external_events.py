@@ -21,12 +21,12 @@ from flowfabric.contracts.journal import JournalKind
 from flowfabric.contracts.keyring import WaitpointToken
 from flowfabric.contracts.signals import DeliverSignalArgs, DeliverSignalResult
 from flowfabric.integrations.pydantic_ai.context import current_context
-from flowfabric.task.signals import SignalTimeout
+from flowfabric.task.journal.signals import SignalTimeout
 
 if TYPE_CHECKING:
     from flowfabric.app import FlowFabric
     from flowfabric.task import Task
-    from flowfabric.task.signals import PublishedWaitpoint
+    from flowfabric.task.journal.signals import PublishedWaitpoint
 
 PREFIX: Final = "ff_"
 """The prefix of resume tokens. Tokens with this prefix are masked in logs."""

@@ -23,7 +23,7 @@ from flowfabric.codec.roundtrip import is_equal
 from flowfabric.handlers.exceptions import mark_final
 from flowfabric.integrations.pydantic_ai.context import current_context, tool_call_branch, using
 from flowfabric.integrations.pydantic_ai.steps import marking_final_errors
-from flowfabric.task.step_values import return_type, step_bytes, value_from_bytes
+from flowfabric.task.journal.step_values import return_type, step_bytes, value_from_bytes
 
 log = logging.getLogger("flowfabric.worker")
 

@@ -9,8 +9,8 @@ from pydantic_ai import RunContext
 from pydantic_ai.messages import AgentStreamEvent, PartDeltaEvent, PartStartEvent, TextPart, TextPartDelta
 
 from flowfabric.contracts.limits import FRAME_BYTES_MAX
-from flowfabric.handlers.branches import is_inside_step
 from flowfabric.integrations.pydantic_ai.context import find_context
+from flowfabric.reruns.branches import is_inside_step
 from flowfabric.task import Task
 
 FRAME_CHARS_MAX: Final = FRAME_BYTES_MAX // 4

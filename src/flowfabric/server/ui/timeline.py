@@ -13,7 +13,7 @@ import msgspec
 from flowfabric.contracts.journal import JournalEntry, JournalKind
 from flowfabric.contracts.states import AttemptLifecycle
 from flowfabric.server.ui.formats import payload
-from flowfabric.task.waits import LEFT_AT_WORK
+from flowfabric.task.journal.waits import LEFT_AT_WORK
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

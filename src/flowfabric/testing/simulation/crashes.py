@@ -16,8 +16,8 @@ from contextlib import contextmanager
 from contextvars import Context, ContextVar, copy_context
 from typing import TYPE_CHECKING, Any, Final
 
-from flowfabric.handlers.branches import CoroutineWrapper
-from flowfabric.handlers.hooks import new_task
+from flowfabric.reruns.branches import CoroutineWrapper
+from flowfabric.reruns.hooks import new_task
 
 if TYPE_CHECKING:
     from flowfabric.contracts.workers import RegisterWorkerArgs

@@ -25,7 +25,7 @@ from flowfabric.contracts.limits import DAY_MS
 from flowfabric.contracts.workers import DeregisterWorkerArgs, MarkWorkerDeadArgs
 from flowfabric.core.topics import execution_topic, flow_topic
 from flowfabric.engine.notifications.topics import claimable_topic
-from flowfabric.handlers.interrupts import freeze_thread
+from flowfabric.reruns.interrupts import freeze_thread
 from flowfabric.stores.urls import store_for
 from flowfabric.testing.clock import ClockedStore, ManualClock
 from flowfabric.testing.scratch import scratch_url

@@ -33,7 +33,7 @@ from flowfabric.core.records import JournalRecord, Keyring, journal_identity
 from flowfabric.core.rules.journal import journal_entry
 from flowfabric.core.rules.suspensions.waitpoints import OPEN_WAITPOINTS_MAX
 from flowfabric.task import PublishedWaitpoint
-from flowfabric.task.step_values import step_value
+from flowfabric.task.journal.step_values import step_value
 from tests.core.harness import Rulebook, new_execution_id, new_id
 from tests.core.waits import (
     OTHER_SECRET_HEX,

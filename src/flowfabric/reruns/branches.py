@@ -1,0 +1,475 @@
+"""The branches of a handler: concurrent sequences of calls, each with its own journal keys.
+
+Branches are started by ``asyncio.gather``, ``create_task`` and ``TaskGroup``, and by group methods such as
+``task.race``.
+
+- A branch's name consists of the function that it runs and a counter. The parent branch keeps a separate
+  counter for each function, so a library's internal tasks do not affect the names of other branches.
+- The tasks of a framework that calls back into the handler, such as an agent library, are not named.
+- A call has a reproducible order if it comes from the asyncio task or thread that owns the branch. The order
+  of other calls, such as those from a thread pool, is unknown.
+- An exception in a branch reaches the code that awaits the branch, never the event loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import zlib
+from abc import abstractmethod
+from collections.abc import Coroutine
+from contextlib import asynccontextmanager, contextmanager, suppress
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
+
+from flowfabric.reruns.activity import HandlerRun
+from flowfabric.reruns.awaits import context_of
+from flowfabric.reruns.calls import current_call, engine_code, next_tick, shortened
+from flowfabric.reruns.interrupts import ExecutionSuspendedInterrupt
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Callable, Iterator
+
+    from flowfabric.reruns.awaits import Framework
+    from flowfabric.reruns.gate import Gate
+
+
+T = TypeVar("T")
+
+active_branch: Final[ContextVar[Branch | None]] = ContextVar("flowfabric_branch", default=None)
+
+UNORDERED: Final = object()
+"""A sentinel that is used as ``Branch.caller`` if the branch's calls have no reproducible order."""
+FRAMEWORK: Final = object()
+"""A sentinel that is used as ``Branch.caller`` if a framework, such as an agent library, owns the branch.
+
+Frameworks move contexts between asyncio tasks, so any task may make calls in such a branch.
+"""
+
+
+class ExitInBranch(BaseException):
+    """A wrapper for ``SystemExit`` or ``KeyboardInterrupt`` that fails the execution but not the worker."""
+
+
+class CancelScope:
+    """A part of a handler that can be stopped while the rest continues.
+
+    Attributes:
+        is_stopped: whether new calls in the scope are refused.
+        tasks: the asyncio tasks to cancel when the scope is stopped, in order of creation.
+        recording: the number of journal entries that are being written in the scope.
+    """
+
+    def __init__(self) -> None:
+        self.is_stopped = False
+        self.tasks: dict[asyncio.Task[Any], None] = {}
+        self.recording = 0
+
+    def stop(self) -> None:
+        """Stop the scope and cancel its tasks."""
+        self.is_stopped = True
+        for task in self.tasks:
+            task.cancel()
+
+
+class Member(CancelScope):
+    """One of the branches passed to ``gather``, ``race``, ``quorum`` or ``map``.
+
+    Attributes:
+        group: the name of the member's group, which is the same in every run.
+        label: the name of the member, which is the same in every run.
+        has_won: whether the journal lists the member as a winner of its race, until the member has returned.
+        has_lost: whether the journal shows that the group ended without this member. Such a member runs only
+            to repeat its recorded calls.
+    """
+
+    has_won = has_lost = False
+
+    def __init__(self, group: str, index: int) -> None:
+        super().__init__()
+        self.group = group
+        self.label = f"{group}/{index}"
+
+
+class Try(CancelScope):
+    """One invocation of a step's function.
+
+    Attributes:
+        journal_key: the step's journal key.
+        index: the number of the step's failed tries that were recorded before this try.
+        names: the journal names that this try has used.
+        in_transaction: whether a function of ``once`` is running in this try.
+        has_committed: whether a function of ``once`` has succeeded in this try.
+        has_returned: whether the step's function has returned.
+    """
+
+    in_transaction = has_committed = has_returned = False
+
+    def __init__(self, journal_key: tuple[str, int], index: int) -> None:
+        super().__init__()
+        self.journal_key = journal_key
+        self.index = index
+        self.names: set[str] = set()
+
+
+class Branch:
+    """One sequence of calls in a handler.
+
+    Args:
+        run: the handler run that the branch belongs to.
+        path: the prefix of the branch's journal names.
+        caller: the asyncio task or thread id that makes the branch's calls. None until the branch starts.
+        begun_by: the parent branch, from which this branch inherits ``gate`` and ``scopes``. None for the
+            root branch.
+
+    Attributes:
+        gate: the ``Gate`` that delivers the branch's events in a reproducible order. None if the handler has
+            no ``task`` parameter.
+        scopes: the group members and step tries that enclose the branch, outermost first.
+        framework: a predicate for the modules of the framework that the branch runs in, if any.
+        begun_at: the value of ``next_tick`` when the branch was started.
+        continued_at: the value of ``next_tick`` when the branch last made a journalled call, or last started
+            a child branch that has made such a call.
+    """
+
+    __slots__ = (
+        "begun",
+        "begun_at",
+        "begun_by",
+        "caller",
+        "continued_at",
+        "framework",
+        "gate",
+        "is_in_step",
+        "is_member",
+        "path",
+        "run",
+        "scopes",
+    )
+
+    def __init__(self, run: HandlerRun, path: str, caller: object, begun_by: Branch | None = None) -> None:
+        self.run = run
+        self.path = path
+        self.caller = caller
+        self.begun_by = begun_by
+        self.gate: Gate | None = None if begun_by is None else begun_by.gate
+        self.is_in_step: bool = begun_by is not None and begun_by.is_in_step
+        self.is_member = False
+        self.framework: Framework | None = None if begun_by is None else begun_by.framework
+        self.scopes: tuple[CancelScope, ...] = () if begun_by is None else begun_by.scopes
+        self.begun_at = next_tick()
+        self.continued_at = 0
+        self.begun: dict[str, int] = begun_by.begun if begun_by and begun_by.path == path else {}
+        """A mapping from each label to the sequence number of the latest child branch with that label.
+
+        Branches with the same path share this mapping.
+        """
+
+    @property
+    def is_calling(self) -> bool:
+        """Whether the current task or thread owns the branch, so that its calls have a reproducible order."""
+        # The thread of a sync handler owns the branch even while that thread runs an event loop of its own.
+        if isinstance(self.caller, int):
+            return self.caller == threading.get_ident()
+        if self.caller is FRAMEWORK:
+            return isinstance(task := current_caller(), asyncio.Task) and task.get_loop() is self.run.loop
+        return self.caller is current_caller()
+
+    @property
+    def is_framework_owned(self) -> bool:
+        """Whether a framework, such as an agent library, started this branch for its internal use."""
+        return self.caller is FRAMEWORK
+
+    @property
+    def is_stopped(self) -> bool:
+        """Whether the branch has lost a race, or belongs to a try of a step that was abandoned."""
+        return any(scope.is_stopped for scope in self.scopes)
+
+    def path_below(self, label: str) -> str:
+        """Return the path for the next child branch with this label."""
+        number = self.begun[label] = self.begun.get(label, -1) + 1
+        return f"{self.path}{label}/{number} > "
+
+    def lineage(self) -> Iterator[Branch]:
+        """Yield this branch and its ancestors."""
+        branch: Branch | None = self
+        while branch is not None:
+            yield branch
+            branch = branch.begun_by
+
+    def note_progress(self) -> None:
+        """Record that the branch is making a journalled call.
+
+        From then on, the failures of the branch's earlier calls are considered handled.
+        """
+        self.continued_at, branch = next_tick(), self
+        while (parent := branch.begun_by) is not None and parent.continued_at < branch.begun_at:
+            parent.continued_at, branch = branch.begun_at, parent
+
+
+class CoroutineWrapper(Coroutine[Any, Any, Any]):
+    """A coroutine wrapper that routes every resumption through ``_resume``."""
+
+    def __init__(self, wrapped: Coroutine[Any, Any, Any]) -> None:
+        self.wrapped = wrapped
+
+    def __getattr__(self, name: str) -> Any:
+        # Delegating attribute access lets tools inspect the wrapped coroutine's frames.
+        return getattr(self.wrapped, name)
+
+    def __await__(self) -> Self:
+        return self
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> Any:
+        return self.send(None)
+
+    def send(self, value: Any) -> Any:
+        """Resume the coroutine with a value."""
+        return self._resume(self.wrapped.send, value)
+
+    def throw(self, *error: Any) -> Any:
+        """Resume the coroutine with an exception."""
+        return self._resume(self.wrapped.throw, *error)
+
+    def close(self) -> None:
+        """Close the wrapped coroutine."""
+        self.wrapped.close()
+
+    @abstractmethod
+    def _resume(self, resume: Callable[..., Any], *values: Any) -> Any: ...
+
+
+class BranchCoroutine(CoroutineWrapper):
+    """The wrapper that runs a coroutine as a branch in its asyncio task.
+
+    Args:
+        wrapped: the coroutine to run.
+        branch: the coroutine's branch.
+        is_concurrent: whether the branch runs concurrently with its parent. Otherwise the parent only waits.
+
+    Attributes:
+        task_hash: a hash for the asyncio task that is the same in every run, or None if none is needed.
+    """
+
+    def __init__(self, wrapped: Coroutine[Any, Any, Any], branch: Branch, *, is_concurrent: bool) -> None:
+        super().__init__(wrapped)
+        self.task_hash: int | None = None
+        self._branch = branch
+        self._task: asyncio.Task[Any] | None = None
+        self._gate = gate = branch.gate if current_call.get() is None else None
+        self._parent_path = None
+        if gate is not None and is_concurrent:
+            assert branch.begun_by is not None
+            self._parent_path, line = branch.begun_by.path, gate.line(branch.path)
+            gate.add_branch(branch.path, self._parent_path)
+            line.tasks += 1
+            checksum = zlib.crc32(f"{branch.path}{line.tasks}".encode(errors="replace"))
+            self.task_hash = checksum | branch.run.salt << 48
+
+    def close(self) -> None:
+        """Close the coroutine and end its branch."""
+        super().close()
+        self._end()
+
+    def _resume(self, resume: Callable[..., Any], *values: Any) -> Any:
+        branch = self._branch
+        if self._task is None:
+            # This is the first resumption, which runs in the branch's own asyncio task and context.
+            self._task = asyncio.current_task()
+            assert self._task is not None
+            branch.run.add(self._task, branch)
+            if self._gate is not None:
+                self._gate.tasks.add(self._task)
+            branch.caller = branch.caller or self._task
+            active_branch.set(branch)
+        try:
+            return resume(*values)
+        except BaseException as error:
+            # This clause also catches the StopIteration that is raised when the coroutine returns.
+            self._end()
+            if isinstance(error, (SystemExit, KeyboardInterrupt)):
+                raise ExitInBranch(f"{type(error).__name__} was raised in a branch of the handler") from error
+            raise
+
+    def _end(self) -> None:
+        gate, self._gate = self._gate, None
+        if self._task is not None:
+            self._branch.run.remove(self._task)
+        if gate is not None:
+            gate.tasks.discard(self._task)
+            if self._parent_path is not None:
+                gate.remove_branch(self._branch.path, self._parent_path)
+
+
+class BranchingRun(HandlerRun):
+    """A context manager in which the asyncio tasks that the handler creates become its branches.
+
+    A task that is still running when the handler ends keeps running.
+
+    Attributes:
+        root: the branch of the handler function's own calls.
+    """
+
+    def __enter__(self) -> Self:
+        self.root = Branch(self, "", self.caller)
+        self._token = active_branch.set(self.root)
+        return self
+
+    def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
+        self.is_over = True
+        active_branch.reset(self._token)
+        if self.root.gate is not None:
+            self.root.gate.close()
+        del self.root
+        if self.has_left:
+            self.task.uncancel()
+            if isinstance(error, asyncio.CancelledError):
+                raise ExecutionSuspendedInterrupt from None
+
+    def _calling_branch(self, task: asyncio.Task[Any]) -> Branch | None:
+        context = context_of(task)
+        if context is None or context.get(current_call) is not None:
+            return None
+        return context.get(active_branch)
+
+
+def current_branch() -> Branch | None:
+    """Return the current branch, or None in a thread that has not inherited the handler's context."""
+    return active_branch.get()
+
+
+def begin_member(
+    parent: Branch,
+    member: Member,
+    path: str,
+    coroutine: Coroutine[Any, Any, None],
+    *,
+    is_concurrent: bool = True,
+) -> asyncio.Task[None]:
+    """Start a member of a group, such as a race, as a new branch.
+
+    The branch is considered busy immediately, even before its asyncio task first runs.
+    """
+    branch = Branch(parent.run, path, None, parent)
+    branch.is_member = True
+    branch.scopes += (member,)
+    wrapped = BranchCoroutine(coroutine, branch, is_concurrent=is_concurrent)
+    task: asyncio.Task[None] = asyncio.create_task(wrapped, name=member.label)
+    if not task.done():
+        parent.run.add(task, branch)
+        member.tasks[task] = None
+    return task
+
+
+@contextmanager
+def recording() -> Iterator[None]:
+    """Protect a journal write inside the ``with`` block from cancellation.
+
+    A race or other group that is decided meanwhile does not cancel the writing branch until the block ends.
+    """
+    scopes = current_scopes()
+    for scope in scopes:
+        scope.recording += 1
+    try:
+        yield
+    finally:
+        for scope in scopes:
+            scope.recording -= 1
+
+
+def current_scopes() -> tuple[CancelScope, ...]:
+    """Return the cancel scopes that enclose the current code."""
+    branch = active_branch.get()
+    return () if branch is None else branch.scopes
+
+
+def current_members() -> tuple[Member, ...]:
+    """Return the members of groups, such as races, that enclose the current code, outermost first."""
+    return tuple(scope for scope in current_scopes() if isinstance(scope, Member))
+
+
+def current_tries() -> tuple[Try, ...]:
+    """Return the current try of each step that encloses the current code, outermost first."""
+    return tuple(scope for scope in current_scopes() if isinstance(scope, Try))
+
+
+def current_lineage() -> tuple[str, ...]:
+    """Return the labels of the group members that enclose the current code."""
+    return tuple(member.label for member in current_members())
+
+
+@asynccontextmanager
+async def waiting_for_others() -> AsyncIterator[None]:
+    """Mark a ``with`` block in which the caller waits for another execution without being suspended.
+
+    If the block is in a handler, other handlers may use that handler's worker slot meanwhile.
+    """
+    branch = active_branch.get()
+    if branch is None or branch.run.is_over:
+        yield
+        return
+    run = branch.run
+    caller = branch.caller if isinstance(branch.caller, int) else current_caller()
+    with engine_code():
+        await run.in_own_loop(run.lend_slot(caller))
+        try:
+            yield
+        finally:
+            await run.in_own_loop(run.take_slot_back(caller))
+
+
+def call_as_branch_owner(function: Callable[..., Any], *arguments: Any) -> Any:
+    """Call a sync handler, making the current thread the owner of its root branch."""
+    branch = active_branch.get()
+    assert branch is not None
+    branch.caller = branch.run.caller = threading.get_ident()
+    return function(*arguments)
+
+
+@contextmanager
+def framework_branch(parent: Branch, path: str, framework: Framework) -> Iterator[None]:
+    """Enter a branch for a framework that calls ``Task`` methods from its own asyncio tasks.
+
+    Those tasks change between versions of the framework, so they all share the branch path ``path``. While
+    they are only waiting for each other, they do not prevent the handler from being suspended.
+    """
+    is_in_order = parent.is_calling or parent.run.has_old_names
+    branch = Branch(parent.run, path, FRAMEWORK if is_in_order else UNORDERED, parent)
+    branch.framework = parent.run.framework = framework
+    token = active_branch.set(branch)
+    try:
+        yield
+    finally:
+        with suppress(ValueError):  # the garbage collector may close a coroutine in another context
+            active_branch.reset(token)
+
+
+def step_path(name: str, ordinal: int) -> str:
+    """Return the prefix of all journal names inside a step."""
+    return f"{name}[{ordinal}] > "
+
+
+def journal_name(path: str, name: str) -> str:
+    """Join a path and a name into a journal name, or into a digest if the result would be too long."""
+    return shortened(path + name) if path else name
+
+
+def is_inside_step() -> bool:
+    """Return whether the current code runs inside a step."""
+    branch = active_branch.get()
+    return branch is not None and branch.is_in_step
+
+
+def current_caller() -> object:
+    """Return the current asyncio task, or the thread id in a thread without an event loop."""
+    try:
+        return asyncio.current_task() or _NO_TASK
+    except RuntimeError:
+        return threading.get_ident()
+
+
+_NO_TASK: Final = object()
+"""The value that ``current_caller`` returns in an event loop callback, which belongs to no branch."""

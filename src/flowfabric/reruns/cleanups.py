@@ -1,0 +1,165 @@
+"""Detecting whether a suspended asyncio task has cleanup code pending, such as a ``finally`` block.
+
+Python has no public API for this, so the module follows the path that an interrupt would take through each
+frame's exception table. A frame has no cleanup only if that path consists of known, inert instructions and of
+``except`` clauses for subclasses of ``Exception``. Any other instruction counts as cleanup, so an unknown
+Python version can only make the answer more cautious.
+"""
+
+from __future__ import annotations
+
+import dis
+import gc
+from collections import ChainMap
+from functools import lru_cache
+from types import AsyncGeneratorType, CellType, CoroutineType, GeneratorType, ModuleType
+from typing import TYPE_CHECKING, Any, Final
+
+from flowfabric.reruns.awaits import GENERATOR_STEPS
+from flowfabric.reruns.branches import CoroutineWrapper
+
+if TYPE_CHECKING:
+    import asyncio
+    from collections.abc import Iterator
+    from types import CodeType, FrameType
+
+DottedName = tuple[str, ...]
+
+_TRUSTED: Final = (
+    "asyncio.",
+    "flowfabric.client.",
+    "flowfabric.handlers.",
+    "flowfabric.reruns.",
+    "flowfabric.task.",
+    "flowfabric.worker.",
+)
+"""The packages whose cleanup code releases no resource of the handler."""
+_ITERATORS: Final = (CellType, enumerate, filter, map)
+"""The objects through which a frame commonly holds a generator."""
+
+_PADDING: Final = frozenset({"EXTENDED_ARG", "NOP", "NOT_TAKEN"})
+_RAISES_AGAIN: Final = frozenset({"RERAISE", "CLEANUP_THROW", "END_ASYNC_FOR"})
+_INERT: Final = frozenset(
+    {"CALL_INTRINSIC_1", "COPY", "LOAD_CONST", "POP_EXCEPT", "POP_TOP", "SWAP"}
+    | {"DELETE_DEREF", "DELETE_FAST", "STORE_DEREF", "STORE_FAST", "STORE_FAST_STORE_FAST"}
+)
+"""The instructions of the exception handlers that the compiler adds, for example to unbind ``as error``."""
+_LOADS: Final = frozenset({"LOAD_DEREF", "LOAD_FAST", "LOAD_FAST_BORROW", "LOAD_FAST_CHECK", "LOAD_GLOBAL"})
+
+
+def has_cleanup(task: asyncio.Task[Any]) -> bool:
+    """Return whether interrupting a suspended task may run code that releases a resource.
+
+    That is the case inside ``with``, ``async with`` and ``try`` with ``finally``, and inside a ``try`` that
+    catches more than ``Exception``. Unfinished generators that the task's frames hold are checked too.
+    """
+    pending: list[Any] = [task.get_coro()]
+    seen: set[int] = set()
+    while pending:
+        match suspended := pending.pop():
+            case CoroutineWrapper():
+                pending.append(suspended.wrapped)
+                continue
+            case CoroutineType():
+                frame, awaited = suspended.cr_frame, suspended.cr_await
+            case AsyncGeneratorType():
+                frame, awaited = suspended.ag_frame, suspended.ag_await
+            case GeneratorType():
+                frame, awaited = suspended.gi_frame, suspended.gi_yieldfrom
+            case _ if type(suspended).__name__ in GENERATOR_STEPS:
+                pending += gc.get_referents(suspended)[:1]
+                continue
+            case _ if type(suspended).__name__ == "FutureIter":
+                continue
+            case _:
+                return True
+        if frame is None or id(suspended) in seen:
+            continue
+        seen.add(id(suspended))
+        # The exception table does not cover the calls that enter and leave an `async with` block.
+        is_at_boundary = frame.f_code.co_name in ("__aenter__", "__aexit__")
+        is_trusted = str(frame.f_globals.get("__name__")).startswith(_TRUSTED)
+        if is_at_boundary or (not is_trusted and _intercepts_interrupts(frame)):
+            return True
+        pending += [] if is_trusted else _generators_in(suspended)
+        pending += [] if awaited is None else [awaited]
+    return False
+
+
+def _generators_in(holder: object) -> Iterator[object]:
+    for value in gc.get_referents(holder):
+        if type(value) in (GeneratorType, AsyncGeneratorType):
+            yield value
+        elif type(value) in _ITERATORS:
+            yield from (
+                inner
+                for inner in gc.get_referents(value)
+                if type(inner) in (GeneratorType, AsyncGeneratorType)
+            )
+
+
+def _intercepts_interrupts(frame: FrameType) -> bool:
+    names = _caught_at(frame.f_code, frame.f_lasti)
+    if names is None:
+        return True
+    for first, *attributes in names:
+        caught = ChainMap(dict(frame.f_locals), frame.f_globals, frame.f_builtins).get(first)
+        for attribute in attributes:
+            # An attribute of any other object may be a property, which must not be run here.
+            caught = getattr(caught, attribute, None) if isinstance(caught, (ModuleType, type)) else None
+        classes = caught if isinstance(caught, tuple) else (caught,)
+        if not all(isinstance(one, type) and issubclass(one, Exception) for one in classes):
+            return True
+    return False
+
+
+@lru_cache(maxsize=1_024)
+def _caught_at(code: CodeType, offset: int) -> tuple[DottedName, ...] | None:
+    """Return the names in the ``except`` clauses around an instruction, or None if other code may run."""
+    bytecode = dis.Bytecode(code)
+    table = getattr(bytecode, "exception_entries", None)
+    if table is None:
+        return None
+    instructions = [instruction for instruction in bytecode if instruction.opname not in _PADDING]
+
+    def starting_at(target: int) -> Iterator[dis.Instruction]:
+        return (instruction for instruction in instructions if instruction.offset >= target)
+
+    names: list[DottedName] = []
+    for _ in range(len(table) + 1):
+        target = next((entry.target for entry in table if entry.start <= offset < entry.end), None)
+        if target is None:
+            return tuple(names)
+        rest = starting_at(target)
+        instruction = next(rest)
+        if instruction.opname == "PUSH_EXC_INFO":
+            # Each clause loads its classes, compares them, and jumps to the next clause if none matches.
+            while True:
+                clause = _clause(rest)
+                if not clause or not (jump := next(rest)).opname.endswith("IF_FALSE"):
+                    return None
+                names += clause
+                if (instruction := next(starting_at(jump.argval))).opname == "RERAISE":
+                    break
+                rest = starting_at(jump.argval)
+        while instruction.opname in _INERT:
+            instruction = next(rest)
+        if instruction.opname not in _RAISES_AGAIN:
+            return None
+        offset = instruction.offset
+    return None
+
+
+def _clause(instructions: Iterator[dis.Instruction]) -> list[DottedName] | None:
+    """Read the names of one ``except`` clause, or return None if the instructions are of another kind."""
+    names: list[DottedName] = []
+    for instruction in instructions:
+        if instruction.opname == "CHECK_EXC_MATCH":
+            return names
+        if instruction.opname in _LOADS:
+            names.append((instruction.argval,))
+        elif instruction.opname == "LOAD_ATTR" and names:
+            names[-1] += (instruction.argval,)
+        elif instruction.opname != "BUILD_TUPLE":
+            break
+    return None

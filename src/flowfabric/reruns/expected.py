@@ -1,0 +1,183 @@
+"""Deciding how long a re-run waits for a stored event that the handler has not reached yet."""
+
+from __future__ import annotations
+
+import itertools
+import re
+import time
+from typing import TYPE_CHECKING, Final
+
+from flowfabric.core.order import Event, Flag
+from flowfabric.reruns.awaits import State, thread_states
+from flowfabric.reruns.calls import OWN_KINDS, READINGS, SLEEP, Call, Timer, anchor_and_kind
+from flowfabric.reruns.permits import advance_permit
+
+if TYPE_CHECKING:
+    import asyncio
+    from collections.abc import Iterable, Mapping
+    from typing import Any, Protocol
+
+    from flowfabric.reruns.activity import HandlerRun
+    from flowfabric.reruns.awaits import ThreadWatch
+    from flowfabric.reruns.order import Order, Store
+
+    class GatedCode(Protocol):
+        """The state of the handler code whose events a ``Gate`` orders."""
+
+        run: HandlerRun
+        order: Order
+        tasks: set[asyncio.Task[Any]]
+        threads: dict[int, ThreadWatch]
+        timers: dict[str, Timer]
+
+
+OUTSIDE_S: Final = 30.0
+"""How long a re-run waits for the next stored call while code outside steps is sleeping or doing I/O."""
+LOCK_S: Final = 2.0
+"""How long a re-run waits for a skippable stored call while the code is blocked on a lock.
+
+The limit is short because another handler may hold the lock.
+"""
+
+_DIGEST: Final = re.compile(r"[0-9a-f]{64}")
+"""A pattern for a name that was shortened to a digest, and so does not reveal its branch."""
+
+
+class ExpectedEvents:
+    """A helper that matches the events stored by earlier runs to the calls and timers of this run.
+
+    Args:
+        code: the ``Gate``, which tracks the handler code's asyncio tasks, threads and timers.
+        store: the journal.
+        calls: the code's pending calls, by key.
+
+    Attributes:
+        passed_anchors: the keys of the steps and waits that their branches have already moved past. No new
+            timer or unjournalled call can get a key that is based on these keys.
+    """
+
+    def __init__(self, code: GatedCode, store: Store, calls: Mapping[str, Call]) -> None:
+        self.passed_anchors: set[str] = set()
+        self._code, self._run, self._store, self._calls = code, code.run, store, calls
+        self._not_awaited: set[object] = set()
+        self._missing: tuple[Event, float] | None = None
+
+    def timer_of(self, event: Event, cancelled: Event | None) -> Timer | None:
+        """Return the pending timer for a stored event, even if added steps or timeouts have shifted its key.
+
+        Args:
+            event: the next stored event.
+            cancelled: the stored event that follows ``event``, if that event belongs to a call whose asyncio
+                task was cancelled. Otherwise None.
+        """
+        timer, parts = self._code.timers.get(event.key), anchor_and_kind(event.key)
+        call = None if cancelled is None else self._calls.get(cancelled.key)
+        if call is None or parts is None or self._store.is_strict or (timer and timer.has_duration_of(event)):
+            return timer
+        around = [
+            other
+            for other in self._code.timers.values()
+            if other.kind == parts[1] != SLEEP and other.has_duration_of(event)
+            if other.key not in self._code.order.listed and call.branch.path.startswith(other.branch.path)
+        ]
+        return around[-1] if around else timer
+
+    def may_pass_key_on(self, timer: Timer, event: Event) -> bool:
+        """Return whether a stored event may belong to a later timer instead of ``timer``.
+
+        If ``timer`` is cancelled before it fires, the next timer reuses its key.
+        """
+        # A library's timer that is already due will not be cancelled, because the task that set the timer is
+        # waiting for it to fire. Rate limiters use timers in this way.
+        if timer.is_ready and timer.kind not in OWN_KINDS:
+            return False
+        is_outside = timer.task is not None and self._run.state_of(timer.task) is State.WORK
+        return is_outside and not timer.has_duration_of(event)
+
+    def is_left_out(self, event: Event) -> bool:
+        """Return whether to skip the stored event of a timer or an unjournalled call, such as ``progress``.
+
+        A timer that cancelled a call is never skipped.
+        """
+        ahead, parts = self._code.order.ahead, anchor_and_kind(event.key)
+        if parts is None or (len(ahead) > 1 and ahead[1].flags & Flag.INTERRUPTED):
+            return False
+        is_library_timer = event.value is not None and parts[1] not in (*OWN_KINDS, *READINGS)
+        return is_library_timer or parts[0] in self.passed_anchors
+
+    def harmless_timer_among(self, ready: Iterable[Call | Timer]) -> Timer | None:
+        """Return a due timer that belongs to a library and did not cancel any call in earlier runs.
+
+        A rate limiter's timer is an example. Return None if there is no such timer.
+        """
+        for pending in ready:
+            if isinstance(pending, Timer) and pending.kind not in OWN_KINDS:
+                pairs = itertools.pairwise(
+                    self._code.order.ahead if pending.key in self._code.order.listed else ()
+                )
+                if not any(
+                    event.key == pending.key and following.flags & Flag.INTERRUPTED
+                    for event, following in pairs
+                ):
+                    return pending
+        return None
+
+    def advance_permit(self, event: Event) -> bool:
+        """Lend an extra semaphore permit to the branch that must produce a stored event.
+
+        Return False if that branch is not waiting for a semaphore.
+        """
+        waiting = (task for task in self._tasks_of(event) if self._run.state_of(task) is State.LOCK)
+        return any(map(advance_permit, waiting))
+
+    def _tasks_of(self, event: Event) -> list[asyncio.Task[Any]]:
+        """Return the asyncio tasks of the branch that an event belongs to.
+
+        If that branch is not running, return the tasks of its nearest running ancestor.
+        """
+        paths = {task: self._run.path_of(task) for task in self._code.tasks}
+        matching = [task for task, path in paths.items() if event.key.startswith(path)]
+        longest = max((len(paths[task]) for task in matching), default=0)
+        return [task for task in matching if len(paths[task]) == longest]
+
+    def _was_removed(self, event: Event) -> bool:
+        """Return whether a code change has removed a stored call.
+
+        This is assumed if the call's branch is already making a different call.
+        """
+        if (
+            self._store.is_strict
+            or self._code.threads
+            or event.key in self._calls
+            or _DIGEST.match(event.key)
+        ):
+            return False
+        tasks = self._tasks_of(event)
+        return bool(tasks) and {call.task for call in self._calls.values()}.issuperset(tasks)
+
+    def may_still_come(self, event: Event) -> bool:
+        """Return whether a stored event may still occur, because handler code outside steps is still busy."""
+        if anchor_and_kind(event.key) is None and self._was_removed(event):
+            return False
+        code, run = self._code, self._run
+        limits = {State.WORK: OUTSIDE_S}
+        if not event.flags & Flag.HINT:
+            is_needed = self._store.is_strict and not event.flags & Flag.OPTIONAL
+            limits |= {State.SLEEP: OUTSIDE_S, State.LOCK: OUTSIDE_S if is_needed else LOCK_S}
+        if self._missing is None or self._missing[0] is not event:
+            self._missing = event, time.monotonic()
+        waited_s = time.monotonic() - self._missing[1]
+        in_calls = {call.task for call in self._calls.values()}
+        if run.caller is not run.task:
+            # The handler is sync, so the run's asyncio task only waits for the handler's thread.
+            in_calls.add(run.task)
+        states: dict[object, State | None] = {
+            task: run.state_of(task) for task in code.tasks - in_calls - self._not_awaited
+        }
+        for ident in code.threads.keys() - self._not_awaited:
+            [states[ident]] = thread_states([code.threads[ident]])
+        outside = {caller: limits.get(state or State.WORK, 0) for caller, state in states.items()}
+        if any(waited_s < limit_s for limit_s in outside.values()):
+            return True
+        self._not_awaited.update(caller for caller, limit_s in outside.items() if limit_s)
+        return False

@@ -1,0 +1,310 @@
+"""Running sync functions in threads.
+
+Each call gets its own thread, which ends with the call. A thread pool is not used, because a handler that
+hangs would take a thread away from later handlers, and would keep the process from exiting.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import threading
+from contextlib import suppress
+from queue import SimpleQueue
+from typing import TYPE_CHECKING, Any, Self, TypeVar
+
+from flowfabric.reruns.awaits import Join, ThreadWatch
+from flowfabric.reruns.branches import UNORDERED, Branch, BranchCoroutine, active_branch, current_branch
+from flowfabric.reruns.calls import current_call
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Coroutine
+
+    from flowfabric.reruns.activity import HandlerRun
+
+R = TypeVar("R")
+
+_Outcome = tuple[Any, BaseException | None]
+
+_handler_thread: contextvars.ContextVar[HandlerThread | None] = contextvars.ContextVar(
+    "flowfabric_thread", default=None
+)
+
+
+async def run_in_thread(function: Callable[..., R], *args: Any, name: str) -> R:
+    """Call a function in a new thread and return its result. Cancellation leaves the thread running.
+
+    Raises:
+        BaseException: any exception that the function raises.
+    """
+    finished, _ = _start_thread(function, *args, name=name)
+    result: R = _result(await asyncio.shield(finished))
+    return result
+
+
+async def run_branch_in_thread(function: Callable[[], Any], *, is_concurrent: bool = False) -> Any:
+    """Run the current branch, which is a group member or a try of a step, in a new thread.
+
+    Cancellation leaves the thread running. The handler waits for a member's thread, which stops at its next
+    ``Task`` call.
+
+    Args:
+        function: the function to call in the thread.
+        is_concurrent: whether the branch runs concurrently with other threads of the handler. Such threads
+            are started one at a time.
+    """
+    branch = current_branch()
+    assert branch is not None
+    gate = branch.gate
+    assert gate is not None
+    if is_concurrent:
+        await gate.take_turn()
+        gate.add_branch(branch.path, branch.path)
+    run, caller, ended = branch.run, branch.caller, Join()
+
+    def take_over() -> Any:
+        branch.caller = threading.get_ident()
+        return function()
+
+    def hand_back(_: object) -> None:
+        branch.caller = caller
+        run.threads.discard(branch)
+        # Remove only this thread's watch, since a new thread may already have reused the thread id.
+        if gate.threads.get(ident) is watch:
+            del gate.threads[ident]
+        if is_concurrent:
+            gate.remove_branch(branch.path, branch.path)
+        run.notify()
+        ended.wake()
+        gate.wake()
+
+    finished, ident = _start_thread(take_over, name=f"flowfabric-branch {branch.path}")
+    watch = gate.threads[ident] = ThreadWatch(ident, reports_end=True)
+    finished.add_done_callback(hand_back)
+    run.threads.add(branch)
+    try:
+        await ended
+    finally:
+        if not branch.is_member:
+            run.threads.discard(branch)
+    return _result(finished.result())
+
+
+async def uninterrupted(coroutine: Coroutine[Any, Any, R]) -> R:
+    """Run a coroutine to completion in its own task, ignoring any cancellation of the caller."""
+    return await _despite_cancellation(asyncio.ensure_future(coroutine))
+
+
+async def _despite_cancellation(future: asyncio.Future[R]) -> R:
+    while not future.done():
+        ended = Join()
+        future.add_done_callback(lambda _, ended=ended: ended.wake())  # type: ignore[misc]
+        with suppress(asyncio.CancelledError):
+            await ended
+    return future.result()
+
+
+class CallingThread:
+    """A sync handler's thread while it waits for the event loop to execute one of its calls.
+
+    The loop passes step functions back to this thread, since they may use connections that are bound to it.
+
+    Args:
+        run: the handler run.
+        root: the run's root branch, used as the parent branch in a thread started by the handler itself.
+    """
+
+    def __init__(self, run: HandlerRun, root: Branch) -> None:
+        self._run = run
+        self._ident = threading.get_ident()
+        self._inbox: SimpleQueue[Callable[[], None] | asyncio.Task[Any]] = SimpleQueue()
+        parent = current_branch()
+        if parent is None or parent.run is not run:
+            self._branch = Branch(run, "", UNORDERED, root)
+        else:
+            self._branch = Branch(run, parent.path, None if parent.is_calling else UNORDERED, parent)
+
+    def call(self, make: Callable[[CallingThread], Awaitable[R]]) -> R:
+        """Run an async call in the event loop as part of this thread's branch, and return its result."""
+        self._run.loop.call_soon_threadsafe(self._start, make)
+        while not isinstance(item := self._inbox.get(), asyncio.Task):
+            item()
+        result: R = item.result()
+        return result
+
+    async def invoke(self, function: Callable[[], Any]) -> Any:
+        """Call a step's function in the handler's thread.
+
+        The function is awaited to its end even if the caller is cancelled, since a thread cannot be
+        cancelled.
+        """
+        branch = current_branch()
+        assert branch is not None
+        run, caller = self._run, branch.caller
+
+        def call() -> Any:
+            tokens = active_branch.set(branch), current_call.set(None)
+            try:
+                return function()
+            finally:
+                active_branch.reset(tokens[0])
+                current_call.reset(tokens[1])
+
+        job, finished = _job(None, call)
+        branch.caller = self._ident
+        run.waiting.subtract(self._ident)
+        run.threads.add(branch)
+        self._inbox.put(job)
+        try:
+            return _result(await _despite_cancellation(finished))
+        finally:
+            branch.caller = caller
+            run.waiting[self._ident] += 1
+            run.threads.discard(branch)
+
+    def _start(self, make: Callable[[CallingThread], Awaitable[Any]]) -> None:
+        branch, run, gate = self._branch, self._run, self._branch.gate
+        assert gate is not None
+        active_branch.set(branch)
+        current_call.set(None)
+        watch = gate.threads.pop(self._ident, None)
+        run.waiting[self._ident] += 1
+        if branch.caller is UNORDERED and not branch.is_in_step:
+            run.has_pool_threads = True
+            if isinstance(run.caller, int) and not run.waiting[run.caller]:
+                gate.threads.setdefault(run.caller, ThreadWatch(run.caller, reports_end=False))
+
+        async def carry_out() -> Any:
+            return await make(self)
+
+        def hand_back(task: asyncio.Task[Any]) -> None:
+            run.waiting.subtract(self._ident)
+            for scope in branch.scopes:
+                del scope.tasks[task]
+            gate.threads[self._ident] = (
+                watch.again() if watch else ThreadWatch(self._ident, reports_end=False)
+            )
+            self._inbox.put(task)
+            if not task.cancelled():
+                task.exception()  # mark the exception as retrieved, since the thread re-raises it
+
+        task: asyncio.Task[Any] = run.loop.create_task(
+            BranchCoroutine(carry_out(), branch, is_concurrent=False)
+        )
+        task.add_done_callback(hand_back)
+        for scope in branch.scopes:
+            scope.tasks[task] = None
+        gate.wake()
+
+
+class HandlerThread:
+    """A thread shared by a sync handler and the sync providers of its dependencies.
+
+    They share a thread because a provider's connection may be bound to the thread that opened it. Inside the
+    ``with`` block, this thread is used instead of a new thread whenever it is free.
+    """
+
+    def __init__(self, name: str) -> None:
+        self.is_busy = False
+        self.is_closed = False
+        self._name = name
+        self._jobs: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
+        self._inherited = contextvars.copy_context()
+        self._context = self._inherited.copy()
+
+    def __enter__(self) -> Self:
+        self.thread = threading.Thread(target=self._work, name=self._name, daemon=True)
+        self.thread.start()
+        self._token = _handler_thread.set(self)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        _handler_thread.reset(self._token)
+        self._jobs.put(None)
+        self.is_closed = True
+
+    async def run(self, function: Callable[[], Any]) -> Any:
+        """Run a function that opens or closes a dependency in the shared thread.
+
+        If a stopped handler still occupies the thread, the function is queued, and this method returns
+        without waiting for it.
+        """
+        job, finished = _job(self._context, function)
+        self._jobs.put(job)
+        return None if self.is_busy else _result(await finished)
+
+    def start(self, function: Callable[..., Any], *args: Any) -> asyncio.Future[_Outcome]:
+        """Start a function in the shared thread, and return a future for its outcome.
+
+        The function sees the caller's context variables, plus those that dependency providers have set.
+        """
+
+        def call() -> Any:
+            for variable, value in self._context.items():
+                if value is not self._inherited.get(variable):
+                    variable.set(value)
+            try:
+                return function(*args)
+            finally:
+                self.is_busy = False
+
+        self.is_busy = True
+        job, finished = _job(contextvars.copy_context(), call)
+        self._jobs.put(job)
+        return finished
+
+    def _work(self) -> None:
+        while job := self._jobs.get():
+            job()
+
+
+def _start_thread(
+    function: Callable[..., Any], *args: Any, name: str
+) -> tuple[asyncio.Future[_Outcome], int]:
+    """Call a function in a thread, and return a future for the outcome and the thread's id."""
+    branch, shared = current_branch(), _handler_thread.get()
+    if shared is not None and not (shared.is_busy or shared.is_closed):
+        finished, thread = shared.start(function, *args), shared.thread
+    else:
+        job, finished = _job(contextvars.copy_context(), function, *args)
+        thread = threading.Thread(target=job, name=name, daemon=True)
+        thread.start()
+    if branch is not None:
+        ended = branch.run.add_thread()
+        finished.add_done_callback(lambda _: ended(), context=contextvars.Context())
+    assert thread.ident is not None
+    return finished, thread.ident
+
+
+def _job(
+    context: contextvars.Context | None, function: Callable[..., Any], *args: Any
+) -> tuple[Callable[[], None], asyncio.Future[_Outcome]]:
+    """Return a callable for a thread to run, and a future that receives the callable's outcome.
+
+    If ``context`` is None, the function runs in the thread's own context.
+    """
+    loop = asyncio.get_running_loop()
+    finished: asyncio.Future[_Outcome] = loop.create_future()
+
+    def run() -> None:
+        outcome: _Outcome
+        try:
+            outcome = function(*args) if context is None else context.run(function, *args), None
+        except BaseException as error:  # noqa: BLE001 - the waiting caller re-raises the error
+            outcome = None, error
+        if not loop.is_closed():
+            loop.call_soon_threadsafe(_resolve, finished, outcome)
+
+    return run, finished
+
+
+def _result(outcome: _Outcome) -> Any:
+    value, error = outcome
+    if error is not None:
+        raise error
+    return value
+
+
+def _resolve(finished: asyncio.Future[_Outcome], outcome: _Outcome) -> None:
+    if not finished.done():
+        finished.set_result(outcome)

@@ -1,0 +1,411 @@
+"""Waiting for an approval.
+
+The engine counts the answers and journals the decision. Until then, the handler runs only to send
+notifications. Their schedule is computed from the time at which the question was asked. Each notification is
+sent by a step, so a re-run does not send it again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import json
+import logging
+import zlib
+from collections import Counter
+from collections.abc import Mapping
+from contextlib import contextmanager, suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+from msgspec.structs import replace
+
+from flowfabric.client.approvals import Answer, Approval, ApprovalRequest, Decision
+from flowfabric.client.links import PUBLIC_URL, make_link
+from flowfabric.codec import Undecodable, decode_accepted, decode_value, require_type
+from flowfabric.codec.schemas import payload_schema
+from flowfabric.contracts.branches import BranchWait
+from flowfabric.contracts.check import check
+from flowfabric.contracts.conditions import ByName, Single
+from flowfabric.contracts.forks import FORKED_FROM_TAG
+from flowfabric.contracts.questions import ApprovalRequested, ApprovalTerms, RequestApprovalArgs
+from flowfabric.contracts.suspensions import Choice, FreshWaitpoint, Prompt, SuspensionReasonCode
+from flowfabric.reruns.branches import Branch, active_branch, step_path
+from flowfabric.settings import variable
+from flowfabric.task.calls.call_questions import CallQuestion, question_about, question_text
+from flowfabric.task.calls.questions import Question, current_round
+from flowfabric.task.calls.signal_waits import note_end, waitpoint_id
+from flowfabric.task.calls.steps import Invoke, run_step
+from flowfabric.task.journal.entries import CLOSED, RETRIED, WAITS_AGAIN, companion_key
+from flowfabric.task.journal.signals import (
+    WAIT_ORDINAL_STRIDE,
+    SignalTimeout,
+    has_type_changed,
+    unreadable_signal,
+)
+from flowfabric.task.journal.waits import Wait, enclosing_groups
+from flowfabric.util.arguments import milliseconds, names
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
+    from datetime import timedelta
+
+    from flowfabric.contracts.journal import JournalEntry
+    from flowfabric.task.base import TaskBase
+    from flowfabric.task.journal.journal import JournalCall
+    from flowfabric.task.options import ApprovalKwargs
+
+log = logging.getLogger("flowfabric.worker")
+
+_EFFECTIVE: Final = " effective arguments"
+
+REMINDERS_MAX: Final = 500
+"""The maximum number of reminders per approval.
+
+The number is limited because each reminder lengthens the journal, which every re-run reads.
+"""
+
+
+class ApprovalWait:
+    """The state of one call of ``Task.wait_for_approval``. See that method for the arguments.
+
+    With ``call``, the approval is about the arguments of a call; see ``Task.approve_call``.
+    """
+
+    def __init__(
+        self,
+        task: TaskBase,
+        name: str,
+        *,
+        question: str = "",
+        of: Iterable[str] = (),
+        quorum: int = 1,
+        payload_type: Any = Approval,
+        timeout: timedelta | float | None = None,
+        notify: Callable[[ApprovalRequest], object] | None = None,
+        remind_every: timedelta | float | None = None,
+        escalate_after: timedelta | float | None = None,
+        escalate_to: Iterable[str] = (),
+        call: CallQuestion | None = None,
+    ) -> None:
+        if notify is not None and not callable(notify):
+            raise TypeError(f"notify must be a function that takes an ApprovalRequest, not {notify!r}")
+        schema = _answer_schema(payload_type, name)
+        terms = ApprovalTerms(
+            of=names(of, "of"),
+            quorum=quorum,
+            timeout_ms=milliseconds(timeout, "timeout"),
+            escalate_after_ms=milliseconds(escalate_after, "escalate_after"),
+            escalate_to=names(escalate_to, "escalate_to"),
+        )
+        self._task = task
+        self._payload_type = payload_type
+        self._notify = notify
+        self._remind_every_ms = milliseconds(remind_every, "remind_every", may_be_zero=False)
+        self._first = task._journal.next_key(name)
+        self._name, self._terms, self._call = name, terms, call
+        self._schema = schema if call is None else call.answer_schema(schema)
+        # The arguments are recorded as a choice, so that other arguments make another question.
+        choices = () if call is None else (Choice(label="arguments", payload=call.data.decode()),)
+        self._question = Question(
+            task, self._first, Prompt(signal_name=name, question=question, choices=choices)
+        )
+        self._edit: bytes | None = None
+        self._notified: set[tuple[str, int, int]] = set()
+        self._set_aside: Counter[str] = Counter()
+        """The number of invalid answers from each person.
+
+        A person is asked again after each invalid answer.
+        """
+        self._prepare_request()
+
+    def _prepare_request(self) -> None:
+        """Set the journal key, the waitpoint and the request for the current question."""
+        task, name = self._task, self._name
+        self._journal_key, _ = current_round(task._journal, self._question.journal_key)
+        self._waitpoint = FreshWaitpoint(
+            waitpoint_id=waitpoint_id(task, self._journal_key, name), waitpoint_key=name
+        )
+        self._request = RequestApprovalArgs(
+            **task._journal.work,
+            waitpoint_id=self._waitpoint.waitpoint_id,
+            name=name,
+            question=self._question.prompt.question,
+            terms=self._terms,
+            payload_schema=self._schema,
+            journal_name=self._journal_key[0],
+            journal_ordinal=self._journal_key[1],
+            groups=(self._waitpoint.waitpoint_id, *enclosing_groups()),
+            arguments="" if self._call is None else self._call.shown,
+            editable=self._call is not None and self._call.editable,
+        )
+
+    async def decision(self, invoke: Invoke | None = None) -> Decision:
+        """Wait for the decision. A sync handler passes ``invoke`` to run ``notify`` in its thread."""
+        journal = self._task._journal
+
+        def notify(request: ApprovalRequest) -> Awaitable[None] | None:
+            assert self._notify is not None
+            return _discard(sending) if inspect.isawaitable(sending := self._notify(request)) else None
+
+        async with journal.call(self._first) as call:
+            assert call.log is not None
+            call.on_cancel = partial(self._give_up, call)
+            # If `notify` raises, the whole wait for the approval fails. When a rollback re-runs the handler,
+            # that stored failure is raised again, unless a later attempt has received the decision.
+            call.on_handled = self._withdraw
+            is_outdated = journal.repeats_failures and self._journal_key in journal.recorded
+            await call.raise_stored_failure(None if is_outdated else self._notify)
+            if self._journal_key not in journal.recorded:
+                check(self._request)
+            await self._question.record(call, lambda _: self._waitpoint.waitpoint_id)
+            for recorded in self._question.prompt.choices:
+                await self._settle_arguments(recorded.payload.encode())
+            self._prepare_request()
+            while not isinstance(due := await self._advance(call), Decision):
+                for request in due:
+                    with self._notifying():
+                        journal_key = journal.next_key(self._step_name(request))
+                        await run_step(self._task, journal_key, partial(notify, request), invoke=invoke)
+            if self._edit is not None:
+                await self._settle_arguments(self._edit)
+            return due
+
+    async def _settle_arguments(self, data: bytes) -> None:
+        """Set the call's arguments to their effective form.
+
+        That form is recorded if it differs from ``data``, because a default factory may give a new value in
+        each run.
+        """
+        journal, call = self._task._journal, self._call
+        if call is None:
+            return
+        note, call.data = companion_key(self._first, _EFFECTIVE, zlib.crc32(data)), data
+        if (entry := journal.recorded.get(note)) is not None:
+            call.data = journal.value_of(entry, bytes)
+        elif (effective := call.effective()) != data and not journal.compensations.replaying():
+            await journal.record_note(note, effective)
+            call.data = effective
+
+    def _step_name(self, request: ApprovalRequest) -> str:
+        """Return the name of the step that sends a notification.
+
+        In a forked execution, the name includes the execution id. A fork has its own answer links, so the
+        approvers must be notified again.
+        """
+        verb = f"reminder {request.reminder} to" if request.reminder else "ask"
+        fork = f" about {self._task.execution_id}" if FORKED_FROM_TAG in self._task.tags else ""
+        again = f" after answer {count}" if (count := self._set_aside[request.person]) else ""
+        return f"{verb} {request.person}{again}{fork}"
+
+    @contextmanager
+    def _notifying(self) -> Iterator[None]:
+        """Enter a branch in which notifications are journalled as steps inside the approval."""
+        journal = self._task._journal
+        branch = Branch(journal.run, step_path(*self._journal_key), asyncio.current_task(), journal.branch())
+        branch.is_in_step = True
+        token = active_branch.set(branch)
+        try:
+            yield
+        finally:
+            active_branch.reset(token)
+
+    def _give_up(self, call: JournalCall) -> None:
+        assert call.log is not None
+        call.log.given_up.append(self._request.waitpoint_id)
+
+    async def _withdraw(self) -> None:
+        """Withdraw the approval request after the handler has caught an exception from ``notify``."""
+        journal = self._task._journal
+        note = companion_key(self._first, CLOSED, journal.count(self._first, RETRIED))
+        await journal.record_note(note, given_up=(self._request.waitpoint_id,))
+
+    async def _advance(self, call: JournalCall) -> Decision | list[ApprovalRequest]:
+        """Wait until the approval is decided or notifications are due.
+
+        Return the decision, or the notifications that are due.
+        """
+        task = self._task
+        while True:
+            journal_key = self._request.journal_name, self._request.journal_ordinal
+            entry = self._question.find(journal_key)
+            if entry is None:
+                await task._begin(is_wait=True)
+                requested = await task._leased.execute(replace(self._request, fence=task._fence))
+                if due := self._due_requests(requested):
+                    return due
+                entry = await task._waits.until_over(self._wait(requested))
+            if entry is None:
+                continue
+            note_end(call, entry)
+            if entry.timed_out or not entry.signals:
+                error = SignalTimeout(f"the approval {self._request.name!r} was not decided in time")
+                call.on_handled = None
+                call.fails_again(error, companion_key(journal_key, WAITS_AGAIN, 0), entry.recorded_at)
+                raise error
+            if (decision := self._read(call, entry)) is not None:
+                return decision
+
+    def _due_requests(self, requested: ApprovalRequested) -> list[ApprovalRequest]:
+        """Return the latest due notification for each person who has not answered.
+
+        Reminders that were missed during an outage are skipped.
+        """
+        if self._notify is None:
+            return []
+        terms, due = requested.terms, []
+        for person in requested.missing:
+            joined_after_ms = 0 if person in terms.of else terms.escalate_after_ms or 0
+            reminder = self._reminders(requested.now_ms - requested.asked_at) - self._reminders(
+                joined_after_ms
+            )
+            if (notification := (person, reminder, self._set_aside[person])) not in self._notified:
+                self._notified.add(notification)
+                due.append(
+                    ApprovalRequest(person, requested.question, self._link(requested, person), reminder)
+                )
+        return due
+
+    def _reminders(self, elapsed_ms: int) -> int:
+        return min(elapsed_ms // self._remind_every_ms, REMINDERS_MAX) if self._remind_every_ms else 0
+
+    def _link(self, requested: ApprovalRequested, person: str) -> str:
+        if not variable(PUBLIC_URL):
+            return ""
+        request, token = self._request, requested.waitpoint_token.value
+        return make_link(request.execution_id, request.waitpoint_id, token, name=request.name, person=person)
+
+    def _wait(self, requested: ApprovalRequested) -> Wait:
+        """Build a ``Wait`` that ends at the decision, the deadline or the next notification's due time."""
+        request, terms, asked_at = self._request, requested.terms, requested.asked_at
+        elapsed_ms = requested.now_ms - asked_at
+        upcoming_ms = []
+        if terms.escalate_after_ms is not None and terms.escalate_after_ms > elapsed_ms:
+            upcoming_ms.append(terms.escalate_after_ms)
+        if self._remind_every_ms and requested.missing and self._reminders(elapsed_ms) < REMINDERS_MAX:
+            upcoming_ms.append((self._reminders(elapsed_ms) + 1) * self._remind_every_ms)
+        return Wait(
+            wake_at=asked_at + min(upcoming_ms) if upcoming_ms and self._notify else None,
+            signals=BranchWait(
+                name=request.journal_name,
+                ordinal=request.journal_ordinal,
+                waitpoints=(self._waitpoint,),
+                groups=(request.waitpoint_id,),
+                resume_condition=Single(waitpoint_key=request.name, matcher=ByName(name=request.name)),
+                timeout_at=None if terms.timeout_ms is None else asked_at + terms.timeout_ms,
+            ),
+            reason=SuspensionReasonCode.WAITING_FOR_APPROVAL,
+            may_end_early=True,
+        )
+
+    def _read(self, call: JournalCall, entry: JournalEntry) -> Decision | None:
+        """Return the decision in a journal entry, or None if the wait must continue.
+
+        The wait continues if an answer matched the JSON Schema but fails the validation of ``payload_type``.
+        """
+        request = self._request
+        ordinal = request.journal_ordinal + WAIT_ORDINAL_STRIDE
+        # Earlier releases discarded a refusal with invalid fields and kept waiting. If the journal has a
+        # later decision, the handler may have acted on that decision, so the refusal must not be accepted
+        # now.
+        is_last_round = (request.journal_name, ordinal) not in self._task._journal.recorded
+        answers, unreadable = [], []
+        edits: list[bytes] = []
+        for signal in entry.signals:
+            try:
+                payload = self._decode(signal.payload or b"", edits, was_accepted=False)
+                answers.append(Answer(signal.source_identity, payload))
+            except Undecodable as error:
+                if call.was_acted_on(entry):
+                    with suppress(Undecodable):
+                        payload = self._decode(signal.payload or b"", edits, was_accepted=True)
+                        answers.append(Answer(signal.source_identity, payload))
+                        continue
+                alone = replace(entry, signals=(signal,))
+                if has_type_changed(alone, request.payload_schema):
+                    self._task._leased.hold_back(
+                        f"an answer to {request.name!r} no longer fits its type: {error}"
+                    )
+                if is_last_round and (refusal := self._as_refusal(signal.payload or b"")) is not None:
+                    log.warning(
+                        "a refusal of %r is accepted although its fields are invalid: %s", request.name, error
+                    )
+                    answers.append(Answer(signal.source_identity, refusal))
+                    continue
+                log.warning(
+                    "an invalid answer to %r is set aside, and the wait continues: %s", request.name, error
+                )
+                unreadable.append(unreadable_signal(alone, error))
+                self._set_aside[signal.source_identity] += 1
+        if unreadable:
+            self._request = replace(request, journal_ordinal=ordinal, unreadable=tuple(unreadable))
+            return None
+        self._edit = edits[-1] if edits else None
+        return Decision(all(_approves(answer.payload) for answer in answers), answers)
+
+    def _decode(self, answer: bytes, edits: list[bytes], *, was_accepted: bool) -> Any:
+        """Decode an answer. If it approves other arguments, check them and add them to ``edits``."""
+        answer, edit = (answer, None) if self._call is None else self._call.split(answer)
+        payload = (decode_accepted if was_accepted else decode_value)(answer, None, self._payload_type)
+        if self._call is not None and self._call.editable and edit is not None and _approves(payload):
+            self._call.decode(edit, was_accepted)
+            edits.append(edit)
+        return payload
+
+    def _as_refusal(self, payload: bytes) -> Any:
+        """Return the payload of an invalid answer if the answer is a refusal, or else None.
+
+        The payload is decoded without validation. If that fails too, only ``approved=False`` is kept.
+        """
+        with suppress(Undecodable):
+            if not decode_value(payload, None, dict).get("approved", True):
+                for data in (payload, b'{"approved":false}'):
+                    with suppress(Undecodable):
+                        return decode_accepted(data, None, self._payload_type)
+                return Approval(approved=False)
+        return None
+
+
+def call_approval(
+    task: TaskBase,
+    function: Callable[..., Any],
+    arguments: Mapping[str, Any],
+    options: ApprovalKwargs,
+    *,
+    editable: bool,
+) -> Callable[[Invoke | None], Coroutine[Any, Any, dict[str, Any] | None]]:
+    """Implement ``Task.approve_call``. Return a function that waits for the approved arguments."""
+    name, call = question_about(function, arguments, editable=editable)
+    options = options.copy()
+    options.setdefault("question", question_text(name, call.shown))
+    wait = ApprovalWait(task, name, call=call, **options)
+
+    async def approved_arguments(invoke: Invoke | None) -> dict[str, Any] | None:
+        if not await wait.decision(invoke):
+            return None
+        try:
+            approved: dict[str, Any] = call.decode(call.data, True)  # noqa: FBT003
+        except Undecodable as error:
+            task._leased.hold_back(f"the approved arguments of {name!r} no longer fit its signature: {error}")
+        return approved
+
+    return approved_arguments
+
+
+def _answer_schema(payload_type: Any, name: str) -> str:
+    require_type(payload_type, f"the answer to {name!r}")
+    schema = payload_schema(payload_type)
+    root = json.loads(schema or "{}")
+    top = root["$defs"][root["$ref"].rpartition("/")[2]] if "$ref" in root else root
+    if top.get("type", "object") != "object" or "approved" not in top.get("properties", ["approved"]):
+        raise TypeError(f"the payload_type of the approval {name!r} needs a field `approved: bool`")
+    return schema
+
+
+def _approves(payload: Any) -> bool:
+    return bool(payload["approved"] if isinstance(payload, Mapping) else payload.approved)
+
+
+async def _discard(sending: Awaitable[object]) -> None:
+    """Await a notification and drop its result, which is not needed and often cannot be stored."""
+    await sending

@@ -1,0 +1,54 @@
+"""Retry delays that an error requests, through ``Retry(after=...)`` or a ``Retry-After`` header."""
+
+from __future__ import annotations
+
+import math
+from contextlib import suppress
+from datetime import UTC
+from typing import Final
+
+from flowfabric.handlers.exceptions import Retry
+from flowfabric.task.journal.failures import leaves
+
+HINT_MS_MAX: Final = 30 * 24 * 3_600_000
+"""The longest retry delay that an error may request."""
+
+
+def timed_retry(error: BaseException) -> Retry | None:
+    """Return the first ``Retry`` with an ``after`` value in an exception or exception group, if any."""
+    return next((leaf for leaf in leaves(error) if isinstance(leaf, Retry) and leaf.after is not None), None)
+
+
+def wait_ms_of(retry: Retry, now: int) -> int:
+    """Return the delay that a ``Retry`` requests, in milliseconds."""
+    return _bounded(retry.delay_ms or 0 if retry.instant_ms is None else retry.instant_ms - now)
+
+
+def hint_ms(error: BaseException, now: int) -> int | None:
+    """Return the retry delay that an error or its direct cause requests, or None if there is none."""
+    if retry := timed_retry(error):
+        return wait_ms_of(retry, now)
+    for source in (error, error.__cause__):
+        # The exception and its headers come from third-party code, so ignore any error in reading them.
+        with suppress(Exception):
+            headers = source.response.headers  # type: ignore[union-attr]
+            text = str(next(value for name, value in headers.items() if name.lower() == "retry-after"))
+            return _retry_after_ms(text, now)
+    return None
+
+
+def _retry_after_ms(text: str, now: int) -> int | None:
+    """Parse a ``Retry-After`` header, which holds seconds or an HTTP date, into a delay."""
+    try:
+        seconds = float(text)
+    except ValueError:
+        # `email.utils` is imported here because it is slow to import and rarely needed.
+        from email.utils import parsedate_to_datetime  # noqa: PLC0415
+
+        moment = parsedate_to_datetime(text)
+        return _bounded(moment.replace(tzinfo=moment.tzinfo or UTC).timestamp() * 1_000 - now)
+    return _bounded(seconds * 1_000) if 0 <= seconds < math.inf else None
+
+
+def _bounded(wait_ms: float) -> int:
+    return round(min(max(wait_ms, 0), HINT_MS_MAX))

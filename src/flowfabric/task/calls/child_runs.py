@@ -1,0 +1,154 @@
+"""The ``Run`` handle of a child, as returned by ``task.submit``.
+
+To wait for the child or to cancel it, the handle uses the engine commands that are specific to parents and
+children, even inside steps. Its other methods are journalled like those of any other ``Run``.
+
+A detached child is an exception, because retention may delete it while its parent is still running. Waiting
+for a detached child is therefore journalled like waiting for any other ``Run``.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from flowfabric.client.runs import Run
+from flowfabric.contracts.children import CancelChildrenArgs
+from flowfabric.handlers import unbound
+from flowfabric.reruns.branches import current_branch
+from flowfabric.task.calls.children import Group
+from flowfabric.task.calls.deadlines import Deadline
+from flowfabric.task.calls.run_calls import JournalledCalls
+from flowfabric.task.calls.steps import run_step
+from flowfabric.task.journal.entries import FAILED, RETRIED, companion_key
+from flowfabric.task.journal.step_options import NO_OPTIONS
+from flowfabric.util.arguments import milliseconds
+
+if TYPE_CHECKING:
+    from collections.abc import Coroutine
+    from datetime import timedelta
+
+    from flowfabric.client.submissions import SubmitOptions
+    from flowfabric.contracts.runs import RunView
+    from flowfabric.handlers import Handler, Target
+    from flowfabric.task.base import TaskBase
+    from flowfabric.task.journal.entries import JournalKey
+
+T = TypeVar("T")
+
+
+def submit_child(
+    task: TaskBase, handler: Target[Any] | str, value: Any, options: SubmitOptions, *, detach: bool
+) -> Coroutine[Any, Any, Run[Any]]:
+    """Implement ``Task.submit``."""
+    handler, value = unbound(handler, value)
+    submissions = task._children.submissions
+    if detach and submissions.overlaps(handler, options):
+        return _submit_overlapping(task, handler, value, options)
+    group = Group(task, handler, [value], options, is_single=True, is_detached=detach)
+
+    async def start() -> Run[Any]:
+        await group.start()
+        return ChildRun(task, group)
+
+    return start()
+
+
+async def _submit_overlapping(
+    task: TaskBase, handler: Handler[..., Any] | str, value: Any, options: SubmitOptions
+) -> Run[Any]:
+    """Submit a detached execution as ``ff.submit`` does, because it may turn out to be an existing one."""
+    calls, engine = JournalledCalls(task), task._leased._engine
+    [run] = await task._children.submissions.submit_once(calls, lambda: engine, handler, [value], options)
+    return run
+
+
+class ChildRun(Run[T]):
+    """A parent's handle to its child execution.
+
+    Waiting for the child frees the parent's worker, and the wait survives crashes.
+    """
+
+    def __init__(self, task: TaskBase, group: Group) -> None:
+        leased = task._leased
+        super().__init__(
+            lambda: leased._engine,
+            group.entry.first_child_id,
+            leased.namespace,
+            result_type=group.result_type,
+        )
+        self._task, self._group = task, group
+
+    async def result(self, timeout: timedelta | float | None = None) -> T:
+        """Wait for the child's result; see ``Run.result``.
+
+        Each call has its own journal key, so that a failure or timeout that the handler catches is recorded.
+        """
+        if not self._is_in_parent:
+            return await super().result(timeout)
+        self._group.refuse_wait_for_own_lock()
+        journal, group, timeout_ms = self._task._journal, self._group, milliseconds(timeout, "timeout")
+        alike = str(None if timeout_ms is None else timeout_ms / 1_000)
+        journal_key = journal.next_key(f"result of child {group.entry.group}", alike=alike)
+        result: T
+        if group.is_detached and (journal_key in journal.recorded or not group.has_recorded_result):
+            result = group.result_of(await self._recorded_end(journal_key, timeout_ms, must_succeed=True))
+            return result
+        async with journal.call(journal_key, is_optional=group.is_detached) as call:
+            await call.raise_stored_failure()
+            deadline = Deadline(self._task, call, journal_key, timeout_ms, f"the child {self.execution_id}")
+            result = await group.only_result(call, deadline)
+            return result
+
+    async def wait(self) -> RunView:
+        """Wait for the child to end; see ``Run.wait``."""
+        if not self._is_in_parent:
+            return await super().wait()
+        self._group.refuse_wait_for_own_lock()
+        journal, group = self._task._journal, self._group
+        journal_key = journal.next_key(f"end of child {group.entry.group}", alike="awaited")
+        # Earlier releases journalled this wait as a failed call if the child did not succeed.
+        has_stored_failure = (
+            companion_key(journal_key, FAILED, journal.count(journal_key, RETRIED)) in journal.recorded
+        )
+        if group.is_detached and not has_stored_failure:
+            return await self._recorded_end(journal_key, None, must_succeed=False)
+        async with journal.call(journal_key, is_optional=group.is_detached) as call:
+            return (await group.ends(call, await group.stored_failures(call)))[0]
+
+    async def cancel(self, reason: str = "cancelled by its parent", *, rollback: bool = True) -> None:
+        """Cancel the child, unless it has already ended."""
+        if not self._is_in_parent:
+            await super().cancel(reason, rollback=rollback)
+            return
+        task, entry = self._task, self._group.entry
+
+        async def send() -> None:
+            if entry.parent_id == task.execution_id:
+                await task._leased.execute(
+                    CancelChildrenArgs(
+                        **task._journal.work,
+                        group=entry.group,
+                        reason=reason,
+                        for_good=True,
+                        rollback=rollback,
+                    )
+                )
+
+        journal_key = task._journal.next_key(f"cancel child {entry.group}")
+        await run_step(task._with(NO_OPTIONS), journal_key, partial(send), is_bookkeeping=True)
+
+    @property
+    def _is_in_parent(self) -> bool:
+        """Whether the calling code is part of the parent's running handler."""
+        branch, run = current_branch(), self._task._run
+        return not run.is_over and (branch is None or branch.run is run)
+
+    async def _recorded_end(
+        self, journal_key: JournalKey, timeout_ms: int | None, *, must_succeed: bool
+    ) -> RunView:
+        awaited = self._awaited(self.execution_id, must_succeed=must_succeed)
+        view: RunView = await JournalledCalls(self._task).wait_at(
+            journal_key, self._sender, awaited, timeout_ms
+        )
+        return view

@@ -1,0 +1,495 @@
+"""Submitting child executions once, waiting for them without occupying a worker, and reading their results.
+
+The journal has one entry for all the children of a call. Their results are stored with the children, and each
+re-run reads them from there. A result is copied into the journal only if it is small and the call has a
+single child.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import itertools
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+from msgspec.structs import replace
+
+from flowfabric import errors
+from flowfabric.client.runs import result_of
+from flowfabric.codec import Undecodable
+from flowfabric.contracts.children import (
+    CancelChildrenArgs,
+    ChildGroupEntry,
+    ChildGroupView,
+    ReadChildGroupArgs,
+    SubmitChildrenArgs,
+)
+from flowfabric.contracts.journal import JournalKind
+from flowfabric.contracts.limits import CHILDREN_MAX, CHILDREN_PER_COMMIT, NAME_CHARS_MAX, PAYLOAD_BYTES_MAX
+from flowfabric.contracts.states import PublicState
+from flowfabric.handlers import unbound
+from flowfabric.reruns.branches import current_lineage, is_inside_step
+from flowfabric.task.journal.entries import companion_key
+from flowfabric.task.journal.fingerprints import fingerprint_of_inputs, is_reordered
+from flowfabric.task.journal.waits import Wait
+from flowfabric.util.arguments import refusal
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Coroutine, Iterable, Sequence
+
+    from flowfabric.client.submissions import SubmitOptions
+    from flowfabric.contracts.journal import JournalEntry
+    from flowfabric.contracts.runs import RunView
+    from flowfabric.handlers import Handler, Target
+    from flowfabric.task.base import TaskBase
+    from flowfabric.task.calls.deadlines import Deadline
+    from flowfabric.task.journal.journal import JournalCall
+
+RESULT: Final = " result"
+"""The suffix of the journal entry that holds a single child's result."""
+_NO_RESULT: Final = msgspec.msgpack.encode((b"null", "json"))
+
+RESUBMITTED: Final = " anew"
+"""The suffix of the journal entry for children that a forked execution submits again.
+
+A fork submits children again if the original execution's children did not succeed.
+"""
+FAILURE_CHARS_MAX: Final = 80_000
+
+FORK_POLL_MS: Final = 60_000
+"""How often a forked execution polls the unfinished children of the original execution.
+
+Polling is needed because a child that ends wakes only its own parent.
+"""
+
+
+def call_child(
+    task: TaskBase, handler: Target[Any] | str, value: Any, options: SubmitOptions
+) -> Coroutine[Any, Any, Any]:
+    """Implement ``Task.call``."""
+    handler, value = unbound(handler, value)
+    return Group(task, handler, [value], options, is_single=True).call()
+
+
+def map_children(
+    task: TaskBase,
+    handler: Handler[..., Any] | str,
+    items: Iterable[Any],
+    *,
+    concurrency: int | None,
+    return_exceptions: bool,
+) -> Coroutine[Any, Any, list[Any]]:
+    """Implement ``Task.map``."""
+    inputs = list(itertools.islice(items, CHILDREN_MAX + 1))
+    if len(inputs) > CHILDREN_MAX:
+        raise refusal("items", len(inputs), f"at most {CHILDREN_MAX}; map over batches of them")
+    if concurrency is not None and concurrency >= len(inputs):
+        concurrency = None
+    return Group(task, handler, inputs, {}, is_single=False).map(
+        concurrency, return_exceptions=return_exceptions
+    )
+
+
+async def cancel_children_of(task: TaskBase, lost: Collection[str]) -> bool:
+    """Cancel the children that these branches submitted in any run, and return whether there were any."""
+    children = task._children
+    if children.sending:
+        await asyncio.wait(children.sending)
+    entries = children.take_groups_of(lost)
+    for entry in entries:
+        await _cancel_group(task, entry)
+    return bool(entries)
+
+
+async def _cancel_group(task: TaskBase, entry: ChildGroupEntry) -> None:
+    # A forked execution must not cancel the children of the original execution.
+    if entry.parent_id == task.execution_id:
+        reason = "the branch of its parent that waited for it was cancelled"
+        await task._leased.execute(CancelChildrenArgs(**task._journal.work, group=entry.group, reason=reason))
+
+
+class FailedChildren(Exception):
+    """The failures of children that were returned to a handler instead of being raised.
+
+    This class is an exception so that it can be stored in the journal like a caught error. Its ``args`` are a
+    list of distinct failure texts, and a list with one row per failed child. The rows refer to the texts by
+    index.
+    """
+
+    @classmethod
+    def among(cls, views: Sequence[RunView]) -> FailedChildren:
+        """Collect the failures of these children. Texts are truncated if they do not fit the journal."""
+        texts: dict[str, int] = {}
+        rows = []
+        for position, view in enumerate(views):
+            if view.public_state is not PublicState.COMPLETED:
+                reasons = (view.failure_category, view.failure_reason, view.cancellation_reason)
+                numbers = [texts.setdefault(text, len(texts)) for text in reasons]
+                rows.append(
+                    [position, str(view.public_state), view.total_attempt_count, view.completed_at, *numbers]
+                )
+        room = FAILURE_CHARS_MAX // len(texts) if sum(map(len, texts)) > FAILURE_CHARS_MAX else None
+        return cls([text[:room] for text in texts], rows)
+
+    def restore(self, views: Sequence[RunView]) -> list[RunView]:
+        """Return the children's views, with each failed child's state replaced by its stored failure.
+
+        A re-run thus sees the same failures even if an operator has replayed the children since.
+        """
+        (texts, rows), restored = self.args, list(views)
+        for position, state, attempts, completed_at, category, reason, cancellation in rows:
+            restored[position] = replace(
+                views[position],
+                public_state=PublicState(state),
+                total_attempt_count=attempts,
+                completed_at=completed_at,
+                failure_category=texts[category],
+                failure_reason=texts[reason],
+                cancellation_reason=texts[cancellation],
+                result=None,
+            )
+        return restored
+
+    def __str__(self) -> str:
+        return f"{len(self.args[1])} children have not succeeded"
+
+
+class Group:
+    """The children of one ``call``, ``submit`` or ``map``. Constructing it allocates a journal key.
+
+    Attributes:
+        entry: the group's journal entry, available once the group is submitted.
+        result_type: the result type of the children's handler.
+        is_detached: whether the group's single child is independent of its parent.
+    """
+
+    entry: ChildGroupEntry
+
+    def __init__(
+        self,
+        task: TaskBase,
+        handler: Handler[..., Any] | str,
+        inputs: Sequence[Any],
+        options: SubmitOptions,
+        *,
+        is_single: bool,
+        is_detached: bool = False,
+    ) -> None:
+        submissions = task._children.submissions
+        submissions.require_child(handler, options)
+        self.result_type, self.is_detached = submissions.result_type(handler), is_detached
+        self._task, self._submissions = task, submissions
+        if lost := submissions.carried.unset_of(task.tags):
+            options = options.copy()
+            options["tags"] = lost | (options.get("tags") or {})
+        self._handler, self._inputs, self._options = handler, inputs, options
+        self._kind = handler if isinstance(handler, str) else handler.kind
+        self._journal_key = task._journal.next_key(
+            f"{'child' if is_single else 'children'} {self._kind}"[:NAME_CHARS_MAX]
+        )
+        self._result_key = companion_key(self._journal_key, RESULT, 0) if is_single else None
+        self._entry_key = self._journal_key
+        self._resumes = is_inside_step()
+        """Whether to resume the children that were cancelled earlier in this attempt.
+
+        The value is True inside a step, because each new try of the step needs the children again.
+        """
+        self._fingerprint = 0
+        self._is_new = False
+        """Whether the group was just submitted, so that there are no results to read yet."""
+
+    async def call(self) -> Any:
+        """Submit the single child and return its result."""
+        async with self._task._journal.call(self._journal_key) as call:
+            call.on_cancel = functools.partial(self._give_up, call)
+            self._look_up()
+            await call.raise_stored_failure()
+            await self._submit()
+            return await self.only_result(call, None)
+
+    async def start(self) -> None:
+        """Submit the single child without waiting for it."""
+        self._resumes = False
+        async with self._task._journal.call(self._journal_key) as call:
+            if (entry := self._look_up()) is not None:
+                call.ended_at(entry.recorded_at, is_wait=False)
+            await call.raise_stored_failure()
+            await self._submit()
+
+    async def map(self, concurrency: int | None, *, return_exceptions: bool) -> list[Any]:
+        """Submit all children and return their results."""
+        async with self._task._journal.call(self._journal_key) as call:
+            call.on_cancel = functools.partial(self._give_up, call)
+            recorded = self._look_up()
+            failures = await self.stored_failures(call)
+            if not self._inputs and recorded is None:
+                return []
+            if failures is None:
+                await self._submit(concurrency=concurrency, waits_for_all=return_exceptions)
+            else:
+                self._find_entry()
+            views = await (
+                self.ends(call, failures) if return_exceptions else self._until_decided(call, None)
+            )
+            results = []
+            for view in views:
+                try:
+                    results.append(self.result_of(view))
+                except errors.RunEnded as error:
+                    if not return_exceptions:
+                        await self._stop_if_cancelled(view)
+                        raise
+                    results.append(error)
+            return results
+
+    def refuse_wait_for_own_lock(self) -> None:
+        """Raise ``InvalidInput`` if the single child is queued for the lock that its submitter holds."""
+        lock = self._task.lock
+        if lock and self._submissions.lock_of(self._handler, self._inputs[0], self._options) == lock:
+            raise errors.InvalidInput(
+                f"The child {self._kind!r} begins only after this execution has released the lock {lock!r}, "
+                "so waiting for it would never end. Return without waiting.",
+                field="lock",
+            )
+
+    @property
+    def has_recorded_result(self) -> bool:
+        """Whether the engine has copied the single child's result into the journal."""
+        return self._result_key in self._task._journal.recorded
+
+    async def only_result(self, call: JournalCall, deadline: Deadline | None) -> Any:
+        """Wait for the single child and return its result."""
+        journal = self._task._journal
+        recorded = None if self._result_key is None else journal.recorded.get(self._result_key)
+        if recorded is not None:
+            await self._end_wait(call, deadline, recorded.recorded_at)
+            return None if recorded.value == _NO_RESULT else journal.value_of(recorded, self.result_type)
+        [view] = await self._until_decided(call, deadline)
+        try:
+            return self.result_of(view)
+        except errors.RunEnded:
+            await self._stop_if_cancelled(view)
+            raise
+
+    def result_of(self, view: RunView) -> Any:
+        """Return a finished child's result.
+
+        If the result has the wrong type, the parent execution is held back until its code changes.
+        """
+        try:
+            return result_of(view, self.result_type)
+        except Undecodable as error:
+            self._task._leased.hold_back(
+                f"the result of the child {self._kind!r} does not fit its type: {error}"
+            )
+
+    async def stored_failures(self, call: JournalCall) -> FailedChildren | None:
+        """Return the child failures that were returned to an earlier run, or None if there were none.
+
+        If the call raised an exception in an earlier run and the handler caught it, raise that exception
+        again.
+        """
+        try:
+            await call.raise_stored_failure()
+        except FailedChildren as failures:
+            return failures
+        return None
+
+    async def ends(self, call: JournalCall, failures: FailedChildren | None) -> list[RunView]:
+        """Return the final state of every child.
+
+        If the handler has continued after a child's failure, re-runs see the same failure, just as they see
+        an exception that the handler has caught.
+        """
+        task = self._task
+        views: list[RunView] = []
+        if failures is not None:
+            while len(views) < self.entry.size:
+                views += (await self._read(len(views), with_open=True)).ended
+            if any(view.completed_at is None for view in failures.restore(views)):
+                views = await self._until_decided(call, None)
+            return failures.restore(views)
+        views = await self._until_decided(call, None)
+        if any(view.cancellation_reason for view in views) and task._journal.compensations.replaying():
+            # The children were cancelled together with their parent, so a rollback stops re-running the
+            # handler at this call.
+            await task._begin()
+        if any(view.public_state is not PublicState.COMPLETED for view in views):
+            call.fails_with(FailedChildren.among(views))
+        return views
+
+    def _give_up(self, call: JournalCall) -> None:
+        """Arrange for the children of a cancelled call to be cancelled when the handler continues.
+
+        If the call is in a stopped branch of a ``race`` or a similar group, that group cancels the children
+        instead.
+        """
+
+        async def cancel() -> None:
+            if self._task._children.sending:
+                await asyncio.wait(self._task._children.sending)
+            if hasattr(self, "entry"):
+                await _cancel_group(self._task, self.entry)
+
+        assert call.log is not None
+        if not call.branch.is_stopped:
+            call.log.cleanups.append(cancel)
+
+    def _look_up(self) -> JournalEntry | None:
+        """Return the journal entry for this group of children.
+
+        If the inputs are in a different order than before, the parent execution is held back.
+        """
+        journal, name = self._task._journal, self._journal_key[0]
+        entry = journal.find(self._journal_key, JournalKind.STEP)
+        recorded = 0 if entry is None else entry.fingerprint
+        self._fingerprint = fingerprint_of_inputs(name, self._inputs)
+        if is_reordered(recorded, self._fingerprint):
+            journal.leased.hold_back(
+                f"{name!r} has the same items as in an earlier run, but in another order. Sort the items, "
+                "or take them from the handler's input or from a step's result"
+            )
+        journal.guard.compare(self._journal_key, recorded, self._fingerprint)
+        return entry
+
+    async def _submit(self, *, concurrency: int | None = None, waits_for_all: bool = False) -> None:
+        """Submit the children that have not been submitted yet, or that must run again."""
+        task, size = self._task, len(self._inputs)
+        offset = await self._submit_from()
+        if offset is None:
+            return
+        creations = await self._submissions.creations(
+            task._leased, self._handler, self._inputs, self._options
+        )
+        while offset is not None:
+            piece = creations[offset : offset + CHILDREN_PER_COMMIT]
+            sizes = itertools.accumulate(len(creation.input_payload) for creation in piece)
+            command = SubmitChildrenArgs(
+                **task._journal.work,
+                name=self._entry_key[0],
+                ordinal=self._entry_key[1],
+                resumes=self._resumes,
+                size=size,
+                offset=offset,
+                children=tuple(piece[: max(1, sum(total <= PAYLOAD_BYTES_MAX for total in sizes))]),
+                concurrency=concurrency,
+                waits_for_all=waits_for_all,
+                detach=self.is_detached,
+                result_name=None if self._result_key is None else self._result_key[0],
+                lineage=() if self.is_detached else current_lineage(),
+                fingerprint=self._fingerprint,
+            )
+            await task._begin()
+            sending = asyncio.create_task(self._send(command), name="flowfabric children")
+            task._children.sending.add(sending)
+            sending.add_done_callback(task._children.sent)
+            offset = await asyncio.shield(sending)
+        self._is_new = True
+
+    async def _send(self, command: SubmitChildrenArgs) -> int | None:
+        submitted = await self._task._leased.execute(command)
+        self.entry = submitted.entry
+        self._task._children.add(submitted.entry)
+        return submitted.submit_from
+
+    def _find_entry(self) -> ChildGroupEntry | None:
+        """Return the group's latest journal entry, or None if it has not been submitted."""
+        task = self._task
+        while companion_key(self._entry_key, RESUBMITTED, 0) in task._journal.recorded:
+            self._entry_key = companion_key(self._entry_key, RESUBMITTED, 0)
+        recorded = task._journal.recorded.get(self._entry_key)
+        if recorded is None:
+            return None
+        self.entry = entry = task._journal.value_of(recorded, ChildGroupEntry)
+        if entry.size != len(self._inputs):
+            raise errors.JournalMismatch(
+                f"{recorded.name!r} had {entry.size} items before, and has {len(self._inputs)} now. The "
+                "items must be the same in every run, so take them from the handler's input or from a "
+                "step's result.",
+                name=recorded.name,
+            )
+        return self.entry
+
+    async def _submit_from(self) -> int | None:
+        """Return the index of the first child to submit, or None if earlier runs submitted all of them."""
+        task, entry = self._task, self._find_entry()
+        if entry is None:
+            return 0
+        if self.has_recorded_result or self.is_detached:
+            return None
+        is_own = entry.parent_id == task.execution_id
+        if (
+            is_own
+            and entry.size == 1
+            and entry.attempt_index == task._claim.attempt_index
+            and not self._resumes
+        ):
+            return None
+        group = await self._read(0, with_results=False)
+        if is_own:
+            return group.submit_from
+        if not group.is_lost or task._journal.compensations.replaying():
+            return None
+        self._entry_key = companion_key(self._entry_key, RESUBMITTED, 0)
+        return 0
+
+    async def _stop_if_cancelled(self, ended: RunView) -> None:
+        """Stop the handler at this call if the parent has been cancelled.
+
+        When a rollback re-runs the handler, a child that failed without being cancelled does not stop the
+        handler. The child's failure is raised instead, as it was in the original run.
+        """
+        if ended.cancellation_reason or not self._task._journal.compensations.replaying():
+            await self._task._begin(is_wait=True)
+
+    async def _until_decided(self, call: JournalCall, deadline: Deadline | None) -> list[RunView]:
+        """Wait for the children, and return the views of all of them.
+
+        If one child's failure ends the wait early, only that child's view is returned.
+
+        Raises:
+            TimeoutError: the deadline passed before the children had finished.
+        """
+        task, entry = self._task, self.entry
+        views: list[RunView] = []
+        while len(views) < entry.size:
+            page = ChildGroupView() if self._is_new else await self._read(len(views))
+            self._is_new = False
+            if page.failure is not None:
+                views = [page.failure]
+                break
+            views += page.ended
+            if page.ended:
+                continue
+            await task._begin(is_wait=True)
+            instants = [] if deadline is None else [await deadline.start()]
+            is_own = entry.parent_id == task.execution_id
+            if not is_own:
+                instants.append(await task._leased.now() + FORK_POLL_MS)
+            wake_at = min(filter(None, instants), default=None)
+            await task._waits.until_over(Wait(wake_at=wake_at, group=entry.group if is_own else None))
+        await self._end_wait(call, deadline, max((view.completed_at or 0 for view in views), default=0))
+        return views
+
+    async def _end_wait(self, call: JournalCall, deadline: Deadline | None, ended_at: int) -> None:
+        # Do not enforce the deadline for old journals. Under an earlier release, the handler may have
+        # continued with a result that arrived after the deadline.
+        if deadline is not None and not self._task._run.has_old_names:
+            await deadline.require_met(ended_at)
+        call.ended_at(ended_at)
+
+    async def _read(
+        self, offset: int, *, with_results: bool = True, with_open: bool = False
+    ) -> ChildGroupView:
+        entry = self.entry
+        return await self._task._leased.execute(
+            ReadChildGroupArgs(
+                execution_id=entry.parent_id,
+                group=entry.group,
+                offset=offset,
+                with_results=with_results,
+                with_open=with_open,
+                resumes=self._resumes,
+            )
+        )

@@ -1,0 +1,108 @@
+"""The part of ``once`` that does not depend on a database library.
+
+A database step inserts its ``step_key`` into a table in the same transaction as its own writes, and stores
+its result in that row. The key is unique, so of all tries of the step exactly one commits, and the others
+read its result.
+"""
+
+from __future__ import annotations
+
+import functools
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+from flowfabric.codec import Undecodable
+from flowfabric.errors import InvalidInput
+from flowfabric.handlers.exceptions import Fatal
+from flowfabric.reruns.branches import Try
+from flowfabric.task.base import TaskBase
+from flowfabric.task.journal.step_values import return_type, step_bytes, value_from_bytes
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+F = TypeVar("F", bound="Callable[..., Any]")
+
+TABLE: Final = "flowfabric_step"
+
+
+class DatabaseStep:
+    """A function that runs as a database step of a task.
+
+    Raises:
+        TypeError: ``task`` is not a task, or ``function`` is not callable.
+    """
+
+    def __init__(self, task: TaskBase, function: Callable[..., Any]) -> None:
+        if not isinstance(task, TaskBase):
+            raise TypeError(f"once takes the handler's task first, not a {type(task).__name__}")
+        if not callable(function):
+            raise TypeError("once takes the function itself; pass the function's arguments to task.step")
+        self._task, self._function = task, function
+        self._name: str = getattr(function, "__name__", "once")
+        self._returns = return_type(function)
+
+    def wrap(self, wrapper: F) -> F:
+        """Give a wrapper the function's name and return type, by which a step decodes its result."""
+        functools.update_wrapper(wrapper, self._function, updated=())
+        wrapper.__name__, wrapper.__annotations__ = self._name, {"return": self._returns}
+        return wrapper
+
+    @contextmanager
+    def running(self) -> Iterator[str]:
+        """Yield the step's key, and refuse the task's journalled calls until the block ends.
+
+        Raises:
+            InvalidInput: the code is not in a step, or the step has used its key already.
+        """
+        tries = [scope for scope in self._task._journal.branch().scopes if isinstance(scope, Try)]
+        if not tries:
+            raise InvalidInput(
+                'A function of once(...) must run as a step: task.step("name", once(...), arguments).',
+                field="once",
+            )
+        current = tries[-1]
+        if current.in_transaction or current.has_committed:
+            raise InvalidInput(
+                "One step called two functions of once(...), which share its key. Give each its own step.",
+                field="once",
+            )
+        current.in_transaction = True
+        try:
+            yield self._task.step_key
+            current.has_committed = True
+        finally:
+            current.in_transaction = False
+
+    def encode(self, value: Any) -> bytes:
+        """Encode the function's result. Raise if the step would be unable to record it."""
+        data = step_bytes(self._name, value, self._returns)
+        value_from_bytes(data, self._returns)
+        return data
+
+    def decode(self, data: bytes | None) -> Any:
+        """Decode a stored result. If it no longer fits the function's type, hold the execution back.
+
+        Raises:
+            Fatal: the row has no result.
+        """
+        if data is None:
+            raise Fatal(
+                f"an earlier try of {self._name!r} committed before it had a result, so only part of its "
+                f"writes may exist. Repair them, and delete the row {self._task.step_key} of {TABLE}"
+            )
+        try:
+            return value_from_bytes(bytes(data), self._returns)
+        except Undecodable as error:
+            self._task._leased.hold_back(
+                f"the stored result of {self._name!r} does not fit its type: {error}"
+            )
+
+
+def ends_transaction() -> InvalidInput:
+    """Build the error for a function that commits or rolls back the transaction of ``once``."""
+    return InvalidInput(
+        "A function of once(...) must not commit or roll back. Return to commit, raise to roll back, and use "
+        "a savepoint to undo a part.",
+        field="once",
+    )

@@ -1,0 +1,397 @@
+"""Groups of branches: ``gather``, ``race``, ``quorum`` and ``map``. Each branch is a member of its group.
+
+- A member's journal keys derive from the group's key and the member's index, so timing does not affect them.
+- Unlike a step, a group is not skipped in a re-run. All its members run again, and each receives its events
+  in the stored order.
+- Once a group's outcome is decided, no member starts a new call. After a failure, running steps are given
+  time to finish.
+- The winners of a race are recorded, so that no deployment or retry can change them.
+- The children of a failed group are cancelled only if the handler catches the failure and continues, because
+  a retry would still need them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import inspect
+import time
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any, Final
+
+from flowfabric.contracts.journal import JournalKind
+from flowfabric.core.order import Flag
+from flowfabric.handlers import BoundCall, Handler
+from flowfabric.reruns.activity import GRACE_S
+from flowfabric.reruns.awaits import Join
+from flowfabric.reruns.branches import Member, begin_member, journal_name
+from flowfabric.reruns.calls import LAST
+from flowfabric.reruns.interrupts import Interrupt
+from flowfabric.task.calls.children import cancel_children_of, map_children
+from flowfabric.task.calls.steps import Invoke, run_step
+from flowfabric.task.journal.entries import CLOSED, FAILED, RETRIED, JournalKey, companion_key, label_of
+from flowfabric.task.journal.exceptions import StepFailure
+from flowfabric.task.journal.failures import Failure
+from flowfabric.util import arguments
+
+if TYPE_CHECKING:
+    from flowfabric.task.base import TaskBase
+    from flowfabric.task.journal.journal import JournalCall
+
+Start = Callable[[], Awaitable[Any]]
+"""A function that starts one branch of a ``gather``, ``race``, ``quorum`` or ``map``."""
+
+POLL_S: Final = 0.002
+
+CHILDREN_CANCELLED: Final = " children cancelled"
+"""The suffix of the journal entry that marks the children of a group's losing branches as cancelled."""
+
+
+async def gather(task: TaskBase, branches: Sequence[Awaitable[Any]], *, return_exceptions: bool) -> list[Any]:
+    """Implement ``Task.gather``."""
+    try:
+        return await Group(task, "gather", _starts(branches)).all(return_exceptions=return_exceptions)
+    finally:
+        _discard(branches)
+
+
+async def quorum(task: TaskBase, name: str, k: int, branches: Sequence[Awaitable[Any]]) -> list[Any]:
+    """Implement ``Task.quorum``. ``Task.race`` is the special case in which ``k`` is 1."""
+    try:
+        if not branches:
+            raise arguments.refusal("branches", branches, "at least one branch")
+        if type(k) is not int or not 1 <= k <= len(branches):
+            raise arguments.refusal(
+                "k", k, f"a whole number from 1 to {len(branches)}, the number of branches"
+            )
+        return await Group(task, name, _starts(branches)).first(k)
+    finally:
+        _discard(branches)
+
+
+async def map_items(
+    task: TaskBase,
+    function: Any,
+    items: Iterable[Any],
+    *,
+    concurrency: int | None,
+    return_exceptions: bool,
+    invoke: Invoke | None = None,
+) -> list[Any]:
+    """Implement ``Task.map``.
+
+    The steps for all items count as a single call in the event order, because no handler code runs between
+    them.
+    """
+    if concurrency is not None and (type(concurrency) is not int or concurrency < 1):
+        raise arguments.refusal("concurrency", concurrency, "a whole number, 1 or more")
+    if is_handler(function):
+        return await map_children(
+            task,
+            function,
+            in_order(items, "items"),
+            concurrency=concurrency,
+            return_exceptions=return_exceptions,
+        )
+    if not callable(function):
+        raise TypeError(f"map takes a function or a handler, not {type(function).__name__}")
+    named = function.func if isinstance(function, functools.partial) else function
+    name = getattr(named, "__name__", type(named).__name__)
+    journal = task._journal
+
+    async def step(item: Any) -> Any:
+        journal_key = journal.next_key(name)
+        call = journal.call(journal_key)
+        try:
+            return await run_step(
+                task, journal_key, functools.partial(function, item), invoke=invoke, call=call
+            )
+        except Exception:
+            if return_exceptions and call.failure is not None and call.log is not None:
+                call.log.add_failure(call.failure)
+                # Store the failure now, since the other items may take a long time.
+                await journal.save(call.log)
+            raise
+
+    group = Group(
+        task, "map", [functools.partial(step, item) for item in in_order(items, "items")], concurrency
+    )
+    async with journal.call(group.journal_key) as map_call:
+        map_call.on_handled, map_call.on_cancel = group.close, functools.partial(group.give_up, map_call)
+        await map_call.raise_stored_failure()
+        return await group.outcomes(return_exceptions=return_exceptions)
+
+
+def is_handler(value: object) -> bool:
+    """Return whether a value is a ``Handler``, a call of one, or a string that names a handler's kind."""
+    return isinstance(value, (Handler, str, BoundCall))
+
+
+def in_order(values: Iterable[Any], name: str) -> list[Any]:
+    """Return the values as a list. Refuse a set, whose order differs between processes.
+
+    A different order would give the recorded results to the wrong items.
+    """
+    if isinstance(values, (set, frozenset)):
+        raise arguments.refusal(name, type(values), "the same order in every run, such as a sorted list")
+    return list(values)
+
+
+class Group:
+    """One call of ``gather``, ``race``, ``quorum`` or ``map``.
+
+    Attributes:
+        journal_key: the group's journal key.
+    """
+
+    def __init__(
+        self, task: TaskBase, name: str, starts: Sequence[Start], concurrency: int | None = None
+    ) -> None:
+        self._task, self._journal = task, task._journal
+        self.journal_key: JournalKey = self._journal.next_key(name)
+        self._branch = self._journal.branch()
+        self._path = label_of(self.journal_key)
+        self._label = journal_name(self._path, "")
+        self._round = self._journal.count(self.journal_key, RETRIED)
+        self._starts = starts
+        self._members = [Member(self._label, index) for index in range(len(starts))]
+        self._concurrency = concurrency or len(starts)
+        self._running: dict[int, asyncio.Task[None]] = {}
+        self._results: dict[int, Any] = {}
+        self._failures: dict[int, BaseException] = {}
+        self._interrupt: BaseException | None = None
+        self._needed = self._tolerated = 0
+        self._is_decided = False
+        self._changed = Join()
+
+    async def all(self, *, return_exceptions: bool) -> list[Any]:
+        """Run all branches of the group and return their outcomes, or raise the first failure."""
+        await self._raise_stored_failure()
+        with self._closed_on_failure():
+            return await self.outcomes(return_exceptions=return_exceptions)
+
+    async def outcomes(self, *, return_exceptions: bool) -> list[Any]:
+        """Run all branches as ``all`` does, but leave it to the caller to store a failure and clean up."""
+        count = len(self._starts)
+        await self._run(needed=count, tolerated=count if return_exceptions else 0)
+        if self._failures and not return_exceptions:
+            raise next(iter(self._failures.values()))
+        if any(isinstance(error, asyncio.CancelledError) for error in self._failures.values()):
+            # If the enclosing branch was stopped, its members were cancelled with it and have no outcome.
+            self._journal.require_unstopped(self._branch)
+        outcomes = self._results | self._failures
+        return [outcomes[index] for index in range(count)]
+
+    async def first(self, k: int) -> list[Any]:
+        """Return the results of the first ``k`` branches that succeed, in the order of the branches."""
+        journal, count = self._journal, len(self._starts)
+        entry = journal.get(self.journal_key, JournalKind.STEP)
+        if entry is None:
+            await self._raise_stored_failure()
+            with self._closed_on_failure():
+                await self._run(needed=k, tolerated=count - k)
+                if len(self._results) < k:
+                    failures = [error for _, error in sorted(self._failures.items())]
+                    raise BaseExceptionGroup(
+                        f"{len(failures)} of {count} branches failed, but {k} had to succeed", failures
+                    )
+        else:
+            await self._repeat(journal.value_of(entry, list[int]))
+        winners = sorted(self._results)
+        with self._closed_on_failure():
+            async with journal.call(self.journal_key) as call:
+                if entry is None:
+                    await self._task._begin()
+                    await journal.record_value(self.journal_key, winners, list[int], ends_group=self._label)
+                else:
+                    call.ended_at(entry.recorded_at, is_wait=False)
+                await self._cancel_children(companion_key(self.journal_key, CHILDREN_CANCELLED, 0))
+        return [self._results[index] for index in winners]
+
+    async def _repeat(self, winners: list[int]) -> None:
+        """Re-run a race whose winners an earlier run has recorded."""
+        if max(winners) >= len(self._starts):
+            self._task._leased.hold_back(
+                f"branch {max(winners)} won {self._path!r} in an earlier run, but the code no longer has "
+                "that branch"
+            )
+        for index, member in enumerate(self._members):
+            member.has_won, member.has_lost = index in winners, index not in winners
+        await self._run(needed=len(winners), tolerated=0)
+        if self._failures:
+            raise next(iter(self._failures.values()))
+
+    async def _raise_stored_failure(self) -> None:
+        """Raise the failure of the whole group, if one is recorded in an old journal (store format 2).
+
+        The group's branches are still started, but only to repeat their recorded calls.
+        """
+        entry = self._journal.recorded.get(companion_key(self.journal_key, FAILED, self._round))
+        if entry is None:
+            return
+        if self._journal.value_of(entry, StepFailure).cancelled_after_ms is None:
+            for index, member in enumerate(self._members):
+                member.has_lost = True
+                self._start(index)
+        try:
+            async with self._journal.call(self.journal_key) as call:
+                call.on_handled = self.close
+                await call.raise_stored_failure()
+        finally:
+            if self._running:
+                await self._stop_the_rest()
+
+    @contextmanager
+    def _closed_on_failure(self) -> Iterator[None]:
+        try:
+            yield
+        except (Exception, asyncio.CancelledError) as error:
+            note = companion_key(self.journal_key, RETRIED, self._round)
+            failure = Failure(
+                journal_key=self.journal_key,
+                error=error,
+                branch=self._branch,
+                note=note,
+                on_handled=self.close,
+            )
+            self._journal.log_of(self._branch).add_failure(failure)
+            raise
+
+    async def _run(self, *, needed: int, tolerated: int) -> None:
+        """Run the group's branches until enough have succeeded, too many have failed, or all have ended."""
+        self._needed, self._tolerated = needed, tolerated
+        queued = deque(range(len(self._starts)))
+        try:
+            while not self._is_decided and (queued or self._running):
+                self._changed = Join()
+                for _ in range(min(len(queued), self._concurrency - len(self._running))):
+                    self._start(queued.popleft())
+                await self._changed
+            if self._running and self._interrupt is None:
+                await self._let_steps_finish()
+        finally:
+            await self._stop_the_rest()
+        if self._interrupt is not None:
+            raise self._interrupt
+
+    def _start(self, index: int) -> None:
+        member, path = self._members[index], f"{self._path}/{index} > "
+        running = begin_member(self._branch, member, path, self._run_member(index))
+        # With an eager task factory, the branch may already have finished.
+        if not running.done():
+            self._running[index] = running
+            member.is_stopped = self._is_decided
+
+    async def _run_member(self, index: int) -> None:
+        counts = not self._members[index].has_lost
+        try:
+            try:
+                result = await self._starts[index]()
+            except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 - the error is the member's outcome
+                # If the handler is being suspended, its waits are cancelled. That is not a failure of the
+                # branch.
+                self._task._leased.require()
+                if counts and not self._is_decided:
+                    self._failures[index] = error
+            else:
+                if counts and not self._is_decided:
+                    self._results[index] = result
+        except GeneratorExit:
+            raise
+        except BaseException as error:  # noqa: BLE001 - the error is re-raised where the group is awaited
+            if isinstance(error, Interrupt) or not self._is_decided:
+                self._interrupt = self._interrupt or error
+        self._running.pop(index, None)
+        self._members[index].has_won = False
+        is_enough = len(self._results) >= self._needed or len(self._failures) > self._tolerated
+        if self._interrupt or (counts and is_enough):
+            self._decide()
+        self._changed.wake()
+
+    def _decide(self) -> None:
+        """Mark the group as decided.
+
+        Later outcomes are ignored, and none of the group's branches starts a new call.
+        """
+        if not self._is_decided:
+            self._is_decided = True
+            for index in self._running:
+                self._members[index].is_stopped = True
+
+    async def _let_steps_finish(self) -> None:
+        """Wait until the other branches' steps have finished, so that they can register compensations.
+
+        The duration of this wait differs between runs, so its end is stored in the event order like the end
+        of a call.
+        """
+        run = self._task._run
+        until = time.monotonic() + (GRACE_S if len(self._failures) > self._tolerated else 0.0)
+
+        def is_at_work(member: Member) -> bool:
+            return bool(member.recording) or (time.monotonic() < until and run.has_busy_steps(within=member))
+
+        async with self._journal.call((f"{self._path} stop", 0), is_optional=True) as call:
+            assert call.log is not None
+            if call.gated is call:
+                call.moment = LAST
+                call.log.gate.stop_looking(call)
+            if call.listed is None or call.listed.flags & Flag.HINT:
+                for member in [self._members[index] for index in self._running]:
+                    # This loop polls, because steps may also run in threads.
+                    while is_at_work(member):  # noqa: ASYNC110
+                        await asyncio.sleep(POLL_S)
+
+    async def _stop_the_rest(self) -> None:
+        """Cancel the group's branches that are still running, and wait until they have ended."""
+        self._decide()
+        for index in self._running:
+            self._members[index].stop()
+        if self._running:
+            await asyncio.wait(list(self._running.values()))
+
+    def give_up(self, call: JournalCall) -> None:
+        """Close the waits and cancel the children of a cancelled ``map``.
+
+        A re-run does not start any of the cancelled map's steps.
+        """
+        assert call.log is not None
+        call.log.given_up.append(self._label)
+        call.log.cleanups.append(self.close)
+
+    async def close(self) -> None:
+        """Cancel the children of a group whose failure the handler has caught."""
+        await self._cancel_children(companion_key(self.journal_key, CLOSED, self._round))
+
+    async def _cancel_children(self, note: JournalKey) -> None:
+        """Cancel the children of the branches that have no result, unless an earlier run has done so."""
+        lost = [member.label for index, member in enumerate(self._members) if index not in self._results]
+        if note not in self._journal.recorded and await cancel_children_of(self._task, lost):
+            await self._journal.record_note(note)
+
+
+def _starts(branches: Sequence[Awaitable[Any]]) -> list[Start]:
+    for branch in branches:
+        if not inspect.isawaitable(branch):
+            raise TypeError(
+                f"a branch must be a coroutine, such as fetch(task, url), not {type(branch).__name__}. To "
+                "pass a list of branches to gather or race, unpack it as *branches"
+            )
+    return [functools.partial(branches.__getitem__, index) for index in range(len(branches))]
+
+
+def _discard(branches: Iterable[Any]) -> None:
+    """Close unstarted coroutines to avoid "never awaited" warnings.
+
+    Coroutines that were passed to them as arguments are closed too.
+    """
+    for branch in branches:
+        if isinstance(branch, (list, tuple)):
+            _discard(item for item in branch if inspect.iscoroutine(item))
+        elif inspect.iscoroutine(branch) and inspect.getcoroutinestate(branch) == inspect.CORO_CREATED:
+            values = inspect.getcoroutinelocals(branch).values()
+            _discard([value for value in values if not asyncio.isfuture(value)])
+            branch.close()
+        elif asyncio.isfuture(branch):
+            branch.cancel()

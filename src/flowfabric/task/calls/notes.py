@@ -1,0 +1,74 @@
+"""Writing an execution's notes and tags from its handler.
+
+Outside steps, a write is journalled, so re-runs skip it. Inside a step, it happens every time the step runs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any
+
+from flowfabric.codec import encode_value
+from flowfabric.contracts.ids import Tags
+from flowfabric.contracts.journal import JournalKind
+from flowfabric.contracts.limits import NAME_CHARS_MAX, TAGS_MAX
+from flowfabric.contracts.notes import WriteNotesArgs
+from flowfabric.contracts.tags import WriteTagsArgs
+from flowfabric.core.merge_patch import patch_document
+from flowfabric.reruns.branches import is_inside_step
+from flowfabric.util.arguments import refusal, require
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Iterable
+
+    from flowfabric.task.base import TaskBase
+
+
+async def write_notes(task: TaskBase, notes: dict[str, Any]) -> None:
+    """Update the execution's notes."""
+    patch, _ = encode_value(notes)
+
+    async def write(fields: dict[str, Any]) -> None:
+        async with task._notes.writing:
+            await task._leased.execute(WriteNotesArgs(**fields, notes=patch))
+            task._notes.document = patch_document(task._notes.document, patch)
+
+    await _write_once(task, "note", notes, write)
+
+
+async def write_tags(task: TaskBase, given: Mapping[str, str]) -> None:
+    """Add or replace tags of the execution."""
+    tags = dict(given) if isinstance(given, Mapping) else given
+    require(tags, Tags, "tags", f'at most {TAGS_MAX} labels with str values, such as {{"invoice": "17"}}')
+    for key in tags.keys() & task._submissions.carried.variables.keys():
+        if tags[key] != task.tags.get(key):
+            raise refusal("tags", key, "not a tag that the app carries, which must be the same in every run")
+
+    async def write(fields: dict[str, Any]) -> None:
+        async with task._notes.writing:
+            await task._leased.execute(WriteTagsArgs(**fields, tags=tags))
+            task.tags.update(tags)
+
+    if tags:
+        await _write_once(task, "set_tags", tags, write)
+
+
+async def _write_once(
+    task: TaskBase, method: str, keys: Iterable[str], write: Callable[[dict[str, Any]], Awaitable[None]]
+) -> None:
+    """Call ``write`` with the fields of the lease and the journal key, unless the journal has that key."""
+    journal, journal_key = task._journal, None
+    if not is_inside_step():
+        listed = ", ".join(map(repr, sorted(keys)))[: NAME_CHARS_MAX // 2]
+        journal_key = journal.next_key(f"{method} {listed}", alike="from threads")
+    async with (
+        journal.unjournalled(method)
+        if journal_key is None
+        else journal.call(journal_key, is_optional=True) as call
+    ):
+        if journal_key is not None and (entry := journal.find(journal_key, JournalKind.STEP)) is not None:
+            call.ended_at(entry.recorded_at, is_wait=False)
+            return
+        await task._begin()
+        name, ordinal = journal_key or (None, 0)
+        await write({**journal.work, "journal_name": name, "journal_ordinal": ordinal})

@@ -1,0 +1,292 @@
+"""Tracking the question that an approval or a signal wait shows to people.
+
+An answer is valid only for the text that was shown, so the journal records each question before it is asked.
+If a re-run has a different text or different choices, the old question is withdrawn, and the wait starts
+again with a new journal key and a new waitpoint. A changed question is not asked again in these cases:
+
+- The text is volatile, which means that it differs in every run, for example because it contains a timestamp.
+  The handler is re-run one extra time to detect this.
+- Steps were recorded after the answer, the execution's input is unchanged, and the text is volatile or was
+  reworded by a deployment. A rewording qualifies only within the same attempt, or if the question belongs to
+  an earlier loop iteration.
+- The question has already been asked again ``CHANGES_MAX`` times in this attempt.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+import re
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+from msgspec.structs import replace
+
+from flowfabric.contracts.journal import JournalKind
+from flowfabric.contracts.suspensions import Choice, Prompt
+from flowfabric.core.order import is_order_entry
+from flowfabric.reruns.branches import current_tries
+from flowfabric.task.journal.entries import WAITS_AGAIN, JournalKey, companion_key
+from flowfabric.task.journal.signals import WAIT_ORDINAL_STRIDE
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from flowfabric.contracts.journal import JournalEntry
+    from flowfabric.task.base import TaskBase
+    from flowfabric.task.journal.journal import Journal, JournalCall
+
+log = logging.getLogger("flowfabric.worker")
+
+QUESTION: Final = " question"
+"""The suffix of the journal entries that record the question that a wait shows to people."""
+
+CHANGES_MAX: Final = 3
+"""The maximum number of times per attempt that a question is asked again because its text changed.
+
+Without a limit, workers that run different releases could keep replacing each other's question.
+"""
+RELEASES_MAX: Final = 8
+"""The maximum number of code releases that the journal records as having asked the same question."""
+
+_NO_STEP: Final = re.compile(
+    r"race|quorum|[0-9a-f]{64}|(note '|usage |on_rollback |waitpoint ).*|.*\[\d+\] [a-z ]+"
+)
+
+
+class Asked(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A journal entry that describes a question shown to people. Only a wait's latest entry is in effect.
+
+    Attributes:
+        ordinal: the numeric part of the journal key at which the wait for the answer starts.
+        text: the text shown to people.
+        choices: the label of each choice, with the JSON payload that it sends.
+        attempt: an id of the attempt and of the step tries that enclose the wait.
+        releases: digests of the code releases that have asked this question.
+        input: a digest of the execution's input.
+        published_id: the id of the published waitpoint that the handler passed for this question.
+        changes: the number of times that the question was asked again in this attempt.
+        other: a digest of a different text that the same code produced in this attempt.
+        is_volatile: whether the text differs in every run.
+    """
+
+    ordinal: int
+    text: str = ""
+    choices: tuple[tuple[str, str], ...] = ()
+    attempt: str
+    releases: tuple[str, ...]
+    input: str
+    published_id: str = ""
+    changes: int = 0
+    other: str = ""
+    is_volatile: bool = False
+
+
+class Question:
+    """The question that one call asks, and the questions that earlier runs asked in the same call.
+
+    Args:
+        task: the handler's task.
+        first: the call's journal key.
+        prompt: the question and choices of this run.
+        published_id: the id of the published waitpoint that receives the answer, if any.
+    """
+
+    def __init__(self, task: TaskBase, first: JournalKey, prompt: Prompt, published_id: str = "") -> None:
+        self._task, self._journal, self._first = task, task._journal, first
+        self._name = prompt.signal_name
+        journal, claim = self._journal, task._claim
+        entries = [
+            journal.recorded[companion_key(first, QUESTION, n)] for n in range(journal.count(first, QUESTION))
+        ]
+        self._history: list[Asked] = [journal.value_of(entry, Asked) for entry in entries]
+        series = (claim.execution_id, claim.replay_count, claim.retry_count)
+        # Only a fork can change the input, so the id can stand for an input that must stay hidden.
+        given = claim.execution_id.encode() if task._leased.hides_values else claim.input_payload
+        self._own = Asked(
+            ordinal=first[1],
+            text=prompt.question,
+            choices=tuple((choice.label, choice.payload) for choice in prompt.choices),
+            attempt="/".join(map(str, (*series, *(enclosing.index for enclosing in current_tries())))),
+            releases=(_digest(journal.release),),
+            input=hashlib.blake2b(given, digest_size=8).hexdigest(),
+            published_id=published_id,
+        )
+        self._current = self._history[-1] if self._history else self._own
+        compensations = journal.compensations
+        if compensations.replaying() and compensations.registered - compensations.found.keys():
+            # When a rollback re-runs the handler, use the last question that was answered, even if a newer
+            # question is still open. The handler needs that answer to reach its compensations.
+            answered = [
+                question for question in self._history if (first[0], question.ordinal) in journal.recorded
+            ]
+            self._current = answered[-1] if answered else self._current
+
+    @property
+    def journal_key(self) -> JournalKey:
+        """The journal key of the wait for an answer to the current question."""
+        return self._first[0], self._current.ordinal
+
+    @property
+    def prompt(self) -> Prompt:
+        """The current question, as it was first shown."""
+        choices = tuple(Choice(label=label, payload=payload) for label, payload in self._current.choices)
+        return Prompt(signal_name=self._name, question=self._current.text, choices=choices)
+
+    @property
+    def is_waitpoint_withdrawn(self) -> bool:
+        """Whether the published waitpoint can no longer be used.
+
+        This is the case if links to the waitpoint were sent out for an earlier version of the question.
+        """
+        earlier = (question for question in self._history if question.ordinal < self._current.ordinal)
+        return any(question.published_id == self._own.published_id for question in earlier)
+
+    async def record(self, call: JournalCall, waitpoint_at: Callable[[JournalKey], str]) -> None:
+        """Record a new question, or decide whether a changed question must be asked again.
+
+        Args:
+            call: the waiting call.
+            waitpoint_at: a function that takes the journal key at which a wait started, and returns the id of
+                that wait's open waitpoint.
+        """
+        journal, last, proposed = self._journal, self._current, self._own
+        if journal.compensations.replaying():
+            return
+        begun = unused = current_round(journal, self.journal_key)[0]
+        outcome = None
+        while unused in journal.recorded:
+            outcome, unused = journal.recorded[unused], (unused[0], unused[1] + WAIT_ORDINAL_STRIDE)
+        if not self._history:
+            # No question is recorded yet. If the wait already has an outcome, that outcome was written by an
+            # earlier release.
+            if journal.find(begun, JournalKind.WAIT) is None:
+                await self._task._begin(is_wait=True)
+            await self._note(proposed)
+        elif (proposed.text, proposed.choices) == (last.text, last.choices):
+            if proposed.releases[0] not in last.releases and len(last.releases) < RELEASES_MAX:
+                await self._note(replace(last, releases=last.releases + proposed.releases))
+        elif not (outcome and outcome.timed_out) and await self._is_changed(call, outcome):
+            await self._task._begin(is_wait=True)
+            changed = replace(
+                proposed,
+                # Skip the wait's next unused journal key, because an answer to the old question may be about
+                # to be recorded under that key.
+                ordinal=unused[1] + WAIT_ORDINAL_STRIDE,
+                changes=last.changes + 1 if proposed.attempt == last.attempt else 0,
+                is_volatile=last.is_volatile,
+            )
+            await self._append(changed, withdrawn_question=waitpoint_at(begun))
+            log.info("the question %r has changed, and is asked again", self._name)
+
+    def find(self, journal_key: JournalKey) -> JournalEntry | None:
+        """Look up the wait's outcome in the journal.
+
+        For a question that is asked again, the check for skipped steps is bypassed, since steps may have been
+        recorded after the earlier answer.
+        """
+        look_up = self._journal.find if self.journal_key == self._first else self._journal.get
+        return look_up(journal_key, JournalKind.WAIT)
+
+    async def _is_changed(self, call: JournalCall, answer: JournalEntry | None) -> bool:
+        """Return whether a question whose text has changed in this run must be asked again.
+
+        The module docstring lists the exceptions.
+        """
+        last, proposed = self._current, self._own
+        is_same_attempt, is_same_code = (
+            proposed.attempt == last.attempt,
+            proposed.releases[0] in last.releases,
+        )
+        has_continued = answer is not None and call.was_acted_on(answer)
+        if is_same_attempt and is_same_code:
+            other = _digest((proposed.text, proposed.choices))
+            if last.is_volatile:
+                return False
+            if has_continued or last.changes or last.other not in ("", other):
+                log.warning(
+                    "the question %r differs from run to run, so its original text is kept. Build the text "
+                    "only from the handler's input and the results of steps",
+                    self._name,
+                )
+                await self._note(replace(last, is_volatile=True))
+                return False
+            if not last.other:
+                await self._task._begin(is_wait=True)
+                await self._append(replace(last, other=other))
+                await self._task._give_back()
+            return True
+        if answer is not None and has_continued and proposed.input == last.input:
+            # If the same code wrote the stored event order, this call cannot be removed from that order, so
+            # the earlier answer must remain valid.
+            is_bound = call.listed is not None and call.log is not None and call.log.is_strict
+            # A retry may rely on this approval to repeat a failed step, so a reworded question is asked
+            # again, unless a loop has already moved on to its next question.
+            next_round = companion_key((self._first[0], self._first[1] + 1), QUESTION, 0)
+            is_reworded = not is_same_code and (is_same_attempt or next_round in self._journal.recorded)
+            if is_bound or ((last.is_volatile or is_reworded) and self._has_steps_since(call, answer)):
+                await self._note(replace(proposed, ordinal=last.ordinal, is_volatile=last.is_volatile))
+                return False
+        if is_same_attempt and last.changes >= CHANGES_MAX:
+            log.warning("the question %r has changed too often, and is not asked again", self._name)
+            return False
+        return True
+
+    def _has_steps_since(self, call: JournalCall, answer: JournalEntry) -> bool:
+        """Return whether a step or a child was recorded after an answer. Concurrent branches are ignored."""
+        journal, lineage = self._journal, list(call.branch.lineage())
+        for entry in journal.recorded.values():
+            path = "".join(entry.name.rpartition(" > ")[:2])
+            if (
+                entry.kind is not JournalKind.STEP
+                or entry.recorded_at < answer.recorded_at
+                or entry.ordinal < journal.ordinals.get(entry.name, 0)
+                or is_order_entry(entry.name)
+                or _NO_STEP.fullmatch(entry.name.removeprefix(path))
+            ):
+                continue
+            ancestor = next(branch for branch in lineage if path.startswith(branch.path))
+            below = path.removeprefix(ancestor.path)
+            is_concurrent = ancestor.gate is not None and ancestor.gate.has_line(path)
+            if not below or not (is_concurrent or "] > " in below):
+                return True
+        return False
+
+    async def _note(self, question: Asked) -> None:
+        """Record details of the question without asking it again.
+
+        A dry run skips the write, since it holds no lease.
+        """
+        if self._task._claim.lease_epoch:
+            await self._append(question)
+
+    async def _append(self, question: Asked, *, withdrawn_question: str | None = None) -> None:
+        journal_key = companion_key(self._first, QUESTION, len(self._history))
+        entry = await self._journal.record_value(
+            journal_key, question, Asked, withdrawn_question=withdrawn_question
+        )
+        self._current = self._journal.value_of(self._journal.keep(entry), Asked)
+        self._history.append(self._current)
+
+
+def current_round(journal: Journal, first: JournalKey) -> tuple[JournalKey, int]:
+    """Return the journal key that a wait currently uses, and the number of times that it was restarted."""
+    name, ordinal = first
+    starts = [ordinal]
+    while (name, ordinal) in journal.recorded:
+        if companion_key((name, ordinal), WAITS_AGAIN, 0) in journal.recorded:
+            starts.append(ordinal + WAIT_ORDINAL_STRIDE)
+        ordinal += WAIT_ORDINAL_STRIDE
+    is_not_over = len(starts) > 1 and starts[-1] == ordinal
+    if (
+        journal.repeats_failures
+        and is_not_over
+        and journal.recorded[name, ordinal - WAIT_ORDINAL_STRIDE].timed_out
+    ):
+        # Ignore the last restart, because a rollback must see the timeout that ended the attempt.
+        starts.pop()
+    return (name, starts[-1]), len(starts) - 1
+
+
+def _digest(value: object) -> str:
+    return hashlib.blake2b(ascii(value).encode(), digest_size=8).hexdigest()

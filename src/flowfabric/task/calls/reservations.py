@@ -1,0 +1,466 @@
+"""Budget reservations in a handler: made before a paid call, and settled when the ``reserve`` block ends.
+
+- If a block contains steps or children, they are assumed to make the paid calls. The reservation persists
+  across waits and is settled once. A re-run makes a new reservation only before a step that the earlier
+  reservation cannot cover.
+- A block without steps or children is treated as making the paid call itself, so it is charged every time it
+  runs.
+- The journal records which of these two cases applies to each block, and the block's reservation; see
+  ``BlockState``. A block inside a step writes no entries unless it contains steps.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import uuid
+from collections import Counter
+from contextlib import ExitStack, suppress
+from typing import TYPE_CHECKING, Any, Final, Self
+
+import msgspec
+
+from flowfabric import errors
+from flowfabric.contracts.branches import HeadroomWait
+from flowfabric.contracts.budgets import OnHardLimit
+from flowfabric.contracts.check import check
+from flowfabric.contracts.ids import budget_id_of
+from flowfabric.contracts.journal import JournalKind, RecordStepArgs
+from flowfabric.contracts.limits import NAME_CHARS_MAX
+from flowfabric.contracts.spending import OverLimit, ReserveUsageArgs, SettleUsageArgs
+from flowfabric.engine.ids import new_uuid4
+from flowfabric.reruns.branches import current_branch, current_caller, current_tries, is_inside_step
+from flowfabric.task.journal.entries import companion_key, label_of
+from flowfabric.task.journal.reserved_blocks import enclosing_reservations
+from flowfabric.task.journal.step_values import step_bytes
+from flowfabric.util.arguments import amounts as checked_amounts
+from flowfabric.util.arguments import refusal, require
+
+if TYPE_CHECKING:
+    from flowfabric.task.base import TaskBase
+
+Amounts = dict[str, int]
+
+NAME: Final = "usage (reservation)"
+"""The journal name of a ``task.reserve`` block."""
+STATE: Final = " state"
+"""The suffix of the journal entries that record changes to the state of a ``task.reserve`` block."""
+
+_RESERVATION_IDS: Final = uuid.UUID("3c1f6f0e-7a52-4d0b-9d5e-8a4b2c7e91f3")
+
+
+class BlockState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A journal entry that describes a ``task.reserve`` block. Only a block's latest entry is in effect.
+
+    Attributes:
+        execution_id: the execution that wrote the entry. A fork does not inherit the reservation of the
+            execution that it was forked from.
+        attempt_index: the attempt that wrote the entry.
+        reservation_id: the block's current reservation, or an empty string if it has none.
+        step: the step that is starting under the reservation. If the same step starts again in another
+            attempt, it must have been interrupted.
+        counted: the part of the block's cost that was already charged through earlier reservations.
+        has_raised: whether the block ended with an exception, in which case a retry may report a higher cost.
+    """
+
+    execution_id: str
+    attempt_index: int
+    reservation_id: str = ""
+    step: str = ""
+    counted: Amounts = {}
+    has_raised: bool = False
+
+
+class Reservation:
+    """Amounts that are reserved in budgets while a paid call runs; see ``Task.reserve``."""
+
+    def __init__(self, task: TaskBase, budget: str | None, amounts: Amounts) -> None:
+        if not checked_amounts(amounts, "amounts"):
+            raise refusal("amounts", amounts, "at least one, as in reserve(tokens=4_000)")
+        if budget is not None:
+            require(budget, str, "budget", "the name or id of a budget")
+        self._task, self._journal = task, task._journal
+        self._budget = budget
+        self._amounts = amounts
+        named = task._budget_ids if budget is None else [budget_id_of(task._leased.namespace, budget)]
+        self._accounts: list[str | None] = [*sorted(named), None]
+        """The accounts to reserve in: the sorted budget ids, followed by None for the execution's own limits.
+
+        The fixed order keeps two concurrent reservations from blocking each other.
+        """
+        self._is_open = False
+        self._spent: Amounts = {}
+        self._at_work = ExitStack()
+
+    def settle(self, **amounts: int) -> None:
+        """Set the block's actual cost, which is charged in full when the block ends, even beyond a limit.
+
+        If this method is called again, the later amount for a dimension replaces the earlier amount.
+
+        Raises:
+            InvalidInput: an amount is negative or not an integer.
+            RuntimeError: the method was called outside the block.
+        """
+        if not self._is_open:
+            raise RuntimeError("settle() must be called inside the block of task.reserve()")
+        spent = {**self._spent, **checked_amounts(amounts, "amounts")}
+        check(SettleUsageArgs(execution_id=self._task.execution_id, reservation_id=NAME, spent=spent))
+        self._spent = spent
+
+    async def __aenter__(self) -> Self:
+        await self._enter()
+        self._open()
+        return self
+
+    async def __aexit__(self, raised: type[BaseException] | None, *_: object) -> None:
+        with self._at_work:
+            await self._leave(has_raised=raised is not None)
+
+    # Entering the block
+
+    async def _enter(self) -> None:
+        """Reserve the amounts, unless an earlier run has reserved them for this block's steps."""
+        if self._is_open:
+            raise RuntimeError(
+                "this reservation is in use already; call task.reserve() again for each paid call"
+            )
+        self._load()
+        try:
+            if is_inside_step():
+                await self._enter_in_step()
+            else:
+                await self._enter_outside_steps()
+            if not self._has_steps:
+                # The block itself may make the paid call, so check that the lease is still valid, as a step
+                # does.
+                await self._task._leased.confirm()
+        except BaseException:
+            if self._id != self._inherited_id:
+                # Entering the block failed or was cancelled after the amounts were reserved, so release them.
+                with suppress(errors.FlowFabricError):
+                    await self._settle(self._id, {})
+            raise
+
+    def _load(self) -> None:
+        """Allocate the block's journal key, and load the states that earlier runs recorded for it."""
+        journal = self._journal
+        self._journal_key = journal.next_key(NAME, alike=str(sorted(self._amounts.items())))
+        journal_keys = [
+            self._journal_key,
+            *(
+                companion_key(self._journal_key, STATE, n)
+                for n in range(journal.count(self._journal_key, STATE))
+            ),
+        ]
+        entries = [
+            entry
+            for journal_key in journal_keys
+            if (entry := journal.get(journal_key, JournalKind.STEP)) is not None
+        ]
+        self._states: list[BlockState] = [journal.value_of(entry, BlockState) for entry in entries]
+        self._changes = len(journal_keys) - 1
+        self._level = _step_level()
+        self._spent = {}
+        self._lock = asyncio.Lock()
+        self._has_steps = any(state.step for state in self._states)
+        self._has_results = self._has_begun_steps = False
+        last = self._states[-1] if self._states else self._state()
+        self._counted = last.counted
+        self._id = self._inherited_id = (
+            last.reservation_id if last.execution_id == self._task.execution_id else ""
+        )
+        """The ids of the block's current reservation and of the reservation that an earlier run made."""
+        self._begun = {
+            state.step: state.attempt_index for state in self._states if state.reservation_id == self._id
+        }
+        """The steps that have started under the current reservation, each with its attempt index."""
+
+    async def _enter_in_step(self) -> None:
+        async with self._journal.unjournalled("reserve"):
+            if not self._has_steps:
+                await self._task._begin()
+                await self._reserve(new_uuid4())
+                self._task._spending.note_payment()
+
+    async def _enter_outside_steps(self) -> None:
+        task, journal, claim = self._task, self._journal, self._task._claim
+        async with journal.call(self._journal_key, is_optional=True) as call:
+            await call.raise_stored_failure()
+            entry = journal.find(self._journal_key, JournalKind.STEP)
+            if entry is None:
+                # Earlier releases wrote no journal entries for `reserve` blocks. If an old journal has a
+                # recorded step after this block, the block was already charged.
+                if not (self._has_steps or (journal.run.has_old_names and journal.guard.unreached_steps())):
+                    await task._begin()
+                    await task._spending.until_open()
+                    key = f"{task.idempotency_key}/{label_of(self._journal_key)!a}"
+                    await self._reserve(str(uuid.uuid5(_RESERVATION_IDS, key)))
+                    self._states.append(self._state(reservation_id=self._id))
+                    await journal.record_value(self._journal_key, self._states[-1], BlockState)
+                return
+            call.ended_at(entry.recorded_at, is_wait=False)
+            is_same_attempt = self._states[-1].attempt_index == claim.attempt_index
+            if self._has_steps or (self._id and (is_same_attempt or claim.rollback is not None)):
+                return
+            # The block's code runs again, so it needs a new reservation. In a resumed attempt, the
+            # reservation is granted even if it exceeds a limit, because the handler must take the same code
+            # path as before.
+            self._id = self._inherited_id = ""
+            if not claim.resumed:
+                await task._spending.until_open()
+            await self._reserve(new_uuid4(), is_forced=claim.resumed)
+            if not claim.resumed and claim.rollback is None:
+                await self._record(reservation_id=self._id)
+
+    def _open(self) -> None:
+        """Mark the ``reserve`` block as open.
+
+        This must be called in the thread and context in which the block's body runs.
+        """
+        self._is_open = True
+        enclosing_reservations.set(
+            (*(block for block in enclosing_reservations.get() if block._is_open), self)
+        )
+        self._at_work.enter_context(self._task._run.in_step(current_caller()))
+
+    # The steps in the block
+
+    def _is_around_caller(self) -> bool:
+        """Return whether the calling code is directly in this ``reserve`` block, not in a step inside it."""
+        return self._is_open and self._level == _step_level()
+
+    def _note_result(self) -> None:
+        """Record that a step in the ``reserve`` block returned its result from the journal."""
+        self._has_steps = self._has_results = True
+
+    async def _cover(self, step: str) -> None:
+        """Wait until a reservation is held and recorded for a step that is about to start."""
+        attempt_index = self._task._claim.attempt_index
+        while True:
+            async with self._lock:
+                if self._id and self._begun.get(step, attempt_index) != attempt_index:
+                    await self._settle(self._id, self._worst_case())
+                    self._id = ""
+                headroom = None
+                if not self._id:
+                    self._begun = {}
+                    self._counted = _largest(self._counted, self._spent) if self._has_results else {}
+                    headroom = await self._try_to_reserve(new_uuid4(), self._uncounted(self._amounts))
+                if headroom is None:
+                    await self._record_step(step)
+                    return
+            await self._task._spending.wait_for(headroom)
+
+    async def _record_step(self, step: str) -> None:
+        if step in self._begun:
+            return
+        if not self._has_steps:
+            # This is the block's first step. Earlier runs that died before reaching this step made no paid
+            # call, so release their reservations.
+            for earlier_id in {state.reservation_id: None for state in self._states}:
+                await self._settle("" if earlier_id == self._id else earlier_id, {})
+        self._has_steps = self._has_begun_steps = True
+        await self._record(reservation_id=self._id, step=step, counted=self._counted)
+        self._begun[step] = self._task._claim.attempt_index
+
+    # Leaving the block
+
+    async def _leave(self, *, has_raised: bool) -> None:
+        """Settle the reservation, unless the handler is suspending and a re-run will re-enter the block."""
+        self._is_open = False
+        leased = self._task._leased
+        is_cut_off = has_raised and (leased.is_ending() or bool(self._journal.compensations.replaying()))
+        comes_back = leased.lease.is_given_up or leased.held_back is not None
+        async with self._journal.unjournalled("settle"):
+            if is_cut_off and comes_back and self._is_stored:
+                return
+            if is_cut_off and leased.is_ending() and self._has_steps:
+                leaving = self._stop()
+            else:
+                cost = self._spent if has_raised and not is_cut_off else {**self._amounts, **self._spent}
+                leaving = self._count(cost, has_raised=has_raised, is_cut_off=is_cut_off)
+            await asyncio.shield(leaving)
+
+    async def _stop(self) -> None:
+        """Charge the worst-case cost for an interrupted step, whose actual cost is unknown.
+
+        The block's state is journalled before the reservation is settled, so that the next run never relies
+        on a reservation that no longer exists.
+        """
+        if self._has_begun_steps:
+            with suppress(errors.FlowFabricError):
+                await self._record(counted=self._counted)
+                await self._settle(self._id, self._worst_case())
+
+    async def _count(self, cost: Amounts, *, has_raised: bool, is_cut_off: bool) -> None:
+        """Charge the part of the ``reserve`` block's cost that no earlier run has charged."""
+        may_reserve = not (is_cut_off or self._task._leased.is_ending())
+        is_stored, has_raised_before = self._is_stored, self._states and self._states[-1].has_raised
+        if self._has_steps:
+            more = self._uncounted(cost)
+            if not self._id and has_raised_before and any(more.values()) and may_reserve:
+                await self._try_to_reserve(new_uuid4(), more, is_forced=True)
+                is_stored = True
+            has_run_steps = any(state.step for state in self._states)
+            await self._settle(self._id, more if has_run_steps else {})
+        else:
+            if self._id == self._inherited_id and may_reserve:
+                # The reservation inherited from an earlier run covers that run's cost, so this run needs a
+                # new reservation.
+                await self._settle(self._id, cost)
+                await self._try_to_reserve(new_uuid4(), self._amounts, is_forced=True)
+            await self._settle(self._id, cost)
+            if any(cost.values()):
+                self._task._spending.note_payment()
+        if is_stored and self._task._claim.rollback is None:
+            # If this write fails, a re-run settles the reservation again, which is idempotent.
+            with suppress(errors.FlowFabricError):
+                await self._record(counted=_largest(self._counted, cost), has_raised=has_raised)
+
+    @property
+    def _is_stored(self) -> bool:
+        """Whether the current reservation is in the journal, so that a re-run would inherit it."""
+        return bool(self._id and self._states and self._states[-1].reservation_id == self._id)
+
+    def _uncounted(self, cost: Amounts) -> Amounts:
+        return {name: max(amount - self._counted.get(name, 0), 0) for name, amount in cost.items()}
+
+    def _worst_case(self) -> Amounts:
+        return self._uncounted(_largest(self._amounts, self._spent))
+
+    # Commands to the engine
+
+    async def _reserve(self, reservation_id: str, *, is_forced: bool = False) -> None:
+        """Reserve all amounts. If a budget has too little headroom and its policy is to pause, wait."""
+        while headroom := await self._try_to_reserve(reservation_id, self._amounts, is_forced=is_forced):
+            await self._task._spending.wait_for(headroom)
+
+    async def _try_to_reserve(
+        self, reservation_id: str, amounts: Amounts, *, is_forced: bool = False
+    ) -> HeadroomWait | None:
+        """Try to reserve the amounts in all budgets and in the execution's own limits.
+
+        Return None on success. If a budget has too little headroom and its policy is to pause, release the
+        amounts reserved so far, and return a description of the headroom to wait for.
+
+        Raises:
+            BudgetExceeded: a budget or one of the execution's own limits refused the reservation.
+        """
+        task, tried = self._task, self._accounts[:0]
+        with task._run.in_step(current_caller()):
+            try:
+                for budget_id in self._accounts:
+                    tried.append(budget_id)
+                    command = ReserveUsageArgs(
+                        execution_id=task.execution_id,
+                        fence=task._fence,
+                        reservation_id=reservation_id,
+                        amounts=amounts,
+                        budget_id=budget_id,
+                        known_dimensions_only=self._budget is None,
+                        step=current_step() if budget_id is None else "",
+                        is_lasting=not self._level[1],
+                        is_forced=is_forced,
+                        own_amounts=self._held_around(budget_id),
+                    )
+                    if isinstance(refused := await task._leased.execute(command), OverLimit):
+                        break
+                else:
+                    self._id = reservation_id
+                    return None
+            except BaseException:
+                with suppress(errors.FlowFabricError):
+                    await self._settle(reservation_id, {}, tried)
+                raise
+            await self._settle(reservation_id, {}, tried[:-1])
+        if refused.on_hard_limit is OnHardLimit.CANCEL and budget_id in task._budget_ids:
+            # The budget is about to cancel the execution. Release the lease, so that a failure is not
+            # recorded before the cancellation.
+            await task._give_back()
+        if budget_id is None or refused.on_hard_limit is not OnHardLimit.PAUSE:
+            raise exceeded(refused, is_own=budget_id is None)
+        amount = amounts.get(refused.dimension, 0)
+        return HeadroomWait(budget_id=budget_id, dimension=refused.dimension, amount=amount)
+
+    def _held_around(self, budget_id: str | None) -> Amounts:
+        """Return the amounts that the enclosing ``reserve`` blocks have reserved in a budget.
+
+        A ``budget_id`` of None stands for the execution's own limits.
+        """
+        held: Counter[str] = Counter()
+        for block in enclosing_reservations.get():
+            if block is not self:
+                held.update(block._held_in(budget_id))
+        return dict(held)
+
+    def _held_in(self, budget_id: str | None) -> Amounts:
+        is_held = self._is_open and self._id and budget_id in self._accounts
+        return self._uncounted(self._amounts) if is_held else {}
+
+    async def _settle(
+        self, reservation_id: str, spent: Amounts, accounts: list[str | None] | None = None
+    ) -> None:
+        task = self._task
+        commands = [
+            SettleUsageArgs(
+                execution_id=task.execution_id, reservation_id=reservation_id, spent=spent, budget_id=account
+            )
+            for account in (self._accounts if accounts is None else accounts)
+            if reservation_id
+        ]
+        await asyncio.shield(asyncio.gather(*map(task._leased.execute_unfenced, commands)))
+
+    def _state(self, **fields: Any) -> BlockState:
+        claim = self._task._claim
+        return BlockState(execution_id=claim.execution_id, attempt_index=claim.attempt_index, **fields)
+
+    async def _record(self, **fields: Any) -> None:
+        """Append the ``reserve`` block's new state to the journal.
+
+        The write is attempted even if the handler is being stopped.
+        """
+        leased, state = self._task._leased, self._state(**fields)
+        (name, ordinal), self._changes = (
+            companion_key(self._journal_key, STATE, self._changes),
+            self._changes + 1,
+        )
+        self._states.append(state)
+        value = step_bytes(name, state, BlockState)
+        command = RecordStepArgs(**self._journal.work, name=name, ordinal=ordinal, value=value)
+        execute = leased.execute if self._is_open else leased.execute_unfenced
+        self._journal.keep((await asyncio.shield(execute(command))).entry)
+
+
+def _step_level() -> tuple[int, bool]:
+    """Return the number of steps that enclose the current code, and a flag.
+
+    The flag is True if the code runs inside a step, or is sending a notification for an approval.
+    """
+    return len(current_tries()), is_inside_step()
+
+
+def _largest(first: Amounts, second: Amounts) -> Amounts:
+    return {name: max(first.get(name, 0), second.get(name, 0)) for name in first | second}
+
+
+def exceeded(limit: OverLimit, *, is_own: bool) -> errors.BudgetExceeded:
+    """Build the ``BudgetExceeded`` error to raise in a handler that would exceed a hard limit."""
+    used = f"{limit.current_usage} of {limit.hard_limit} {limit.dimension} are spent or reserved"
+    return errors.BudgetExceeded(
+        f"The limits of {limit.name} leave no room for this amount: {used}. Replay the execution with "
+        "higher limits."
+        if is_own
+        else f"The budget {limit.name!r} leaves no room for this amount: {used}. Increase the budget's "
+        "limit, or wait until the budget resets.",
+        name=limit.name,
+        dimension=limit.dimension,
+        current_usage=limit.current_usage,
+        hard_limit=limit.hard_limit,
+        is_final=True,
+    )
+
+
+def current_step() -> str:
+    """Return the innermost enclosing step as ``name[ordinal]``, or an empty string outside steps."""
+    branch = current_branch()
+    path = branch.path if branch is not None and branch.is_in_step else ""
+    return path[: path.rfind("] > ") + 1][-NAME_CHARS_MAX:]

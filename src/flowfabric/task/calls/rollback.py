@@ -1,0 +1,212 @@
+"""Registering compensations with ``on_rollback``, and executing them in a rollback.
+
+Functions cannot be stored, so the journal records only that a compensation was registered, and when. To
+recover the functions, a rollback re-runs the handler. Recorded calls return their results from the journal,
+and each branch blocks at its first new call. Once all branches are blocked, the handler is cancelled and the
+compensations run as steps, in reverse order.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import functools
+import inspect
+import time
+from typing import TYPE_CHECKING, Any, Final
+
+from flowfabric.contracts.journal import CompensationState, JournalKind
+from flowfabric.contracts.rollback import ClaimCompensationArgs, CompensationLeft
+from flowfabric.reruns.branches import begin_member, is_inside_step, recording
+from flowfabric.reruns.calls import engine_code
+from flowfabric.reruns.threads import run_branch_in_thread, uninterrupted
+from flowfabric.task.calls.steps import require_recordable, run_step
+from flowfabric.task.journal.compensations import Compensation
+from flowfabric.task.journal.entries import JournalKey, companion_key
+from flowfabric.task.journal.exceptions import summary
+from flowfabric.util import arguments
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from flowfabric.task.base import TaskBase
+    from flowfabric.task.journal.gate_log import GateLog
+
+
+RETRIES: Final = 10
+DONE: Final = " done"
+"""The suffix that marks a step in the journal as the execution of a compensation."""
+
+REPLAY_S: Final = 300.0
+"""How long a rollback may re-run the handler in order to reach all registered compensations."""
+GRACE_S: Final = 1.0
+"""How long a rollback lets the handler's re-run continue after it has reached all compensations.
+
+The time is limited because the handler may hang at the point where it was originally cancelled.
+"""
+POLL_S: Final = 0.005
+
+
+async def on_rollback(task: TaskBase, name: str, call: functools.partial[Any]) -> None:
+    """Implement ``Task.on_rollback``. A branch that is being stopped may still register a compensation."""
+    if is_inside_step():
+        raise arguments.refusal(
+            "name", name, "on_rollback outside of steps: a recorded step does not run again"
+        )
+    journal = task._journal
+    compensations, journal_key = journal.compensations, journal.next_key(f"on_rollback {name}")
+
+    async def register(log: GateLog | None) -> None:
+        await journal.save(log)
+        if task.lock is not None:
+            await task._state.copy_to_journal()
+        compensations.registered.add(journal_key)
+        number = len(compensations.registered)
+        await journal.record_value(journal_key, number, int, compensation=CompensationState.REGISTERED)
+        compensations.found[journal_key] = Compensation(name, number, task._options, call)
+
+    async with journal.call(journal_key, is_optional=True) as journal_call:
+        if (entry := journal.get(journal_key, JournalKind.STEP)) is not None:
+            compensations.found[journal_key] = Compensation(
+                name, journal.value_of(entry, int), task._options, call
+            )
+            journal_call.ended_at(entry.recorded_at, is_wait=False)
+            return
+        if compensations.replay is not None and compensations.replay.is_stopped:
+            raise asyncio.CancelledError
+        require_recordable(task, journal_key, int)
+        task._leased.lease.has_compensations = True
+        with recording():
+            await uninterrupted(register(journal_call.log))
+        if journal_call.is_cancel_requested:
+            raise asyncio.CancelledError
+
+
+async def roll_back(task: TaskBase, handler: Callable[[], Any], *, is_async: bool) -> None:
+    """Re-run a handler to collect its compensations, and execute those that have not run yet.
+
+    Raises:
+        ExceptionGroup: some compensations failed permanently or were not found. All others have run.
+    """
+    journal = task._journal
+    compensations = journal.compensations
+    assert compensations.undoing is not None
+    ending = await _replay(task, functools.partial(_call, handler, in_thread=not is_async))
+    task._leased.require()
+    missing: list[JournalKey] = [
+        journal_key
+        for journal_key in sorted(compensations.registered - compensations.found.keys())
+        if companion_key(journal_key, DONE, 0) not in journal.recorded
+    ]
+    journal.guard.require_compensations(missing)
+    journal.root.scopes += (compensations.undoing,)
+    failed: list[tuple[str, Exception]] = []
+    for journal_key, (name, _, options, call) in sorted(
+        compensations.found.items(), key=lambda item: -item[1].number
+    ):
+        if await _is_left_to_others(task, journal_key):
+            continue
+        undoer = task._with(dataclasses.replace(options, retries=options.retries or RETRIES))
+        invoke = None if is_async else run_branch_in_thread
+        try:
+            await run_step(
+                undoer, companion_key(journal_key, DONE, 0), call, invoke=invoke, is_compensation=True
+            )
+        except Exception as error:  # noqa: BLE001 - the other compensations must still run
+            failed.append((name, error))
+    failed += [
+        (
+            journal_key[0],
+            LookupError(
+                "the handler did not register this compensation again when it was re-run "
+                f"for the rollback; the re-run ended with {ending}"
+            ),
+        )
+        for journal_key in missing
+    ]
+    if failed:
+        names = ", ".join(repr(name) for name, _ in failed)
+        raise ExceptionGroup(f"the rollback could not run {names}", [error for _, error in failed])
+
+
+async def _is_left_to_others(task: TaskBase, journal_key: JournalKey) -> bool:
+    """Return whether another execution is responsible for running a compensation.
+
+    A forked execution and its original share the compensations that were registered before the fork.
+    """
+    if task._claim.rollback is None or not task._claim.rollback.is_shared:
+        return False
+    claiming = ClaimCompensationArgs(**task._journal.work, name=journal_key[0], ordinal=journal_key[1])
+    return isinstance(await task._leased.execute(claiming), CompensationLeft)
+
+
+async def _replay(task: TaskBase, handler: Callable[[], Any]) -> str:
+    """Re-run the handler to the end of its journal and cancel it.
+
+    Return a description of how the handler ended, for use in error messages.
+    """
+    journal, gate = task._journal, task._journal.root_log.gate
+    compensations = journal.compensations
+    replay = compensations.replay
+    assert replay is not None
+    ending = "no answer"
+
+    async def run_handler() -> None:
+        nonlocal ending
+        try:
+            await handler()
+            ending = "a result"
+        except BaseException as error:  # noqa: BLE001 - the handler's outcome does not affect the rollback
+            ending = summary(error)
+
+    journal.repeats_failures, gate.fires_timeouts = True, False
+    _ = begin_member(journal.root, replay, "", run_handler(), is_concurrent=False)
+    with engine_code():
+        try:
+            until = time.monotonic() + REPLAY_S
+            while time.monotonic() < until:
+                has_all = compensations.registered <= compensations.found.keys()
+                if not await _is_at_work(task, at_locks=not has_all):
+                    break
+                if replay.recording:
+                    # Time spent writing to the store does not count towards the time limit, so reset the
+                    # deadline.
+                    while replay.recording:  # noqa: ASYNC110 - a counter has no event to wait for
+                        await asyncio.sleep(POLL_S)
+                    until = time.monotonic() + REPLAY_S
+                elif has_all and not gate.is_busy:
+                    until = min(until, time.monotonic() + GRACE_S)
+        finally:
+            gate.close()
+            replay.stop()
+        until = time.monotonic() + GRACE_S
+        while await _is_at_work(task, at_locks=False) and time.monotonic() < until:
+            pass
+    journal.repeats_failures = False
+    return ending
+
+
+async def _is_at_work(task: TaskBase, *, at_locks: bool) -> bool:
+    """Return whether any part of the handler is still busy while a rollback is re-running it.
+
+    If so, sleep briefly before returning. A branch that is storing a compensation is considered busy although
+    it looks idle. Such a write happens if the previous run stopped between a step and its ``on_rollback``.
+    """
+    await task._run.settle()
+    journal = task._journal
+    replay = journal.compensations.replay
+    assert replay is not None
+    is_busy = (
+        replay.recording > 0
+        or journal.root_log.gate.is_busy
+        or task._run.has_busy_branches(at_locks=at_locks)
+    )
+    if is_busy:
+        await asyncio.sleep(POLL_S)
+    return is_busy
+
+
+async def _call(function: Callable[[], Any], *, in_thread: bool) -> None:
+    value = await run_branch_in_thread(function) if in_thread else function()
+    if inspect.isawaitable(value):
+        await value

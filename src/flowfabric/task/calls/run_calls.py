@@ -1,0 +1,415 @@
+"""Journalling a handler's calls to other runs, such as ``ff.submit`` and the methods of ``Run``.
+
+- Each call's result is journalled, so a re-run works even if the other run has since been deleted.
+- A call's effect and its journal entry are committed separately, possibly in different stores. Request ids
+  and the ids of created objects derive from the call's journal key, so it is safe to repeat a call after a
+  crash.
+- A submission to a closed lane waits until the lane reopens, so that closing a lane does not make handlers
+  fail.
+- Earlier releases did not journal these calls, so a call without an entry never counts as a journal mismatch.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import re
+import uuid
+from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+
+import msgspec
+
+from flowfabric import errors
+from flowfabric.client.run_calls import Awaited, CallName, Ended, Open, Sender
+from flowfabric.contracts.journal import JournalKind
+from flowfabric.contracts.limits import JOURNAL_BYTES_MAX
+from flowfabric.contracts.locks import LockInfo
+from flowfabric.contracts.reads import ServerTimeArgs
+from flowfabric.contracts.runs import RunView
+from flowfabric.contracts.words import unknown_words_kept
+from flowfabric.core.coded_payloads import MARKER
+from flowfabric.engine.event_loop import running_loop
+from flowfabric.engine.outages import may_pass
+from flowfabric.reruns.awaits import has_other_work
+from flowfabric.reruns.branches import UNORDERED, Branch, BranchCoroutine
+from flowfabric.reruns.calls import current_call, engine_code
+from flowfabric.reruns.interrupts import LeaseLostInterrupt, freeze_thread
+from flowfabric.reruns.threads import CallingThread
+from flowfabric.task.calls.deadlines import Deadline
+from flowfabric.task.journal.entries import JournalKey, companion_key
+from flowfabric.task.journal.fingerprints import digest_of
+from flowfabric.task.journal.waits import Wait
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Sequence
+
+    from flowfabric.contracts.base import Command
+    from flowfabric.contracts.journal import JournalEntry
+    from flowfabric.task.base import TaskBase
+    from flowfabric.task.journal.journal import JournalCall
+
+T = TypeVar("T")
+
+PART: Final = " part"
+"""The suffix of the entries that hold the parts of a value that is too large for one entry."""
+PART_BYTES: Final = JOURNAL_BYTES_MAX - 4_096
+POLLED_SINCE: Final = " polled since"
+"""The suffix of the entry that records when a wait started polling."""
+
+POLL_MS_MIN: Final = 250
+POLL_MS_MAX: Final = 3_600_000
+POLL_SHARE: Final = 10
+"""The number by which the time waited so far is divided to get the next polling interval.
+
+The interval stays between ``POLL_MS_MIN`` and ``POLL_MS_MAX``. If the handler will most likely be woken by
+the end of an execution, the maximum interval is used from the start.
+"""
+LANE_POLL_MS_MIN: Final = 30_000
+"""The minimum interval between attempts to submit to a closed lane.
+
+The interval is long because a lane may stay closed for a long time and block many handlers.
+"""
+
+_IDS: Final = uuid.UUID("7c1f4d0a-52b9-4e37-9d6c-0e8a3b5f21c4")
+_PLAIN_WORD: Final = re.compile(r"[\w.:{}/@-]{1,80}")
+
+
+class Recorded(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A call's result as stored in the journal.
+
+    The result is encoded as MessagePack, so that a server can find and mask the tokens in it.
+    """
+
+    value: bytes = b""
+    ended_at: int | None = None
+    parts: tuple[int, ...] = ()
+    """The numbers of the journal entries that hold the value in parts, if it is too large for one entry."""
+
+
+class JournalledCalls:
+    """The object that journals one handler run's calls to other runs. It implements ``RunCalls``."""
+
+    def __init__(self, task: TaskBase) -> None:
+        self._task, self._journal = task, task._journal
+        self.loop = task._run.loop
+
+    async def call(
+        self,
+        sender: Sender,
+        name: CallName,
+        perform: Callable[[Sender], Awaitable[T]],
+        returns: Any,
+        arguments: tuple[Any, ...],
+    ) -> T:
+        """Return a call's recorded result, or make the call and record its result."""
+        task, journal = self._task, self._journal
+        if running_loop() is not self.loop:
+            return await self._from_other_loop(lambda: self.call(sender, name, perform, returns, arguments))
+        own_name = _name_of(name)
+        fingerprint = digest_of(own_name, arguments)
+        journal_key = journal.next_key(own_name, alike=f"{fingerprint:x}")
+        if self._is_left_behind():
+            # The call can no longer be journalled. Its ids still derive from the journal key, which prevents
+            # a re-run from repeating the call's effect.
+            return await perform(RepeatableSender(task, journal_key, sender))
+        async with journal.call(journal_key, is_optional=True) as call:
+            entry = journal.get(journal_key, JournalKind.STEP)
+            journal.guard.compare(journal_key, 0 if entry is None else entry.fingerprint, fingerprint)
+            if entry is not None:
+                call.ended_at(entry.recorded_at, is_wait=False)
+                value: T = self._read(entry, returns)[0]
+                return value
+            await call.raise_stored_failure(perform)
+            if self._blocks_old_rollback():
+                return await perform(RepeatableSender(task, journal_key, sender))
+            while True:
+                await task._begin()
+                await journal.leased.confirm()
+                began = self.loop.time()
+                try:
+                    value = await perform(RepeatableSender(task, journal_key, sender))
+                    break
+                except errors.LaneClosed:
+                    await task._begin(is_wait=True)
+                await task._waits.until_over(
+                    Wait(wake_at=await self._next_poll(journal_key, LANE_POLL_MS_MIN))
+                )
+            took_ms = round((self.loop.time() - began) * 1_000)
+            await self._record(journal_key, value, took_ms=took_ms, fingerprint=fingerprint)
+            return value
+
+    async def send(self, sender: Sender, name: CallName, command: Command[T]) -> T:
+        """Journal a call that consists of a single command; see ``call``."""
+        # The registry is imported here because importing it loads all record modules.
+        from flowfabric.core.registry import result_type_of  # noqa: PLC0415
+
+        returns = result_type_of(type(command))
+        return await self.call(
+            sender, name, lambda repeatable: repeatable.execute(command), returns, (command,)
+        )
+
+    async def wait(self, sender: Sender, name: CallName, awaited: Awaited, timeout_ms: int | None) -> Any:
+        """Wait for another run or a flow to end, and journal the outcome."""
+
+        def wait(*, may_leave: bool) -> Awaitable[Any]:
+            journal_key = self._journal.next_key(_name_of(name), alike=f"{timeout_ms} ms")
+            return self.wait_at(journal_key, sender, awaited, timeout_ms, may_leave=may_leave)
+
+        if self._is_left_behind():
+            with engine_code():
+                async with asyncio.timeout(None if timeout_ms is None else timeout_ms / 1_000):
+                    await awaited.wait_here()
+                return cast("Ended", await awaited.look(sender)).unwrap()
+        if running_loop() is self.loop:
+            return await wait(may_leave=True)
+        # The caller is in another event loop, whose timers and tasks are not journalled. If that loop has
+        # timers or other tasks, the handler must stay on its worker, since a suspension would end them.
+        may_leave = not has_other_work(asyncio.get_running_loop())
+        return await self._from_other_loop(lambda: wait(may_leave=may_leave))
+
+    def _is_left_behind(self) -> bool:
+        """Return whether the caller is an asyncio task that has outlived the handler run.
+
+        Such a task may be a background service that the whole process depends on.
+        """
+        run, branch = self._task._run, self._journal.branch()
+        return run.is_over and not branch.is_member and run.is_branch(branch.caller)
+
+    async def wait_at(
+        self,
+        journal_key: JournalKey,
+        sender: Sender,
+        awaited: Awaited,
+        timeout_ms: int | None,
+        *,
+        may_leave: bool = True,
+    ) -> Any:
+        """Return the recorded outcome of a wait for another run, or wait for the outcome and record it."""
+        task, journal = self._task, self._journal
+        async with journal.call(journal_key, is_optional=True) as call:
+            if (entry := journal.get(journal_key, JournalKind.STEP)) is not None:
+                value, ended_at = self._read(entry, awaited.returns)
+                call.ended_at(ended_at or entry.recorded_at)
+                return value
+            await call.raise_stored_failure(awaited.look)
+            sender = RepeatableSender(task, journal_key, sender)
+            if self._blocks_old_rollback():
+                if isinstance(status := await awaited.look(sender), Ended):
+                    return status.unwrap()
+                if timeout_ms is not None:
+                    raise TimeoutError(f"{awaited.what} has not ended in time")
+            await task._begin(is_wait=True)
+            await journal.leased.confirm()
+            deadline = Deadline(task, call, journal_key, timeout_ms, awaited.what)
+            if may_leave:
+                ended = await self._until_ended(journal_key, sender, awaited, deadline)
+            else:
+                ended = await self._until_ended_here(call, sender, awaited, deadline)
+            await deadline.require_met(ended.at)
+            ended_at = ended.at or journal.now_ms
+            call.ended_at(ended_at)
+            await self._record(journal_key, ended.unwrap(), ended_at)
+            return ended.value
+
+    def block(self, make: Callable[[], Awaitable[T]]) -> T:
+        """Await ``make()`` in the worker's event loop, blocking the calling thread until it returns."""
+        try:
+            return CallingThread(self._task._run, self._journal.root).call(lambda _: make())
+        finally:
+            if self._task._leased.lease.is_abandoned:
+                freeze_thread()
+
+    # Waiting for other runs
+
+    async def _until_ended(
+        self, journal_key: JournalKey, sender: Sender, awaited: Awaited, deadline: Deadline
+    ) -> Ended:
+        """Wait for another run to end, without occupying a worker.
+
+        If that run cannot wake the handler, for example because it is in another store, it is polled.
+        """
+        task, journal = self._task, self._journal
+        silent = {None, task.execution_id}
+        """The ids of the executions that must be polled, because their end will not wake the handler."""
+        while isinstance(status := await awaited.look(sender), Open):
+            await task._begin(is_wait=True)
+            instants = [await deadline.start()]
+            waker = None if status.execution_id in silent else status.execution_id
+            if waker is None:
+                instants.append(await self._next_poll(journal_key, POLL_MS_MIN))
+            elif status.may_end_earlier:
+                instants.append(await journal.now() + POLL_MS_MAX)
+            wake_at = min(filter(None, instants), default=None)
+            await task._waits.until_over(Wait(execution_id=waker, wake_at=wake_at))
+            if wake_at is None or journal.now_ms < wake_at:
+                # The wait returned early, so the awaited execution has already ended or is not in this store.
+                silent.add(waker)
+        return status
+
+    async def _next_poll(self, journal_key: JournalKey, least_ms: int) -> int:
+        """Return the time at which to poll next for a change that would not wake the handler by itself."""
+        journal = self._journal
+        now, since = await journal.now(), companion_key(journal_key, POLLED_SINCE, 0)
+        began_at = (journal.recorded.get(since) or await journal.record_sleep(since, 0)).recorded_at
+        return now + min(max((now - began_at) // POLL_SHARE, least_ms), POLL_MS_MAX)
+
+    async def _until_ended_here(
+        self, call: JournalCall, sender: Sender, awaited: Awaited, deadline: Deadline
+    ) -> Ended:
+        """Wait for another run to end, while the handler stays on its worker.
+
+        Other handlers may use this handler's concurrency slot meanwhile.
+        """
+        assert call.log is not None
+        while isinstance(status := await awaited.look(sender), Open):
+            call.log.gate.stop_looking(call)
+            at = await deadline.start()
+            try:
+                async with asyncio.timeout(None if at is None else (at - self._journal.now_ms) / 1_000):
+                    await awaited.wait_here()
+            except TimeoutError:
+                await deadline.expire()
+        return status
+
+    def _blocks_old_rollback(self) -> bool:
+        """Return whether a call without a journal entry must be executed during a rollback.
+
+        Earlier releases did not journal calls to other runs. When a rollback re-runs the handler from such a
+        journal, the handler has to get past the call to reach the remaining compensations.
+        """
+        compensations = self._journal.compensations
+        is_old_replay = self._task._run.has_old_names and compensations.replaying() is not None
+        return is_old_replay and not compensations.registered <= compensations.found.keys()
+
+    async def _from_other_loop(self, make: Callable[[], Awaitable[T]]) -> T:
+        """Make a call on behalf of another event loop, such as ``asyncio.run`` in a sync handler."""
+        if not has_other_work(asyncio.get_running_loop()):
+            return self.block(make)
+        run, parent = self._task._run, self._journal.branch()
+        branch = Branch(run, parent.path, None if parent.is_calling else UNORDERED, parent)
+
+        async def carry_out() -> T:
+            return await make()
+
+        async def as_branch() -> T:
+            current_call.set(None)
+            result: T = await asyncio.create_task(BranchCoroutine(carry_out(), branch, is_concurrent=True))
+            return result
+
+        with engine_code():
+            answer = asyncio.run_coroutine_threadsafe(as_branch(), run.loop)
+        return await asyncio.wrap_future(answer)
+
+    # Recording and reading results
+
+    async def _record(
+        self, journal_key: JournalKey, value: Any, ended_at: int | None = None, **fields: Any
+    ) -> None:
+        """Record a value of any size, splitting a large value across several journal entries.
+
+        Entries that an interrupted earlier write has left behind are skipped.
+        """
+        journal, data = self._journal, msgspec.msgpack.encode(value)
+        if MARKER in data and isinstance(value, RunView):
+            journal.leased.require_decoded(value.result, value.result_encoding)
+        if MARKER in data and isinstance(value, LockInfo):
+            journal.leased.require_decoded(value.state, value.state_encoding)
+        recorded = Recorded(data, ended_at)
+        if len(data) > PART_BYTES:
+            parts = dict(enumerate(range(0, len(data), PART_BYTES), journal.count(journal_key, PART)))
+            for ordinal, offset in parts.items():
+                piece = data[offset : offset + PART_BYTES]
+                await journal.record_result(companion_key(journal_key, PART, ordinal), piece, bytes)
+            recorded = Recorded(ended_at=ended_at, parts=tuple(parts))
+        await journal.record_result(journal_key, msgspec.msgpack.encode(recorded), bytes, **fields)
+
+    def _read(self, entry: JournalEntry, returns: Any) -> tuple[Any, int | None]:
+        """Return a recorded value, and the time at which the awaited run ended."""
+        journal, journal_key = self._journal, (entry.name, entry.ordinal)
+        try:
+            recorded = msgspec.msgpack.decode(journal.value_of(entry, bytes), type=Recorded)
+            parts = [
+                journal.recorded[companion_key(journal_key, PART, ordinal)] for ordinal in recorded.parts
+            ]
+            data = recorded.value or b"".join(journal.value_of(part, bytes) for part in parts)
+            with unknown_words_kept():
+                return msgspec.msgpack.decode(data, type=returns), recorded.ended_at
+        except msgspec.DecodeError:
+            journal.leased.hold_back(f"this release cannot read the recorded result of {entry.name!r}")
+
+
+class RepeatableSender(Sender):
+    """The sender of the commands for one journalled call.
+
+    It retries commands during outages, and derives all request ids and object ids from the call's journal
+    key.
+    """
+
+    __slots__ = ("_base", "_count", "_leased")
+
+    def __init__(self, task: TaskBase, journal_key: JournalKey, sender: Sender) -> None:
+        super().__init__(sender.engine, sender.namespace)
+        self._leased = task._leased
+        # The generated ids increase with the call's ordinal and the item's index. Queues break ties by id, so
+        # submissions made within one millisecond keep their order.
+        self._base = uuid.uuid5(_IDS, f"{task.idempotency_key}/{journal_key[0]!a}").int + (
+            journal_key[1] << 32
+        )
+        self._count = 0
+
+    def execute(self, command: Command[T], *, namespace: str | None = None) -> Awaitable[T]:
+        """Execute a command. The call's n-th command has the same request id in every run."""
+        self._count += 1
+        return self._send(command, namespace or self.namespace, f"{self.uuid()}-{self._count}")
+
+    async def _send(self, command: Command[T], namespace: str, request_id: str) -> T:
+        engine, was_ending = self.engine(), self._leased.is_ending()
+        try:
+            return await self._leased.persist(
+                lambda same_id: engine.execute(command, request_id=same_id, namespace=namespace), request_id
+            )
+        except Exception as error:
+            if may_pass(error) and not was_ending:
+                # The handler was stopped while the command was being retried after a transient error.
+                raise LeaseLostInterrupt("the lease was released or lost during this call") from error
+            raise
+
+    async def execute_many(self, commands: Sequence[Command[T]]) -> list[T | Exception]:
+        """Execute a batch of commands. Those that fail because of an outage are retried one by one."""
+        try:
+            outcomes = await self.engine().execute_many(
+                commands, request_ids=[None] * len(commands), namespace=self.namespace
+            )
+        except Exception as error:  # noqa: BLE001 - the error is the outcome of every command
+            outcomes = [error] * len(commands)
+        for index, outcome in enumerate(outcomes):
+            if isinstance(outcome, Exception) and may_pass(outcome):
+                try:
+                    outcomes[index] = await self.execute(commands[index])
+                except errors.FlowFabricError as refusal:
+                    outcomes[index] = refusal
+        return outcomes
+
+    async def now(self) -> int:
+        """Return the store's time in milliseconds."""
+        return (await self.execute(ServerTimeArgs())).now_ms
+
+    def uuid(self, index: int = 0) -> str:
+        """Return a UUID that is the same in every run.
+
+        The UUID is marked as version 4, because version 5 identifies flows that have an idempotency key.
+        """
+        return str(uuid.UUID(int=(self._base + index) % 2**128, version=4))
+
+
+def _name_of(name: CallName) -> str:
+    """Return a call's journal name.
+
+    Any part of the name that could be mistaken for a branch path is replaced by its digest.
+    """
+    words = [word if _PLAIN_WORD.fullmatch(word) else _digest(word) for word in map(str, name)]
+    return f"ff.{' '.join(words)}"
+
+
+def _digest(text: str) -> str:
+    return hashlib.blake2b(text.encode(errors="surrogatepass"), digest_size=12).hexdigest()

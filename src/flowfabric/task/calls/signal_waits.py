@@ -1,0 +1,294 @@
+"""Waiting for signals in a handler.
+
+A wait is identified in every run by its journal key, from which its waitpoint id is derived. Journal entries
+are immutable, so a wait whose outcome is discarded continues under a new journal key. That happens if:
+
+- the signal could not be decoded;
+- the call was cancelled before it received the signal, which is then returned to the execution's mailbox;
+- the wait timed out, and that failure is retried;
+- the question that the wait shows to people has changed; see ``questions``.
+"""
+
+from __future__ import annotations
+
+import logging
+import uuid
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final
+
+from msgspec.structs import replace
+
+from flowfabric import errors
+from flowfabric.codec import Undecodable
+from flowfabric.contracts.branches import BranchWait
+from flowfabric.contracts.conditions import ByName, ResumeCondition, Single
+from flowfabric.contracts.journal import JournalKind
+from flowfabric.contracts.limits import U32_MAX
+from flowfabric.contracts.policy import TimeoutBehavior
+from flowfabric.contracts.suspensions import (
+    FreshWaitpoint,
+    ResumePolicy,
+    SuspendExecutionArgs,
+    UsePendingWaitpoint,
+    validate_suspend,
+)
+from flowfabric.core.journal_pointer import first_wait_id, journal_pointer
+from flowfabric.engine.ids import new_suspension_id
+from flowfabric.reruns.branches import current_members
+from flowfabric.reruns.calls import AFTER_SIGNALS
+from flowfabric.task.calls.questions import Question, current_round
+from flowfabric.task.journal.entries import WAITS_AGAIN, JournalKey, companion_key
+from flowfabric.task.journal.signals import (
+    WAIT_ORDINAL_STRIDE,
+    SignalTimeout,
+    answer_schema,
+    binding_for,
+    has_type_changed,
+    received,
+    require_fit,
+    unreadable_signal,
+)
+from flowfabric.task.journal.waits import Wait
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from flowfabric.contracts.journal import JournalEntry
+    from flowfabric.contracts.signals import ResumeSignal
+    from flowfabric.contracts.suspensions import Prompt, SuspensionReasonCode, UnreadableSignal
+    from flowfabric.task.base import TaskBase
+    from flowfabric.task.journal.journal import JournalCall
+    from flowfabric.task.journal.signals import PublishedWaitpoint, ReceivedSignal
+
+log = logging.getLogger("flowfabric.worker")
+
+Binding = FreshWaitpoint | UsePendingWaitpoint
+
+TIMEOUT: Final = " timeout"
+"""The suffix of the journal entry that records a wait's deadline."""
+WAITPOINTS: Final = " waitpoints"
+"""The suffix of the entry that records the waitpoint ids that the first run passed to ``suspend``."""
+
+_WAITPOINT_IDS: Final = uuid.UUID("6b5f6f6d-5a0e-4f0e-9a53-0a35c4c3a7c5")
+
+
+async def wait_for_signal(
+    task: TaskBase,
+    name: str,
+    *,
+    timeout_ms: int | None,
+    payload_type: Any,
+    waitpoint: PublishedWaitpoint | None,
+    reason: SuspensionReasonCode,
+    stated_schema: Mapping[str, Any] | None,
+    prompt: Prompt | None,
+) -> ReceivedSignal:
+    """Implement ``Task.wait_for_signal``."""
+    journal = task._journal
+    first = journal.next_key(name)
+    published_id = "" if waitpoint is None else waitpoint.waitpoint_id
+    question = None if prompt is None else Question(task, first, prompt, published_id)
+
+    def binding_at(journal_key: JournalKey, schema: str = "") -> tuple[Binding, str]:
+        key = f"{name}:{first[1]}"
+        is_first = journal_key == (name, 0) and not (task._claim.generation or task._run.has_old_names)
+        own_id = first_wait_id(task.execution_id, name) if is_first else waitpoint_id(task, journal_key, key)
+        published = None if question and question.is_waitpoint_withdrawn else waitpoint
+        return binding_for(published, own_id, key, schema, question.prompt if question else None)
+
+    async with journal.call(first) as call:
+        wait = SignalWait(task, call, first, question)
+        if question is not None:
+            wait.waitpoints = (binding_at(wait.journal_key)[0],)
+            await question.record(call, lambda begun: binding_at(begun)[0].waitpoint_id)
+            wait = SignalWait(task, call, first, question)
+        schema = answer_schema(payload_type, question.prompt if question else None, stated_schema)
+        unreadable: UnreadableSignal | None = None
+        # The same waitpoint is reused after an invalid answer, so that its link accepts a corrected answer.
+        binding, key = binding_at(wait.journal_key, schema)
+        condition = Single(waitpoint_key=key, matcher=ByName(name=name))
+        while wait.journal_key[1] < U32_MAX:
+            entry = await wait.outcome(condition, (binding,), timeout_ms, reason, instead_of=unreadable)
+            for signal in entry.signals:
+                task._leased.require_decoded(signal.payload, signal.payload_encoding)
+            try:
+                if task._leased.has_codecs:
+                    require_fit(entry, schema)
+                return received(entry, name, payload_type)
+            except SignalTimeout as error:
+                call.fails_again(error, companion_key(wait.journal_key, WAITS_AGAIN, 0), entry.recorded_at)
+                raise
+            except Undecodable as error:
+                if call.was_acted_on(entry):
+                    with suppress(Undecodable):
+                        return received(entry, name, payload_type, was_accepted=True)
+                if has_type_changed(entry, schema):
+                    task._leased.hold_back(f"the answer to {name!r} does not fit its type any more: {error}")
+                log.warning("the invalid answer to %r is set aside, and the wait continues: %s", name, error)
+                unreadable = unreadable_signal(entry, error)
+            wait.journal_key = first[0], wait.journal_key[1] + WAIT_ORDINAL_STRIDE
+        raise errors.LimitExceeded(signal=name, answers_of_another_type=U32_MAX // WAIT_ORDINAL_STRIDE)
+
+
+async def suspend(
+    task: TaskBase,
+    name: str,
+    condition: ResumeCondition,
+    waitpoints: tuple[Binding, ...],
+    *,
+    timeout_ms: int | None,
+    timeout_behavior: TimeoutBehavior,
+    resume_policy: ResumePolicy | None,
+    reason: SuspensionReasonCode,
+) -> tuple[ResumeSignal, ...]:
+    """Implement ``Task.suspend``."""
+    journal = task._journal
+    first = journal.next_key(name)
+    async with journal.call(first) as call:
+        wait = SignalWait(task, call, first)
+        if journal.find(wait.journal_key, JournalKind.WAIT) is None:
+            command = SuspendExecutionArgs(
+                **journal.work,
+                suspension_id=new_suspension_id(),
+                waitpoints=waitpoints,
+                resume_condition=condition,
+                resume_policy=resume_policy or ResumePolicy(),
+                reason_code=reason,
+                timeout_at=None if timeout_ms is None else await journal.now() + timeout_ms,
+                timeout_behavior=timeout_behavior,
+                continuation_metadata_pointer=journal_pointer(
+                    JournalKind.WAIT, wait.journal_key[1], first[0]
+                ),
+            )
+            validate_suspend(command)
+            if resume_policy is None and timeout_behavior is TimeoutBehavior.AUTO_RESUME_WITH_TIMEOUT_SIGNAL:
+                waitpoints = await _lasting(task, wait, waitpoints)
+            else:
+                # A resume policy or a special timeout behaviour applies to the whole execution, so this wait
+                # cannot share a suspension with other waits.
+                await task._begin(is_wait=True)
+                await task._waits.until_over(Wait(command=command))
+                await journal.read_again()
+        return (await wait.outcome(condition, waitpoints, timeout_ms, reason)).signals
+
+
+async def _lasting(task: TaskBase, wait: SignalWait, waitpoints: tuple[Binding, ...]) -> tuple[Binding, ...]:
+    """Return the waitpoints with their ids from the first run, since each run may generate new ids."""
+    journal, journal_key = task._journal, companion_key(wait.journal_key, WAITPOINTS, 0)
+    ids = [waitpoint.waitpoint_id for waitpoint in waitpoints]
+    if task._run.has_old_names:
+        ids = [
+            waitpoint_id(task, wait.journal_key, getattr(waitpoint, "waitpoint_key", ""))
+            for waitpoint in waitpoints
+        ]
+    elif any(isinstance(waitpoint, FreshWaitpoint) for waitpoint in waitpoints):
+        if journal_key not in journal.recorded:
+            await task._begin(is_wait=True)
+            await journal.record_note(journal_key, ids)
+        recorded: list[str] = journal.value_of(journal.recorded[journal_key], list[str])
+        ids[: len(recorded)] = recorded
+    return tuple(
+        replace(waitpoint, waitpoint_id=own_id) if isinstance(waitpoint, FreshWaitpoint) else waitpoint
+        for waitpoint, own_id in zip(waitpoints, ids, strict=False)
+    )
+
+
+def waitpoint_id(task: TaskBase, journal_key: JournalKey, key: str) -> str:
+    """Return the id of a wait's waitpoint, which is the same in every run."""
+    return str(uuid.uuid5(_WAITPOINT_IDS, f"{task.idempotency_key}/{journal_key}/{key}"))
+
+
+def note_end(call: JournalCall, entry: JournalEntry) -> None:
+    """Set a wait's end time from its journal entry, so that the wait can be ordered among other events."""
+    moments = [(signal.accepted_at, signal.sequence) for signal in entry.signals]
+    call.ended_at(*max(moments, default=(entry.recorded_at, AFTER_SIGNALS)))
+
+
+class SignalWait:
+    """One call that waits for signals.
+
+    Attributes:
+        journal_key: the journal key at which the outcome is recorded.
+        waitpoints: the waitpoints that receive the signals.
+    """
+
+    def __init__(
+        self, task: TaskBase, call: JournalCall, first: JournalKey, question: Question | None = None
+    ) -> None:
+        self._task, self._journal, self._call, self._question = task, task._journal, call, question
+        first = first if question is None else question.journal_key
+        self.journal_key, rounds = current_round(self._journal, first)
+        self._deadline_key = companion_key(first, TIMEOUT, rounds)
+        self._is_repeated = rounds > 0
+        self.waitpoints: tuple[Binding, ...] = ()
+        self._has_lost = any(member.has_lost for member in current_members())
+        call.on_cancel = self._give_up
+
+    async def outcome(
+        self,
+        condition: ResumeCondition,
+        waitpoints: tuple[Binding, ...],
+        timeout_ms: int | None,
+        reason: SuspensionReasonCode,
+        *,
+        instead_of: UnreadableSignal | None = None,
+    ) -> JournalEntry:
+        """Wait for the journal entry that ends the wait. The handler may be suspended meanwhile."""
+        journal, self.waitpoints = self._journal, waitpoints
+        published = {
+            waitpoint.waitpoint_id for waitpoint in waitpoints if isinstance(waitpoint, UsePendingWaitpoint)
+        }
+        if self._is_repeated:
+            self._task._reopened.update(published)
+        entry = (
+            self._question.find(self.journal_key)
+            if self._question
+            else journal.find(self.journal_key, JournalKind.WAIT)
+        )
+        if entry is None:
+            await self._task._begin(is_wait=True)
+            deadline = journal.recorded.get(self._deadline_key)
+            timeout_at = None
+            if timeout_ms is not None:
+                timeout_at = await journal.now() + timeout_ms if deadline is None else deadline.wake_at
+            signals = BranchWait(
+                name=self.journal_key[0],
+                ordinal=self.journal_key[1],
+                waitpoints=waitpoints,
+                resume_condition=condition,
+                timeout_at=timeout_at,
+                instead_of=instead_of,
+                reopens=not published.isdisjoint(self._task._reopened),
+            )
+            unrecorded = self._deadline_key if deadline is None else None
+            entry = await self._task._waits.until_over(
+                Wait(signals=signals, deadline_key=unrecorded, reason=reason)
+            )
+            assert entry is not None
+        note_end(self._call, entry)
+        return entry
+
+    def _give_up(self) -> None:
+        """Close the waitpoints of a cancelled wait.
+
+        A signal that the wait has already received is returned to the mailbox for the next wait.
+        """
+        gate_log, waits = self._call.log, self._task._waits
+        assert gate_log is not None
+        gate_log.given_up += [
+            waitpoint.waitpoint_id for waitpoint in self.waitpoints if isinstance(waitpoint, FreshWaitpoint)
+        ]
+        # If the journal shows that this branch lost its race, the signal was already returned to the mailbox
+        # when the race's end was recorded.
+        if not self._has_lost and (waits.asking.locked() or self.journal_key in self._journal.recorded):
+            gate_log.cleanups.append(self._return_signals)
+
+    async def _return_signals(self) -> None:
+        async with self._task._waits.asking:
+            entry = self._journal.recorded.get(self.journal_key)
+        if entry is not None and entry.signals and not entry.timed_out:
+            unused = tuple(signal.sequence for signal in entry.signals)
+            await self._journal.record_note(
+                companion_key(self.journal_key, WAITS_AGAIN, 0), unused_signals=unused
+            )
+            self._task._reopened.update(waitpoint.waitpoint_id for waitpoint in self.waitpoints)

@@ -1,0 +1,67 @@
+"""The compensations that a handler has registered, and the re-run in which a rollback collects them."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from flowfabric.contracts.journal import CompensationState
+from flowfabric.reruns.awaits import Join
+from flowfabric.reruns.branches import CancelScope, Member, current_scopes
+from flowfabric.task.journal.entries import JournalKey
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from flowfabric.contracts.journal import JournalEntry
+    from flowfabric.task.journal.step_options import StepOptions
+
+
+class Compensation(NamedTuple):
+    """A compensation registered by one call of ``on_rollback``."""
+
+    name: str
+    number: int
+    options: StepOptions
+    call: functools.partial[Any]
+
+
+class Compensations:
+    """The compensations known to one handler run.
+
+    Attributes:
+        registered: the journal keys of the compensations that any run has registered.
+        found: the compensations that this run has reached.
+        replay: the cancel scope in which a rollback re-runs the handler. None outside a rollback.
+        undoing: the cancel scope in which a rollback runs the compensations. None outside a rollback.
+    """
+
+    def __init__(self, journal: Iterable[JournalEntry], *, is_rollback: bool) -> None:
+        self.registered = {
+            (entry.name, entry.ordinal)
+            for entry in journal
+            if entry.compensation is CompensationState.REGISTERED
+        }
+        self.found: dict[JournalKey, Compensation] = {}
+        self.replay = Member("rollback", 0) if is_rollback else None
+        self.undoing = CancelScope() if is_rollback else None
+
+    def replaying(self) -> Member | None:
+        """Return the cancel scope in which a rollback is re-running the handler.
+
+        Return None if the current code is not part of such a re-run. The re-run may not start any new call.
+        """
+        return None if self.replay is None or self.undoing in current_scopes() else self.replay
+
+
+async def park(replay: Member) -> None:
+    """Block a branch that has reached an unrecorded call while a rollback is re-running the handler.
+
+    The rollback cancels the branch once all branches are blocked.
+    """
+    task = asyncio.current_task()
+    if task is not None and not replay.is_stopped:
+        replay.tasks[task] = None
+        await Join()
+    raise asyncio.CancelledError

@@ -1,0 +1,540 @@
+"""The journal of one handler run, shared by ``Task`` and ``SyncTask``.
+
+Every call to a ``Task`` method has the same life cycle, which ``steps.py`` shows in full:
+
+1. ``next_key`` allocates the call's journal key.
+2. Inside ``async with journal.call(key)``, ``find`` looks up the call's entry.
+3. For a new call, ``begin`` waits until this run has caught up with earlier runs, and then stores the events
+that this run has delivered so far.
+4. The call's outcome is recorded.
+5. Leaving the block returns the outcome to the handler, in the order that the ``Gate`` determines.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import math
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Self
+
+from flowfabric import errors
+from flowfabric.contracts.journal import JournalKind
+from flowfabric.core.order import Flag
+from flowfabric.reruns.awaits import Join
+from flowfabric.reruns.branches import UNORDERED, Branch, Member, Try, active_branch, journal_name
+from flowfabric.reruns.calls import Call, current_call, engine_code, next_tick, shortened
+from flowfabric.reruns.gate import Gate
+from flowfabric.reruns.interrupts import Interrupt, LeaseLostInterrupt
+from flowfabric.task.journal.compensations import Compensations, park
+from flowfabric.task.journal.entries import FAILED, RETRIED, Entries, JournalKey, companion_key, label_of
+from flowfabric.task.journal.exceptions import StepFailure, error_of, failure_of
+from flowfabric.task.journal.failures import Cleanup, Failure, leaves, reasons_of
+from flowfabric.task.journal.gate_log import GateLog
+from flowfabric.task.journal.reserved_blocks import reservations_around
+from flowfabric.task.journal.signals import WAIT_ORDINAL_STRIDE
+from flowfabric.task.journal.versions import JournalGuard
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from flowfabric.contracts.journal import JournalEntry
+    from flowfabric.reruns.branches import BranchingRun
+    from flowfabric.task.journal.deployment import Deployment
+    from flowfabric.task.leases.lease import Lease, LeasedEngine
+
+
+class Journal(Entries):
+    """The journal keys of one handler run, and the order in which their outcomes reach the handler.
+
+    Args:
+        leased: the engine, used under the run's lease.
+        entries: the entries that earlier runs have recorded.
+        run: the handler run. The constructor creates the ``Gate`` that orders the events of the run's root
+            branch.
+        code: the deployment that runs the handler.
+
+    Attributes:
+        claimed_at: the run's start time by the store's clock. In a rollback, the time of the rollback
+            request.
+        release: an id of the code and the handler's version.
+        root_log: the stored event order of the handler's code outside steps.
+        logs: ``root_log``, and the stored event order of each running step that has made calls of its own.
+        leaving: a lock that is held while the lease is being released, since a call that started during the
+            release would not be recorded.
+        has_read_lease: whether code outside steps has read a value that the next lease changes, such as
+            ``task.fence``.
+    """
+
+    has_read_lease = False
+
+    def __init__(
+        self, leased: LeasedEngine, entries: Sequence[JournalEntry], run: BranchingRun, code: Deployment
+    ) -> None:
+        super().__init__(leased, entries)
+        claim = self.claim
+        self.run, self.root = run, run.root
+        self.tracing = code.tracing
+        self.own_names: dict[str, str] = {}
+        """A mapping from journal names, which may be digests, to the names that the handler passed.
+
+        It is filled only if tracing is enabled.
+        """
+        self.claimed_at = self.now_ms if claim.rollback is None else claim.rollback.requested_at
+        self.ordinals: dict[str, int] = {}
+        self.guard = JournalGuard(self, entries, self.ordinals, version=code.version)
+        self.compensations = Compensations(entries, is_rollback=claim.rollback is not None)
+        self.leaving = asyncio.Lock()
+        self.logs: dict[Gate, GateLog] = {}
+        self._broken_hooks = code.broken_hooks
+        self._series = f"{claim.execution_id}/{claim.replay_count}/{claim.retry_count}"
+        self.release = f"{code.release}/{code.version}"
+        self._writer = hashlib.blake2b(f"{self.release}/{self._series}".encode(), digest_size=4).hexdigest()
+        self._used_once: set[str] = set()
+        """The journal names that were used by a call whose order a re-run cannot reproduce.
+
+        A call from a thread pool is an example. Each of these names may be used only once.
+        """
+        self._origins: dict[int, tuple[BaseException, str]] = {}
+        """The exceptions that calls have raised, keyed by ``id()``.
+
+        Each exception is paired with the name of the innermost call that raised it.
+        """
+        self.root.gate = Gate(run, run.task if claim.rollback is None else None)
+        self.root_log = self.log_of(self.root)
+
+    def move_to(self, lease: Lease, new_entries: Sequence[JournalEntry]) -> None:
+        """Continue under the execution's next lease, with the entries that were recorded meanwhile."""
+        self.leased.lease, self.leased.gone = lease, False
+        self._adopt_claim()
+        self.claimed_at = self.now_ms
+        self.recorded.update(((entry.name, entry.ordinal), entry) for entry in new_entries)
+
+    def branch(self) -> Branch:
+        """Return the branch that the calling code runs in.
+
+        Code outside this run's branches gets a new branch, whose calls have no reproducible order.
+        """
+        branch = active_branch.get()
+        if branch is not None and branch.run is self.run:
+            return branch
+        return Branch(self.run, "", UNORDERED, self.root)
+
+    def log_of(self, branch: Branch) -> GateLog:
+        """Return the ``GateLog`` that stores the order of a branch's events.
+
+        A step's log is created by the first call inside the step.
+        """
+        gate = branch.gate
+        assert gate is not None
+        if isinstance(gate.store, GateLog):
+            return gate.store
+        tries = [scope for scope in branch.scopes if isinstance(scope, Try)]
+        self.logs[gate] = GateLog(
+            self,
+            gate,
+            path=label_of(tries[-1].journal_key) if tries else "",
+            writer=self._writer,
+            series="/".join([self._series, *(str(enclosing.index) for enclosing in tries)]),
+            may_diverge=self.guard.may_diverge,
+        )
+        return self.logs[gate]
+
+    # Journal keys
+
+    def next_key(self, name: str, *, alike: str = "") -> JournalKey:
+        """Allocate the journal key for the next use of a name in the calling branch.
+
+        Args:
+            name: the name that the caller gave.
+            alike: a text that is equal for interchangeable uses of the name, such as sleeps of the same
+                duration. If the call has no reproducible order, the text is appended to the name to tell
+                different uses apart.
+
+        Raises:
+            JournalMismatch: the name was already used, and a re-run may make those uses in another order.
+            InvalidInput: the call is inside the transaction of a database step.
+        """
+        branch = self.branch()
+        if branch.is_in_step and any(
+            isinstance(scope, Try) and scope.in_transaction for scope in branch.scopes
+        ):
+            raise errors.InvalidInput(
+                f"{name!r} was called inside the transaction of once(...), which may still roll back and "
+                "must not stay open during a wait. Make the call before or after that step.",
+                field="once",
+            )
+        is_in_order = branch.is_calling
+        if alike and not is_in_order:
+            name = f"{name} {alike}"
+        full_name = journal_name(branch.path, name)
+        ordinal = self.ordinals.get(full_name, 0)
+        if ordinal and not alike and (not is_in_order or full_name in self._used_once):
+            raise errors.JournalMismatch(
+                f"{name!r} is used in several threads or callbacks, and the next run of the handler may "
+                "reach them in a different order. Give each use a name of its own, or use task.map.",
+                name=name,
+            )
+        if not is_in_order:
+            self._used_once.add(full_name)
+        self.ordinals[full_name] = ordinal + 1
+        if self.tracing is not None:
+            self.own_names[full_name] = name
+        for scope in branch.scopes:
+            if isinstance(scope, Try):
+                scope.names.add(full_name)
+        return full_name, ordinal
+
+    def rewind(self, names: set[str]) -> None:
+        """Reset the use counts of these names, so that a step's next try gets the same journal keys."""
+        for name in names:
+            self.ordinals.pop(name, None)
+            self._used_once.discard(name)
+
+    def find(self, journal_key: JournalKey, kind: JournalKind) -> JournalEntry | None:
+        """Return the current call's journal entry, or None if the call is new.
+
+        For a new call, ``begin`` later checks that no recorded step was skipped.
+        """
+        entry = self.get(journal_key, kind)
+        if isinstance(call := current_call.get(), JournalCall):
+            if entry is None:
+                call.new_key = journal_key
+            elif kind is JournalKind.STEP and not call.is_optional:
+                for reservation in reservations_around():
+                    reservation._note_result()
+        return entry
+
+    # Calls
+
+    def call(self, journal_key: JournalKey, *, is_optional: bool = False) -> JournalCall:
+        """Return the context manager for a journalled call.
+
+        If ``is_optional`` is true, a later version of the handler may omit the call.
+        """
+        return JournalCall(self, journal_key, label_of(journal_key), is_optional=is_optional)
+
+    def unjournalled(self, kind: str) -> JournalCall:
+        """Return the context manager for a call without a journal key, such as ``emit``.
+
+        Only the call's position in the event order is stored.
+        """
+        return JournalCall(self, None, kind, is_optional=True)
+
+    async def begin(self, *, is_wait: bool = False) -> None:
+        """Wait until the current call is allowed to perform its side effect or to start waiting.
+
+        When this method returns, all events of earlier runs have been delivered, and all events of this run
+        have been stored.
+
+        Raises:
+            LeaseLostInterrupt: the handler has ended, or another worker is running the execution.
+            HeldBackInterrupt: the code does not match the journal.
+            CancelledError: this branch has lost a race, or the execution is being rolled back.
+        """
+        call = current_call.get()
+        assert isinstance(call, JournalCall)
+        branch, log = call.branch, call.log
+        self.require_unstopped(branch)
+        if log is not None:
+            await log.gate.begin(call.gated, is_wait=is_wait)
+        replay = self.compensations.replaying()
+        if replay or (
+            branch.scopes and any(isinstance(scope, Member) and scope.has_lost for scope in branch.scopes)
+        ):
+            if log is not None:
+                log.gate.stop_looking(call.gated)
+            # Block until this branch is cancelled by the rollback, or by the race or other group that it
+            # belongs to.
+            await (park(replay) if replay else Join())
+        if log is not None:
+            await self._require_fit(call, log.gate, is_wait=is_wait)
+        await self.save(log)
+        if self.run.awaiting_others or self.run.has_lent:
+            await self.run.keep_slot()
+        self.require_unstopped(branch)
+        if self.leased.lease.must_stop:
+            raise asyncio.CancelledError
+        if self.run.is_over:
+            raise LeaseLostInterrupt("this call was made after the handler had ended")
+
+    def require_unstopped(self, branch: Branch) -> None:
+        """Raise if the lease is gone or the branch was stopped, for example because it lost a race."""
+        self.leased.require()
+        if branch.scopes and branch.is_stopped:
+            raise asyncio.CancelledError
+
+    async def save(self, log: GateLog | None) -> None:
+        """Store the events delivered so far in the journal. Raise if the lease is released meanwhile."""
+        while True:
+            if self.leaving.locked():
+                async with self.leaving:
+                    self.leased.require()
+            if log is not None and not log.is_saved:
+                await log.save()
+            if not self.leaving.locked():
+                return
+
+    async def _require_fit(self, call: JournalCall, gate: Gate, *, is_wait: bool) -> None:
+        """Hold the execution back if the code does not match the journal or needs a broken asyncio hook."""
+        journal_key, call.new_key = call.new_key, None
+        # If the handler has run steps in its own threads, the check for skipped steps needs the stored event
+        # order. Nothing else distinguishes those steps from the steps of ordinary branches.
+        is_checked = call.branch.is_calling and not call.branch.is_in_step
+        is_checked = is_checked and (not self._used_once or bool(gate.order.optional))
+        if journal_key is not None and self.guard.has_records and is_checked and not gate.has_history_ready:
+            await self.guard.verify(journal_key, call.branch, is_wait=is_wait)
+        if not self._broken_hooks:
+            return
+        is_concurrent = gate.has_branches or gate.has_missed_timer or gate.order.delivered or gate.order.ahead
+        needed = [
+            name
+            for name in self._broken_hooks
+            if (self.leased.lease.has_compensations if name == "threads" else is_concurrent)
+        ]
+        if needed:
+            self.leased.hold_back(
+                "the handler needs hooks into asyncio that do not work with this worker's Python or event "
+                f"loop: {', '.join(needed)}. Run the worker on a supported Python version, with asyncio's "
+                "event loop or uvloop"
+            )
+
+    # Failures
+
+    def note_origin(self, error: BaseException, name: str) -> None:
+        """Remember which call raised an exception."""
+        self._origins.setdefault(id(error), (error, name))
+
+    def step_of(self, error: BaseException) -> str:
+        """Return the name of the call that raised an exception, its cause or one of its group members."""
+        for leaf in leaves(error):
+            for raised in (leaf, leaf.__cause__):
+                if id(raised) in self._origins:
+                    return self._origins[id(raised)][1]
+        return ""
+
+    async def end_attempt(self, log: GateLog, error: BaseException) -> None:
+        """Record which calls a retry must execute again.
+
+        This method is called after the handler, or a try of a step, has raised an exception.
+        """
+        if not self.leased.is_ending():
+            with engine_code():
+                await log.end_attempt(reasons_of(error, self._origins))
+
+    async def end_run(self) -> None:
+        """Close the waits of failed calls and cancel their children, once the handler has returned.
+
+        Once the handler returns, all of its failures are considered handled.
+        """
+        if self.root_log.has_cleanups:
+            self.root.continued_at = next_tick()
+            with engine_code():
+                await self.root_log.save()
+
+
+class JournalCall(Call):
+    """One ``Task`` call, used as an ``async with`` block.
+
+    Leaving the block waits until the ``Gate`` lets the call return to the handler. A call that is made
+    internally by another call, such as a step of ``map``, is part of that outer call.
+
+    Attributes:
+        log: the log that stores the call's event, or None for an unjournalled call that is not included in
+            the event order.
+        gated: the call that appears in the event order: this call, or the outer call that it is part of.
+        new_key: the call's journal key if the call has no entry yet. It is reset to None when ``begin``
+            checks for skipped steps.
+        failure: the call's failure, if a retry would execute the call again.
+    """
+
+    branch: Branch
+    log: GateLog | None = None
+    new_key: JournalKey | None = None
+    failure: Failure | None = None
+    on_handled: Cleanup | None = None
+    _stored_at: JournalKey | None = None
+    _is_concurrent = False
+
+    def __init__(
+        self, journal: Journal, journal_key: JournalKey | None, key: str, *, is_optional: bool
+    ) -> None:
+        super().__init__(
+            key, journal.branch(), is_journalled=journal_key is not None, is_optional=is_optional
+        )
+        self._journal = journal
+        self._journal_key = journal_key
+
+    @property
+    def gated(self) -> JournalCall:
+        """The call that is listed in the event order: either this call, or the outer call that made it."""
+        return self._outer or self
+
+    async def __aenter__(self) -> Self:
+        journal, branch, outer = self._journal, self.branch, current_call.get()
+        gate = branch.gate
+        assert gate is not None
+        self._outer = outer.gated if isinstance(outer, JournalCall) and outer.log else None
+        self._token = current_call.set(self)
+        if self.is_journalled:
+            journal.run.enter_step(self.task)
+        if self._outer is not None:
+            self.log = self._outer.log
+            return self
+        is_ordered = branch.is_calling
+        if (logs := journal.leased.lease.logs) and self._journal_key in journal.recorded:
+            logs.discard_repeats(gate, may_diverge=journal.guard.has_read_run_state)
+        if self.is_journalled:
+            branch.note_progress()
+        elif gate.store is None or not is_ordered or not gate.line(branch.path).count_call(self.key):
+            return self
+        else:
+            self.key = gate.line(branch.path).next_key(self.key)
+        self.log = journal.log_of(branch)
+        if not is_ordered:
+            # The call comes from a thread pool or a callback. Other code may run concurrently with the call,
+            # and a re-run may omit it.
+            self.is_optional = self._is_concurrent = True
+            gate.add_branch(branch.path, branch.path)
+        gate.enter(self)
+        return self
+
+    async def __aexit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
+        journal, log = self._journal, self.log
+        is_gated = log is not None and self._outer is None
+        # Reset `current_call` before the outcome is delivered. Event loop callbacks then count as handler
+        # code again, so that the `Gate` can detect a cancellation that is about to arrive.
+        with suppress(ValueError):  # the garbage collector may close a coroutine in another context
+            current_call.reset(self._token)
+        try:
+            if isinstance(error, (Interrupt, GeneratorExit)):
+                return
+            self.error = error
+            if error is not None and self._stored_at is not None and not self.is_cancelled:
+                self.fails_with(error)
+            if log is not None and is_gated:
+                await log.gate.deliver(self)
+        finally:
+            self.on_cancel = None  # The callback refers to this call, which would form a reference cycle.
+            if self.is_journalled:
+                journal.run.leave_step(self.task)
+            if log is not None and is_gated:
+                log.gate.leave(self)
+                if self._is_concurrent:
+                    log.gate.remove_branch(self.branch.path, self.branch.path)
+        raised, self.error = self.error, None
+        if raised is not None and self._journal_key is not None:
+            journal.note_origin(raised, self._journal_key[0])
+        if raised is not error:
+            assert raised is not None
+            raise raised
+        if not self.is_delivered:
+            self._report_failure()
+
+    def deliver(self) -> None:
+        """Let the call return to its caller.
+
+        If the call has failed, its failure and its position in the event order are stored together.
+        """
+        super().deliver()
+        if not (self.is_cancelled or isinstance(self.error, Interrupt)):
+            self._report_failure()
+
+    def _report_failure(self) -> None:
+        if self.failure is not None:
+            self.failure.key, self.failure.tick = self.gated.key, next_tick()
+            if self.log is not None and self._outer is None:
+                self.log.add_failure(self.failure)
+
+    def was_acted_on(self, entry: JournalEntry) -> bool:
+        """Return whether an earlier run accepted the answer in a wait's journal entry and continued."""
+        journal = self._journal
+        if (entry.name, entry.ordinal + WAIT_ORDINAL_STRIDE) in journal.recorded:
+            return False
+        if self.listed is not None:
+            return not self.listed.flags & Flag.CANCELLED
+        return self.is_alone and journal.guard.has_unreached_since(entry.recorded_at)
+
+    def remembered(self, value: Any) -> Any:
+        """Return the result that this unjournalled call had in an earlier run.
+
+        If there is no such result, return ``value`` and store it for later runs.
+        """
+        if self.log is None or self.branch.is_in_step:
+            return value
+        self.value = value if self.listed is None or self.listed.value is None else self.listed.value
+        return self.value
+
+    async def raise_stored_failure(self, function: Any = None) -> None:
+        """Raise the failure that an earlier run stored for this call, or prepare to store a new failure.
+
+        Args:
+            function: the step's function, whose variables and imports are searched for the exception's class.
+        """
+        journal, journal_key = self._journal, self._journal_key
+        assert journal_key is not None
+        count = journal.count(journal_key, RETRIED) if journal.recorded else 0
+        self._stored_at = companion_key(journal_key, FAILED, count)
+        entry = journal.recorded.get(self._stored_at)
+        if entry is None and journal.repeats_failures and function is not None:
+            entry = journal.recorded.get(companion_key(journal_key, FAILED, count - 1))
+        if entry is None:
+            return
+        stored: StepFailure = journal.value_of(entry, StepFailure)
+        if stored.cancelled_after_ms is not None:
+            await self.expect_cancellation(stored.cancelled_after_ms)
+            return
+        error = error_of(stored, function, journal.leased.hold_back)
+        self.ended_at(entry.recorded_at, math.inf, is_wait=False)
+        self.fails_again(error, companion_key(journal_key, RETRIED, count), entry.recorded_at, stored.inner)
+        raise error
+
+    async def expect_cancellation(self, after_ms: int) -> None:
+        """Sleep, so that the handler has time to cancel this call as it did in an earlier run.
+
+        The sleep is needed for old journals (store format 2), which do not record the order of events.
+        """
+        assert self.log is not None
+        self.log.gate.stop_looking(self.gated)
+        await asyncio.sleep(1.0 + 2 * after_ms / 1_000)
+
+    def fails_with(self, error: BaseException) -> None:
+        """Mark an exception as this call's failure, to be stored for re-runs.
+
+        ``raise_stored_failure`` must have been called first.
+        """
+        assert self._journal_key is not None
+        assert self._stored_at is not None
+        self.failure = Failure(
+            journal_key=self._journal_key,
+            error=error,
+            branch=self.branch,
+            note=companion_key(self._journal_key, RETRIED, self._stored_at[1]),
+            stored=failure_of(error),
+            stored_at=self._stored_at,
+            on_handled=self.on_handled,
+        )
+
+    def fails_again(
+        self, error: BaseException, note: JournalKey, recorded_at: int, inner_notes: Sequence[JournalKey] = ()
+    ) -> None:
+        """Fail the call with an exception that re-runs reproduce from the journal.
+
+        Re-runs keep raising the exception until a retry writes the marker entry whose key is ``note``.
+        """
+        assert self._journal_key is not None
+        self._stored_at = None
+        self.failure = Failure(
+            journal_key=self._journal_key,
+            error=error,
+            branch=self.branch,
+            note=note,
+            recorded_at=recorded_at,
+            inner_notes=inner_notes,
+            on_handled=self.on_handled,
+        )
+
+
+def waits_label(journal_key: JournalKey) -> str:
+    """Return the label that groups the waits inside a step, so that they are closed when the step ends."""
+    return shortened(label_of(journal_key))

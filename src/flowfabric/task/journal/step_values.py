@@ -1,0 +1,205 @@
+"""Encoding a step's result for the journal, and decoding it into the annotated type."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import typing
+from collections import abc
+from contextlib import suppress
+from types import BuiltinFunctionType, FunctionType, MethodType
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+import msgspec
+
+from flowfabric.codec import Undecodable, Unencodable, decode_result, encode_result, require_size
+from flowfabric.codec.type_hints import (
+    Scope,
+    annotations_of,
+    function_scope,
+    globals_of,
+    model_variables,
+    parts_of,
+    resolve,
+    signature_of,
+    substitute,
+    without_metadata,
+)
+from flowfabric.contracts.limits import JOURNAL_BYTES_MAX
+from flowfabric.handlers import Handler
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from flowfabric.contracts.journal import JournalEntry
+    from flowfabric.task.leases.lease import LeasedEngine
+
+_RUNNERS: Final = {"to_thread": 0, "run_in_executor": 1, "Context.run": 0}
+"""The standard library functions that call a callable argument and have no return annotation.
+
+Each name maps to the position of the callable among the arguments.
+"""
+_RUNNER_MODULES: Final = ("asyncio.", "uvloop.")
+
+_AWAITABLES: Final = (abc.Awaitable, abc.Coroutine)
+
+
+def step_bytes(name: str, value: Any, returns: Any) -> bytes:
+    """Encode a step's result for the journal. Raise an error if a re-run would be unable to decode it."""
+    try:
+        packed = msgspec.msgpack.encode(encode_result(value, returns, name))
+        require_size(packed, JOURNAL_BYTES_MAX, "it")
+    except (Unencodable, Undecodable) as error:
+        raise type(error)(f"the result of step {name!r} cannot be recorded: {error}") from None
+    return packed
+
+
+async def coded_step_bytes(leased: LeasedEngine, name: str, value: Any, returns: Any) -> bytes:
+    """Encode a step's result like ``step_bytes``, and apply the app's codecs. The size counts after them."""
+    try:
+        packed = msgspec.msgpack.encode(await leased.encode(*encode_result(value, returns, name)))
+        require_size(packed, JOURNAL_BYTES_MAX, "it")
+    except (Unencodable, Undecodable) as error:
+        raise type(error)(f"the result of step {name!r} cannot be recorded: {error}") from None
+    return packed
+
+
+def step_value(entry: JournalEntry, returns: Any) -> Any:
+    """Decode the result in a step's journal entry."""
+    return value_from_bytes(entry.value or b"", returns)
+
+
+def value_from_bytes(packed: bytes, returns: Any) -> Any:
+    """Decode a result that ``step_bytes`` has encoded."""
+    data, encoding = msgspec.msgpack.decode(packed, type=tuple[bytes, str])
+    return decode_result(data, encoding, returns)
+
+
+def return_type(function: Callable[..., Any]) -> Any:
+    """Return the type of a call's awaited result, or ``Any`` if it cannot be determined.
+
+    Args:
+        function: the callable, or a ``functools.partial`` with the call's arguments. The arguments determine
+            the type of a call such as ``asyncio.to_thread(quote)``.
+    """
+    call = function
+    while type(function) is not FunctionType:
+        if isinstance(function, functools.partial):
+            function = function.func
+        elif isinstance(function, type):
+            return function
+        elif (inner := _wrapped(function)) is not None:
+            function = inner
+        else:
+            break
+
+    hint = annotations_of(function).get("return", Any)
+    if type(hint) is type:
+        return hint
+    if hint is Any:
+        if (inner := getattr(function, "__wrapped__", None)) is not None:
+            return return_type(inner)
+        if (position := _runner_position(function)) is None:
+            return Any
+        arguments, keywords = _arguments(call)
+        inner, *rest = arguments[position:] or [None]
+        return return_type(functools.partial(inner, *rest, **keywords)) if callable(inner) else Any
+    try:
+        hint, is_generic = _resolved(hint, function)
+    except NameError:
+        return Any
+    return substitute(hint, _type_variables(function, *_arguments(call))) if is_generic else hint
+
+
+def _arguments(call: Any) -> tuple[tuple[Any, ...], dict[str, Any]]:
+    """Return the positional and keyword arguments that a partial passes."""
+    if not isinstance(call, functools.partial):
+        return (), {}
+    arguments, keywords = _arguments(call.func)
+    return (*arguments, *call.args), keywords | call.keywords
+
+
+def _wrapped(function: Any) -> Any:
+    """Return the function that a callable object wraps, or None for a function, method or class."""
+    if isinstance(function, (type, MethodType, BuiltinFunctionType)):
+        return None
+    if isinstance(function, Handler):
+        return function.function
+    # Asgiref's AsyncToSync has no `__wrapped__`, unlike SyncToAsync.
+    if type(function).__name__ == "AsyncToSync":
+        return function.awaitable
+    if "__wrapped__" in getattr(function, "__dict__", ()):
+        return function.__wrapped__
+    call = type(function).__call__
+    return function.__call__ if inspect.isfunction(call) else None
+
+
+def _runner_position(function: Any) -> int | None:
+    name = getattr(function, "__name__", "")
+    if name == "run":
+        return _RUNNERS.get(getattr(function, "__qualname__", ""))
+    is_runner = name in _RUNNERS and (getattr(function, "__module__", "") or "").startswith(_RUNNER_MODULES)
+    return _RUNNERS[name] if is_runner else None
+
+
+def _resolved(annotation: Any, function: Any) -> tuple[Any, bool]:
+    """Return the result type that an annotation names, and whether it depends on the call's arguments."""
+    written = inspect.unwrap(function) if hasattr(function, "__wrapped__") else function
+    module = getattr(written, "__module__", None) or ""
+    try:
+        cached = None if getattr(written, "__type_params__", None) else _in_module(annotation, module)
+    except TypeError:  # an annotation may be unhashable
+        cached = None
+    return cached or _result_type(annotation, function_scope(function, may_import=False))
+
+
+@functools.lru_cache(1_024)
+def _in_module(annotation: Any, module: str) -> tuple[Any, bool] | None:
+    """Resolve an annotation in a module's globals, or return None if it refers to a function's local names.
+
+    The result is cached, because steps run often and resolving is slow.
+    """
+    try:
+        return _result_type(annotation, Scope(globals_of(module)))
+    except NameError:
+        return None
+
+
+def _result_type(annotation: Any, scope: Scope) -> tuple[Any, bool]:
+    hint = _awaited(without_metadata(resolve(annotation, scope)))
+    parts = parts_of(hint)
+    return hint, any(
+        isinstance(part, TypeVar) or part is typing.Self or model_variables(part) for part in parts
+    )
+
+
+def _awaited(hint: Any) -> Any:
+    origin = typing.get_origin(hint)
+    is_awaitable = inspect.isclass(origin) and issubclass(origin, _AWAITABLES)
+    return typing.get_args(hint)[-1] if is_awaitable and typing.get_args(hint) else hint
+
+
+def _type_variables(function: Any, arguments: tuple[Any, ...], keywords: dict[str, Any]) -> dict[Any, Any]:
+    """Infer the values of the type variables in a function's return type from the call's arguments.
+
+    ``Self`` comes from a method's owner, and ``T`` from a parameter annotated ``Callable[..., T]`` or
+    ``type[T]``.
+    """
+    owner = getattr(function, "__self__", None)
+    inferred: dict[Any, Any] = {
+        typing.Self: Any if owner is None else owner if inspect.isclass(owner) else type(owner)
+    }
+    # Ignore invalid arguments here, because calling the function reports them later.
+    with suppress(TypeError, ValueError):
+        call = signature_of(function).bind_partial(*arguments, **keywords)
+        for name, argument in call.arguments.items():
+            annotation = call.signature.parameters[name].annotation
+            if not callable(argument):
+                continue
+            with suppress(NameError):
+                for hint in parts_of(_resolved(annotation, function)[0]):
+                    origin, parts = typing.get_origin(hint), typing.get_args(hint)
+                    result = _awaited(parts[-1]) if origin in (type, abc.Callable) and parts else None
+                    if isinstance(result, TypeVar):
+                        inferred[result] = argument if origin is type else return_type(argument)
+    return inferred

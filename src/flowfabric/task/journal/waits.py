@@ -1,0 +1,517 @@
+"""The coordination of all of a handler's concurrent waits. Every wait goes through this module.
+
+- The handler is suspended and frees its worker when all of its code is waiting. Before that, its events are
+  stored, and so are the deadlines of the asyncio timeouts around its waits.
+- While the handler is still on its worker, each wait is resolved there, so a busy branch never delays another
+  branch's signal or timer.
+- A branch that is busy outside steps can be restarted, so it delays the suspension only for a limited time.
+  The limit is increased each time that such a branch has to be interrupted.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from typing import TYPE_CHECKING, Any, Final
+
+from msgspec.structs import replace
+
+from flowfabric.contracts.branches import (
+    BranchesAnswered,
+    BranchWait,
+    HeadroomWait,
+    QueuedWait,
+    SuspendBranchesArgs,
+)
+from flowfabric.contracts.conditions import ByName, Single
+from flowfabric.contracts.executions import DelayExecutionArgs
+from flowfabric.contracts.limits import AWAITED_EXECUTIONS_MAX, BRANCH_WAITS_MAX
+from flowfabric.contracts.suspensions import (
+    SuspendAlreadySatisfied,
+    SuspendExecutionArgs,
+    SuspensionReasonCode,
+)
+from flowfabric.core.topics import children_topic, ended_topic, execution_topic
+from flowfabric.engine.ids import new_suspension_id
+from flowfabric.engine.notifications.topics import FOREIGN
+from flowfabric.reruns.awaits import Join, State
+from flowfabric.reruns.branches import Member, Try, current_scopes
+from flowfabric.reruns.calls import ENGINE, SLEEP, Timer, current_call
+from flowfabric.reruns.interrupts import ExecutionSuspendedInterrupt, Interrupt
+from flowfabric.task.journal.journal import JournalCall, waits_label
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator
+
+    from flowfabric.contracts.journal import JournalEntry
+    from flowfabric.task.journal.entries import JournalKey
+    from flowfabric.task.journal.gate_log import GateLog
+    from flowfabric.task.journal.journal import Journal
+
+log = logging.getLogger("flowfabric.worker")
+
+POLL_S: Final = 1.0
+"""How often to poll the store while a branch is busy, unless a commit notification arrives first."""
+POLL_S_MIN: Final = 0.02
+"""The minimum interval between polls of the store.
+
+This limit matters when commit notifications arrive constantly, for example while a branch emits frames.
+"""
+
+PATIENCE_S: Final = 300.0
+"""The initial limit on how long a branch that is busy outside steps can delay the handler's suspension."""
+SLEEP_FACTOR: Final = 10
+"""The factor that sets how long a handler sleeps after its suspension has interrupted a busy branch.
+
+The sleep lasts this many times as long as the handler had waited for the branch.
+"""
+LEFT_AT_WORK: Final = "left at work"
+"""The journal name of the sleep that is recorded when a suspension interrupts a busy branch.
+
+After each such sleep, the branch restarts with a longer time limit.
+"""
+
+
+class Wait:
+    """The condition that one call is waiting for.
+
+    Args:
+        wake_at: the time to wait until.
+        signals: the signals to wait for, with their waitpoints.
+        deadline_key: the journal key under which to record the signals' ``timeout_at``, if a re-run may
+            return to this wait.
+        group: the child group to wait for.
+        headroom: the budget headroom to wait for.
+        must_stay: a function that returns whether the handler must keep its worker during the wait.
+        execution_id: an execution, other than a child, whose end to wait for.
+        command: a command with which to release the lease, once the handler can leave its worker.
+        reason: the suspension reason shown to operators.
+        may_end_early: whether the caller checks the condition after the wait, and waits again if needed.
+    """
+
+    def __init__(
+        self,
+        *,
+        wake_at: int | None = None,
+        signals: BranchWait | None = None,
+        deadline_key: JournalKey | None = None,
+        group: int | None = None,
+        headroom: HeadroomWait | None = None,
+        must_stay: Callable[[], bool] | None = None,
+        execution_id: str | None = None,
+        command: SuspendExecutionArgs | DelayExecutionArgs | None = None,
+        reason: SuspensionReasonCode = SuspensionReasonCode.WAITING_FOR_SIGNAL,
+        may_end_early: bool = False,
+    ) -> None:
+        self.wake_at = wake_at
+        self.signals = signals and replace(signals, groups=(*signals.groups, *enclosing_groups()))
+        self.deadline_key = deadline_key
+        self.group = group
+        self.headroom = headroom
+        self.must_stay = must_stay
+        self.execution_id = execution_id
+        self.queued: QueuedWait | None = None
+        """A compact form of this signal wait, which does not open the wait's waitpoint yet.
+
+        This form is sent to the store while the handler has more signal waits than one command can open.
+        """
+        match signals:
+            case BranchWait(resume_condition=Single(matcher=ByName(name=name)), waitpoints=(only,)):
+                self.queued = QueuedWait(
+                    waitpoint_id=only.waitpoint_id, signal_name=name, timeout_at=signals.timeout_at
+                )
+        self.command = command
+        self.reason = reason
+        self.may_end_early = may_end_early or group is not None
+        call = current_call.get()
+        assert isinstance(call, JournalCall)
+        self.call = call.gated
+        self.caller = call.task
+        self.over = Join()
+        self.is_new = True
+
+    @property
+    def needs_store(self) -> bool:
+        """Whether only the store can determine when the wait is over."""
+        return bool(self.signals or self.headroom or self.execution_id) or self.group is not None
+
+    def mark_pending(self) -> None:
+        """Record that the wait is not over yet, so that other events can be delivered first."""
+        was_new, self.is_new = self.is_new, False
+        if was_new and not self.over.done() and self.call.log is not None:
+            self.call.is_waiting = True
+            self.call.log.gate.stop_looking(self.call)
+
+
+def enclosing_groups() -> tuple[str, ...]:
+    """Return the labels of the enclosing groups and steps. A waitpoint closes when any of them ends."""
+    return tuple(
+        scope.group if isinstance(scope, Member) else waits_label(scope.journal_key)
+        for scope in current_scopes()
+        if isinstance(scope, (Member, Try))
+    )[-BRANCH_WAITS_MAX + 1 :]
+
+
+class Waits:
+    """The waits of one handler run.
+
+    Attributes:
+        asking: a lock that is held from the moment the store is asked about the waits until the answers are
+            in the journal.
+        keep: a function that is called when the lease has been released, and returns whether the handler
+            stays in memory. If so, ``resume`` or ``leave`` is called later. None if it never stays.
+    """
+
+    keep: Callable[[], bool] | None = None
+    _is_kept = False
+
+    def __init__(self, journal: Journal) -> None:
+        self.asking = asyncio.Lock()
+        self._journal, self._run, self._leased = journal, journal.run, journal.leased
+        self._waits: dict[Wait, None] = {}
+        self._attending: asyncio.Task[None] | None = None
+        self._patient_since: float | None = None
+        self._stayed_at = -math.inf
+        """The event loop's time at which the waits were last checked without releasing the lease."""
+
+    async def until_over(self, wait: Wait) -> Any:
+        """Wait until ``wait`` is over. If the handler is suspended meanwhile, this call never returns."""
+        self._waits[wait] = None
+        self._run.waiting[wait.caller] += 1
+        self._run.waiting[wait.call.branch.gate] += 1
+        self._run.notify()
+        if not wait.needs_store:
+            wait.mark_pending()
+        self._start_attending()
+        try:
+            outcome = await wait.over
+        finally:
+            self._run.waiting.subtract(wait.caller)
+            self._run.waiting.subtract(wait.call.branch.gate)
+            self._waits.pop(wait, None)
+            wait.call.is_waiting = False
+        if self._run.has_lent:
+            await self._run.keep_slot()
+        return outcome
+
+    def resume(self) -> None:
+        """Look at the waits as a re-run would, because the handler continues under a new lease."""
+        journal = self._journal
+        self._is_kept, self._patient_since, self._stayed_at = False, None, -math.inf
+        for wait in self.pending():
+            entry = wait.signals and journal.recorded.get((wait.signals.name, wait.signals.ordinal))
+            is_due = wait.wake_at is not None and wait.wake_at <= journal.claimed_at
+            wait.is_new, wait.call.is_waiting = True, False
+            if entry or is_due or wait.may_end_early:
+                self._end([(wait, entry)])
+            elif wait.needs_store:
+                journal.root_log.gate.start_looking(wait.call)
+            else:
+                wait.mark_pending()
+        if self.pending():
+            self._start_attending()
+
+    def _start_attending(self) -> None:
+        if self._attending is None or self._attending.done():
+            self._attending = asyncio.create_task(self._attend(), name="flowfabric waits")
+
+    async def _attend(self) -> None:
+        """Resolve the waits as they end, until no wait is left or the handler is suspended."""
+        current_call.set(ENGINE)
+        execution_id = self._journal.claim.execution_id
+        with self._leased.notifier.subscribe(execution_topic(execution_id)) as subscription:
+            self._run.changed = subscription.event
+            while self._waits:
+                await self._run.settle()
+                self._leased.notifier.extend(subscription, _topics_of(self._waits, execution_id))
+                try:
+                    pause_s = await self._look()
+                except Interrupt:
+                    if not self._is_kept:
+                        self.leave()
+                    return
+                except Exception as error:  # noqa: BLE001 - the error is re-raised in the waiting calls
+                    pause_s = self._refuse(error)
+                await (subscription.wait(pause_s * 1_000) if pause_s else asyncio.sleep(0))
+
+    def pending(self) -> list[Wait]:
+        """Return the waits that are not over."""
+        return [wait for wait in self._waits if not wait.over.done()]
+
+    async def _look(self) -> float:
+        """Resolve the waits that are over, or suspend the handler if no branch is busy.
+
+        Returns:
+            The number of seconds until the next check, unless a notification arrives first.
+
+        Raises:
+            Interrupt: the lease was released or lost.
+        """
+        self._leased.require()
+        waits = list(self._waits)
+        if not waits or waits != self.pending():
+            return 0.0
+        instants = [wait.wake_at for wait in waits if wait.wake_at is not None]
+        for gate in self._journal.logs:
+            gate.apply_deadlines()
+        if (patience_s := self._patience_s()) > 0:
+            return await self._stay(waits, patience_s)
+
+        # No event may be delivered between the following writes and the command that releases the lease.
+        for gate_log in list(self._journal.logs.values()):
+            await gate_log.save()
+        instants += await self._record_timers()
+        if self._stayed_at > -math.inf and instants and min(instants) <= await self._journal.now():
+            return await self._stay(waits, POLL_S_MIN)
+        async with self._journal.leaving, self._leased.lease.leaving():
+            is_saved = all(gate_log.is_saved for gate_log in self._journal.logs.values())
+            if waits != self.pending() or not is_saved or self._patience_s() > 0:
+                return 0.0
+            if interrupted := self._run.busy_branch_names():
+                instants.append(await self._come_back(interrupted, await self._journal.now()))
+            alone = next((wait for wait in waits if wait.command is not None), None)
+            if alone is not None and alone.command is not None:
+                outcome: Any = await self._leased.execute(alone.command)
+                if isinstance(outcome, SuspendAlreadySatisfied):
+                    return self._end([(alone, outcome)])
+            elif store_waits := _store_waits(waits):
+                if ended := await self._ask(store_waits, wake_at=min(instants, default=None)):
+                    return self._end(ended)
+            else:
+                await self._leased.execute(
+                    DelayExecutionArgs(
+                        **self._journal.work,
+                        delay_until=min(instants),
+                        source="lease_holder",
+                        is_cached=self._leased.lease.is_cached,
+                    )
+                )
+            self._is_kept = self.keep is not None and self.keep()
+            self._leased.gone = self._leased.lease.is_given_up = True
+            raise ExecutionSuspendedInterrupt
+
+    async def _stay(self, waits: list[Wait], patience_s: float) -> float:
+        """Resolve finished waits and due timers without releasing the lease.
+
+        Return the number of seconds until the next check.
+        """
+        too_early_s = self._stayed_at + POLL_S_MIN - self._run.loop.time()
+        if too_early_s > 0 and not any(wait.is_new for wait in waits):
+            await asyncio.sleep(too_early_s)
+            return 0.0
+        self._stayed_at = self._run.loop.time()
+        store_waits = _store_waits(waits)
+        ended: list[tuple[Wait, JournalEntry | None]] = (
+            await self._ask(store_waits, keep_lease=True) if store_waits else []
+        )
+        if any(wait.over.done() for wait, _ in ended):
+            # The other waits may not have been asked about, so they must not be marked as pending.
+            return self._end(ended)
+        is_idle = not (ended or self._is_gate_busy())
+        if is_idle and self._run.lend_at_locks():
+            await self._record_timers()
+        elif is_idle and any(wait.execution_id or wait.group is not None for wait in waits):
+            self._run.lend_unless_steps_busy()
+        timers = [(timer_log, timer) for timer_log, timer in self._timers() if timer.due_at is not None]
+        instants = [timer.due_at for _, timer in timers]
+        instants += [wait.wake_at for wait in waits]
+        instants += [wait.signals.timeout_at for wait in store_waits if wait.signals]
+        now = await self._journal.now() if any(instants) else 0
+        ended += [(wait, None) for wait in waits if wait.wake_at is not None and wait.wake_at <= now]
+        self._end(ended)
+        for wait in waits:
+            wait.mark_pending()
+        for gate_log, timer in timers:
+            if timer.due_at is not None and timer.due_at <= now:
+                gate_log.gate.ring(timer)
+        pauses_s = [max((instant - now) / 1_000, 0.001) for instant in instants if instant is not None]
+        return 0.0 if ended else min([POLL_S, patience_s, *pauses_s])
+
+    async def _ask(
+        self, waits: list[Wait], *, wake_at: int | None = None, keep_lease: bool = False
+    ) -> list[tuple[Wait, JournalEntry | None]]:
+        """Ask the store which waits are over.
+
+        If no wait is over, release the lease, unless ``keep_lease`` is true. If some waits have been
+        cancelled, return those without asking.
+        """
+        headrooms = {wait.headroom for wait in waits if wait.headroom is not None}
+        store_waits = set(waits)
+        queued = {wait: wait.queued for wait in self.pending() if wait.queued and wait not in store_waits}
+        command = SuspendBranchesArgs(
+            **self._journal.work,
+            suspension_id=new_suspension_id(),
+            waits=tuple(wait.signals for wait in waits if wait.signals is not None),
+            queued=tuple(queued.values()),
+            child_groups=tuple({wait.group: None for wait in waits if wait.group is not None}),
+            headroom=tuple(sorted(headrooms, key=lambda headroom: headroom.amount)[:BRANCH_WAITS_MAX]),
+            executions=tuple({wait.execution_id: None for wait in waits if wait.execution_id})[
+                :AWAITED_EXECUTIONS_MAX
+            ],
+            wake_at=wake_at,
+            reason_code=waits[0].reason,
+            keep_lease=keep_lease,
+            is_cached=self._leased.lease.is_cached,
+        )
+        async with self.asking:
+            # A wait that was cancelled before the lock was taken would never return a signal that it got.
+            if any(wait.over.done() for wait in waits):
+                return [(wait, None) for wait in waits if wait.over.done()]
+            # A single wait needs no journal entry for its deadline, which is stored in the suspension.
+            if not command.is_single_wait:
+                await self._record_deadlines([*waits, *queued])
+            outcome = await self._leased.execute(command)
+            if not isinstance(outcome, BranchesAnswered):
+                return []
+            by_key = {(wait.signals.name, wait.signals.ordinal): wait for wait in waits if wait.signals}
+            ended: list[tuple[Wait, JournalEntry | None]] = [
+                (by_key[entry.name, entry.ordinal], self._journal.keep(entry)) for entry in outcome.entries
+            ]
+        over = {*outcome.child_groups, *outcome.headroom, *outcome.executions}
+        ended += [(wait, None) for wait in waits if over & {wait.group, wait.headroom, wait.execution_id}]
+        due = [wait for wait, queued_wait in queued.items() if queued_wait.waitpoint_id in outcome.due][
+            :BRANCH_WAITS_MAX
+        ]
+        if ended or not due:
+            return ended
+        for wait in due:
+            # Send each deferred wait in its full form only once, so that the recursion ends even if the
+            # wait's signal turns out to be unusable.
+            wait.queued = None
+        return await self._ask(due, keep_lease=True) or await self._ask(
+            waits, wake_at=wake_at, keep_lease=keep_lease
+        )
+
+    async def _record_deadlines(self, waits: list[Wait]) -> None:
+        writes = []
+        for wait in waits:
+            if wait.deadline_key and wait.signals and wait.signals.timeout_at is not None:
+                writes.append(self._journal.record_sleep(wait.deadline_key, wait.signals.timeout_at))
+                wait.deadline_key = None
+        if writes:
+            await asyncio.gather(*writes)
+
+    def _timers(self) -> list[tuple[GateLog, Timer]]:
+        """Return the pending asyncio timers of the handler and its running steps, except those of sleeps."""
+        return [
+            (gate_log, timer)
+            for gate_log in self._journal.logs.values()
+            for timer in gate_log.gate.timers.values()
+            if timer.kind != SLEEP and not timer.is_dormant and gate_log.gate.is_ordering
+        ]
+
+    async def _record_timers(self) -> list[int]:
+        """Record and return the deadlines of the timers whose asyncio tasks are waiting in ``Task`` methods.
+
+        The timers of background tasks that are doing other work are left out, so they do not resume the
+        handler.
+        """
+        run = self._run
+        states = (State.IDLE,) if run.waiting[run.caller] else (State.IDLE, State.LOCK)
+        timers = [
+            (gate_log, timer)
+            for gate_log, timer in self._timers()
+            if timer.task is not None and not timer.task.done() and run.state_of(timer.task) in states
+        ]
+        if new := [(gate_log, timer) for gate_log, timer in timers if timer.due_at is None]:
+            now = await self._journal.now()
+            await asyncio.gather(*(gate_log.record_deadline(timer, now) for gate_log, timer in new))
+        return [timer.due_at for _, timer in timers if timer.due_at is not None]
+
+    def _is_gate_busy(self) -> bool:
+        return any(gate.is_busy for gate in self._journal.logs)
+
+    def _patience_s(self) -> float:
+        """Return how much longer the handler must stay on its worker for a busy step or branch."""
+        run = self._run
+        now = run.loop.time()
+        must_stay = any(wait.must_stay and wait.must_stay() for wait in self._waits)
+        if must_stay or self._is_gate_busy() or run.has_busy_steps() or run.awaiting_others:
+            self._patient_since = now
+            return math.inf
+        # If the handler has compensations, also wait for the threads of cancelled steps. A rollback must not
+        # start while such a thread is still running.
+        own_threads = len(run.threads) + (run.caller is not run.task)
+        has_strays = self._leased.lease.has_compensations and len(run.running_threads) > own_threads
+        if not (has_strays or run.busy_branch_names()):
+            self._patient_since = None
+            return 0.0
+        if self._patient_since is None:
+            self._patient_since = now
+        patience_s: float = PATIENCE_S * 2 ** self._interruption_count()
+        return self._patient_since + patience_s - now
+
+    def _interruption_count(self) -> int:
+        """Return the number of times that the handler has been suspended while branches were busy."""
+        count = 0
+        while (LEFT_AT_WORK, count) in self._journal.recorded:
+            count += 1
+        return count
+
+    async def _come_back(self, interrupted: Iterable[str], now: int) -> int:
+        """Record and return the time at which to resume a handler whose busy branches are interrupted."""
+        count = self._interruption_count()
+        log.warning(
+            "the handler of %s is suspended while %s is still running outside a step; "
+            "that code will start again, so put it into a step",
+            self._journal.claim.execution_id,
+            ", ".join(interrupted),
+        )
+        wake_at = now + int(SLEEP_FACTOR * PATIENCE_S * 2**count * 1_000)
+        return (await self._journal.record_sleep((LEFT_AT_WORK, count), wake_at)).wake_at or wake_at
+
+    def _end(self, ended: Iterable[tuple[Wait, Any]]) -> float:
+        for wait, outcome in ended:
+            if not wait.over.done():
+                wait.over.set_result(outcome)
+                if wait.call.log is not None:
+                    wait.call.log.gate.start_looking(wait.call)
+        return 0.0
+
+    def _refuse(self, error: Exception) -> float:
+        """Fail the waits that are affected by an error from the store.
+
+        If the error names a waitpoint, only the waits on that waitpoint fail. Otherwise all waits fail.
+        """
+        named = getattr(error, "details", {}).get("waitpoint_id")
+        waits = [
+            wait
+            for wait in self._waits
+            if wait.signals and named in [waitpoint.waitpoint_id for waitpoint in wait.signals.waitpoints]
+        ]
+        for wait in waits or self._waits:
+            if not wait.over.done():
+                wait.over.set_exception(error)
+        return 0.0
+
+    def leave(self) -> None:
+        """Stop the handler, because its execution is now suspended or owned by another worker."""
+        self._leased.gone = True
+        for wait in self._waits:
+            if wait.over.done():
+                continue
+            if self._run.is_branch(wait.caller):
+                wait.over.cancel()
+            else:
+                wait.over.set_exception(ExecutionSuspendedInterrupt())
+        self._run.leave()
+        for gate in list(self._journal.logs):
+            gate.close()
+
+
+def _topics_of(waits: Iterable[Wait], execution_id: str) -> Iterator[str]:
+    """Yield the topics of the waits that can end without a change to the handler's own execution."""
+    for wait in waits:
+        if wait.execution_id:
+            yield ended_topic(wait.execution_id)
+        elif wait.group is not None:
+            yield children_topic(execution_id)
+        elif wait.headroom is not None:
+            yield FOREIGN
+
+
+def _store_waits(waits: list[Wait]) -> list[Wait]:
+    """Return the waits to include in one request to the store."""
+    signals = [wait for wait in waits if wait.signals is not None][:BRANCH_WAITS_MAX]
+    return signals + [wait for wait in waits if wait.signals is None and wait.needs_store]

@@ -1,0 +1,22 @@
+"""What a suspended asyncio task counts as, when the worker decides whether its handler may leave."""
+
+import asyncio
+
+import pytest
+
+from flowfabric.reruns.awaits import State, state_of
+
+
+@pytest.mark.parametrize("wrap", [asyncio.shield, asyncio.gather])
+async def test_a_task_is_at_work_from_the_moment_at_which_its_wrapped_future_is_done(wrap):
+    inner = asyncio.get_running_loop().create_future()
+
+    async def wait():
+        await wrap(inner)
+
+    waiting = asyncio.create_task(wait())
+    await asyncio.sleep(0)
+    inner.set_result(None)  # the wrapper learns of it in the next turn of the event loop
+    state = state_of(waiting, lambda _: False, lambda _: False)
+    await waiting
+    assert state is State.WORK

@@ -1,0 +1,133 @@
+"""The hooks into asyncio exist only while a worker runs, do nothing outside handlers, and are verified."""
+
+import asyncio
+
+import pytest
+import uvloop
+
+from flowfabric import FlowFabric, Task
+from flowfabric.reruns import hooks
+from flowfabric.testing import simulate
+from tests.project.tree import ROOT
+from tests.worker.reruns import why
+
+
+def internals(loop):
+    return {
+        "loop": dict(vars(loop)).keys() & {"call_soon", "call_at", "call_later", "run_in_executor", "time"},
+        "factory": loop.get_task_factory(),
+        "patched": [
+            asyncio.Timeout.reschedule,
+            asyncio.TaskGroup._on_task_done,
+            vars(asyncio.tasks).get("set"),
+        ],
+    }
+
+
+@pytest.mark.parametrize("new_loop", [asyncio.new_event_loop, uvloop.new_event_loop])
+def test_they_work_and_go_with_the_last_worker(new_loop):
+    async def main():
+        loop = asyncio.get_running_loop()
+        before = internals(loop)
+        async with FlowFabric("memory://") as ff:
+            run = await ff.submit(ff.handler(lambda: 1, name="one"))
+            assert internals(loop) == before
+            async with ff.worker():
+                async with ff.worker():
+                    await run.result()
+                assert internals(loop) != before
+                assert await hooks.verify() == ()
+        assert internals(loop) == before
+
+    with asyncio.Runner(loop_factory=new_loop) as runner:
+        runner.run(main())
+
+
+async def test_a_simulated_crash_leaves_none_behind(ff):
+    before = internals(asyncio.get_running_loop())
+    async with simulate(ff) as sim:
+        await sim.crash()
+    assert internals(asyncio.get_running_loop()) == before
+
+
+async def test_code_beside_a_handler_gets_what_asyncio_gives(ff):
+    loop, begun, may_end = asyncio.get_running_loop(), asyncio.Event(), asyncio.Event()
+
+    @ff.handler
+    async def order(task: Task):
+        begun.set()
+        await asyncio.gather(task.step("wait", may_end.wait))
+
+    async with ff, ff.worker():
+        run = await ff.submit(order)
+        await begun.wait()
+        coroutine, timer = asyncio.sleep(0), loop.call_later(60, int)
+        task = asyncio.create_task(coroutine)
+        assert (type(task), task.get_coro(), type(timer)) == (asyncio.Task, coroutine, asyncio.TimerHandle)
+        timer.cancel()
+        async with asyncio.timeout(-1) as limit:  # noqa: ASYNC100 - only its handle is looked at
+            assert type(limit._timeout_handler) is asyncio.Handle
+        may_end.set()
+        await run.result()
+
+
+def loop_without(method):
+    """A kind of event loop on which one hook cannot be installed."""
+
+    class Loop(asyncio.SelectorEventLoop):
+        def __setattr__(self, name, value):
+            if name == method:
+                raise AttributeError(name)
+            super().__setattr__(name, value)
+
+    return Loop
+
+
+async def limited(task):
+    async with asyncio.timeout(1):
+        await task.sleep(9)
+
+
+async def undoable(task):
+    await task.on_rollback("undo", int)
+    await task.step("do", asyncio.to_thread, int)
+
+
+@pytest.mark.parametrize(
+    ("method", "name", "needs"),
+    [
+        ("call_soon", "callbacks", lambda task: asyncio.gather(task.step("a", int), task.step("b", int))),
+        ("call_at", "timers", limited),
+        ("run_in_executor", "threads", undoable),
+    ],
+)
+def test_a_worker_names_a_hook_that_does_not_work_and_holds_back_only_work_that_needs_it(
+    caplog, method, name, needs
+):
+    ff = FlowFabric()
+
+    @ff.handler
+    async def simple(task: Task):
+        await task.sleep(9)
+        return await task.step("one", int, 1)
+
+    @ff.handler
+    async def demanding(task: Task):
+        await needs(task)
+
+    async def main():
+        async with simulate(ff) as sim:
+            assert name in caplog.messages[0]
+            assert await (await ff.submit(simple)).result() == 1
+            run = await ff.submit(demanding)
+            await sim.settle()
+            assert await run.state() == "waiting"
+            assert name in await why(sim, run)
+
+    with asyncio.Runner(loop_factory=loop_without(method)) as runner:
+        runner.run(main())
+
+
+def test_the_manual_lists_each():
+    text = (ROOT / "docs" / "contributing" / "internals.md").read_text()
+    assert [name for name in hooks.NAMES if f"| {name} |" not in text] == []
