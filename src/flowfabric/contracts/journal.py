@@ -30,7 +30,9 @@ from flowfabric.contracts.signals import ResumeSignal
 from flowfabric.contracts.words import Word
 
 JOURNAL_FORMAT: Final = 3
-"""The format version of new journals. It determines how a handler's branches are named in journal keys."""
+"""The format of the journals that this release begins. Compare a journal's format with a fixed one only."""
+FORMAT_3: Final = 3
+"""The journal format that introduced the current branch names, start times of steps, and named arguments."""
 
 Ordinal: TypeAlias = Annotated[int, Meta(ge=0, le=U32_MAX)]
 StepValue: TypeAlias = Annotated[bytes, Meta(max_length=JOURNAL_BYTES_MAX)]

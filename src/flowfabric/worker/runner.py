@@ -30,7 +30,7 @@ from flowfabric.contracts.executions import (
     HoldBackExecutionArgs,
     TerminalFailed,
 )
-from flowfabric.contracts.journal import JOURNAL_FORMAT, JournalEntry
+from flowfabric.contracts.journal import FORMAT_3, JournalEntry
 from flowfabric.contracts.limits import RESULT_BYTES_MAX
 from flowfabric.contracts.rollback import BeginRollbackArgs
 from flowfabric.core.rules.shared.transitions import SUSPECT_LOSSES
@@ -416,7 +416,7 @@ class Runner:
                 return await _invoke(handler, arguments, provided, claim)
             run.package = str(getattr(handler.function, "__module__", "")).partition(".")[0]
             run.salt = zlib.crc32(claim.execution_id.encode()) & 0xFFF
-            run.has_old_names = claim.journal_format < JOURNAL_FORMAT
+            run.has_old_names = claim.journal_format < FORMAT_3
             code = Deployment(self._release, handler.version, self._broken_hooks, self._tracing)
             task = Task(leased, claim, entries, run, self._submissions, processes=self.processes, code=code)
             journal = task._journal  # noqa: SLF001 - the runner finalises the task's journal
@@ -506,7 +506,7 @@ def arguments_of(
         Undecodable: the input does not fit the handler's parameters.
     """
     parameters = handler.parameters
-    if has_begun and claim.journal_format < JOURNAL_FORMAT and not (parameters.single or parameters.required):
+    if has_begun and claim.journal_format < FORMAT_3 and not (parameters.single or parameters.required):
         # An earlier release began this run, and gave such a handler no arguments.
         return [], {}
     values = parameters.decode(claim.input_payload, claim.payload_encoding, has_begun=has_begun)

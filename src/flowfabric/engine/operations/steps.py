@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
-from flowfabric.contracts.journal import JOURNAL_FORMAT
+from flowfabric.contracts.journal import FORMAT_3
 from flowfabric.contracts.steps import ReadStepsArgs, RecordedStep, RecordedSteps, StepOrder
 from flowfabric.core.indexes import JOURNAL, scope_of
 from flowfabric.core.records import JournalRecord, key_for
@@ -72,7 +72,7 @@ async def read_steps(engine: Context, args: ReadStepsArgs, envelope: Envelope) -
 async def _scan(engine: Context, execution: Execution, wanted: int | None) -> list[_Step]:
     """Return the steps in their order: all of them, or at least one more than the first ``wanted``."""
     scope = scope_of(execution.execution_id, str(execution.journal_generation))
-    has_start_times = execution.journal_format >= JOURNAL_FORMAT
+    has_start_times = execution.journal_format >= FORMAT_3
     steps: list[_Step] = []
     async for rows in index_pages(engine.store, JOURNAL, scope, PAGE_ENTRIES):
         if wanted is not None and len(steps) > wanted and rows[0][0] > steps[wanted].recorded_at:
