@@ -22,6 +22,7 @@ from flowfabric.stores.memory import MemoryStore
 from flowfabric.stores.postgres import schema as postgres_schema
 from flowfabric.stores.sqlite import SqliteStore
 from flowfabric.stores.sqlite import schema as sqlite_schema
+from flowfabric.stores.urls import store_for
 from flowfabric.stores.valkey import upgrade
 from flowfabric.stores.valkey.client import Client
 from flowfabric.stores.valkey.keys import Shards, row_member
@@ -31,6 +32,7 @@ from flowfabric.testing.dump import all_records, dump
 from flowfabric.testing.harness import TTL_MS, Bed
 from tests import postgres, valkey
 from tests.stores.builders import create
+from tests.stores.formats import connect, lower, url_of
 
 OLD_TIMERS = {
     "delayed_promoter": "due_delay",
@@ -130,10 +132,6 @@ async def old_sqlite(folder, records, layout):
     return SqliteStore(path)
 
 
-def connect(store):
-    return asyncpg.connect(store.settings.url, server_settings={"search_path": store.settings.schema})
-
-
 async def old_postgres(folder, records, layout):
     store = postgres.server().store(folder)
     await postgres_schema.migrate(store.settings, postgres_schema.MIGRATIONS[:layout])
@@ -178,42 +176,12 @@ async def converted(store):
 
 async def format_2(kind, folder, records):
     """A store as format 2 has left it."""
-    if kind == "sqlite":
-        store = SqliteStore(path := str(folder / "work.db"))
-    else:
-        servers = {"postgres": postgres.server, "valkey": valkey.server, "cluster": valkey.cluster}
-        store = servers[kind]().store(folder, **({"shards": 4} if kind == "cluster" else {}))
+    store = store_for(url := url_of(kind, folder))
     await store.open()
     for record in records:
         await create(store, record)
     await store.close()
-    undo = "DELETE FROM migration WHERE number > 5; "
-    if kind == "sqlite":
-        with closing(apsw.Connection(path)) as connection:
-            connection.execute(undo + "ALTER TABLE state RENAME COLUMN clock_peak_ms TO clock_mark_ms")
-            connection.execute("ALTER TABLE state DROP COLUMN notices")
-    elif kind == "postgres":
-        connection = await connect(store)
-        await connection.execute(undo)
-        await connection.execute(
-            "ALTER FUNCTION apply_changes RENAME TO write_commit; "
-            "DROP FUNCTION skip_lost_numbers, next_number, pending_commits, extend_log, number_pending, "
-            "lock_key, require_current, held_keys, check_versions, write_rows, shift_clock; "
-            "UPDATE tick SET number = nextval('version_offset'); "
-            "DROP TABLE pending_commit; DROP SEQUENCE version_offset; "
-            "ALTER TABLE tick DROP removed_version, DROP next_xid, DROP open_xids; "
-            "ALTER TABLE state RENAME clock_skew_ms TO clock_shift_ms; "
-            "ALTER TABLE state DROP server_started_at, DROP table_oid, DROP skipped_events, DROP version_base"
-        )
-        await connection.close()
-    else:
-        with closing(Client(store.settings)) as client:
-            client.open()
-            for shard in Shards(store.settings.prefix, 4 if kind == "cluster" else 1).all:
-                [fields] = await client.read(shard.slot, ("HGETALL", shard.state))
-                old, layout = shard.tag + "shard", () if shard.shard else ("layout", 5)
-                writing = [("HSET", old, *fields, *layout)] if fields else []
-                await client.write(shard.slot, ("DEL", shard.state, old), *writing)
+    await lower(url, 2)
     return store
 
 
@@ -254,7 +222,7 @@ async def test_valkey_shows_programs_of_format_2_a_layout_that_they_refuse(is_ne
     store = valkey.server().store(tmp_path) if is_new else await format_2("valkey", tmp_path, [])
     await converted(store)
     old = Shards(store.settings.prefix, 1).home.tag + "shard"
-    assert valkey.server().ask("HINCRBY", old, "layout", "0") == b":6"
+    assert valkey.server().ask("HINCRBY", old, "layout", "0") == b":7"
     assert b"not an integer" in valkey.server().ask("HINCRBY", old, "commits", "1")
 
 

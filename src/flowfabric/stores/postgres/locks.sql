@@ -6,7 +6,7 @@
 
 -- Waits for the lock on one key. An absent key is locked by a row of version 0, which the caller must not commit.
 -- If the key exists after all, the conflict clause locks its row without changing it.
-CREATE FUNCTION {schema}.lock_key(table_name text, wanted text, seen bigint) RETURNS void
+CREATE OR REPLACE FUNCTION {schema}.lock_key(table_name text, wanted text, seen bigint) RETURNS void
 LANGUAGE plpgsql VOLATILE
 AS $body$
 BEGIN
@@ -31,7 +31,7 @@ END
 $body$;
 
 -- Raises a serialisation failure if one of the keys was written after the transaction's snapshot. Keeps no lock.
-CREATE FUNCTION {schema}.require_current(versions jsonb, timeout_ms integer) RETURNS void
+CREATE OR REPLACE FUNCTION {schema}.require_current(versions jsonb, timeout_ms integer) RETURNS void
 LANGUAGE plpgsql VOLATILE
 SET enable_seqscan = off SET enable_bitmapscan = off SET plan_cache_mode = force_generic_plan SET jit = off
 SET lock_timeout = 0
@@ -45,7 +45,7 @@ END
 $body$;
 
 -- Returns the keys that cannot be locked now. Keeps no lock.
-CREATE FUNCTION {schema}.held_keys(versions jsonb, guards jsonb) RETURNS text[]
+CREATE OR REPLACE FUNCTION {schema}.held_keys(versions jsonb, guards jsonb) RETURNS text[]
 LANGUAGE plpgsql VOLATILE
 SET lock_timeout = 1  -- an insert has no NOWAIT
 AS $body$

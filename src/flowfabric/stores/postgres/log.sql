@@ -2,7 +2,7 @@
 
 -- Draws from the sequence with its owner's rights, because a grant on all tables does not include sequences.
 -- Every name is qualified, so the caller's search path has no influence.
-CREATE FUNCTION {schema}.next_number() RETURNS bigint
+CREATE OR REPLACE FUNCTION {schema}.next_number() RETURNS bigint
 LANGUAGE plpgsql VOLATILE SECURITY DEFINER
 AS $body$ BEGIN RETURN pg_catalog.nextval($name${schema}.version_offset$name$::pg_catalog.regclass); END $body$;
 
@@ -14,7 +14,7 @@ AS $body$ BEGIN RETURN pg_catalog.nextval($name${schema}.version_offset$name$::p
 -- leap that was lost. Only if the clock is behind the counters do they leap by a fixed distance.
 --
 -- Every function that uses a counter calls this one first, so none can be running during a leap.
-CREATE FUNCTION {schema}.skip_lost_numbers() RETURNS void
+CREATE OR REPLACE FUNCTION {schema}.skip_lost_numbers() RETURNS void
 LANGUAGE plpgsql VOLATILE
 SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off
 AS $body$
@@ -48,7 +48,7 @@ $body$;
 
 -- The visible rows of `pending_commit`. They can only be from transactions that had not ended when the log was
 -- last extended. Searching by these ids avoids the deleted rows that a dump or an open transaction keeps alive.
-CREATE FUNCTION {schema}.pending_commits(next_xid xid8, open_xids xid8[])
+CREATE OR REPLACE FUNCTION {schema}.pending_commits(next_xid xid8, open_xids xid8[])
 RETURNS TABLE (address tid, place bigint, has_events boolean)
 LANGUAGE sql STABLE
 AS $body$
@@ -62,7 +62,7 @@ $body$;
 --
 -- `is_complete` is false if there were too many pending commits for one call. `own` is then not appended.
 -- The other results are the high-water marks of all commits in the log.
-CREATE FUNCTION {schema}.extend_log(
+CREATE OR REPLACE FUNCTION {schema}.extend_log(
     own {schema}.pending_commit, step_back_ms_max bigint,
     OUT is_complete boolean, OUT seen_mark_ms bigint, OUT highest_removed bigint
 )
@@ -116,7 +116,7 @@ $body$;
 
 -- Numbers the commits that are pending now, for a reader of the log. Returns false if it must be called again.
 -- Under load, the holder of the log's lock has usually numbered them by the time that the lock is free.
-CREATE FUNCTION {schema}.number_pending(timeout_ms integer) RETURNS boolean
+CREATE OR REPLACE FUNCTION {schema}.number_pending(timeout_ms integer) RETURNS boolean
 LANGUAGE plpgsql VOLATILE
 SET enable_seqscan = off SET enable_bitmapscan = off SET plan_cache_mode = force_generic_plan SET jit = off
 SET lock_timeout = 0
@@ -140,10 +140,10 @@ END
 $body$;
 
 -- Shifts the clock and forgets its marks, for tests. The log's lock keeps the rows from being moved or replaced.
-CREATE FUNCTION {schema}.shift_clock(offset_ms bigint) RETURNS void
+CREATE OR REPLACE FUNCTION {schema}.shift_clock(offset_ms bigint) RETURNS void
 LANGUAGE sql VOLATILE
 AS $body$
-    UPDATE {schema}.state SET clock_skew_ms = offset_ms;
+    UPDATE {schema}.state SET clock_delta_ms = offset_ms;
     SELECT pg_advisory_xact_lock(1181511496, pg_typeof(NULL::{schema}.tick)::oid::integer);
     UPDATE {schema}.pending_commit SET mark_ms = 0;
     UPDATE {schema}.tick SET mark_ms = 0;

@@ -1,7 +1,7 @@
 -- This file is part of a migration, and so of its checksum: a change to it is a new migration.
 
 -- The head of one queue. The first row of the answer has no member, and says how many others have reservations.
-CREATE FUNCTION {schema}.take(
+CREATE OR REPLACE FUNCTION {schema}.take(
     queue text, after_sort bigint, after_member text, wanted integer, records integer, asker text,
     reserved_ms integer, bytes_max integer
 ) RETURNS TABLE (sort bigint, member text, version bigint, data bytea, input_version bigint, input bytea)

@@ -88,7 +88,7 @@ class Statements:
         tick = f"(SELECT * FROM {schema}.tick ORDER BY number DESC LIMIT 1)"
         now = f"FROM {tick} AS tick, {schema}.state"
         later_marks = f"SELECT max(mark_ms) FROM {schema}.pending_commit WHERE mark_ms > tick.mark_ms"
-        times = f"greatest(mark_ms, ({later_marks})), clock_skew_ms, {_CLOCK_MS}"
+        times = f"greatest(mark_ms, ({later_marks})), clock_delta_ms, {_CLOCK_MS}"
         pending = f"FROM {schema}.pending_commits(next_xid, open_xids)"
         has_pending_events = f"EXISTS (SELECT {pending} WHERE has_events OFFSET 0)"
         self._pending_flag: Final = f"SELECT NULL, NULL FROM {tick} AS tick WHERE {has_pending_events}"
@@ -108,7 +108,7 @@ class Statements:
             f"SELECT coalesce(sum(upper(gap) - lower(gap)), 0) FROM {schema}.state, "
             "unnest(skipped_events * int8multirange(int8range(trimmed_event, NULL, '()'))) AS gap"
         )
-        self.write_commit: Final = f"SELECT * FROM {schema}.apply_changes($1::text::jsonb, $2)"
+        self.write_commit: Final = f"SELECT * FROM {schema}.commit_records($1::text::jsonb, $2)"
         # Use a single statement, so that all rows come from one snapshot. The clock row is last, so that the
         # clock is read after the records.
         clock = f"SELECT NULL, NULL, NULL, {times}, {_IS_CURRENT} {now}"

@@ -21,7 +21,7 @@ Tables and functions:
   and the highest version that was removed. Its row is replaced instead of updated. The newest row is then
   always at the top of the index, even while a long transaction such as a dump keeps old rows alive.
 - ``pending_commit`` holds the commits that are not in the log yet; see ``log.sql``.
-- The function ``apply_changes`` applies a whole commit in one statement; see ``commits.sql``.
+- The function ``commit_records`` applies a whole commit in one statement; see ``commits.sql``.
 
 Text is compared bytewise (``COLLATE "C"``), as in the other stores. Keys are stored with the partition tag at
 the end (see ``stores/keys.py``).
@@ -216,6 +216,17 @@ END $body$;
 DROP FUNCTION IF EXISTS {schema}.commit_changes, {schema}.skip_lost_numbers, {schema}.take;
 """
 
+# The renamed column fails every load of an older FlowFabric version, and a commit that is already waiting for
+# the migration. The renamed function fails its later commits, which may need no load. The functions are then
+# replaced instead of dropped, so that roles keep their rights.
+_FORMAT_4: Final = """
+ALTER TABLE {schema}.state RENAME clock_skew_ms TO clock_delta_ms;
+DO $body$ BEGIN
+    ALTER FUNCTION {schema}.apply_changes RENAME TO commit_records;
+EXCEPTION WHEN undefined_function THEN  -- only stores that were in format 3 have it
+END $body$;
+"""
+
 _FUNCTIONS: Final = "".join(
     files(__package__).joinpath(f"{name}.sql").read_text(encoding="utf-8")
     for name in ("log", "locks", "commits", "queues")
@@ -254,7 +265,15 @@ MIGRATIONS: Final = (
         _COUNTER_OWNER,
         replaced="c45561f6c08a4fb111dd65914545e74ff87ec60b8b5dc5f432666074536643b4",
     ),
-    Migration(8, "commits that lock only their own records", _KEY_LOCKS + _FUNCTIONS),
+    Migration(
+        8,
+        "commits that lock only their own records",
+        _KEY_LOCKS,
+        replaced="4b355523cbf56f892eef3fe6ef9a0d121738ed9f22d3a2b62e488299dae3157f",
+    ),
+    Migration(
+        9, "format 4: journal entries with roles, which older programs would drop", _FORMAT_4 + _FUNCTIONS
+    ),
 )
 
 # Running processes lock these two tables in either order. Waiting for one while holding the other could

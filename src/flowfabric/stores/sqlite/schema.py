@@ -170,6 +170,11 @@ ALTER TABLE state RENAME COLUMN clock_mark_ms TO clock_peak_ms;
 ALTER TABLE state ADD COLUMN notices TEXT NOT NULL DEFAULT '';
 """
 
+# The column is renamed again, for the same reason.
+_FORMAT_4: Final = """
+ALTER TABLE state RENAME COLUMN clock_peak_ms TO clock_latest_ms;
+"""
+
 MIGRATIONS: Final = (
     Migration(1, "records, indexes, events and frames", _FIRST_TABLES),
     Migration(2, "events by namespace, and a log that is trimmed", _FEEDS),
@@ -177,6 +182,7 @@ MIGRATIONS: Final = (
     Migration(4, "one row for an execution", _EXECUTIONS),
     Migration(5, "small flows in one record, which older programs cannot read", "SELECT 1;"),
     Migration(6, "format 3: journals and rollbacks that older programs would get wrong", _FORMAT_3),
+    Migration(7, "format 4: journal entries with roles, which older programs would drop", _FORMAT_4),
 )
 
 _MIGRATION_TABLE: Final = (

@@ -52,7 +52,7 @@ class Keys:
         """The cluster slot of all keys in this shard."""
         tag = f"{{{hashed}}}"
         self.tag: Final = tag
-        self.state: Final = f"{tag}shard_state"
+        self.state: Final = f"{tag}state_4"
         """The key of the hash that holds the shard's state.
 
         The hash holds the commit, event and trim counters, the latest time seen by a commit, the clock

@@ -19,6 +19,7 @@ from flowfabric.stores.valkey.upgrade import (
     EARLIER_STATES,
     FORMAT_1_LAYOUT,
     FORMAT_2_STATE,
+    FORMAT_3_STATE,
     LAYOUT,
     move_state,
     upgrade,
@@ -181,7 +182,7 @@ async def prepare(client: Client, *, allow_clock_offset: bool) -> Shards:
     reading = ("HMGET", home.state, "layout", "shards", "clock_offset_ms")
     [[layout, shards, offset_ms]] = await client.read(home.slot, reading)
     if layout is None:
-        for name in (*EARLIER_STATES, FORMAT_2_STATE):
+        for name in (*EARLIER_STATES, FORMAT_2_STATE, FORMAT_3_STATE):
             # Reading the old state key fails if an upgrade has already moved it.
             with suppress(errors.StoreCorrupt):
                 [before] = await client.read(home.slot, ("HMGET", home.tag + name, "layout", "shards"))

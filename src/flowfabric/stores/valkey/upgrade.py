@@ -1,8 +1,8 @@
-"""Upgrade of a Valkey store from storage format 1 or 2 to format 3. Records are not changed.
+"""Upgrade of a Valkey store from storage format 1, 2 or 3 to format 4. Records are not changed.
 
 First, each shard's state key is moved, so that an older FlowFabric version that is still running fails before
-it writes. Format 2 needs nothing more. Format 1 had one event stream per family and one index per kind of
-timer; these are converted in small atomic steps. The layout number is updated last, so the next process to
+it writes. Formats 2 and 3 need nothing more. Format 1 had one event stream per family and one index per kind
+of timer; these are converted in small atomic steps. The layout number is updated last, so the next process to
 open the store resumes an interrupted upgrade.
 """
 
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 FORMAT_1_LAYOUT: Final = 2
 FORMAT_2_LAYOUT: Final = 5
-LAYOUT: Final = 6
+LAYOUT: Final = 7
 """The current version of the key layout. A store with an unknown layout is rejected."""
 EARLIER_STATES: Final = ("state", "counters")
 """The names that the key of a shard's state had in versions 2 and 3 of the key layout.
@@ -32,6 +32,8 @@ Renaming that key is the only way to stop older FlowFabric versions that are sti
 """
 FORMAT_2_STATE: Final = "shard"
 """The name that the key of a shard's state had in versions 4 and 5 of the key layout."""
+FORMAT_3_STATE: Final = "shard_state"
+"""The name that the key of a shard's state had in version 6 of the key layout."""
 MOVED_AT_ONCE: Final = 500
 FORMAT_1_TIMERS: Final = ("due_delay", "due_lease", "due_reclaim", "due_attempt", "due_deadline")
 
@@ -40,9 +42,13 @@ log = logging.getLogger("flowfabric.stores")
 
 async def move_state(client: Client, shard: Keys) -> None:
     """Move a shard's counters from any older state key to the current key, locking out older versions."""
+    # The counters pass through the key of format 3. A process of that format that starts meanwhile would
+    # otherwise find no counters, and take the store for a new one.
+    format_3_state = shard.tag + FORMAT_3_STATE
     for name in EARLIER_STATES:
-        await client.invoke(shard.slot, "move_state", [shard.state, shard.tag + name], [])
-    await client.invoke(shard.slot, "retire_state", [shard.state, shard.tag + FORMAT_2_STATE], [LAYOUT])
+        await client.invoke(shard.slot, "move_state", [format_3_state, shard.tag + name], [])
+    await client.invoke(shard.slot, "retire_state", [format_3_state, shard.tag + FORMAT_2_STATE], [LAYOUT])
+    await client.invoke(shard.slot, "retire_state", [shard.state, format_3_state], [LAYOUT])
 
 
 async def upgrade(client: Client, shards: Shards, layout: int) -> None:

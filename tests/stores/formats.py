@@ -1,0 +1,97 @@
+"""Stores as earlier releases left them, made by undoing the later migrations of a current store."""
+
+from contextlib import closing
+
+import apsw
+import asyncpg
+
+from flowfabric.stores.urls import store_for
+from flowfabric.stores.valkey.client import Client
+from flowfabric.stores.valkey.keys import Shards
+from tests import postgres, valkey
+
+KINDS = ("sqlite", "postgres", "valkey", "cluster")
+
+_SQLITE_UNDO = {
+    3: "DELETE FROM migration WHERE number > 6; ALTER TABLE state RENAME clock_latest_ms TO clock_peak_ms",
+    2: "DELETE FROM migration WHERE number > 5; ALTER TABLE state RENAME clock_peak_ms TO clock_mark_ms; "
+    "ALTER TABLE state DROP notices",
+}
+_POSTGRES_UNDO = {
+    3: "DELETE FROM migration WHERE number > 8; ALTER TABLE state RENAME clock_delta_ms TO clock_skew_ms; "
+    "ALTER FUNCTION commit_records RENAME TO apply_changes; "
+    "DO $$ BEGIN EXECUTE replace(pg_get_functiondef('apply_changes'::regproc), "
+    "'clock_delta_ms', 'clock_skew_ms'); END $$",
+    2: "DELETE FROM migration WHERE number > 5; ALTER FUNCTION apply_changes RENAME TO write_commit; "
+    "DROP FUNCTION skip_lost_numbers, next_number, pending_commits, extend_log, number_pending, "
+    "lock_key, require_current, held_keys, check_versions, write_rows, shift_clock; "
+    "UPDATE tick SET number = nextval('version_offset'); "
+    "DROP TABLE pending_commit; DROP SEQUENCE version_offset; "
+    "ALTER TABLE tick DROP removed_version, DROP next_xid, DROP open_xids; "
+    "ALTER TABLE state RENAME clock_skew_ms TO clock_shift_ms; "
+    "ALTER TABLE state DROP server_started_at, DROP table_oid, DROP skipped_events, DROP version_base",
+}
+_VALKEY_STATES = {3: ("shard_state", 6), 2: ("shard", 5)}
+
+
+def url_of(kind, folder):
+    """Return the URL of a store that belongs to this folder."""
+    if kind == "sqlite":
+        return f"sqlite:///{folder / 'work.db'}"
+    if kind == "postgres":
+        return postgres.server().url(schema=postgres.schema_of(folder), durability="D1")
+    if kind == "valkey":
+        return valkey.server().url(prefix=valkey.prefix_of(folder))
+    return valkey.cluster().url(prefix=valkey.prefix_of(folder), shards=4)
+
+
+def connect(store):
+    """Connect to a PostgreSQL store's schema."""
+    return asyncpg.connect(store.settings.url, server_settings={"search_path": store.settings.schema})
+
+
+async def lower(url, store_format):
+    """Turn a closed store of the current format into one of format 2 or 3, with the same records."""
+    store, steps = store_for(url), range(3, store_format - 1, -1)
+    if url.startswith("sqlite"):
+        with closing(apsw.Connection(store.path)) as connection:
+            connection.execute("; ".join(_SQLITE_UNDO[step] for step in steps))
+    elif url.startswith("postgres"):
+        connection = await connect(store)
+        await connection.execute("; ".join(_POSTGRES_UNDO[step] for step in steps))
+        await connection.close()
+    else:
+        name, layout = _VALKEY_STATES[store_format]
+        with closing(Client(store.settings)) as client:
+            client.open()
+            for shard in _shards_of(store):
+                [fields] = await client.read(shard.slot, ("HGETALL", shard.state))
+                later = [shard.tag + _VALKEY_STATES[step][0] for step in steps]
+                numbering = () if shard.shard else ("layout", layout)
+                writing = [("HSET", shard.tag + name, *fields, *numbering)] if fields else []
+                await client.write(shard.slot, ("DEL", shard.state, *later), *writing)
+
+
+async def format_marks(url):
+    """Return what an earlier release reads to decide whether it can use a store, and the commit count."""
+    store = store_for(url)
+    if url.startswith("sqlite"):
+        with closing(apsw.Connection(store.path)) as connection:
+            reading = "SELECT number FROM migration; SELECT sql FROM sqlite_master; SELECT * FROM state"
+            return connection.execute(reading).fetchall()
+    if url.startswith("postgres"):
+        connection = await connect(store)
+        rows = [await connection.fetch(f"TABLE {table}") for table in ("migration", "state", "tick")]
+        await connection.close()
+        return [dict(row) for table in rows for row in table]
+    with closing(Client(store.settings)) as client:
+        client.open()
+        return [
+            await client.read(shard.slot, ("HMGET", key, "layout", "commits"))
+            for shard in _shards_of(store)
+            for key in (shard.state, *(shard.tag + name for name, _ in _VALKEY_STATES.values()))
+        ]
+
+
+def _shards_of(store):
+    return Shards(store.settings.prefix, store.settings.shards or 1).all
