@@ -8,6 +8,7 @@ import asyncpg
 import pytest
 
 from flowfabric import errors
+from flowfabric.stores import valkey as valkey_store
 from flowfabric.stores.postgres import schema as postgres_schema
 from flowfabric.stores.sqlite import schema as sqlite_schema
 from flowfabric.stores.urls import store_for
@@ -17,7 +18,7 @@ from flowfabric.testing.clock import ManualClock
 from flowfabric.testing.dump import dump
 from flowfabric.testing.harness import Bed
 from tests import postgres
-from tests.stores.formats import KINDS, connect, lower, url_of
+from tests.stores.formats import KINDS, connect, format_marks, lower, url_of
 from tests.stores.postgres.sessions import until_blocked
 
 
@@ -133,3 +134,56 @@ async def test_an_interrupted_upgrade_of_a_cluster_is_resumed(calls, tmp_path, m
         await store_for(url).open()
     async with Bed(store_for(url), clock=ManualClock(now_ms)) as bed:
         assert (await dump(bed.store), await bed.store._commits()) == (before, commits)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+async def test_a_store_that_was_opened_without_its_upgrade_refuses_writes(kind, tmp_path):
+    await store_of_format_3(kind, tmp_path)
+    url = url_of(kind, tmp_path)
+    before = await format_marks(url)
+    async with Bed(store_for(url, upgrade=False)) as bed:
+        for refused in (
+            await bed.refused(bed.creation()),
+            await error_of(bed.store.rewrite_entries([], 0, 1)),
+        ):
+            assert isinstance(refused, errors.StoreUnusable)
+            assert "`flowfabric migrate`" in str(refused)
+    assert await format_marks(url) == before
+
+
+async def error_of(call):
+    [error] = await asyncio.gather(call, return_exceptions=True)
+    return error
+
+
+async def test_a_postgres_role_that_may_not_upgrade_is_told_to_migrate(tmp_path):
+    store = await store_of_format_3("postgres", tmp_path)
+    role = schema = store.settings.schema
+    postgres.server().run(
+        f"CREATE ROLE {role} LOGIN; GRANT USAGE ON SCHEMA {schema} TO {role}; "
+        f"GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA {schema} TO {role}"
+    )
+    url = url_of("postgres", tmp_path).replace("postgres@", f"{role}@")
+    before = await format_marks(url)
+    with pytest.raises(errors.StoreUnusable, match="Run `flowfabric migrate` as the role that owns"):
+        await store_for(url).open()
+    assert await format_marks(url) == before
+    await postgres_schema.migrate(store.settings)
+    async with Bed(store_for(url)) as bed:
+        await bed.complete(await bed.start())
+    postgres.server().run(f"DROP OWNED BY {role}; DROP ROLE {role}")
+
+
+async def test_a_valkey_user_without_access_to_the_data_is_told_that_migrate_left_the_format(
+    spare, tmp_path, caplog
+):
+    url = spare.url(prefix="ff")
+    async with Bed(store_for(url)) as bed:
+        await bed.create()
+    await lower(url, 3)
+    before = await format_marks(url)
+    spare.ask("ACL", "SETUSER", "deployer", "on", ">secret", "resetkeys", "+@all")
+    settings = store_for(url.replace("valkey://", "valkey://deployer:secret@")).settings
+    assert await valkey_store.migrate(settings) == ()
+    assert "may not read the store" in caplog.text
+    assert await format_marks(url) == before

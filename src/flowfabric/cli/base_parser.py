@@ -82,6 +82,7 @@ class ActionParser(Parser):
         name: str,
         summary: str,
         *options: str,
+        writes: bool,
         takes: Mapping[str, str] | None = None,
         strict: bool = True,
     ) -> None:
@@ -91,6 +92,7 @@ class ActionParser(Parser):
             name: the action's name.
             summary: the action's one-line help text.
             options: the flags that the action accepts. They must have been added with ``add``.
+            writes: whether the action may change the store. Only then is an earlier format upgraded.
             takes: further arguments that the action accepts, each mapped to its help text for this action. A
                 key is either a positional argument as spelled in the usage line, or a flag whose general help
                 text does not fit this action.
@@ -99,7 +101,9 @@ class ActionParser(Parser):
         texts = takes or {}
         flags = {flag: text for flag, text in texts.items() if flag.startswith("--")}
         positionals = {usage: text for usage, text in texts.items() if usage not in flags}
-        self.specs[name] = ActionSpec(summary, positionals, {**flags, **dict.fromkeys(options)}, strict)
+        self.specs[name] = ActionSpec(
+            summary, positionals, {**flags, **dict.fromkeys(options)}, strict, writes
+        )
 
     def help_parser(self, action: str | None = None) -> Parser:
         """Build a parser that only renders help: for one action, or for the subcommand as a whole."""

@@ -23,6 +23,8 @@ class ActionSpec(NamedTuple):
     """
     strict: bool
     """Whether this action rejects options that belong only to the subcommand's other actions."""
+    writes: bool
+    """Whether this action may change the store, and so may upgrade its format."""
 
 
 class CheckedOption(argparse.Action):

@@ -61,6 +61,8 @@ def parse_arguments(argv: Sequence[str] | None) -> argparse.Namespace:
     from flowfabric.settings import variable
 
     parsed = vars(arguments)
+    if specs := parsed.get("action_specs"):
+        arguments.writes = specs[arguments.action].writes
     arguments.url_given, arguments.namespace_given = parsed.get("url"), parsed.get("namespace")
     try:
         arguments.url = arguments.url_given or variable("FF_URL") or constants.DEFAULT_URL
@@ -128,18 +130,18 @@ def _epilog() -> str:
 
 
 def _running_verbs(verbs: Any) -> None:
-    verb = _verb(verbs, "init", "create a starter app", "dev:init")
+    verb = _verb(verbs, "init", "create a starter app", "dev:init", writes=False)
     verb.add("[FILE]", "the Python file to create", default="app.py", shown="app.py")
 
     summary = "run an app with the web page and a worker that reloads when code changes"
-    verb = _verb(verbs, "dev", summary, "dev:dev")
+    verb = _verb(verbs, "dev", summary, "dev:dev", writes=True)
     verb.add("[APP]", "the app, as a Python file or as module:attribute", default="app.py", shown="app.py")
     address = f"{constants.DEFAULT_LISTEN_ADDRESS}, or the next free port"
     verb.add("--listen ADDRESS", "host and port of the web page", shown=address)
     verb.set_defaults(config=None)
 
     summary = "run an app's handlers until SIGTERM or SIGINT, then shut down gracefully"
-    verb = _verb(verbs, "worker", summary, "worker:work")
+    verb = _verb(verbs, "worker", summary, "worker:work", writes=True)
     verb.add("APP", _APP)
     verb.add(
         "--lanes NAMES", "comma-separated lanes to claim from", values.names, shown="the handlers' lanes"
@@ -158,12 +160,12 @@ def _running_verbs(verbs: Any) -> None:
     _process_options(verb)
 
     summary = "list the unfinished executions that an app's code could not resume, without changing the store"
-    verb = _verb(verbs, "check", summary, "check:check")
+    verb = _verb(verbs, "check", summary, "check:check", writes=False)
     verb.add("APP", _APP)
     verb.add("--kind KIND", "only executions of this kind")
 
     summary = "submit an execution, and optionally wait for its result"
-    verb = _verb(verbs, "submit", summary, "submissions:submit")
+    verb = _verb(verbs, "submit", summary, "submissions:submit", writes=True)
     verb.add("KIND", _KIND)
     verb.add("[INPUT]", f"the execution's input: {_JSON}", shown="null")
     verb.add("--many FILE", "submit one execution per line of JSON in FILE (- for stdin)")
@@ -186,16 +188,20 @@ def _running_verbs(verbs: Any) -> None:
 
 def _reading_verbs(verbs: Any) -> None:
     verb = _verb(
-        verbs, "lock", "show a lock's holder, the length of its queue and its state", "locks:show_lock"
+        verbs,
+        "lock",
+        "show a lock's holder, the length of its queue and its state",
+        "locks:show_lock",
+        writes=False,
     )
     verb.add("NAME", "the lock's name")
 
-    verb = _verb(verbs, "list", "list executions, newest first", "lists:list_executions")
+    verb = _verb(verbs, "list", "list executions, newest first", "lists:list_executions", writes=False)
     _filter_options(verb, by_reason=True)
     _page_options(verb)
 
     summary = "list execution kinds with their failure rates, waiting times and running times"
-    verb = _verb(verbs, "kinds", summary, "reports:list_kinds")
+    verb = _verb(verbs, "kinds", summary, "reports:list_kinds", writes=False)
     text = (
         "start of the period, rounded down to the hour and at most 31 days ago: "
         "a duration such as 7d, or an ISO 8601 time with a UTC offset"
@@ -203,39 +209,41 @@ def _reading_verbs(verbs: Any) -> None:
     verb.add("--since TIME", text, values.since, default="24h", shown="24h")
 
     summary = "add up the costs of retained executions and their descendants by the value of a tag"
-    verb = _verb(verbs, "cost", summary, "reports:show_costs")
+    verb = _verb(verbs, "cost", summary, "reports:show_costs", writes=False)
     verb.add("--by KEY", "key of the tag to group by, such as customer", required=True)
     _filter_options(verb, by_reason=True)
 
     summary = "write the executions that match a filter to standard output, with their inputs and results"
-    verb = _verb(verbs, "export", summary, "exports:export")
+    verb = _verb(verbs, "export", summary, "exports:export", writes=False)
     text = "jsonl (one JSON object per line) or csv"
     verb.add("--format FORMAT", text, choices=("jsonl", "csv"), default="jsonl", shown="jsonl")
     _filter_options(verb, by_reason=True)
 
     summary = "show an execution's state, running steps, result or error, failed children and last steps"
-    verb = _verb(verbs, "show", summary, "show:show")
+    verb = _verb(verbs, "show", summary, "show:show", writes=False)
     verb.add("[ID]", "the execution's full id; omit it with --key", values.execution_id, dest="execution_id")
     verb.add("--key KEY", "show the newest execution that was submitted with this idempotency key")
     verb.add("--all", "also show all attempts, the whole journal and the latest events")
 
-    verb = _verb(verbs, "steps", "list an execution's steps with their durations", "history:list_steps")
+    verb = _verb(
+        verbs, "steps", "list an execution's steps with their durations", "history:list_steps", writes=False
+    )
     _id(verb)
     verb.add("--slowest", "list the slowest steps first, instead of in the order in which they returned")
     _page_options(verb, limit=constants.PAGE_ROWS_MAX)
 
     summary = "print the records that an execution's handler has written with Python's logging"
-    verb = _verb(verbs, "logs", summary, "history:print_logs")
+    verb = _verb(verbs, "logs", summary, "history:print_logs", writes=False)
     _id(verb)
     verb.add("--level LOWEST", "only records of this level and above: info, warning, error or critical")
     verb.add("--cursor CURSOR", "continue after a page that --json has printed")
 
     summary = "explain why an execution is not running, and how to unblock it"
-    verb = _verb(verbs, "explain", summary, "show:explain")
+    verb = _verb(verbs, "explain", summary, "show:explain", writes=False)
     _id(verb)
 
     summary = "print an execution's stream frames as they are written, until it ends"
-    verb = _verb(verbs, "tail", summary, "events:tail")
+    verb = _verb(verbs, "tail", summary, "events:tail", writes=False)
     _id(verb)
     either = verb.add_mutually_exclusive_group()
     either.add_argument(
@@ -243,24 +251,24 @@ def _reading_verbs(verbs: Any) -> None:
     )
     either.add_argument("--all", action="store_true", help="also print state changes, progress and notes")
 
-    verb = _verb(verbs, "events", "print or follow the event log", "events:events")
+    verb = _verb(verbs, "events", "print or follow the event log", "events:events", writes=False)
     text = f"only these comma-separated event families: {', '.join(constants.EVENT_FAMILIES)}"
     verb.add("--family NAMES", text, values.names, default=(), shown="all")
     verb.add("--tag KEY=VALUE", "only events of executions that had this tag", values.tag)
     _event_options(verb)
 
     summary = "print the operator log: each operator action with its actor and reason"
-    verb = _verb(verbs, "log", summary, "events:log")
+    verb = _verb(verbs, "log", summary, "events:log", writes=False)
     _event_options(verb)
 
 
 def _operating_verbs(verbs: Any) -> None:
-    verb = _verb(verbs, "cancel", "cancel unfinished executions", "executions:operate")
+    verb = _verb(verbs, "cancel", "cancel unfinished executions", "executions:operate", writes=True)
     _ids_or_filter(verb)
     verb.add("--reason TEXT", "reason to record with the cancellation", default="cancelled by an operator")
     verb.add("--no-rollback", "cancel immediately, without running compensations")
 
-    verb = _verb(verbs, "replay", "run finished executions again", "executions:operate")
+    verb = _verb(verbs, "replay", "run finished executions again", "executions:operate", writes=True)
     _ids_or_filter(verb, by_reason=True)
     verb.add("--keep-journal", "reuse the recorded results of steps instead of running the steps again")
     text = (
@@ -270,28 +278,32 @@ def _operating_verbs(verbs: Any) -> None:
     verb.add("--input INPUT", text, shown="the stored input")
 
     summary = "submit a copy of an execution that continues from a given step"
-    verb = _verb(verbs, "fork", summary, "executions:fork")
+    verb = _verb(verbs, "fork", summary, "executions:fork", writes=True)
     _id(verb)
     verb.add("STEP", "name of the first step to run again")
     verb.add("--input INPUT", f"the copy's input: {_JSON}", shown="the original input")
 
     summary = "prevent workers from claiming executions until they are unpaused"
-    verb = _verb(verbs, "pause", summary, "executions:operate")
+    verb = _verb(verbs, "pause", summary, "executions:operate", writes=True)
     _ids_or_filter(verb)
     verb.add("--reason TEXT", "reason to record with the pause", default="paused by an operator")
 
-    verb = _verb(verbs, "unpause", "let workers claim paused executions again", "executions:operate")
+    verb = _verb(
+        verbs, "unpause", "let workers claim paused executions again", "executions:operate", writes=True
+    )
     _ids_or_filter(verb)
 
     summary = "delete finished executions and their descendants for good, with all their data"
-    verb = _verb(verbs, "delete", summary, "executions:operate")
+    verb = _verb(verbs, "delete", summary, "executions:operate", writes=True)
     _ids_or_filter(verb)
     verb.add("--reason TEXT", _REASON, str, default="")
 
 
 def _signal_verbs(verbs: Any) -> None:
     for name, approved in (("approve", True), ("refuse", False)):
-        verb = _verb(verbs, name, f"{name} an execution's pending approval request", "signals:approve")
+        verb = _verb(
+            verbs, name, f"{name} an execution's pending approval request", "signals:approve", writes=True
+        )
         verb.set_defaults(approved=approved)
         _id(verb)
         verb.add("--signal NAME", "name of the approval or signal", default="approval", shown="approval")
@@ -301,19 +313,19 @@ def _signal_verbs(verbs: Any) -> None:
         identity = "the API token's name, else your user name"
         verb.add("--as PERSON", "name to record with the answer", dest="identity", shown=identity)
 
-    verb = _verb(verbs, "approvals", "list pending approval requests", "signals:list_approvals")
+    verb = _verb(verbs, "approvals", "list pending approval requests", "signals:list_approvals", writes=False)
     verb.add("--of PERSON", "only requests that are waiting for this person's answer")
     actions = verb.add_subparsers(
         title="actions", metavar="[ACTION]", parser_class=cast("type[Parser]", _verb_parser)
     )
     summary = "remove a person from an approval, invalidating their answer and link"
-    verb = _verb(actions, "revoke", summary, "signals:revoke")
+    verb = _verb(actions, "revoke", summary, "signals:revoke", writes=True)
     _id(verb)
     verb.add("NAME", "the approval's name")
     verb.add("PERSON", "the person to remove")
     verb.add("--reason TEXT", _REASON)
 
-    verb = _verb(verbs, "signal", "send a signal to an execution", "signals:send_signal")
+    verb = _verb(verbs, "signal", "send a signal to an execution", "signals:send_signal", writes=True)
     verb.add("ID", "the execution's full id; omit it with --key", dest="execution_id")
     # With --key, the user omits ID, but it is NAME that is declared optional. If ID were optional instead,
     # argparse would mistake an id that is followed by an option for the signal's name.
@@ -327,12 +339,12 @@ def _signal_verbs(verbs: Any) -> None:
     verb.add("--as PERSON", "name to record as the sender", dest="identity", shown="your user name")
 
     summary = "print an open waitpoint's token, which lets its holder send a signal"
-    verb = _verb(verbs, "token", summary, "signals:token")
+    verb = _verb(verbs, "token", summary, "signals:token", writes=False)
     _id(verb)
     verb.add("[WAITPOINT]", "the waitpoint's id; optional if only one waitpoint is open", values.uuid)
 
     summary = "print a single-use link for answering a waitpoint in a browser"
-    verb = _verb(verbs, "link", summary, "signals:link")
+    verb = _verb(verbs, "link", summary, "signals:link", writes=False)
     _id(verb)
     verb.add("NAME", "name of the signal that the link sends")
     verb.add("--question TEXT", "question to show on the link's page", str, default="")
@@ -373,14 +385,18 @@ def _budget_verb(verbs: Any) -> None:
 
     name, limits = {"NAME": "the budget's name or id"}, ("--hard", "--soft")
     options = (*limits, "--on-hard-limit", "--advisory", "--reset-every")
-    verb.add_action("create", "create a budget", *options, takes={"NAME": "name of the new budget"})
-    verb.add_action("list", "list budgets with their usage and limits")
-    verb.add_action("show", "show a budget's usage, limits and overrides", takes=name)
-    verb.add_action("top", "list a budget's biggest spenders", "--dimension", "--limit", takes=name)
-    verb.add_action("limit", "override a budget's limits", *limits, "--reason", takes=name)
+    verb.add_action(
+        "create", "create a budget", *options, writes=True, takes={"NAME": "name of the new budget"}
+    )
+    verb.add_action("list", "list budgets with their usage and limits", writes=False)
+    verb.add_action("show", "show a budget's usage, limits and overrides", writes=False, takes=name)
+    verb.add_action(
+        "top", "list a budget's biggest spenders", "--dimension", "--limit", writes=False, takes=name
+    )
+    verb.add_action("limit", "override a budget's limits", *limits, "--reason", writes=True, takes=name)
     summary = "restore a budget's declared limits"
-    verb.add_action("remove-overrides", summary, "--setting", "--reason", takes=name)
-    verb.add_action("reset", "reset a budget's usage to zero", takes=name, strict=False)
+    verb.add_action("remove-overrides", summary, "--setting", "--reason", writes=True, takes=name)
+    verb.add_action("reset", "reset a budget's usage to zero", writes=True, takes=name, strict=False)
 
 
 def _quota_verb(verbs: Any) -> None:
@@ -400,13 +416,17 @@ def _quota_verb(verbs: Any) -> None:
     verb.add("--reason TEXT", _REASON, str, default="")
 
     name = {"NAME": "the quota policy's name or id"}
-    verb.add_action("create", "create a quota policy", *limits, takes={"NAME": "name of the new policy"})
-    verb.add_action("list", "list quota policies with their limits")
-    verb.add_action("show", "show a quota policy's limits, overrides and busiest keys", takes=name)
+    verb.add_action(
+        "create", "create a quota policy", *limits, writes=True, takes={"NAME": "name of the new policy"}
+    )
+    verb.add_action("list", "list quota policies with their limits", writes=False)
+    verb.add_action(
+        "show", "show a quota policy's limits, overrides and busiest keys", writes=False, takes=name
+    )
     summary = "override a quota policy's limits; omitted limits stay unchanged"
-    verb.add_action("limit", summary, "--reason", takes=name | limits)
+    verb.add_action("limit", summary, "--reason", writes=True, takes=name | limits)
     summary = "restore a quota policy's declared limits"
-    verb.add_action("remove-overrides", summary, "--setting", "--reason", takes=name)
+    verb.add_action("remove-overrides", summary, "--setting", "--reason", writes=True, takes=name)
 
 
 def _flow_verb(verbs: Any) -> None:
@@ -427,13 +447,13 @@ def _flow_verb(verbs: Any) -> None:
     verb.add("--yes", "do not ask for confirmation on a terminal")
 
     flow_id, file = {"ID": "the flow's id"}, {"FILE": "JSON file that describes the flow, or - for stdin"}
-    verb.add_action("submit", "submit a flow from a JSON file", "--idempotency-key", takes=file)
-    verb.add_action("list", "list flows", *_PAGE)
-    verb.add_action("show", "show a flow's state and its graph of members", takes=flow_id)
-    verb.add_action("members", "list a flow's members", *_PAGE, takes=flow_id)
-    verb.add_action("cancel", "cancel a flow", "--reason", "--policy", takes=flow_id)
+    verb.add_action("submit", "submit a flow from a JSON file", "--idempotency-key", writes=True, takes=file)
+    verb.add_action("list", "list flows", *_PAGE, writes=False)
+    verb.add_action("show", "show a flow's state and its graph of members", writes=False, takes=flow_id)
+    verb.add_action("members", "list a flow's members", *_PAGE, writes=False, takes=flow_id)
+    verb.add_action("cancel", "cancel a flow", "--reason", "--policy", writes=True, takes=flow_id)
     summary = "delete a flow that has ended for good, with its members and all their data"
-    verb.add_action("delete", summary, "--yes", takes=flow_id | {"--reason": _REASON})
+    verb.add_action("delete", summary, "--yes", writes=True, takes=flow_id | {"--reason": _REASON})
 
 
 def _lane_verb(verbs: Any) -> None:
@@ -456,17 +476,17 @@ def _lane_verb(verbs: Any) -> None:
         shown=count,
     )
 
-    verb.add_action("list", "list lanes with their states", *_PAGE)
+    verb.add_action("list", "list lanes with their states", *_PAGE, writes=False)
     for action, summary in {
         "pause": "stop workers from claiming from lanes; submissions are still accepted",
         "resume": "let lanes accept submissions and claims again",
         "drain": "reject new submissions to lanes; workers still claim from them",
         "disable": "reject new submissions to lanes, and stop workers from claiming from them",
     }.items():
-        verb.add_action(action, summary, "--reason", takes={"NAME...": f"the lanes to {action}"})
+        verb.add_action(action, summary, "--reason", writes=True, takes={"NAME...": f"the lanes to {action}"})
     summary = "show which lanes share a partition when execution ids are partitioned by lane"
     lanes = {"[NAME...]": "the lanes to compare (default: all lanes in the store)"}
-    verb.add_action("collisions", summary, "--partitions", takes=lanes)
+    verb.add_action("collisions", summary, "--partitions", writes=False, takes=lanes)
 
 
 def _workers_verb(verbs: Any) -> None:
@@ -477,9 +497,11 @@ def _workers_verb(verbs: Any) -> None:
     _page_options(verb)
     verb.add("--reason TEXT", _REASON, default="marked by an operator")
 
-    verb.add_action("list", "list registered workers", "--lane", *_PAGE)
+    verb.add_action("list", "list registered workers", "--lane", *_PAGE, writes=False)
     instance = {"INSTANCE": "the worker's instance id, as shown by 'workers list'"}
-    verb.add_action("dead", "mark a worker as dead and revoke its leases", "--reason", takes=instance)
+    verb.add_action(
+        "dead", "mark a worker as dead and revoke its leases", "--reason", writes=True, takes=instance
+    )
 
 
 def _declarations_verb(verbs: Any) -> None:
@@ -491,9 +513,11 @@ def _declarations_verb(verbs: Any) -> None:
     # The list and show actions do not reject other actions' options. manage_declarations checks --reason
     # itself, and accepts an empty reason with any action.
     kind, only_kind = {"KIND": _KIND}, {"[KIND]": "only the declarations of this execution kind"}
-    verb.add_action("list", "list handler declarations", takes=only_kind, strict=False)
-    verb.add_action("show", "show a kind's declarations with their schemas", takes=kind, strict=False)
-    verb.add_action("delete", "delete a kind's declarations", "--reason", takes=kind)
+    verb.add_action("list", "list handler declarations", writes=False, takes=only_kind, strict=False)
+    verb.add_action(
+        "show", "show a kind's declarations with their schemas", writes=False, takes=kind, strict=False
+    )
+    verb.add_action("delete", "delete a kind's declarations", "--reason", writes=True, takes=kind)
 
 
 def _schedule_verb(verbs: Any) -> None:
@@ -527,35 +551,45 @@ def _schedule_verb(verbs: Any) -> None:
     verb.add("--count N", "number of times to list", values.positive, default=5, shown=5)
 
     name = {"NAME": "the schedule's name"}
-    verb.add_action("list", "list schedules")
-    verb.add_action("show", "show a schedule's timing, upcoming times and missed runs", takes=name)
+    verb.add_action("list", "list schedules", writes=False)
+    verb.add_action(
+        "show", "show a schedule's timing, upcoming times and missed runs", writes=False, takes=name
+    )
     verb.add_action(
         "create",
         "create a schedule; needs --cron or --every",
         *timing,
         *("--lane", "--priority", "--quota-key", "--tag"),
+        writes=True,
         takes=name | {"KIND": _KIND, "[INPUT]": f"input of each execution: {_JSON} (default: null)"},
     )
     summary = "override a schedule's timing; omitted options stay unchanged"
-    verb.add_action("change", summary, "--reason", takes=name | timing)
+    verb.add_action("change", summary, "--reason", writes=True, takes=name | timing)
     summary = "restore a schedule's declared timing"
-    verb.add_action("remove-overrides", summary, "--setting", "--reason", takes=name)
-    verb.add_action("pause", "stop a schedule from submitting executions", "--reason", takes=name)
+    verb.add_action("remove-overrides", summary, "--setting", "--reason", writes=True, takes=name)
     verb.add_action(
-        "resume", "resume a paused schedule, starting with its next scheduled time", "--reason", takes=name
+        "pause", "stop a schedule from submitting executions", "--reason", writes=True, takes=name
     )
-    verb.add_action("trigger", "submit one execution of a schedule now", "--reason", takes=name)
+    verb.add_action(
+        "resume",
+        "resume a paused schedule, starting with its next scheduled time",
+        "--reason",
+        writes=True,
+        takes=name,
+    )
+    verb.add_action("trigger", "submit one execution of a schedule now", "--reason", writes=True, takes=name)
     period = {
         "START": "start of the period, as an ISO 8601 time with a UTC offset",
         "[END]": "end of the period, exclusive (default: now)",
     }
     summary = "run a schedule for a past period, skipping the times that have already run"
-    verb.add_action("backfill", summary, "--reason", takes=name | period)
-    verb.add_action("delete", "delete a schedule", "--reason", takes=name)
+    verb.add_action("backfill", summary, "--reason", writes=True, takes=name | period)
+    verb.add_action("delete", "delete a schedule", "--reason", writes=True, takes=name)
     verb.add_action(
         "next",
         "print the next times that match a cron expression, without connecting to a store",
         *("--tz", "--after", "--count"),
+        writes=False,
         takes={
             "EXPRESSION": "a cron expression, in quotes",
             "--jitter": "maximum random delay; it is validated, but does not affect the printed times",
@@ -575,22 +609,26 @@ def _keys_verb(verbs: Any) -> None:
         shown=f"{constants.DEFAULT_HMAC_GRACE_MS // 3_600_000}h",
     )
 
-    verb.add_action("list", "list the signing keys, without their secrets")
+    verb.add_action("list", "list the signing keys, without their secrets", writes=False)
     kid = {"--kid": "id of the key (default: k1)"}
-    verb.add_action("seed", "install the first signing key, unless one exists", takes=kid)
-    verb.add_action("rotate", "replace the current signing key with a new key", "--kid", "--grace")
+    verb.add_action("seed", "install the first signing key, unless one exists", writes=True, takes=kid)
+    verb.add_action(
+        "rotate", "replace the current signing key with a new key", "--kid", "--grace", writes=True
+    )
 
 
 def _store_verbs(verbs: Any) -> None:
-    verb = _verb(verbs, "audit", "check the stored data for violated invariants", "maintenance:run_audit")
+    verb = _verb(
+        verbs, "audit", "check the stored data for violated invariants", "maintenance:run_audit", writes=False
+    )
     verb.add("--everywhere", "check all namespaces, not only the current namespace")
 
     summary = "remove the blobs of Offload that this sweep and the previous one find unreferenced"
-    verb = _verb(verbs, "sweep-blobs", summary, "blobs:sweep_blobs")
+    verb = _verb(verbs, "sweep-blobs", summary, "blobs:sweep_blobs", writes=True)
     verb.add("APP", _APP)
 
     summary = "delete finished executions past their retention period, in all namespaces, in one pass"
-    verb = _verb(verbs, "retention", summary, "maintenance:trim")
+    verb = _verb(verbs, "retention", summary, "maintenance:trim", writes=True)
     verb.add(
         "--older-than TIME",
         "delete executions that ended longer ago than this",
@@ -607,15 +645,17 @@ def _store_verbs(verbs: Any) -> None:
         shown=most,
     )
 
-    verb = _verb(verbs, "migrate", "bring the store's schema up to date", "maintenance:migrate")
+    verb = _verb(verbs, "migrate", "bring the store's schema up to date", "maintenance:migrate", writes=True)
     verb.add("--check", "only list pending migrations, and exit with 1 if there are any")
 
-    verb = _verb(verbs, "backup", "copy a live SQLite store to a new file", "maintenance:back_up")
+    verb = _verb(
+        verbs, "backup", "copy a live SQLite store to a new file", "maintenance:back_up", writes=False
+    )
     verb.add("FILE", "the file to create; it appears only once the copy is complete and verified")
 
     _keys_verb(verbs)
 
-    verb = _verb(verbs, "server", "serve the store over HTTP", "server:serve")
+    verb = _verb(verbs, "server", "serve the store over HTTP", "server:serve", writes=True)
     verb.add("--listen ADDRESS", "host and port to listen on", shown=constants.DEFAULT_LISTEN_ADDRESS)
     verb.add("--tokens FILE", "TOML file of accepted API tokens; see `new-token`")
     text = "accept connections from other machines even if no API token is configured"
@@ -623,11 +663,11 @@ def _store_verbs(verbs: Any) -> None:
     _process_options(verb)
 
     summary = "print the OpenAPI document of /v1/runs, to generate a typed client from it"
-    verb = _verb(verbs, "openapi", summary, "openapi:print_document")
+    verb = _verb(verbs, "openapi", summary, "openapi:print_document", writes=False)
     verb.add("[APP]", _APP, shown="the declarations that workers have published in the store")
 
     summary = "create an API token for the server; the token is shown only once"
-    verb = _verb(verbs, "new-token", summary, "server:make_token")
+    verb = _verb(verbs, "new-token", summary, "server:make_token", writes=False)
     verb.add("NAME", "name of the token's owner, recorded with its actions")
     text = f"role to grant: {_either(constants.ROLES)}; repeatable"
     verb.add("--role ROLE", text, dest="roles", action="append", choices=constants.ROLES, required=True)
@@ -638,8 +678,15 @@ def _store_verbs(verbs: Any) -> None:
 
 
 def _verb(
-    verbs: Any, name: str, summary: str, implementation: str, parser_class: type[Parser] = Parser
+    verbs: Any,
+    name: str,
+    summary: str,
+    implementation: str,
+    *,
+    writes: bool,
+    parser_class: type[Parser] = Parser,
 ) -> Parser:
+    """Declare a subcommand. Only one that ``writes`` to the store upgrades a store of an earlier format."""
     parser: Parser = verbs.add_parser(
         name,
         help=summary,
@@ -648,12 +695,13 @@ def _verb(
         parents=[common_options()],
         allow_abbrev=False,
     )
-    parser.set_defaults(implementation=f"flowfabric.cli.verbs.{implementation}")
+    parser.set_defaults(implementation=f"flowfabric.cli.verbs.{implementation}", writes=writes)
     return parser
 
 
 def _verb_with_actions(verbs: Any, name: str, summary: str, implementation: str) -> ActionParser:
-    parser = _verb(verbs, name, summary, implementation, parser_class=ActionParser)
+    """Declare a subcommand whose actions each declare whether they write."""
+    parser = _verb(verbs, name, summary, implementation, writes=False, parser_class=ActionParser)
     assert isinstance(parser, ActionParser)
     return parser
 

@@ -59,6 +59,8 @@ async def open_engine(
 ) -> AsyncIterator[AnyEngine]:
     """Open an engine for the store or server that the command line names.
 
+    A store of an earlier format is upgraded only if the parser declares that the subcommand writes.
+
     Args:
         arguments: the parsed command line.
         create: whether to create the store if it does not exist. Read-only subcommands must not, because
@@ -78,7 +80,8 @@ async def open_engine(
         else:
             if not create:
                 require_store(arguments.url)
-            engine = Engine(store_for(arguments.url), namespace=namespace, actor=user_name(), layers=layers)
+            store = store_for(arguments.url, upgrade=arguments.writes)
+            engine = Engine(store, namespace=namespace, actor=user_name(), layers=layers)
     await engine.start()
     try:
         yield engine

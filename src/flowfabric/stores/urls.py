@@ -79,8 +79,13 @@ _PREFIX: Final = re.compile(r"[a-z][a-z0-9_]{0,47}")
 _SCHEMA: Final = re.compile(r"(?!pg_)[a-z_][a-z0-9_]{0,47}")
 
 
-def store_for(url: str) -> Store:
+def store_for(url: str, *, upgrade: bool = True) -> Store:
     """Create the store for a URL, without opening it.
+
+    Args:
+        url: the store's URL.
+        upgrade: whether opening a store of an earlier format upgrades it, which cannot be undone. If not, a
+            store of format 3 can only be read, and earlier ones are refused.
 
     Raises:
         InvalidInput: the URL is not a valid store URL, or has an unknown option.
@@ -94,11 +99,11 @@ def store_for(url: str) -> Store:
 
         return MemoryStore()
     if scheme == "sqlite":
-        return _sqlite_store(url, rest)
+        return _sqlite_store(url, rest, upgrade=upgrade)
     if scheme in POSTGRES_SCHEMES:
-        return _postgres_store(url)
+        return _postgres_store(url, upgrade=upgrade)
     if scheme in VALKEY_SCHEMES:
-        return _valkey_store(url)
+        return _valkey_store(url, upgrade=upgrade)
     if scheme in ("redis", "rediss"):
         raise _invalid_url(
             url, "write valkey:// for redis://, and valkeys:// for rediss://; the server must be Valkey"
@@ -255,7 +260,7 @@ def _file_path(url: str) -> str | None:
     return None if path == MEMORY else path
 
 
-def _sqlite_store(url: str, rest: str) -> Store:
+def _sqlite_store(url: str, rest: str, *, upgrade: bool) -> Store:
     from flowfabric.stores.sqlite import SqliteStore
 
     path, _, query = rest.partition("?")
@@ -268,10 +273,10 @@ def _sqlite_store(url: str, rest: str) -> Store:
         if not path.startswith("/") or len(path) == 1:
             raise _invalid_url(url, "name a file, as in sqlite:///work.db")
         path = path[1:]
-    return SqliteStore(path, synchronous=level, required_level=options.get("durability"))
+    return SqliteStore(path, synchronous=level, required_level=options.get("durability"), upgrade=upgrade)
 
 
-def _postgres_store(url: str) -> Store:
+def _postgres_store(url: str, *, upgrade: bool) -> Store:
     try:
         from flowfabric.stores.postgres import PostgresStore
         from flowfabric.stores.postgres.parameters import PARAMETERS
@@ -303,13 +308,14 @@ def _postgres_store(url: str) -> Store:
         timeout_ms=_positive_int(url, options, "timeout_ms", 30_000),
         pooler=_on_or_off(url, options, "pooler", "off") if "pooler" in options else None,
         listen=_on_or_off(url, options, "listen", "on"),
+        upgrade=upgrade,
     )
     # Parse the connection parameters now, so that an invalid parameter raises immediately.
     store.settings.links()
     return store
 
 
-def _valkey_store(url: str) -> Store:
+def _valkey_store(url: str, *, upgrade: bool) -> Store:
     try:
         from flowfabric.stores.valkey import Settings, ValkeyStore
     except ModuleNotFoundError as missing:
@@ -354,7 +360,8 @@ def _valkey_store(url: str) -> Store:
             timeout_ms=_positive_int(url, options, "timeout_ms", 30_000),
             durability=options.get("durability"),
             replicas=_positive_int(url, options, "replicas", 0),
-        )
+        ),
+        upgrade=upgrade,
     )
 
 

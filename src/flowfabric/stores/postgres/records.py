@@ -78,9 +78,10 @@ class Statements:
 
     Args:
         schema: the quoted name of the schema.
+        is_format_3: whether the schema was left in format 3. Only the statements that read work then.
     """
 
-    def __init__(self, schema: str) -> None:
+    def __init__(self, schema: str, *, is_format_3: bool = False) -> None:
         self.schema = schema
         self.trimmed_events: Final = f"SELECT trimmed_event FROM {schema}.state"
         # Read the newest `tick` row by scanning the index backwards. Dead row versions have lower numbers, so
@@ -88,7 +89,8 @@ class Statements:
         tick = f"(SELECT * FROM {schema}.tick ORDER BY number DESC LIMIT 1)"
         now = f"FROM {tick} AS tick, {schema}.state"
         later_marks = f"SELECT max(mark_ms) FROM {schema}.pending_commit WHERE mark_ms > tick.mark_ms"
-        times = f"greatest(mark_ms, ({later_marks})), clock_delta_ms, {_CLOCK_MS}"
+        offset = "clock_skew_ms" if is_format_3 else "clock_delta_ms"
+        times = f"greatest(mark_ms, ({later_marks})), {offset}, {_CLOCK_MS}"
         pending = f"FROM {schema}.pending_commits(next_xid, open_xids)"
         has_pending_events = f"EXISTS (SELECT {pending} WHERE has_events OFFSET 0)"
         self._pending_flag: Final = f"SELECT NULL, NULL FROM {tick} AS tick WHERE {has_pending_events}"

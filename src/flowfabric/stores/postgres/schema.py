@@ -33,9 +33,11 @@ import hashlib
 from importlib.resources import files
 from typing import TYPE_CHECKING, Any, Final
 
+import asyncpg
 import msgspec
 
 from flowfabric import errors
+from flowfabric.stores.formats import needs_upgrade
 from flowfabric.stores.postgres.connections import Connections, quoted
 from flowfabric.stores.tables import MOVE_EXECUTIONS
 
@@ -276,6 +278,9 @@ MIGRATIONS: Final = (
     ),
 )
 
+FORMAT_3_MIGRATIONS: Final = 8
+"""The number of migrations that a schema of format 3 has."""
+
 # Running processes lock these two tables in either order. Waiting for one while holding the other could
 # deadlock, so release the first whenever the second is not free in time.
 _LOCK_COUNTERS: Final = """
@@ -326,6 +331,19 @@ async def pending(settings: Settings) -> list[Migration]:
         return await _pending(connection, settings, MIGRATIONS)
 
 
+async def is_format_3(connections: Connections) -> bool:
+    """Return whether the schema has format 3, as opposed to being current or new.
+
+    Raises:
+        StoreUnusable: the schema has another format.
+    """
+    async with connections.use() as connection:
+        applied = len(MIGRATIONS) - len(await _pending(connection, connections.settings, MIGRATIONS))
+    if applied not in (0, FORMAT_3_MIGRATIONS, len(MIGRATIONS)):
+        raise needs_upgrade(connections.settings.label)
+    return applied == FORMAT_3_MIGRATIONS
+
+
 async def migrate_schema(
     connections: Connections, migrations: tuple[Migration, ...] = MIGRATIONS
 ) -> list[Migration]:
@@ -346,8 +364,14 @@ async def migrate_schema(
                 timeout=MIGRATION_S,
             )
             missing = await _pending(connection, settings, migrations)
-            if missing:
-                await _apply(connection, settings.schema, missing)
+            try:
+                if missing:
+                    await _apply(connection, settings.schema, missing)
+            except asyncpg.InsufficientPrivilegeError as error:
+                raise errors.StoreUnusable(
+                    f"{settings.label} has pending migrations, and this role lacks the rights to apply them. "
+                    "Run `flowfabric migrate` as the role that owns the schema, or that may create it."
+                ) from error
             return missing
 
 

@@ -25,6 +25,7 @@ from flowfabric import errors
 from flowfabric.core.work import Frame
 from flowfabric.stores.base import Conflict, Held, Loaded, Take, Taken, is_owned, take_beside
 from flowfabric.stores.clock import ServerTime, StoreClock
+from flowfabric.stores.formats import needs_upgrade
 from flowfabric.stores.keys import owned_bounds, restored_key, stored_key, stored_prefix_bounds
 from flowfabric.stores.log import PackedLog, Rewrite
 from flowfabric.stores.notifications import Notice, notice_of
@@ -38,7 +39,7 @@ from flowfabric.stores.postgres.merged_reads import MergedReads
 from flowfabric.stores.postgres.notifications import ChangeListener
 from flowfabric.stores.postgres.preflight import LEVELS, attest, warn_of_risks
 from flowfabric.stores.postgres.records import State, Statements
-from flowfabric.stores.postgres.schema import migrate_schema
+from flowfabric.stores.postgres.schema import is_format_3, migrate_schema
 from flowfabric.stores.postgres.settings import CONNECTIONS_MAX, TIMEOUT_MS, Settings
 from flowfabric.stores.postgres.transactions import BorrowedDatabase
 from flowfabric.stores.tables import by_table
@@ -86,6 +87,7 @@ class PostgresStore(PackedLog):
             the first connection by default.
         listen: whether to detect other processes' commits with LISTEN instead of polling.
         allow_clock_offset: accept a schema whose clock was shifted by a test.
+        upgrade: whether ``open`` upgrades a store of an earlier format; see ``stores/formats.py``.
         clock: a clock to use instead of the server's.
     """
 
@@ -101,6 +103,7 @@ class PostgresStore(PackedLog):
         pooler: bool | None = None,
         listen: bool = True,
         allow_clock_offset: bool = False,
+        upgrade: bool = True,
         clock: StoreClock | None = None,
     ) -> None:
         self.settings = Settings(
@@ -117,6 +120,8 @@ class PostgresStore(PackedLog):
         self._server_time = ServerTime()
         self._required_level = required_level
         self._allow_clock_offset = allow_clock_offset
+        self._upgrade = upgrade
+        self._is_format_3 = False
         self._statements = Statements(quoted(schema))
         self._connections = Connections(self.settings)
         self._merged_reads: MergedReads | None = None
@@ -146,7 +151,10 @@ class PostgresStore(PackedLog):
         warn_of_risks(self.settings)
         await self._connections.open()
         durability = await attest(self._connections, self._required_level)
-        await migrate_schema(self._connections)
+        self._is_format_3 = not self._upgrade and await is_format_3(self._connections)
+        if not self._is_format_3:
+            await migrate_schema(self._connections)
+        self._statements = Statements(quoted(self.settings.schema), is_format_3=self._is_format_3)
         await self._require_no_clock_offset()
         # Locks and semaphores are bound to one event loop, and the store may be reopened on another.
         self._commit_slots = asyncio.Semaphore(COMMITS_AT_ONCE)
@@ -338,6 +346,8 @@ class PostgresStore(PackedLog):
         return 0
 
     async def commit(self, commit: Commit) -> int:
+        if self._is_format_3:
+            raise needs_upgrade(self.settings.label)
         if not commit.takes:
             return await self._write(commit)
         # Read the queues in a separate statement. If they were read inside the commit, the server would hold
@@ -383,6 +393,8 @@ class PostgresStore(PackedLog):
         return await self._fetch(self._statements.write_commit, values)
 
     async def rewrite_entries(self, rewrites: list[Rewrite], trimmed: int, upto: int) -> None:
+        if self._is_format_3:
+            raise needs_upgrade(self.settings.label)
         await self._fetch(*self._statements.rewrite_entries(rewrites, trimmed, upto))
 
     def borrow(self, connection: object) -> BorrowedDatabase | None:

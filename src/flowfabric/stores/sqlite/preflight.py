@@ -9,12 +9,15 @@ import msgspec
 
 from flowfabric import errors
 from flowfabric.stores.base import Durability
+from flowfabric.stores.formats import needs_upgrade
 from flowfabric.stores.sqlite import filesystem
 from flowfabric.stores.sqlite.driver import MEMORY, Busy, Driver, default_driver, is_safe_to_share
 from flowfabric.stores.sqlite.identity import FileIdentity, log_bytes, require_own_log
 from flowfabric.stores.sqlite.lock import FileLock
 from flowfabric.stores.sqlite.records import read_state
 from flowfabric.stores.sqlite.schema import (
+    FORMAT_3_MIGRATIONS,
+    FORMAT_3_VIEW,
     MIGRATIONS,
     Migration,
     check_ownership,
@@ -80,6 +83,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     wal_pages_max: int
     busy_timeout_ms: int
     allow_clock_offset: bool
+    upgrade: bool = True
 
 
 def pending(path: str, driver: Driver | None = None) -> list[Migration]:
@@ -103,6 +107,7 @@ class OpenFile:
         writer: the only connection that writes and checkpoints.
         reader: the connection for reads while the writer commits. None for an in-memory database.
         scan_reader: the connection for long reads, which run in a thread. None for an in-memory database.
+        is_format_3: whether the file was left in format 3, and so can only be read.
         replaced: the error that all operations raise once the database file has been replaced.
     """
 
@@ -115,7 +120,7 @@ class OpenFile:
         self._lock = FileLock(path, settings.driver) if in_file else None
         self.replaced: errors.StoreReplaced | None = None
         try:
-            self.writer, self._identity = _open_writer(settings, self._lock)
+            self.writer, self._identity, self.is_format_3 = _open_writer(settings, self._lock)
         except BaseException:
             self._release_lock()
             raise
@@ -124,8 +129,10 @@ class OpenFile:
             if not settings.allow_clock_offset:
                 _require_no_clock_offset(self.writer, path)
             if in_file:
-                self.reader = _open_reader(settings, busy_timeout_ms=0)
-                self.scan_reader = _open_reader(settings, busy_timeout_ms=settings.busy_timeout_ms)
+                self.reader = _open_reader(settings, busy_timeout_ms=0, is_format_3=self.is_format_3)
+                self.scan_reader = _open_reader(
+                    settings, busy_timeout_ms=settings.busy_timeout_ms, is_format_3=self.is_format_3
+                )
         except BaseException:
             self.close()
             raise
@@ -184,15 +191,19 @@ class OpenFile:
             self._lock.release()
 
 
-def _open_writer(settings: Settings, lock: FileLock | None) -> tuple[Connection, FileIdentity | None]:
-    """Open the write connection. Also return the file's identity, or None for an in-memory database."""
+def _open_writer(settings: Settings, lock: FileLock | None) -> tuple[Connection, FileIdentity | None, bool]:
+    """Open the write connection.
+
+    Also return the file's identity (None for an in-memory database), and whether it was left in format 3.
+    """
     path = settings.path
     identity = None
     if lock is not None:
         require_own_log(path, settings.driver, lock)
     connection = settings.driver.connect(path)
     try:
-        migrate_connection(connection, path)
+        is_format_3 = not settings.upgrade and _is_format_3(connection, path)
+        migrate_connection(connection, path, MIGRATIONS[:FORMAT_3_MIGRATIONS] if is_format_3 else MIGRATIONS)
         for pragma in (
             f"synchronous = {settings.synchronous}",
             # On macOS, SQLite flushes the drive's cache only if the two fullfsync pragmas are set. On other
@@ -206,6 +217,8 @@ def _open_writer(settings: Settings, lock: FileLock | None) -> tuple[Connection,
             "mmap_size = 0",
         ):
             rows_with_retry(connection, f"PRAGMA {pragma}", path)
+        if is_format_3:
+            rows_with_retry(connection, FORMAT_3_VIEW, path)
         if lock is not None:
             identity = FileIdentity(path, connection)
             lock.note = str(identity)
@@ -215,22 +228,33 @@ def _open_writer(settings: Settings, lock: FileLock | None) -> tuple[Connection,
     except BaseException:
         connection.close()
         raise
-    return connection, identity
+    return connection, identity, is_format_3
 
 
-def _open_reader(settings: Settings, *, busy_timeout_ms: int) -> Connection:
+def _is_format_3(connection: Connection, path: str) -> bool:
+    """Return whether the file has format 3, as opposed to being current or new. Refuse other formats."""
+    check_ownership(connection, path)
+    applied = len(MIGRATIONS) - len(pending_migrations(connection, path, MIGRATIONS))
+    if applied not in (0, FORMAT_3_MIGRATIONS, len(MIGRATIONS)):
+        raise needs_upgrade(path)
+    return applied == FORMAT_3_MIGRATIONS
+
+
+def _open_reader(settings: Settings, *, busy_timeout_ms: int, is_format_3: bool) -> Connection:
     """Open a read-only connection that never checkpoints."""
     connection = settings.driver.connect(settings.path, read_only=True)
     try:
         for pragma in (
             f"busy_timeout = {busy_timeout_ms}",
-            "query_only = 1",
             f"cache_size = {READER_PAGES}",
             "wal_autocheckpoint = 0",
             "temp_store = MEMORY",
             "mmap_size = 0",
         ):
             rows_with_retry(connection, f"PRAGMA {pragma}", settings.path)
+        if is_format_3:
+            rows_with_retry(connection, FORMAT_3_VIEW, settings.path)
+        rows_with_retry(connection, "PRAGMA query_only = 1", settings.path)
     except BaseException:
         connection.close()
         raise

@@ -185,6 +185,11 @@ MIGRATIONS: Final = (
     Migration(7, "format 4: journal entries with roles, which older programs would drop", _FORMAT_4),
 )
 
+FORMAT_3_MIGRATIONS: Final = 6
+"""The number of migrations that a file of format 3 has."""
+FORMAT_3_VIEW: Final = "CREATE TEMP VIEW state AS SELECT *, clock_peak_ms AS clock_latest_ms FROM main.state"
+"""The statement that lets one connection read a file of format 3 as format 4, without changing the file."""
+
 _MIGRATION_TABLE: Final = (
     "CREATE TABLE IF NOT EXISTS migration ("
     "number INTEGER PRIMARY KEY, name TEXT NOT NULL, checksum TEXT NOT NULL, applied_at INTEGER NOT NULL)"

@@ -28,6 +28,7 @@ import msgspec
 from flowfabric import errors
 from flowfabric.stores.base import Conflict, Loaded, Take, Taken
 from flowfabric.stores.clock import StoreClock
+from flowfabric.stores.formats import needs_upgrade
 from flowfabric.stores.log import PackedLog, Rewrite
 from flowfabric.stores.notifications import Notice, Notices, notice_of
 from flowfabric.stores.sqlite import queues, records
@@ -88,6 +89,7 @@ class SqliteStore(PackedLog):
         wal_pages_max: checkpoint when the write-ahead log exceeds this many pages.
         busy_timeout_ms: how long to wait for another process's write lock.
         allow_clock_offset: accept a file whose clock was shifted by a test.
+        upgrade: whether ``open`` upgrades a store of an earlier format; see ``stores/formats.py``.
         clock: the store's clock. Pass your own to be notified when the host's clock is set back.
         driver: the SQLite driver. Defaults to apsw if it is installed.
     """
@@ -101,6 +103,7 @@ class SqliteStore(PackedLog):
         wal_pages_max: int = WAL_PAGES_MAX,
         busy_timeout_ms: int = BUSY_TIMEOUT_MS,
         allow_clock_offset: bool = False,
+        upgrade: bool = True,
         clock: StoreClock | None = None,
         driver: Driver | None = None,
     ) -> None:
@@ -114,6 +117,7 @@ class SqliteStore(PackedLog):
             wal_pages_max=wal_pages_max,
             busy_timeout_ms=busy_timeout_ms,
             allow_clock_offset=allow_clock_offset,
+            upgrade=upgrade,
         )
         self._statistics = Statistics()
         self._lock = asyncio.Lock()
@@ -382,6 +386,8 @@ class SqliteStore(PackedLog):
 
     async def _transact(self, write: Callable[[Connection], R]) -> R:
         """Run ``write`` in a write transaction and return its result."""
+        if self._file is not None and self._file.is_format_3:
+            raise needs_upgrade(self.path)
         file = await self._begin()
         try:
             written = write(file.writer)

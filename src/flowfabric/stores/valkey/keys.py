@@ -22,6 +22,9 @@ if TYPE_CHECKING:
     from flowfabric.core.records import Key
 
 SLOTS: Final = 16_384
+STATE: Final = "state_4"
+"""The name of the key of a shard's state. Each store format has its own; see ``upgrade.py``."""
+FORMAT_3_STATE: Final = "shard_state"
 _PARTITION: Final = re.compile(r"\{[a-z]+:(\d+)\}")
 SCOPE_END: Final = b"\x00"
 """The byte that terminates the scope name, which is the first part of an encoded index row.
@@ -43,16 +46,17 @@ class Keys:
     Args:
         prefix: the key prefix that separates this store from others in the same database.
         shard: the shard's number.
+        state: the name of the key of the shard's state.
     """
 
-    def __init__(self, prefix: str, shard: int) -> None:
+    def __init__(self, prefix: str, shard: int, state: str = STATE) -> None:
         self.shard: Final = shard
         hashed = f"{prefix}:{shard}"
         self.slot: Final = binascii.crc_hqx(hashed.encode(), 0) % SLOTS
         """The cluster slot of all keys in this shard."""
         tag = f"{{{hashed}}}"
         self.tag: Final = tag
-        self.state: Final = f"{tag}state_4"
+        self.state: Final = tag + state
         """The key of the hash that holds the shard's state.
 
         The hash holds the commit, event and trim counters, the latest time seen by a commit, the clock
@@ -96,10 +100,14 @@ class Shards:
     Args:
         prefix: the key prefix that separates this store from others in the same database.
         count: the number of shards.
+        is_format_3: whether the store was left in format 3, and so can only be read.
     """
 
-    def __init__(self, prefix: str, count: int) -> None:
-        self.all: Final = [Keys(prefix, shard) for shard in range(count)]
+    def __init__(self, prefix: str, count: int, *, is_format_3: bool = False) -> None:
+        self.is_format_3: Final = is_format_3
+        self.all: Final = [
+            Keys(prefix, shard, FORMAT_3_STATE if is_format_3 else STATE) for shard in range(count)
+        ]
         self.home: Final = self.all[0]
         self.is_single: Final = count == 1
 

@@ -3,23 +3,25 @@
 from __future__ import annotations
 
 import logging
-from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from contextlib import closing, suppress
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
 from flowfabric import errors
 from flowfabric.stores.base import Durability
+from flowfabric.stores.formats import needs_upgrade
 from flowfabric.stores.valkey.client import Client
+from flowfabric.stores.valkey.errors import NOT_ALLOWED
 from flowfabric.stores.valkey.identity import info_fields, require_kind
-from flowfabric.stores.valkey.keys import Keys, Shards
+from flowfabric.stores.valkey.keys import FORMAT_3_STATE, STATE, Keys, Shards
 from flowfabric.stores.valkey.library import library
 from flowfabric.stores.valkey.settings import CLUSTER_SHARDS
 from flowfabric.stores.valkey.upgrade import (
     EARLIER_STATES,
     FORMAT_1_LAYOUT,
     FORMAT_2_STATE,
-    FORMAT_3_STATE,
+    FORMAT_3_LAYOUT,
     LAYOUT,
     move_state,
     upgrade,
@@ -168,47 +170,77 @@ def _hides_durability(fields: dict[str, str]) -> bool:
     return HIDDEN in (fields["appendonly"], fields["appendfsync"], fields["no-appendfsync-on-rewrite"])
 
 
-async def prepare(client: Client, *, allow_clock_offset: bool) -> Shards:
+class StoredLayout(NamedTuple):
+    """The fields of the home shard's state that describe a store, and the name of that state's key."""
+
+    state: str
+    layout: int
+    shards: int
+    clock_offset_ms: int
+
+
+async def prepare(client: Client, *, allow_clock_offset: bool, may_upgrade: bool = True) -> Shards:
     """Load the Lua library, create or upgrade the store if needed, and return its shards.
 
     Raises:
         StoreUnusable: the store was created by a newer FlowFabric version, has a different number of shards
-            than requested, or has a clock that was shifted by a test.
+            than requested, has a clock that was shifted by a test, or cannot be read without an upgrade.
         StoreError: a server rejected a command.
     """
     settings = client.settings
     await client.load_library()
-    home = Keys(settings.prefix, 0)
-    reading = ("HMGET", home.state, "layout", "shards", "clock_offset_ms")
-    [[layout, shards, offset_ms]] = await client.read(home.slot, reading)
-    if layout is None:
-        for name in (*EARLIER_STATES, FORMAT_2_STATE, FORMAT_3_STATE):
-            # Reading the old state key fails if an upgrade has already moved it.
-            with suppress(errors.StoreCorrupt):
-                [before] = await client.read(home.slot, ("HMGET", home.tag + name, "layout", "shards"))
-                if all(before):
-                    # Validate the layout before moving the state key, because older FlowFabric versions
-                    # cannot use the store after the move.
-                    _require_layout(int(before[0]), int(before[1]), settings)
-        await move_state(client, home)
-        [[layout, shards, offset_ms]] = await client.read(home.slot, reading)
-    if layout is None or shards is None:
+    stored = await _read_layout(client)
+    if stored is None:
         # Write only if the store is new. A server that is out of memory rejects writes, but an existing store
         # must still open on it so that running work can finish.
+        home = Keys(settings.prefix, 0)
+        await move_state(client, home)
         shard_count = settings.shards or (CLUSTER_SHARDS if settings.cluster else 1)
         commands = [("HSETNX", home.state, "shards", shard_count), ("HSETNX", home.state, "layout", LAYOUT)]
         await client.write(home.slot, *commands)
-        [[layout, shards, offset_ms]] = await client.read(home.slot, reading)
-    _require_layout(int(layout), int(shards), settings)
-    if int(offset_ms or 0) and not allow_clock_offset:
+        stored = await _read_layout(client)
+        assert stored is not None
+    if stored.clock_offset_ms and not allow_clock_offset:
         raise errors.StoreUnusable(
-            f"the clock of {settings.label} was shifted by {int(offset_ms)} ms in a test. "
+            f"the clock of {settings.label} was shifted by {stored.clock_offset_ms} ms in a test. "
             "Use a prefix that no test has used."
         )
-    store_shards = Shards(settings.prefix, int(shards))
-    if int(layout) < LAYOUT:
-        await upgrade(client, store_shards, int(layout))
-    return store_shards
+    shards = Shards(settings.prefix, stored.shards)
+    if stored.layout == LAYOUT:
+        return shards
+    if may_upgrade:
+        await upgrade(client, shards, stored.layout)
+        return shards
+    if (stored.state, stored.layout) != (FORMAT_3_STATE, FORMAT_3_LAYOUT):
+        raise needs_upgrade(settings.label)
+    return Shards(settings.prefix, stored.shards, is_format_3=True)
+
+
+async def _read_layout(client: Client) -> StoredLayout | None:
+    """Read and validate the layout of a store of any format. Return None if there is no store."""
+    home = Keys(client.settings.prefix, 0)
+
+    async def read(state: str) -> StoredLayout | None:
+        reading = ("HMGET", home.tag + state, "layout", "shards", "clock_offset_ms")
+        [[layout, shards, offset_ms]] = await client.read(home.slot, reading)
+        return (
+            StoredLayout(state, int(layout), int(shards), int(offset_ms or 0)) if layout and shards else None
+        )
+
+    stored = await read(STATE)
+    if stored is None:
+        # A concurrent upgrade moves the state from older keys to newer ones, and leaves a layout number
+        # behind that is ahead of the data. So read the keys in that order, and let the last one count.
+        for state in EARLIER_STATES:
+            with suppress(errors.StoreCorrupt):  # These keys have another type once they were moved.
+                stored = await read(state) or stored
+        for state in (FORMAT_2_STATE, FORMAT_3_STATE, STATE):
+            stored = await read(state) or stored
+    # The current layout number at an older key only locks out older versions, while a store is being created.
+    if stored is None or (stored.layout == LAYOUT and stored.state != STATE):
+        return None
+    _require_layout(stored.layout, stored.shards, client.settings)
+    return stored
 
 
 def _require_layout(layout: int, shards: int, settings: Settings) -> None:
@@ -225,30 +257,42 @@ def _require_layout(layout: int, shards: int, settings: Settings) -> None:
 
 
 async def pending(settings: Settings) -> tuple[str, ...]:
-    """Return a description of this version's Lua library if the server lacks it, else an empty tuple.
+    """Describe this version's Lua library if the server lacks it, and the store's upgrade if it needs one.
 
     Raises:
-        StoreError: the server is unreachable or rejects the connection.
+        StoreError: the server is unreachable or rejects the connection, or the store has a later format.
     """
-    client = Client(settings)
-    client.open()
-    try:
-        return () if await client.has_library() else (f"functions {library().digest}",)
-    finally:
-        client.close()
+    return await _migrations(settings, apply=False)
 
 
 async def migrate(settings: Settings) -> tuple[str, ...]:
-    """Load this version's Lua library if it is missing. Libraries of other versions are kept.
+    """Load this version's Lua library and upgrade the store, as needed. Libraries of other versions are kept.
 
     Raises:
-        StoreError: the server is unreachable or rejects the connection.
+        StoreError: as for ``pending``.
     """
-    loaded = await pending(settings)
-    client = Client(settings)
-    client.open()
-    try:
-        await client.load_library()
-    finally:
-        client.close()
-    return loaded
+    return await _migrations(settings, apply=True)
+
+
+async def _migrations(settings: Settings, *, apply: bool) -> tuple[str, ...]:
+    with closing(Client(settings)) as client:
+        client.open()
+        steps = () if await client.has_library() else (f"functions {library().digest}",)
+        if apply:
+            await client.load_library()
+        try:
+            stored = await _read_layout(client)
+        except errors.StoreUnusable as error:
+            if not str(error.__cause__).startswith(NOT_ALLOWED):
+                raise
+            _logger.warning(
+                "this Valkey user may not read the store %s, so its format is neither checked nor upgraded. "
+                "The first worker or server upgrades it, or `flowfabric migrate` as their user.",
+                settings.label,
+            )
+            return steps
+        if stored is None or stored.layout == LAYOUT:
+            return steps
+        if apply:
+            await upgrade(client, Shards(settings.prefix, stored.shards), stored.layout)
+        return *steps, "store format 4"

@@ -23,6 +23,7 @@ from flowfabric import errors
 from flowfabric.core.records import RECORD_TYPES, kind_of
 from flowfabric.stores.base import Conflict, Loaded, Take, Taken, is_owned, take_beside
 from flowfabric.stores.clock import ServerTime, StoreClock
+from flowfabric.stores.formats import needs_upgrade
 from flowfabric.stores.keys import owned_bounds, restored_key, stored_key, stored_prefix_bounds
 from flowfabric.stores.log import PackedLog, Rewrite
 from flowfabric.stores.notifications import Notice, notice_of
@@ -68,16 +69,23 @@ class ValkeyStore(PackedLog):
     Args:
         settings: the connection and durability settings.
         allow_clock_offset: accept a prefix whose clock was shifted by a test.
+        upgrade: whether ``open`` upgrades a store of an earlier format; see ``stores/formats.py``.
         clock: a clock to use instead of the servers' clocks.
     """
 
     def __init__(
-        self, settings: Settings, *, allow_clock_offset: bool = False, clock: StoreClock | None = None
+        self,
+        settings: Settings,
+        *,
+        allow_clock_offset: bool = False,
+        upgrade: bool = True,
+        clock: StoreClock | None = None,
     ) -> None:
         self.settings = settings
         self.clock = clock or StoreClock()
         self.statistics = Statistics()
         self._allow_clock_offset = allow_clock_offset
+        self._upgrade = upgrade
         self._shards = Shards(settings.prefix, 1)
         self._server_time = ServerTime()
         self._client = Client(settings)
@@ -107,7 +115,9 @@ class ValkeyStore(PackedLog):
         self._client.open()
         durability = await attest(self._client, self.settings.durability or DEFAULT_LEVEL)
         warn_of_risks(self.settings, durability.settings["valkey_version"])
-        self._shards = await prepare(self._client, allow_clock_offset=self._allow_clock_offset)
+        self._shards = await prepare(
+            self._client, allow_clock_offset=self._allow_clock_offset, may_upgrade=self._upgrade
+        )
         self._server_time.forget()
         changes = ChangeListener(self._client, self._shards.home, self._commits)
         await changes.open()
@@ -363,6 +373,8 @@ class ValkeyStore(PackedLog):
         return 0 if self._shards.is_single else self._shards.of_record(key).shard
 
     async def commit(self, commit: Commit) -> int | None:
+        if self._shards.is_format_3:
+            raise needs_upgrade(self.settings.label)
         if commit.takes and (self.settings.cluster or not self._shards.is_single):
             writing = self._write(msgspec.structs.replace(commit, takes=[]))
             return await take_beside(commit, writing, self.take(commit.takes))
@@ -447,6 +459,8 @@ class ValkeyStore(PackedLog):
         return await self.load(keys)
 
     async def rewrite_entries(self, rewrites: list[Rewrite], trimmed: int, upto: int) -> None:
+        if self._shards.is_format_3:
+            raise needs_upgrade(self.settings.label)
         home = self._shards.home
         arguments: list[records.Argument] = [trimmed, upto]
         for sequence, data, topics, before in rewrites:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 from flowfabric.core.events import Family
 from flowfabric.core.indexes import DUE_EXECUTION, FLOW_RETENTION, FLOW_SCOPE, RETENTION
 from flowfabric.stores.log import topics_of, unpack
-from flowfabric.stores.valkey.keys import row_member, scope_range
+from flowfabric.stores.valkey.keys import FORMAT_3_STATE, row_member, scope_range
 from flowfabric.stores.valkey.records import Argument, encode, entry_number
 
 if TYPE_CHECKING:
@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 
 FORMAT_1_LAYOUT: Final = 2
 FORMAT_2_LAYOUT: Final = 5
+FORMAT_3_LAYOUT: Final = 6
 LAYOUT: Final = 7
 """The current version of the key layout. A store with an unknown layout is rejected."""
 EARLIER_STATES: Final = ("state", "counters")
@@ -32,8 +33,6 @@ Renaming that key is the only way to stop older FlowFabric versions that are sti
 """
 FORMAT_2_STATE: Final = "shard"
 """The name that the key of a shard's state had in versions 4 and 5 of the key layout."""
-FORMAT_3_STATE: Final = "shard_state"
-"""The name that the key of a shard's state had in version 6 of the key layout."""
 MOVED_AT_ONCE: Final = 500
 FORMAT_1_TIMERS: Final = ("due_delay", "due_lease", "due_reclaim", "due_attempt", "due_deadline")
 

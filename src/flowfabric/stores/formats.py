@@ -1,0 +1,18 @@
+"""The refusal of a store of an earlier format, when it is opened without its upgrade.
+
+An upgrade locks out the release that wrote the store, so a command that only reads opens a store with
+``upgrade=False``. Format 3 has the same records and index rows as format 4, and is then read as it is.
+Writing to it, and opening formats 1 and 2, are refused.
+"""
+
+from __future__ import annotations
+
+from flowfabric import errors
+
+
+def needs_upgrade(label: str) -> errors.StoreUnusable:
+    """Return the error for a store that cannot serve a request in its present format."""
+    return errors.StoreUnusable(
+        f"{label} has an earlier store format, which a command that only reads does not upgrade. Use the "
+        "FlowFabric version that wrote the store, or stop its processes and run `flowfabric migrate`."
+    )

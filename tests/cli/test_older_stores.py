@@ -1,0 +1,187 @@
+"""A command that only reads never upgrades a store, so the release in production can go on using it."""
+
+import asyncio
+import importlib
+import sys
+
+import pytest
+
+from flowfabric.cli.base_parser import ActionParser
+from flowfabric.cli.parser import build_parser, parse_arguments
+from flowfabric.cli.reference import verb_parsers
+from tests.stores.formats import KINDS, format_marks, lower, url_of
+
+APP = """
+from flowfabric import FlowFabric, Task
+
+ff = FlowFabric()
+
+async def nothing() -> None:
+    pass
+
+@ff.handler
+async def ask(task: Task) -> None:
+    await task.step("prepare", nothing)
+    await task.wait_for_signal("go", waitpoint=await task.create_waitpoint("go"))
+
+@ff.handler
+async def greet() -> str:
+    return "hello"
+
+renamed = FlowFabric()
+
+@renamed.handler(name="ask", version=1)
+async def ask_renamed(task: Task) -> None:
+    await task.step("another", nothing)
+"""
+
+READERS = {
+    "check": "older_app:ff",
+    "lock": "door",
+    "list": "",
+    "kinds": "",
+    "cost": "--by customer",
+    "export": "",
+    "show": "{waiting} --all",
+    "steps": "{waiting}",
+    "logs": "{waiting}",
+    "explain": "{waiting}",
+    "tail": "{ended}",
+    "events": "",
+    "log": "",
+    "approvals": "",
+    "token": "{waiting}",
+    "link": "{waiting} go --public-url http://127.0.0.1",
+    "budget list": "",
+    "budget show": "tokens",
+    "budget top": "tokens",
+    "quota list": "",
+    "quota show": "calls",
+    "flow list": "",
+    "flow show": "{flow}",
+    "flow members": "{flow}",
+    "lane list": "",
+    "lane collisions": "",
+    "workers list": "",
+    "declarations list": "",
+    "declarations show": "ask",
+    "schedule list": "",
+    "schedule show": "nightly",
+    "audit": "",
+    "keys list": "",
+    "openapi": "",
+}
+"""The commands that open a store to read it, with their arguments."""
+WITHOUT_ENGINE = {
+    "init": "starter.py",
+    "new-token": "ana --role read",
+    "schedule next": "@daily",
+    "backup": "copy.db",
+}
+"""The other commands that do not write to a store."""
+
+
+def commands(parser=None, words=()):
+    """Yield every command of the command line, and whether it declares that it writes to the store."""
+    for name, verb in verb_parsers(parser or build_parser()).items():
+        if isinstance(verb, ActionParser):
+            yield from ((f"{name} {action}", spec.writes) for action, spec in verb.specs.items())
+        else:
+            yield " ".join((*words, name)), verb.get_default("writes")
+            yield from commands(verb, (name,))
+
+
+@pytest.fixture
+def filled(shell, monkeypatch):
+    """A function that fills a store with something for every reader, and returns the ids that they need."""
+    (shell.folder / "older_app.py").write_text(APP)
+    (shell.folder / "flow.json").write_text('{"kind": "one", "members": {"only": {"kind": "absent"}}}')
+    monkeypatch.syspath_prepend(shell.folder)
+
+    async def work():
+        app = importlib.import_module("older_app")
+        async with app.ff, app.ff.worker():
+            waiting, ended = await app.ff.submit(app.ask), await app.ff.submit(app.greet)
+            await ended.result()
+            while await waiting.state() != "suspended":
+                await asyncio.sleep(0.005)
+        return {"waiting": waiting.execution_id, "ended": ended.execution_id}
+
+    def fill(kind, store_format):
+        shell.url = url_of(kind, shell.folder)
+        monkeypatch.setenv("FF_URL", shell.url)
+        ids = asyncio.run(work()) | {"flow": shell.out("flow", "submit", "flow.json")}
+        shell.out("budget", "create", "tokens", "--hard", "tokens=10")
+        shell.out("quota", "create", "calls", "--concurrent", "1")
+        shell.out("schedule", "create", "nightly", "greet", "--cron", "@daily")
+        asyncio.run(lower(shell.url, store_format))
+        return ids
+
+    yield fill
+    sys.modules.pop("older_app", None)
+
+
+def run(shell, command, arguments, ids):
+    return shell.run(*command.split(), *(word.format(**ids) for word in arguments.split()))[0]
+
+
+def test_every_command_declares_whether_it_writes_and_every_reader_is_tested_here():
+    declared = dict(commands())
+    assert {type(writes) for writes in declared.values()} == {bool}
+    assert {command for command, writes in declared.items() if not writes} == {*READERS, *WITHOUT_ENGINE}
+
+
+@pytest.mark.parametrize(
+    ("line", "writes"),
+    [("approvals", False), ("keys list", False), ("keys rotate", True), ("lane --reason x pause a", True)],
+)
+def test_a_command_line_gets_the_declaration_of_its_action(line, writes):
+    assert parse_arguments(line.split()).writes is writes
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", KINDS)
+def test_readers_read_a_store_of_format_3_and_leave_it_unchanged(kind, shell, filled):
+    ids = filled(kind, 3)
+    before = asyncio.run(format_marks(shell.url))
+    for command, arguments in READERS.items():
+        assert run(shell, command, arguments, ids) == 0, (command, shell.err)
+        assert asyncio.run(format_marks(shell.url)) == before, command
+    code, printed = shell.run("check", "older_app:renamed")
+    assert (code, ids["waiting"] in printed) == (1, True)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", KINDS)
+def test_readers_refuse_a_store_of_format_2_until_it_is_migrated(kind, shell, filled):
+    ids = filled(kind, 2)
+    before = asyncio.run(format_marks(shell.url))
+    for command, arguments in READERS.items():
+        assert run(shell, command, arguments, ids) != 0, command
+        assert "`flowfabric migrate`" in shell.err, command
+    assert asyncio.run(format_marks(shell.url)) == before
+    shell.out("migrate")
+    assert shell.state(ids["waiting"]) == "suspended"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("store_format", [2, 3])
+@pytest.mark.parametrize("kind", KINDS)
+def test_commands_without_an_engine_leave_an_older_store_unchanged(kind, store_format, shell, filled):
+    ids = filled(kind, store_format)
+    before = asyncio.run(format_marks(shell.url))
+    for command, arguments in WITHOUT_ENGINE.items():
+        is_unavailable = command == "backup" and kind != "sqlite"
+        assert (run(shell, command, arguments, ids) != 0) == is_unavailable, (command, shell.err)
+    code, printed = shell.run("migrate", "--check")
+    assert (code, "format 4" in printed) == (1, True)
+    assert asyncio.run(format_marks(shell.url)) == before
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("line", ["migrate", "lane pause default"])
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_command_that_writes_upgrades_the_store(kind, line, shell, filled):
+    filled(kind, 3)
+    shell.out(*line.split())
+    assert shell.out("migrate", "--check") == "the schema is up to date"
