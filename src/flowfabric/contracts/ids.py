@@ -16,6 +16,7 @@ from flowfabric.contracts.base import Value
 from flowfabric.contracts.limits import (
     I32_MAX,
     I32_MIN,
+    JOURNAL_FORMATS_MAX,
     JSON_CHARS_MAX,
     KINDS_PER_WORKER_MAX,
     LANE_BYTES_MAX,
@@ -91,6 +92,7 @@ Capabilities: TypeAlias = frozenset[str]
 Version: TypeAlias = Annotated[int, Meta(ge=1, le=U32_MAX)]
 Versions: TypeAlias = Annotated[dict[Name, Version], Meta(max_length=KINDS_PER_WORKER_MAX)]
 Kinds: TypeAlias = Annotated[frozenset[Name], Meta(max_length=KINDS_PER_WORKER_MAX)]
+JournalFormats: TypeAlias = Annotated[frozenset[Version], Meta(max_length=JOURNAL_FORMATS_MAX)]
 
 TimestampMs: TypeAlias = Annotated[int, Meta(ge=0, le=SAFE_INTEGER_MAX)]
 DurationMs: TypeAlias = Annotated[int, Meta(ge=0, le=SAFE_INTEGER_MAX)]

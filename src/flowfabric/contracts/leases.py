@@ -16,6 +16,7 @@ from flowfabric.contracts.ids import (
     Capabilities,
     DurationMs,
     ExecutionId,
+    JournalFormats,
     JsonText,
     Kinds,
     LaneId,
@@ -30,7 +31,7 @@ from flowfabric.contracts.ids import (
     WorkerId,
     WorkerInstanceId,
 )
-from flowfabric.contracts.journal import JournalEntry
+from flowfabric.contracts.journal import JOURNAL_FORMAT, JournalEntry
 from flowfabric.contracts.limits import (
     CLAIM_BATCH_MAX,
     ENCODINGS_MAX,
@@ -45,9 +46,16 @@ from flowfabric.contracts.policy import ExecutionPolicy, check_capabilities
 from flowfabric.contracts.rollback import RollbackInfo
 from flowfabric.contracts.states import AttemptType
 from flowfabric.contracts.steps import RUNNING_STEPS_MAX, StepInProgress
+from flowfabric.errors import InvalidInput
 
 LeaseTtlMs: TypeAlias = Annotated[int, Meta(ge=1, le=LEASE_TTL_MS_MAX)]
 GrantTtlMs: TypeAlias = Annotated[int, Meta(ge=1, le=GRANT_TTL_MS_MAX)]
+
+
+def _check_journal_formats(formats: frozenset[int]) -> None:
+    if formats and min(formats) > JOURNAL_FORMAT:
+        rule = f"with a format up to {JOURNAL_FORMAT}; upgrade the server first"
+        raise InvalidInput(field="journal_formats", value=str(sorted(formats)), rule=rule)
 
 
 # Grants
@@ -103,10 +111,13 @@ class IssueClaimGrantArgs(Command[IssueClaimGrantOutcome]):
     worker_capabilities: Capabilities = frozenset()
     grant_ttl_ms: GrantTtlMs
     now: TimestampMs | None = None
+    journal_formats: JournalFormats = frozenset()
+    """The journal formats that the worker reads; 1 and 2 if empty. See ``ClaimBatchArgs``."""
 
     def validate(self) -> None:
-        """Check the worker's capabilities."""
+        """Check the worker's capabilities and journal formats."""
         check_capabilities(self.worker_capabilities, "worker")
+        _check_journal_formats(self.journal_formats)
 
 
 class EligibleExecutions(Value):
@@ -147,10 +158,13 @@ class ClaimForWorkerArgs(Command[ClaimForWorkerOutcome]):
     worker_instance_id: WorkerInstanceId
     worker_capabilities: Capabilities = frozenset()
     grant_ttl_ms: GrantTtlMs
+    journal_formats: JournalFormats = frozenset()
+    """The journal formats that the worker reads; 1 and 2 if empty. See ``ClaimBatchArgs``."""
 
     def validate(self) -> None:
-        """Check the worker's capabilities."""
+        """Check the worker's capabilities and journal formats."""
         check_capabilities(self.worker_capabilities, "worker")
+        _check_journal_formats(self.journal_formats)
 
 
 # Claims
@@ -250,6 +264,12 @@ class IssueGrantAndClaimArgs(Command[IssueGrantAndClaimResult]):
     lease_ttl_ms: LeaseTtlMs
     attempt_policy_json: JsonText = ""
     now: TimestampMs | None = None
+    journal_formats: JournalFormats = frozenset()
+    """The journal formats that the worker reads; 1 and 2 if empty. See ``ClaimBatchArgs``."""
+
+    def validate(self) -> None:
+        """Check the worker's journal formats."""
+        _check_journal_formats(self.journal_formats)
 
 
 class ClaimedWork(Value):
@@ -299,7 +319,7 @@ class ClaimedWork(Value):
     journal: tuple[JournalEntry, ...] | None = None
     """The journal entries of earlier runs, or None if the worker must read them separately."""
     journal_format: Amount = 2
-    """The format version of the journal. It determines how a handler's branches are named in journal keys."""
+    """The journal's format, which the worker must keep to. The claim that began the journal has chosen it."""
     closed_budget_ids: tuple[str, ...] = ()
     """The ids of the execution's budgets that have reached a hard limit.
 
@@ -374,10 +394,17 @@ class ClaimBatchArgs(Command[ClaimBatchResult]):
 
     An execution whose input has the encoding ``json+arguments`` is claimed only by a worker that lists it.
     """
+    journal_formats: JournalFormats = frozenset()
+    """The journal formats that the worker reads. It claims no execution whose journal has begun in another.
+
+    A journal that this claim begins has the latest of these formats that the engine knows. If empty, they are
+    1 to 3 for a claim with ``encodings``, and otherwise 1 and 2.
+    """
 
     def validate(self) -> None:
-        """Check the worker's capabilities."""
+        """Check the worker's capabilities and journal formats."""
         check_capabilities(self.worker_capabilities, "worker")
+        _check_journal_formats(self.journal_formats)
 
 
 # Lease renewal, expiry and revocation
@@ -513,10 +540,13 @@ class IssueReclaimGrantArgs(Command[IssueReclaimGrantOutcome]):
     admission_summary: Text | None = None
     worker_capabilities: Capabilities = frozenset()
     now: TimestampMs | None = None
+    journal_formats: JournalFormats = frozenset()
+    """The journal formats that the worker reads; 1 and 2 if empty. See ``ClaimBatchArgs``."""
 
     def validate(self) -> None:
-        """Check the worker's capabilities."""
+        """Check the worker's capabilities and journal formats."""
         check_capabilities(self.worker_capabilities, "worker")
+        _check_journal_formats(self.journal_formats)
 
 
 class ExecutionReclaimed(Outcome, tag="Reclaimed"):

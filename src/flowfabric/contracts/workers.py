@@ -16,6 +16,7 @@ from flowfabric.contracts.ids import (
     NO_CONTROL_PATTERN,
     Amount,
     Capabilities,
+    JournalFormats,
     Kinds,
     LaneId,
     Name,
@@ -107,6 +108,8 @@ class RegisterWorkerArgs(Command[RegisterWorkerResult]):
     draining: bool = False
     """True once the worker has stopped claiming new executions."""
     now: TimestampMs | None = None
+    journal_formats: JournalFormats = frozenset()
+    """The journal formats that the worker states in its claims. If empty, it may read 1 to 3."""
 
     def validate(self) -> None:
         """Validate the capabilities, and check that the namespace and instance id fit into an index row."""

@@ -128,8 +128,22 @@ class ClaimCandidateArgs(Command[ClaimCandidateResult]):
 
     Only for such a worker does a quota slot stay occupied after the lease is lost.
     """
-    encodings: frozenset[str] = frozenset()
-    """See ``ClaimBatchArgs.encodings``."""
+    reads_arguments: bool = False
+    """Whether the worker reads inputs that are bound calls."""
+    reads_coded: bool = False
+    """Whether the worker recognises inputs that a codec has written."""
+    journal_formats: frozenset[int] | None = frozenset({1, 2})
+    """The journal formats that the worker reads, or None for all, which is quicker to validate."""
+
+
+class QueueByFormatArgs(Command[bool]):
+    """Move an execution out of a worker's queues if its journal has a format that the worker does not read.
+
+    The result is whether the worker does not read it.
+    """
+
+    execution_id: ExecutionId
+    journal_formats: frozenset[int]
 
 
 class TickScheduleArgs(Command[ScheduleUpdated]):

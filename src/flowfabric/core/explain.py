@@ -22,6 +22,7 @@ from flowfabric.contracts.states import LifecyclePhase
 from flowfabric.core import questions
 from flowfabric.core.conditions import unmet_nodes
 from flowfabric.core.instants import shown_duration, shown_time
+from flowfabric.core.journal_formats import can_read, registered_formats
 from flowfabric.core.records import (
     Blocker,
     ChildGroup,
@@ -438,6 +439,11 @@ def _no_capable_worker(facts: Facts) -> Reason:
         sentence = f"No live registered worker claims from lane {execution.lane_id!r}."
     elif not _workers_with_handler(facts):
         sentence = f"No live worker of lane {execution.lane_id!r} has {_describe_handler(execution)}."
+    elif not _readers(facts):
+        sentence = (
+            f"No live worker of lane {execution.lane_id!r} with its handler reads journal format "
+            f"{execution.journal_format}: a newer FlowFabric version began the execution."
+        )
     else:
         lacking = ", ".join(_fewest_missing(facts))
         sentence = (
@@ -452,8 +458,10 @@ def _no_capable_worker(facts: Facts) -> Reason:
 def _start_worker_advice(facts: Facts) -> str:
     execution = facts.execution
     offer = f", and offers {', '.join(execution.capabilities)}" if execution.capabilities else ""
+    is_too_old = _workers_with_handler(facts) and not _readers(facts)
+    worker = "a worker of the current FlowFabric version" if is_too_old else "a worker"
     return (
-        f"Start a worker that claims from lane {execution.lane_id!r} and has "
+        f"Start {worker} that claims from lane {execution.lane_id!r} and has "
         f"{_describe_handler(execution)}{offer}."
     )
 
@@ -467,6 +475,15 @@ def _workers_with_handler(facts: Facts) -> list[WorkerRegistration]:
     ]
 
 
+def _readers(facts: Facts) -> list[WorkerRegistration]:
+    """Return the workers that have the execution's handler and read the format of its journal."""
+    return [
+        worker
+        for worker in _workers_with_handler(facts)
+        if can_read(registered_formats(worker.journal_formats), facts.execution)
+    ]
+
+
 def _describe_handler(execution: Execution) -> str:
     version = f" of version {execution.version} or later" if execution.version > 1 else ""
     return f"a handler for kind {execution.execution_kind!r}{version}"
@@ -474,17 +491,14 @@ def _describe_handler(execution: Execution) -> str:
 
 def _capable_workers(facts: Facts) -> list[WorkerRegistration]:
     required = facts.execution.capabilities
-    return [
-        worker
-        for worker in _workers_with_handler(facts)
-        if not missing_capabilities(required, worker.capabilities)
-    ]
+    return [worker for worker in _readers(facts) if not missing_capabilities(required, worker.capabilities)]
 
 
 def _fewest_missing(facts: Facts) -> tuple[str, ...]:
     """Return the required capabilities that the best-matching worker does not offer."""
     required = facts.execution.capabilities
-    lacking = [missing_capabilities(required, worker.capabilities) for worker in _workers_with_handler(facts)]
+    workers = _readers(facts) or _workers_with_handler(facts)
+    lacking = [missing_capabilities(required, worker.capabilities) for worker in workers]
     return min(lacking, key=len, default=required)
 
 

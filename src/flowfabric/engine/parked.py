@@ -21,7 +21,12 @@ from msgspec.structs import replace
 from flowfabric import errors
 from flowfabric.contracts.declarations import PublishDeclarationArgs, WithdrawDeclarationArgs
 from flowfabric.contracts.leases import RenewLeaseArgs
-from flowfabric.core.commands import BlockForHeadroomArgs, ClaimCandidateArgs, DeliverMessageArgs
+from flowfabric.core.commands import (
+    BlockForHeadroomArgs,
+    ClaimCandidateArgs,
+    DeliverMessageArgs,
+    QueueByFormatArgs,
+)
 from flowfabric.engine.operations import outbox, unblock
 
 if TYPE_CHECKING:
@@ -37,6 +42,7 @@ RETRY_S: Final = 0.1
 _IMPATIENT_COMMANDS: Final = (
     ClaimCandidateArgs,
     BlockForHeadroomArgs,
+    QueueByFormatArgs,
     RenewLeaseArgs,
     PublishDeclarationArgs,
     WithdrawDeclarationArgs,

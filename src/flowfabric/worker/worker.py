@@ -24,6 +24,7 @@ from flowfabric.contracts.leases import ClaimBatchArgs, LeaseTtlMs
 from flowfabric.contracts.limits import CLAIM_BATCH_MAX, WORKER_TTL_MS
 from flowfabric.contracts.workers import RegisterWorkerArgs
 from flowfabric.core.coded_payloads import CODED
+from flowfabric.core.journal_formats import ALL_FORMATS
 from flowfabric.core.payload_marks import ARGUMENTS
 from flowfabric.engine.claims.scopes import QueueMatcher
 from flowfabric.engine.event_loop import running_loop
@@ -477,6 +478,7 @@ class Worker:
             with_journals=True,
             reports_stops=True,
             encodings=frozenset({ARGUMENTS, CODED}),
+            journal_formats=ALL_FORMATS,
             kinds=frozenset(handlers) or NO_KINDS,
             versions={kind: handler.version for kind, handler in handlers.items() if handler.version},
         )
@@ -499,6 +501,7 @@ class Worker:
             capabilities=options.capabilities,
             kinds=self._kinds,
             versions={kind: handler.version for kind, handler in self._handlers.items() if handler.version},
+            journal_formats=ALL_FORMATS,
             release=self._release,
             # The registration lasts at least as long as a lease, so that missed heartbeats never cause an
             # execution to be taken away before its lease expires.

@@ -12,7 +12,6 @@ from pydantic_ai.toolsets import FunctionToolset, WrapperToolset
 from flowfabric import Task
 from flowfabric.integrations.pydantic_ai import FlowFabricDurability, run_agent
 from flowfabric.testing import crash_at_each_step
-from flowfabric.worker import runner
 from tests.integrations.agents.scripted import places, scripted
 
 
@@ -191,7 +190,8 @@ async def test_an_agent_at_any_depth_of_delegation_may_wait_for_an_approval(ff, 
 async def test_steps_have_the_names_of_stored_journals(
     ff, sim, calls, monkeypatch, *, has_old_names, expected
 ):
-    monkeypatch.setattr(runner, "JOURNAL_FORMAT", runner.JOURNAL_FORMAT + has_old_names)
+    if has_old_names:
+        monkeypatch.setattr("flowfabric.core.journal_formats.JOURNAL_FORMAT", 2)
     agent = delegating(calls, "lead", scripted(calls, ["price a", "price b", "pay c"], name="aide"))
 
     @ff.handler

@@ -27,7 +27,6 @@ from flowfabric.contracts.executions import CreateExecutionArgs, ReplayExecution
 from flowfabric.contracts.journal import ReadJournalArgs, RecordStepArgs
 from flowfabric.contracts.limits import RESULT_BYTES_MAX
 from flowfabric.contracts.signals import SendSignalArgs
-from flowfabric.core.records import executions
 from flowfabric.task.calls.run_calls import JournalledCalls
 from flowfabric.testing import crash_at_each_step, simulate
 from flowfabric.worker import runner
@@ -679,7 +678,7 @@ async def test_an_async_handler_may_block_its_loop_with_a_call(ff):
 @pytest.fixture
 def old_release(monkeypatch):
     """Until this is undone, workers begin journals of format 2, without entries for calls to other runs."""
-    monkeypatch.setattr(executions, "JOURNAL_FORMAT", 2)
+    monkeypatch.setattr("flowfabric.core.journal_formats.JOURNAL_FORMAT", 2)
     monkeypatch.setattr(runner, "JournalledCalls", lambda _: None)
     return monkeypatch
 

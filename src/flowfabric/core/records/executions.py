@@ -9,7 +9,6 @@ import msgspec
 
 from flowfabric.contracts.branches import HeadroomWait
 from flowfabric.contracts.ids import quota_key_id_of
-from flowfabric.contracts.journal import JOURNAL_FORMAT
 from flowfabric.contracts.policy import ExecutionPolicy
 from flowfabric.contracts.schedules import SCHEDULE_TAG
 from flowfabric.contracts.states import (
@@ -97,6 +96,8 @@ class Grant(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=Fa
     capability_hash: str | None = None
     route_snapshot_json: str | None = None
     admission_summary: str | None = None
+    journal_formats: tuple[int, ...] = ()
+    """The journal formats that the worker stated, sorted. The claim may begin a journal in one of them."""
 
 
 class Attempt(msgspec.Struct, rename=SHORT_NAMES, frozen=True, kw_only=True, omit_defaults=True, gc=False):
@@ -480,9 +481,9 @@ class Execution(Record, rename=SHORT_NAMES):
     The value is used only as a hint for prefetching that entry.
     """
     journal_format: int = 2
-    """The store format version that determines how concurrent branches are named in the journal.
+    """The journal's format, which is that of the worker whose claim began the journal.
 
-    The version is set when the execution is first claimed with this journal.
+    It has no meaning while ``version`` is 0.
     """
     cached_by: str = ""
     """The instance id of the worker that released the latest lease, if that worker caches the journal."""
@@ -553,14 +554,14 @@ class Execution(Record, rename=SHORT_NAMES):
     def capabilities(self) -> tuple[str, ...]:
         """The capabilities that a worker must offer."""
         required = self.required_capabilities
-        return required[1:] if required and required[0].startswith(HANDLER) else required
+        return required[1:] if required and required[0][:1] == HANDLER else required
 
     @property
     def version(self) -> int:
         """The handler version that started the current journal, or 0 if no handler has run yet."""
         required = self.required_capabilities
         if required and VERSION_MARK in required[0]:
-            return int(required[0].partition(VERSION_MARK)[2])
+            return int(required[0].split(VERSION_MARK)[1])
         return int(self.attempt is not None and self.attempt.generation >= self.journal_generation)
 
     @property
@@ -598,9 +599,9 @@ class Execution(Record, rename=SHORT_NAMES):
             return True
         return self.continuation is not Continuation.RESUME and not self.has_stale_quota_key
 
-    def begin_journal(self, version: int) -> None:
+    def begin_journal(self, version: int, journal_format: int) -> None:
         """Set the journal format and the handler version when a new journal begins."""
-        self.journal_format = JOURNAL_FORMAT
+        self.journal_format = journal_format
         if self.version != version:
             self.set_version(version)
 
@@ -616,6 +617,16 @@ class Execution(Record, rename=SHORT_NAMES):
         if self.version != version:
             self.required_capabilities = (f"{handler}{VERSION_MARK}{version}", *capabilities)
 
+    def queue_by_format(self) -> None:
+        """Add the journal's format to the handler requirement, until ``set_version`` is next called.
+
+        The execution is then in a part of the ``eligible`` index that only workers of this format read. That
+        is done only once another worker has come across it, so that a store whose workers are all alike has
+        one queue for the new and the resumed executions of a handler.
+        """
+        parts = handler_for(self.execution_kind), str(self.version), str(self.journal_format)
+        self.required_capabilities = (VERSION_MARK.join(parts), *self.capabilities)
+
 
 HANDLER: Final = " "
 """The prefix of the entry in ``required_capabilities`` that names the required handler.
@@ -624,7 +635,7 @@ The prefix is a space, so the entry sorts before all capabilities, which cannot 
 """
 
 VERSION_MARK: Final = "\x1e"
-"""The separator between a required handler and its version. Names cannot contain control characters."""
+"""The separator between a required handler, its version and its journal format. No name can contain it."""
 
 KIND_BYTES_MAX: Final = 64
 """The maximum size of a kind's name in a handler requirement.

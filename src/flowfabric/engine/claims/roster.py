@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 from flowfabric import errors
 from flowfabric.core.indexes import SEPARATOR, WORKERS
+from flowfabric.core.journal_formats import registered_formats
 from flowfabric.core.records import WorkerRegistration, key_for
 from flowfabric.engine.claims.scopes import QueueMatcher
 from flowfabric.stores.notifications import worker_digest
@@ -82,7 +83,12 @@ class Roster:
         else:
             workers = {
                 worker.worker_instance_id: QueueMatcher(
-                    namespace, worker.lanes, worker.capabilities, worker.kinds, worker.versions
+                    namespace,
+                    worker.lanes,
+                    worker.capabilities,
+                    worker.kinds,
+                    worker.versions,
+                    registered_formats(worker.journal_formats),
                 )
                 for _, _, worker in loaded.rows
                 if isinstance(worker, WorkerRegistration)

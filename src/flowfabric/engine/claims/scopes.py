@@ -1,10 +1,10 @@
 """Finding the queues that a worker can serve, without reading the names of all queues.
 
 Each queue is a named section, or scope, of the ``eligible`` index. The name consists of a namespace, a lane,
-the required handler (kind and version), and the required capabilities. In sort order, the queues that a
-worker serves are scattered among the others. Given any queue's name, ``skip_after`` returns the next position
-at which such a queue could exist. The number of reads in a scan therefore depends on the number of these
-positions, not on the total number of queues.
+the required handler (kind, version and journal format), and the required capabilities. In sort order, the
+queues that a worker serves are scattered among the others. Given any queue's name, ``skip_after`` returns the
+next position at which such a queue could exist. The number of reads in a scan therefore depends on the number
+of these positions, not on the total number of queues.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING, Final
 
 from flowfabric.core.indexes import DIGEST_MARK, ELIGIBLE, SEPARATOR, scope_of
+from flowfabric.core.journal_formats import ALL_FORMATS
 from flowfabric.core.records import HANDLER, VERSION_MARK, Execution, handler_for, key_for
 
 if TYPE_CHECKING:
@@ -48,6 +49,7 @@ class QueueMatcher:
         capabilities: the capabilities that the worker offers.
         kinds: the kinds that the worker has handlers for; empty to accept every kind.
         versions: the version of each handler, as a mapping or as pairs. The default is 1.
+        journal_formats: the journal formats that the worker reads.
 
     >>> matcher = QueueMatcher("tenant", ["lane"], {"cpu", "gpu"}, {"mail"})
     >>> matcher.serves(scope_of("tenant", "lane", " mail", "gpu", ""))
@@ -56,14 +58,16 @@ class QueueMatcher:
     True
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0917 - the planner uses the tuple of arguments as a key
         self,
         namespace: str | None,
         lanes: Iterable[str],
         capabilities: Iterable[str],
         kinds: Iterable[str] = (),
         versions: Mapping[str, int] | Iterable[tuple[str, int]] = (),
+        journal_formats: Collection[int] = ALL_FORMATS,
     ) -> None:
+        self._journal_formats = journal_formats
         self._may_serve: dict[str, bool] = {}
         self.namespace = namespace
         self.lanes = tuple(sorted(set(lanes)))
@@ -143,17 +147,20 @@ class QueueMatcher:
         return scope_of(namespace, LAST) if self.namespace is None else None
 
     def _handles(self, handler: list[str]) -> bool:
-        if not self._versions or not handler:
+        if not handler:
             return True
-        name, _, version = handler[0].partition(VERSION_MARK)
-        return name in self._versions and int(version or 1) <= self._versions[name]
+        name, _, marks = handler[0].partition(VERSION_MARK)
+        version, _, journal_format = marks.partition(VERSION_MARK)
+        if journal_format and int(journal_format) not in self._journal_formats:
+            return False
+        return not self._versions or (name in self._versions and int(version or 1) <= self._versions[name])
 
     def _next_handler(self, handler: str) -> str:
         """Return the position at which a scan of queues continues after an unsupported handler.
 
-        A handler is unsupported if the worker lacks it, or has only an older version of it.
+        A handler is unsupported if the worker lacks it, its version or its journal format.
         """
-        if handler.partition(VERSION_MARK)[0] in self._versions:
+        if not self._versions or handler.partition(VERSION_MARK)[0] in self._versions:
             return handler + AFTER_PREFIX
         return _next(self.handlers, handler) or NO_HANDLER
 

@@ -16,6 +16,7 @@ from flowfabric.contracts.states import LifecyclePhase, TerminalOutcome
 from flowfabric.core import indexes
 from flowfabric.core.explain import Facts, explain
 from flowfabric.core.indexes import eligible_scope, index_rows, scope_of
+from flowfabric.core.journal_formats import registered_formats
 from flowfabric.core.journal_pointer import TRY
 from flowfabric.core.records import (
     ChildGroup,
@@ -202,7 +203,15 @@ async def _ahead(
         return 0, True
     prefix = scope_of(execution.namespace, execution.lane_id, "")
     scopes = await engine.store.index_scopes(indexes.ELIGIBLE, prefix, limit=SCOPES_MAX)
-    offers = {(worker.capabilities, worker.kinds, tuple(worker.versions.items())) for worker in workers}
+    offers = {
+        (
+            worker.capabilities,
+            worker.kinds,
+            tuple(worker.versions.items()),
+            registered_formats(worker.journal_formats),
+        )
+        for worker in workers
+    }
     matchers = [QueueMatcher(execution.namespace, [execution.lane_id], *offer) for offer in offers]
     capable = [matcher for matcher in matchers if matcher.serves(eligible_scope(execution))]
     count = 0

@@ -27,13 +27,17 @@ from flowfabric.contracts.leases import (
     WorkGranted,
 )
 from flowfabric.contracts.partitions import Partition
+from flowfabric.core.coded_payloads import CODED
 from flowfabric.core.commands import (
     BlockForHeadroomArgs,
     CandidateClaimed,
     CandidateEnded,
     ClaimCandidateArgs,
+    QueueByFormatArgs,
 )
 from flowfabric.core.indexes import SEPARATOR
+from flowfabric.core.journal_formats import ALL_FORMATS, claimed_formats
+from flowfabric.core.payload_marks import ARGUMENTS
 from flowfabric.core.records import Execution, key_for
 from flowfabric.core.rules.leases.claim import HEAD_START_MS
 from flowfabric.engine.claims.arrivals import Candidate
@@ -125,8 +129,8 @@ async def claim_batch(engine: Context, args: ClaimBatchArgs, envelope: Envelope)
             has_skipped_head &= has_more
         else:
             plan.passed = after
-            if any(isinstance(refusal, NO_HEADROOM) for refusal in refusals):
-                # Executions further down the queue may be within their budgets and quotas, so wake the
+            if any(isinstance(refusal, NO_HEADROOM) or _is_unreadable(refusal) for refusal in refusals):
+                # These executions have left the queue, and those further down may be claimable, so wake the
                 # workers again.
                 engine.notifier.publish({REMOTE_WORKERS, *_topics_of(page)})
     except errors.FlowFabricError as error:
@@ -189,8 +193,11 @@ def _plan_of(engine: Context, args: ClaimBatchArgs, envelope: Envelope) -> Plan:
     in-memory backlog is discarded so that the queues are read again.
     """
     offers = frozenset(args.worker_capabilities), frozenset(args.kinds), tuple(args.versions.items())
+    formats = claimed_formats(args.journal_formats, args.encodings)
     listener = engine.notifier.workers.get(args.worker_instance_id)
-    plan = engine.planner.plan(envelope.namespace, tuple(args.lanes), *offers, listens=listener is not None)
+    plan = engine.planner.plan(
+        envelope.namespace, tuple(args.lanes), *offers, formats, listens=listener is not None
+    )
     if listener is not None and not listener.is_informed:
         listener.is_informed = True
         plan.backlog.forget()
@@ -209,10 +216,11 @@ async def _claim_page(
     Successful claims are appended to ``claims``, until it reaches the request's limit.
     """
     refusals: list[Exception] = []
-    in_flight = engine.planner.in_flight
+    in_flight, formats = engine.planner.in_flight, claimed_formats(args.journal_formats, args.encodings)
     while page and (wanted := args.limit - len(claims)):
         page = [candidate for candidate in page if candidate.execution_id not in in_flight]
-        commands, page = _claims_of(page[:wanted], args), page[wanted:]
+        tried, page = page[:wanted], page[wanted:]
+        commands = _claims_of(tried, args, formats)
         ids = {command.execution_id for command in commands}
         in_flight |= ids
         journals = read_ahead(engine, ids) if args.with_journals else {}
@@ -235,6 +243,12 @@ async def _claim_page(
                 refusals.append(result)
             elif isinstance(result, Exception):
                 raise result
+        if others and any(map(_is_unreadable, others)):
+            refused = [
+                candidate for candidate, result in zip(tried, results, strict=True) if _is_unreadable(result)
+            ]
+            moved = await _queue_by_format(engine, refused + page, formats, envelope)
+            page = [candidate for candidate in page if candidate.execution_id not in moved]
         if page and any(isinstance(result, NO_HEADROOM) for result in others):
             # If one candidate's budget or quota is exhausted, that is probably true of many others. Block all
             # such candidates of the page in one commit.
@@ -247,7 +261,35 @@ async def _claim_page(
     return refusals
 
 
-def _claims_of(candidates: list[Candidate], args: ClaimBatchArgs) -> list[ClaimCandidateArgs]:
+def _is_unreadable(result: object) -> bool:
+    """Return whether a claim was refused because the worker does not read the journal's format."""
+    return isinstance(result, errors.CapabilityMismatch) and "journal_format" in result.details
+
+
+async def _queue_by_format(
+    engine: Context, candidates: list[Candidate], formats: frozenset[int], envelope: Envelope
+) -> set[str]:
+    """Move the candidates whose journals a worker does not read out of its queues, and return their ids.
+
+    Where there is one such execution there are probably many, so a whole page is moved in one commit.
+    """
+    commands = [
+        QueueByFormatArgs(execution_id=candidate.execution_id, journal_formats=formats)
+        for candidate in candidates
+    ]
+    moved = set()
+    results = await engine.execute_many(commands, namespace=envelope.namespace)
+    for command, result in zip(commands, results, strict=True):
+        if result is True:
+            moved.add(command.execution_id)
+        elif isinstance(result, Exception) and not isinstance(result, (*PASSED_OVER, errors.StoreCorrupt)):
+            raise result
+    return moved
+
+
+def _claims_of(
+    candidates: list[Candidate], args: ClaimBatchArgs, formats: frozenset[int]
+) -> list[ClaimCandidateArgs]:
     """Build one claim command for each candidate.
 
     Each command lists only the handler kind of the candidate's queue, because validating all of the worker's
@@ -276,7 +318,9 @@ def _claims_of(candidates: list[Candidate], args: ClaimBatchArgs) -> list[ClaimC
             versions=offer.versions,
             policies=offer.policies,
             reports_stops=args.reports_stops,
-            encodings=args.encodings,
+            reads_arguments=ARGUMENTS in args.encodings,
+            reads_coded=CODED in args.encodings,
+            journal_formats=None if formats >= ALL_FORMATS else formats,
         )
         for candidate in candidates
     ]
@@ -291,11 +335,15 @@ async def claim_for_worker(
     engine: Context, args: ClaimForWorkerArgs, envelope: Envelope
 ) -> ClaimForWorkerOutcome:
     """Reserve the most urgent execution of a lane that this worker can run."""
-    plan = engine.planner.plan(envelope.namespace, (args.lane_id,), frozenset(args.worker_capabilities))
+    capabilities, formats = frozenset(args.worker_capabilities), claimed_formats(args.journal_formats)
+    plan = engine.planner.plan(envelope.namespace, (args.lane_id,), capabilities, (), (), formats)
     after, plan.passed = plan.passed, {}
     for _ in range(PAGES_MAX):
         page, has_more = await engine.planner.look(plan, PAGE_ROWS, after)
-        for candidate in page:
+        moved: set[str] = set()
+        for position, candidate in enumerate(page):
+            if candidate.execution_id in moved:
+                continue
             command = IssueClaimGrantArgs(
                 execution_id=candidate.execution_id,
                 lane_id=args.lane_id,
@@ -303,10 +351,13 @@ async def claim_for_worker(
                 worker_instance_id=args.worker_instance_id,
                 worker_capabilities=args.worker_capabilities,
                 grant_ttl_ms=args.grant_ttl_ms,
+                journal_formats=args.journal_formats,
             )
             try:
                 await engine.execute(command, namespace=envelope.namespace)
-            except PASSED_OVER:
+            except PASSED_OVER as refusal:
+                if _is_unreadable(refusal):
+                    moved = await _queue_by_format(engine, page[position:], formats, envelope)
                 continue
             return WorkGranted(grant=await _grant_of(engine, candidate.execution_id))
         if not has_more:

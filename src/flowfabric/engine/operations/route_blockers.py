@@ -10,6 +10,7 @@ from flowfabric.contracts.policy import capabilities_match
 from flowfabric.core import indexes
 from flowfabric.core.commands import RetryHeldBackArgs, Settled, UnblockRouteArgs
 from flowfabric.core.indexes import scope_of
+from flowfabric.core.journal_formats import can_read, registered_formats
 from flowfabric.core.records import Execution, WorkerRegistration
 from flowfabric.core.rules.executions.block import route_blocker
 from flowfabric.core.vocabulary import BlockerKind
@@ -84,6 +85,7 @@ def _can_run(worker: RegisterWorkerArgs | WorkerRegistration, execution: Executi
     return (
         _has_kind(worker, execution)
         and (not worker.kinds or worker.versions.get(execution.execution_kind, 1) >= execution.version)
+        and can_read(registered_formats(worker.journal_formats), execution)
         and capabilities_match(execution.capabilities, worker.capabilities)
     )
 

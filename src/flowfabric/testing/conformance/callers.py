@@ -172,6 +172,7 @@ def branch_wait(bed: Bed, name: str) -> BranchWait:
 _VALUES_BY_OPERATION: Final[dict[str, dict[str, Any]]] = {
     "set_execution_tag": {"value": "text"},
     "record_step": {"value": b"value"},
+    "queue_by_format": {"journal_formats": frozenset({4})},
     "request_approval": {"journal_name": "approval"},
     "answer_question": {"payload": b"{}"},
     "revoke_answer": {"person": "ada"},

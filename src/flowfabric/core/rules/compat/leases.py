@@ -30,9 +30,10 @@ from flowfabric.contracts.leases import (
 from flowfabric.contracts.limits import GRANTED_RECLAIM_COUNT_MAX
 from flowfabric.contracts.policy import parse_policy
 from flowfabric.contracts.states import AttemptLifecycle, LifecyclePhase
+from flowfabric.core.journal_formats import claimed_formats, format_to_begin, require_readable
 from flowfabric.core.policies import adopt_policy
 from flowfabric.core.projection import S, project
-from flowfabric.core.records import Attempt, Execution
+from flowfabric.core.records import Attempt, Execution, Lease
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.leases.claim import (
     Claimant,
@@ -55,6 +56,8 @@ from flowfabric.core.state import is_eligible
 from flowfabric.core.vocabulary import Continuation, GrantKind, LeaseState
 
 if TYPE_CHECKING:
+    from collections.abc import Callable, Collection
+
     from flowfabric.core.work import Work
 
 
@@ -76,7 +79,8 @@ def claim_execution(work: Work, args: ClaimExecutionArgs) -> ClaimExecutionResul
     adopt_policy(execution, parse_policy(args.attempt_policy_json))
     if execution.deadline_at is None and args.execution_deadline_at and execution.rollback is None:
         execution.deadline_at = args.execution_deadline_at
-    start_attempt(work, execution, _claimant(args, args.attempt_policy_json, args.attempt_timeout_ms))
+    claimant = _claimant(args, args.attempt_policy_json, args.attempt_timeout_ms)
+    _lease(start_attempt, work, execution, claimant, _granted_formats(execution))
     return _claimed(ClaimedExecution, work, execution, HandleKind.FRESH)
 
 
@@ -100,7 +104,7 @@ def claim_resumed_execution(work: Work, args: ClaimResumedExecutionArgs) -> Clai
     require_grant(work, execution, GrantKind.RESUME, args.worker_id)
     execution = work.edit(execution)
     claimant = _claimant(args, timeout_ms=args.remaining_attempt_timeout_ms, attempt_id=attempt.attempt_id)
-    resume_attempt(work, execution, claimant)
+    _lease(resume_attempt, work, execution, claimant, _granted_formats(execution))
     return _claimed(ClaimedResumedExecution, work, execution, HandleKind.RESUMED)
 
 
@@ -113,7 +117,7 @@ def issue_grant_and_claim(work: Work, args: IssueGrantAndClaimArgs) -> IssueGran
     Raises:
         InvalidInput: the lease id or the attempt id is missing.
         ExecutionNotFound, LeaseConflict, ExecutionNotEligible, GrantAlreadyExists,
-        ExecutionNotInEligibleSet: checked in this order.
+        ExecutionNotInEligibleSet, CapabilityMismatch (the journal's format): checked in this order.
     """
     if args.lease_id is None or args.attempt_id is None:
         raise errors.InvalidInput(field="lease_id", value="None", rule="minted with the attempt id")
@@ -130,12 +134,33 @@ def issue_grant_and_claim(work: Work, args: IssueGrantAndClaimArgs) -> IssueGran
         raise errors.ExecutionNotInEligibleSet(execution_id=execution.execution_id, lane_id=execution.lane_id)
     if not is_eligible(execution):
         raise errors.ExecutionNotEligible(execution_id=execution.execution_id)
+    require_readable(claimed_formats(args.journal_formats), execution)
     resumed = execution.continuation is Continuation.RESUME
     execution = work.edit(execution)
     adopt_policy(execution, parse_policy(args.attempt_policy_json))
     claim, kind = (resume_attempt, HandleKind.RESUMED) if resumed else (start_attempt, HandleKind.FRESH)
-    claim(work, execution, _claimant(args, args.attempt_policy_json))
+    _lease(claim, work, execution, _claimant(args, args.attempt_policy_json), args.journal_formats)
     return _claimed(GrantedAndClaimed, work, execution, kind, resumed=resumed)
+
+
+def _lease(
+    claim: Callable[[Work, Execution, Claimant], Lease],
+    work: Work,
+    execution: Execution,
+    claimant: Claimant,
+    stated_formats: Collection[int],
+) -> Lease:
+    """Lease the execution with ``claim``. If its journal has not begun, begin it in the worker's format."""
+    has_begun = execution.version
+    lease = claim(work, execution, claimant)
+    if not has_begun:
+        execution.begin_journal(1, format_to_begin(claimed_formats(stated_formats)))
+    return lease
+
+
+def _granted_formats(execution: Execution) -> tuple[int, ...]:
+    assert execution.grant is not None
+    return execution.grant.journal_formats
 
 
 def _claimant(
@@ -217,7 +242,8 @@ def reclaim_execution(work: Work, args: ReclaimExecutionArgs) -> ReclaimExecutio
     if is_reclaim_limit_reached(execution, cap):
         fail_at_reclaim_cap(work, execution)
         return ReclaimCapExceeded(execution_id=args.execution_id, reclaim_count=execution.reclaim_count)
-    lease = reclaim_attempt(work, execution, _claimant(args, args.attempt_policy_json))
+    claimant = _claimant(args, args.attempt_policy_json)
+    lease = _lease(reclaim_attempt, work, execution, claimant, _granted_formats(execution))
     attempt = current_attempt(execution)
     return ExecutionReclaimed(
         new_attempt_index=attempt.attempt_index,

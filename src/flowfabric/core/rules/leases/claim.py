@@ -17,7 +17,7 @@ from flowfabric.contracts.leases import ClaimedWork, ReadNextClaimArgs
 from flowfabric.contracts.limits import RECLAIM_COUNT_MAX, SAFE_INTEGER_MAX
 from flowfabric.contracts.policy import require_capabilities
 from flowfabric.contracts.states import AttemptLifecycle, AttemptType, LifecyclePhase
-from flowfabric.core.coded_payloads import CODED, coded_header
+from flowfabric.core.coded_payloads import coded_header
 from flowfabric.core.commands import (
     CandidateClaimed,
     CandidateEnded,
@@ -25,7 +25,9 @@ from flowfabric.core.commands import (
     CandidateLeft,
     ClaimCandidateArgs,
     ClaimCandidateResult,
+    QueueByFormatArgs,
 )
+from flowfabric.core.journal_formats import ALL_FORMATS, can_read, format_to_begin, require_readable
 from flowfabric.core.payload_marks import ARGUMENTS
 from flowfabric.core.policies import adopt_policy
 from flowfabric.core.records import (
@@ -135,7 +137,7 @@ def claim_candidate(work: Work, args: ClaimCandidateArgs) -> ClaimCandidateResul
         ExecutionNotFound, ExecutionNotEligible: the execution was deleted or changed after the index was
         read.
         GrantAlreadyExists: a grant or a head start reserves the execution for another worker.
-        CapabilityMismatch: this worker lacks a required capability.
+        CapabilityMismatch: this worker lacks a required capability, or does not read the journal's format.
         BudgetExceeded, AdmissionMissing and others: see ``admission.admit``.
     """
     execution = work.edit(work.execution(args.execution_id))
@@ -177,20 +179,36 @@ def claim_candidate(work: Work, args: ClaimCandidateArgs) -> ClaimCandidateResul
     else:
         start_attempt(work, execution, claimant)
     if not version:
-        execution.begin_journal(offered)
+        execution.begin_journal(offered, format_to_begin(args.journal_formats or ALL_FORMATS))
     payload = work.read(Payload, args.execution_id)
     assert payload is not None
-    if CODED not in args.encodings and coded_header(payload.data, execution.payload_encoding):
+    if not args.reads_coded and coded_header(payload.data, execution.payload_encoding):
         raise errors.CapabilityMismatch(execution_id=args.execution_id, encoding=execution.payload_encoding)
     return CandidateClaimed(work=claimed_work(work, execution, payload, resumed=resumed))
 
 
 def _require_able(execution: Execution, args: ClaimCandidateArgs) -> None:
-    """Raise ``CapabilityMismatch`` if the worker lacks a capability, or would misread the input."""
+    """Raise ``CapabilityMismatch`` if the worker lacks a capability, or would misread journal or input."""
+    if args.journal_formats is not None:
+        require_readable(args.journal_formats, execution)
     if required := execution.capabilities:
         require_capabilities(required, args.worker_capabilities)
-    if execution.payload_encoding == ARGUMENTS and ARGUMENTS not in args.encodings:
+    if execution.payload_encoding == ARGUMENTS and not args.reads_arguments:
         raise errors.CapabilityMismatch(execution_id=execution.execution_id, encoding=ARGUMENTS)
+
+
+@rule(QueueByFormatArgs)
+def queue_by_format(work: Work, args: QueueByFormatArgs) -> bool:
+    """Move an execution to the queue of its journal's format, unless the worker reads that format.
+
+    Raises:
+        ExecutionNotFound: the execution was deleted after the index was read.
+    """
+    execution = work.execution(args.execution_id)
+    if can_read(args.journal_formats, execution):
+        return False
+    work.edit(execution).queue_by_format()
+    return True
 
 
 @rule(ReadNextClaimArgs, reads=lambda args: (key_for(Payload, args.execution_id),), query=True)

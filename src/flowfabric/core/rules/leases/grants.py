@@ -24,6 +24,7 @@ from flowfabric.contracts.leases import (
 from flowfabric.contracts.limits import GRANTED_RECLAIM_COUNT_MAX
 from flowfabric.contracts.partitions import Partition
 from flowfabric.contracts.policy import missing_capabilities, require_capabilities
+from flowfabric.core.journal_formats import can_read, claimed_formats, require_readable
 from flowfabric.core.records import Execution, Grant
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.admission import require_headroom
@@ -58,6 +59,7 @@ def issue_claim_grant(work: Work, args: IssueClaimGrantArgs) -> IssueClaimGrantO
     if args.lane_id != execution.lane_id:
         raise errors.ExecutionNotInEligibleSet(execution_id=args.execution_id, lane_id=execution.lane_id)
     require_capabilities(execution.capabilities, args.worker_capabilities)
+    require_readable(claimed_formats(args.journal_formats), execution)
     require_headroom(work, execution)
     resumed = execution.continuation is Continuation.RESUME
     work.edit(execution).grant = _grant(work, GrantKind.RESUME if resumed else GrantKind.CLAIM, args)
@@ -107,6 +109,8 @@ def _obstacle(work: Work, execution: Execution, args: IssueReclaimGrantArgs) -> 
     refuse_granted(work, execution)
     if args.lane_id != execution.lane_id:
         return f"lane_mismatch: {execution.lane_id}"
+    if not can_read(claimed_formats(args.journal_formats), execution):
+        return f"capability_mismatch: journal format {execution.journal_format}"
     missing = missing_capabilities(execution.capabilities, args.worker_capabilities)
     return f"capability_mismatch: {','.join(missing)}" if missing else ""
 
@@ -121,6 +125,7 @@ def _grant(work: Work, kind: GrantKind, args: IssueClaimGrantArgs | IssueReclaim
         capability_hash=args.capability_hash,
         route_snapshot_json=args.route_snapshot_json,
         admission_summary=args.admission_summary,
+        journal_formats=tuple(sorted(args.journal_formats)),
     )
 
 

@@ -20,7 +20,13 @@ from flowfabric.contracts.leases import (
     RevokeLeaseArgs,
 )
 from flowfabric.contracts.policy import ExecutionPolicy
-from flowfabric.core.commands import ClaimCandidateArgs, EndReclaimGraceArgs, ExpireLeaseArgs
+from flowfabric.core.commands import (
+    ClaimCandidateArgs,
+    EndReclaimGraceArgs,
+    ExpireLeaseArgs,
+    QueueByFormatArgs,
+)
+from flowfabric.core.journal_formats import ALL_FORMATS, UP_TO_FORMAT_2
 from flowfabric.core.records import Execution, Grant
 from flowfabric.core.state import Situation
 from flowfabric.core.vocabulary import Continuation, GrantKind
@@ -231,7 +237,15 @@ def claim_candidate(draw: Draw) -> ClaimCandidateArgs:
         kinds=frozenset({"other"}) if draw.chance(0.1) else frozenset(),
         policies={"kind": ExecutionPolicy(max_replay_count=2)} if draw.chance(0.2) else {},
         reports_stops=draw.chance(0.5),
+        journal_formats=None if draw.chance(0.2) else UP_TO_FORMAT_2,
     )
+
+
+@generator(QueueByFormatArgs)
+def queue_by_format(draw: Draw) -> QueueByFormatArgs:
+    """Move a running execution, whose journal has begun, to the queue of its format."""
+    formats = draw.pick((frozenset({1}), UP_TO_FORMAT_2))
+    return QueueByFormatArgs(execution_id=draw.running().execution_id, journal_formats=formats)
 
 
 @generator(ClaimCandidateArgs, provokes=errors.ExecutionNotReclaimable)
@@ -276,6 +290,7 @@ def claim_batch(draw: Draw) -> ClaimBatchArgs:
         lease_ttl_ms=TTL_MS,
         kinds=draw.pick((frozenset(), frozenset({"kind"}), frozenset({"other"}))),
         reports_stops=draw.chance(0.7),
+        journal_formats=ALL_FORMATS if draw.chance(0.3) else frozenset(),
     )
 
 
