@@ -170,6 +170,17 @@ async def test_flows_and_timers_cancel_without_a_lease(bed, source):
     assert await bed.state(execution_id) == "cancelled"
 
 
+@row("journal formats")
+async def test_a_grant_needs_the_format_of_a_journal_that_has_begun(bed):
+    claim = await bed.claim(await bed.create(), journal_formats=frozenset({4}))
+    await bed.delay(claim, 1)
+    await bed.advance(1)
+    worker = {"worker_id": "worker", "worker_instance_id": "worker-1", "lane_id": claim.lane_id}
+    granting = c.IssueClaimGrantArgs(**worker, execution_id=claim.execution_id, grant_ttl_ms=1_000)
+    assert isinstance(await bed.refused(granting), errors.CapabilityMismatch)
+    await bed.execute(replace(granting, journal_formats=frozenset({4})))
+
+
 @row("revoking a lease")
 async def test_revoking_for_another_instance_is_refused(bed):
     execution_id = (await bed.start()).execution_id
@@ -276,17 +287,6 @@ async def test_a_completed_flow_without_a_seal_is_reopened(bed):
     flow.ids["b"] = await bed.create()
     await flow.add("b")
     assert await flow.flow_state() == "running"
-
-
-@row("journal formats")
-async def test_a_grant_needs_the_format_of_a_journal_that_has_begun(bed):
-    claim = await bed.claim(await bed.create(), journal_formats=frozenset({4}))
-    await bed.delay(claim, 1)
-    await bed.advance(1)
-    worker = {"worker_id": "worker", "worker_instance_id": "worker-1", "lane_id": claim.lane_id}
-    granting = c.IssueClaimGrantArgs(**worker, execution_id=claim.execution_id, grant_ttl_ms=1_000)
-    assert isinstance(await bed.refused(granting), errors.CapabilityMismatch)
-    await bed.execute(replace(granting, journal_formats=frozenset({4})))
 
 
 @row("edge state")

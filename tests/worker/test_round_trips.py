@@ -11,6 +11,7 @@ from flowfabric.contracts import DelayExecutionArgs, PublicState
 from flowfabric.contracts.journal import ReadJournalArgs, RecordStepArgs
 from flowfabric.contracts.leases import ClaimBatchArgs
 from flowfabric.core.indexes import JOURNAL
+from flowfabric.core.journal_formats import ALL_FORMATS
 from flowfabric.engine.operations.journal import READ_AHEAD_ENTRIES
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.task.journal.journal import JournalCall
@@ -65,7 +66,12 @@ async def apps():
 
 async def claim(app):
     asked = ClaimBatchArgs(
-        lanes=("default",), worker_id="w", worker_instance_id="w", lease_ttl_ms=30_000, with_journals=True
+        lanes=("default",),
+        worker_id="w",
+        worker_instance_id="w",
+        lease_ttl_ms=30_000,
+        journal_formats=ALL_FORMATS,
+        with_journals=True,
     )
     [claimed] = (await app.engine.execute(asked)).claims
     return claimed
