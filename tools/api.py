@@ -21,7 +21,7 @@ RETURNED = [
     "flowfabric.client.kinds.KindList",
     "flowfabric.client.updates.Updates",
     "flowfabric.client.schedules.ScheduleView",
-    "flowfabric.task.calls.reservations.Reservation",
+    "flowfabric.task.reservation.Reservation",
     "flowfabric.engine.operations.events.FeedOptions",
 ]
 """Types that programs receive or fill in without importing them."""

@@ -109,7 +109,7 @@ async def test_a_frame_has_no_span_here_and_none_on_its_way_to_a_server(ff, sim,
     async def write(task: Task):
         before = len(stage.exporter.get_finished_spans())
         await task.emit("token", "near")
-        task._leased._engine = far
+        task._runtime.leased.engine = far
         await task.emit("token", "far")
         return [span.name for span in stage.exporter.get_finished_spans()[before:] if span.parent]
 

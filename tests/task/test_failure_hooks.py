@@ -160,7 +160,7 @@ async def test_the_hook_inherits_tags_but_no_budget_lock_quota_deadline_or_sched
     async def hook(task: Task, failure: Failure) -> None:
         await task.sleep(600)
         seen.append(
-            (task.tags.get("team"), "flowfabric.schedule" in task.tags, task.lock, task._claim.policy)
+            (task.tags.get("team"), "flowfabric.schedule" in task.tags, task.lock, task._runtime.claim.policy)
         )
 
     await ff.create_budget("team", hard={"tokens": 1})

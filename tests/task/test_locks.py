@@ -412,7 +412,7 @@ async def test_a_child_that_is_submitted_by_name_fails_if_it_needs_its_parents_l
     @ff.handler(lock="a")
     async def parent(task: Task):
         call = task.call("append")
-        task._submissions._handlers = {}
+        task._runtime.submissions._handlers = {}
         await call
 
     async with simulating(ff):

@@ -142,7 +142,7 @@ async def test_a_branch_that_cannot_go_on_holds_the_whole_work_back(ff, sim, how
     async def branch(task: Task) -> None:
         if how == "in a group":
             raise HeldBackInterrupt("the recorded place is another one")
-        task._leased.hold_back("the recorded place is another one")
+        task._runtime.leased.hold_back("the recorded place is another one")
 
     @ff.handler
     async def branching(task: Task) -> str:

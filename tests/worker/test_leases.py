@@ -413,7 +413,9 @@ async def test_a_worker_that_was_paused_asks_before_it_begins_a_step(app: FlowFa
     async def charging(task: Task) -> int:
         if task.attempt == 0:
             await app.engine.execute(RevokeLeaseArgs(execution_id=task.execution_id, reason="paused"))
-            task._leased.lease.keep(time.monotonic() - 3_600)  # an hour has passed since the last renewal
+            task._runtime.leased.lease.keep(
+                time.monotonic() - 3_600
+            )  # an hour has passed since the last renewal
         await task.step("charge", charged.append, task.attempt)
         return task.attempt
 

@@ -21,7 +21,9 @@ async def test_a_step_is_at_work_in_every_turn_of_the_loop_while_it_settles_a_re
         paying = asyncio.create_task(task.step("pay", pay))
         await asyncio.sleep(0)
         while not is_paid.is_set():
-            seen.add(task._run.has_busy_steps())  # otherwise the wait of another branch would abandon it
+            seen.add(
+                task._runtime.run.has_busy_steps()
+            )  # otherwise the wait of another branch would abandon it
             await asyncio.sleep(0)
         await paying
         return list(seen)

@@ -38,6 +38,8 @@ from flowfabric.reruns.interrupts import Interrupt
 from flowfabric.reruns.order import Order
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from flowfabric.reruns.activity import HandlerRun
     from flowfabric.reruns.order import Store
 
@@ -67,6 +69,7 @@ class Gate:
     Args:
         run: the handler run.
         owner: the asyncio task that runs the gate's main code, or None if a thread runs that code.
+        opener: a function that opens the gate, which the first timer calls.
 
     Attributes:
         store: the journal, set by the first journalled call. Until then, timers fire normally.
@@ -91,8 +94,10 @@ class Gate:
     _is_closed = _is_scheduled = False
     _branches = _activity = _rested_at = _seen_moves = _turns = 0
 
-    def __init__(self, run: HandlerRun, owner: asyncio.Task[Any] | None) -> None:
-        self.run = run
+    def __init__(
+        self, run: HandlerRun, owner: asyncio.Task[Any] | None, opener: Callable[[], None] | None = None
+    ) -> None:
+        self.run, self._opener = run, opener
         self.tasks: set[asyncio.Task[Any]] = set() if owner is None else {owner}
         self.threads: dict[int, ThreadWatch] = {}
         self.timers: dict[str, Timer] = {}
@@ -107,7 +112,7 @@ class Gate:
             has_history: whether the journal has entries, which are delivered before any new call starts.
             is_nested: whether this is the gate of a step, whose code may differ between tries.
         """
-        self.store, self.order = store, order
+        self.store, self.order, self._opener = store, order, None
         self.fired: list[Timer] = []
         self._is_nested = is_nested
         self._is_catching_up = self._may_repeat = has_history
@@ -131,7 +136,7 @@ class Gate:
 
     def close(self, error: Interrupt | None = None) -> None:
         """Stop ordering events. Blocked calls continue, or raise ``error`` if it is given."""
-        self._is_closed = True
+        self._is_closed, self._opener = True, None
         if self.store is None:
             return
         if self._poll is not None:
@@ -352,6 +357,8 @@ class Gate:
         If this gate is closed or the timer's branch has set too many timers, the event loop handles the timer
         as usual.
         """
+        if self._opener is not None:
+            self._opener()
         line = self.line(timer.branch.path)
         if self._is_closed or (line.repeats if timer.kind == SLEEP else line.timeouts) >= REPEATS_MAX:
             return False

@@ -52,11 +52,11 @@ class Spending:
         if call.is_optional:
             return
         reservations = reservations_around()
-        is_reserved = any(block._id for block in reservations)
+        is_reserved = any(block.reservation_id for block in reservations)
         if not (is_reserved or shortened(call.key) in self._journal.claim.approval_groups):
             await self.until_open()
         for reservation in reservations:
-            await reservation._cover(call.key)
+            await reservation.cover(call.key)
             await self._journal.begin()
 
     async def until_open(self) -> None:

@@ -12,7 +12,6 @@ from flowfabric.contracts.children import (
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable
 
-    from flowfabric.client.submissions import Submissions
     from flowfabric.contracts.journal import JournalEntry
 
 
@@ -20,13 +19,11 @@ class Children:
     """The groups of child executions that are known to one handler run.
 
     Attributes:
-        submissions: the object that builds the commands to create children, and their ``Run`` handles.
         sending: the submissions that are in progress. A submission continues even if its branch is cancelled,
             so that every submitted child is tracked.
     """
 
-    def __init__(self, journal: Iterable[JournalEntry], submissions: Submissions) -> None:
-        self.submissions = submissions
+    def __init__(self, journal: Iterable[JournalEntry]) -> None:
         self.sending: set[asyncio.Task[Any]] = set()
         self._unread = iter(list(journal))
         self._in_branches: dict[str, ChildGroupEntry] = {}

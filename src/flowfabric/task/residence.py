@@ -22,8 +22,8 @@ if TYPE_CHECKING:
 
     from flowfabric.contracts.journal import JournalEntry
     from flowfabric.reruns.activity import WorkerSlot
-    from flowfabric.task.base import TaskBase
     from flowfabric.task.leases.lease import Lease
+    from flowfabric.task.runtime import Runtime
 
 
 class PausedRun:
@@ -33,31 +33,31 @@ class PausedRun:
         contexts: the ``contextvars`` contexts of the handler's asyncio tasks.
     """
 
-    def __init__(self, task: TaskBase, contexts: list[Context]) -> None:
+    def __init__(self, runtime: Runtime, contexts: list[Context]) -> None:
         self.contexts = contexts
-        self._journal, self._run, self._waits = task._journal, task._run, task._waits
+        self._journal, self._run, self._waits = runtime.journal, runtime.run, runtime.waits
         self._gate = self._journal.root_log.gate
         self._gate.pause()
         self._run.is_over = True
         self._moves, self._blocked = self._gate.moves, self._waits.pending()
 
     @classmethod
-    def of(cls, task: TaskBase, *, may_hold_resources: bool) -> PausedRun | None:
+    def of(cls, runtime: Runtime, *, may_hold_resources: bool) -> PausedRun | None:
         """Pause a handler that has just released its lease. Return None if it has to be re-run instead.
 
         Args:
-            task: the handler's task.
+            runtime: the handler run.
             may_hold_resources: whether the handler may be paused inside blocks that have cleanup code, and
                 while its branches wait for locks or queues.
         """
-        journal, run, waits = task._journal, task._run, task._waits.pending()
+        journal, run, waits = runtime.journal, runtime.run, runtime.waits.pending()
         # A re-run decides again from the new claim whether a budget blocks the handler. It also restarts a
         # step that waits, which has a log of its own.
         needs_rerun = (
-            journal.has_read_lease
+            runtime.has_read_lease
             or len(journal.logs) > 1
             or any(wait.command or wait.headroom for wait in waits)
-            or task._spending.is_paused
+            or runtime.spending.is_paused
         )
         tasks = run.tasks_in((State.IDLE, State.LOCK) if may_hold_resources else (State.IDLE,))
         log = journal.root_log
@@ -69,9 +69,9 @@ class PausedRun:
         contexts = [context for context in map(context_of, tasks) if context is not None]
         # A suspension must settle or store an open reservation, which happens when its block is left.
         blocks = (block for context in contexts for block in context.get(enclosing_reservations, ()))
-        if len(contexts) < len(tasks) or any(block._is_open for block in blocks):
+        if len(contexts) < len(tasks) or any(block.is_open for block in blocks):
             return None
-        return cls(task, contexts)
+        return cls(runtime, contexts)
 
     @property
     def is_unchanged(self) -> bool:
@@ -94,12 +94,12 @@ class PausedRun:
         self._waits.leave()
 
 
-def release_journal(task: TaskBase) -> None:
+def release_journal(runtime: Runtime) -> None:
     """Free the journal entries of a run that has ended.
 
     A run has reference cycles. After a long life it is in the garbage collector's oldest generation, which is
     collected by the number of new objects, however many bytes they hold.
     """
-    journal = task._journal
+    journal = runtime.journal
     journal.recorded.clear()
     journal.guard.release()

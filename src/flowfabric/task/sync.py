@@ -4,23 +4,22 @@ from __future__ import annotations
 
 import functools
 import inspect
-from collections.abc import Awaitable, Coroutine
-from typing import TYPE_CHECKING, Any, Final, ParamSpec, Self, TypeVar, Unpack, overload
+from collections.abc import Coroutine
+from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar, Unpack, overload
 
 from flowfabric.client.sync.children import blocking_run
 from flowfabric.contracts.budgets import UsageAlreadyApplied, UsageApplied, UsageSoftBreach
 from flowfabric.contracts.conditions import ResumeCondition
 from flowfabric.contracts.signals import ResumeSignal
 from flowfabric.contracts.streams import StreamMode
-from flowfabric.engine.event_loop import running_loop
-from flowfabric.reruns.interrupts import freeze_thread
-from flowfabric.reruns.threads import CallingThread, run_branch_in_thread
+from flowfabric.reruns.threads import run_branch_in_thread
 from flowfabric.task.base import Claimed
 from flowfabric.task.calls.approvals import ApprovalWait, call_approval
 from flowfabric.task.calls.groups import in_order, is_handler, map_items
-from flowfabric.task.calls.reservations import Reservation
+from flowfabric.task.calls.reservations import ReserveBlock
 from flowfabric.task.calls.steps import run_step
 from flowfabric.task.journal.signals import PublishedWaitpoint, ReceivedSignal
+from flowfabric.task.reservation import SyncReservation
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
@@ -73,9 +72,11 @@ class SyncTask(Claimed):
 
         A sync function runs in the handler's thread.
         """
-        task, call = self._task, functools.partial(function, *args, **kwargs)
-        return self._call(
-            lambda thread: run_step(task, task._journal.next_key(name), call, invoke=thread.invoke)
+        runtime, call = self._runtime, functools.partial(function, *args, **kwargs)
+        return runtime.call_from_thread(
+            lambda thread: run_step(
+                runtime, runtime.journal.next_key(name), call, self._options, invoke=thread.invoke
+            )
         )
 
     def with_options(self, **options: Unpack[StepKwargs]) -> SyncTask:
@@ -89,25 +90,27 @@ class SyncTask(Claimed):
 
         A sync function will run in a thread.
         """
-        self._wait(self._task.on_rollback(name, function, *args, **kwargs))
+        self._runtime.block_on(self._task.on_rollback(name, function, *args, **kwargs))
 
     def gather(self, *branches: Callable[[], Any], return_exceptions: bool = False) -> list[Any]:
         """Run functions concurrently and return all results; see ``Task.gather``.
 
         Each branch is a function without arguments, and runs in its own thread.
         """
-        return self._wait(self._task.gather(*_in_threads(branches), return_exceptions=return_exceptions))
+        return self._runtime.block_on(
+            self._task.gather(*_in_threads(branches), return_exceptions=return_exceptions)
+        )
 
     def race(self, *branches: Callable[[], T]) -> T:
         """Run functions concurrently and return the first successful result; see ``Task.race``.
 
         Threads cannot be cancelled, so a losing branch keeps running until its next step or wait.
         """
-        return self._wait(self._task.race(*_in_threads(branches)))
+        return self._runtime.block_on(self._task.race(*_in_threads(branches)))
 
     def quorum(self, k: int, branches: Iterable[Callable[[], T]]) -> list[T]:
         """Run functions concurrently and return ``k`` successful results; see ``Task.quorum``."""
-        return self._wait(self._task.quorum(k, _in_threads(branches)))
+        return self._runtime.block_on(self._task.quorum(k, _in_threads(branches)))
 
     def map(
         self,
@@ -126,11 +129,12 @@ class SyncTask(Claimed):
         items = in_order(items, "items")
         if concurrency is None and not is_handler(function_or_handler):
             concurrency = MAP_THREADS
-        return self._wait(
+        return self._runtime.block_on(
             map_items(
-                self._task,
+                self._runtime,
                 function_or_handler,
                 items,
+                self._options,
                 concurrency=concurrency,
                 return_exceptions=return_exceptions,
                 invoke=run_branch_in_thread,
@@ -139,11 +143,13 @@ class SyncTask(Claimed):
 
     def wait_for_signal(self, name: str, **options: Unpack[SignalKwargs]) -> ReceivedSignal:
         """Wait for a signal with the given name; see ``Task.wait_for_signal``."""
-        return self._wait(self._task.wait_for_signal(name, **options))
+        return self._runtime.block_on(self._task.wait_for_signal(name, **options))
 
     def wait_for_approval(self, name: str = "approval", **options: Unpack[ApprovalKwargs]) -> Decision:
         """Wait until enough people have approved or one has refused; see ``Task.wait_for_approval``."""
-        return self._call(lambda thread: ApprovalWait(self._task, name, **options).decision(thread.invoke))
+        return self._runtime.call_from_thread(
+            lambda thread: ApprovalWait(self._runtime, name, **options).decision(self._options, thread.invoke)
+        )
 
     def approve_call(
         self,
@@ -155,14 +161,14 @@ class SyncTask(Claimed):
         **options: Unpack[ApprovalKwargs],
     ) -> dict[str, Any] | None:
         """Wait for the approval of a call, and return its arguments or None; see ``Task.approve_call``."""
-        task = self._task
-        return self._call(
-            lambda thread: call_approval(task, function, arguments, options, editable=editable)(thread.invoke)
+        approval = functools.partial(
+            call_approval, self._runtime, function, arguments, options, editable=editable
         )
+        return self._runtime.call_from_thread(lambda thread: approval()(self._options, thread.invoke))
 
     def sleep(self, duration: timedelta | float, name: str = "sleep") -> None:
         """Sleep without occupying a worker; see ``Task.sleep``."""
-        self._wait(self._task.sleep(duration, name))
+        self._runtime.block_on(self._task.sleep(duration, name))
 
     def suspend(
         self,
@@ -171,11 +177,11 @@ class SyncTask(Claimed):
         **options: Unpack[SuspendKwargs],
     ) -> tuple[ResumeSignal, ...]:
         """Suspend the execution until a condition is met; see ``Task.suspend``."""
-        return self._wait(self._task.suspend(condition, waitpoints, **options))
+        return self._runtime.block_on(self._task.suspend(condition, waitpoints, **options))
 
     def create_waitpoint(self, key: str, **options: Unpack[WaitpointKwargs]) -> PublishedWaitpoint:
         """Publish a waitpoint before waiting on it; see ``Task.create_waitpoint``."""
-        return self._wait(self._task.create_waitpoint(key, **options))
+        return self._runtime.block_on(self._task.create_waitpoint(key, **options))
 
     def waitpoint_link(self, waitpoint: PublishedWaitpoint, name: str, **options: Unpack[LinkKwargs]) -> str:
         """Return a link for answering a waitpoint in a browser; see ``Task.waitpoint_link``."""
@@ -190,15 +196,15 @@ class SyncTask(Claimed):
         mode: StreamMode | None = None,
     ) -> None:
         """Append a frame to this attempt's stream; see ``Task.emit``."""
-        self._wait(self._task.emit(frame_type, payload, correlation_id=correlation_id, mode=mode))
+        self._runtime.block_on(self._task.emit(frame_type, payload, correlation_id=correlation_id, mode=mode))
 
     def note(self, /, **notes: Any) -> None:
         """Update the execution's notes; see ``Task.note``."""
-        self._wait(self._task.note(**notes))
+        self._runtime.block_on(self._task.note(**notes))
 
     def set_tags(self, tags: Mapping[str, str]) -> None:
         """Add or replace the execution's tags; see ``Task.set_tags``."""
-        self._wait(self._task.set_tags(tags))
+        self._runtime.block_on(self._task.set_tags(tags))
 
     @overload
     def state(self, state_type: type[T]) -> T | None: ...
@@ -208,25 +214,25 @@ class SyncTask(Claimed):
 
     def state(self, state_type: Any = Any) -> Any:
         """Return the state of the execution's lock, or None if it has none; see ``Task.state``."""
-        return self._wait(self._task.state(state_type))
+        return self._runtime.block_on(self._task.state(state_type))
 
     def set_state(self, value: Any) -> None:
         """Replace the state of the execution's lock when the execution completes; see ``Task.set_state``."""
-        self._wait(self._task.set_state(value))
+        self._runtime.block_on(self._task.set_state(value))
 
     def progress(self, percent: int | None = None, message: str | None = None) -> None:
         """Report the execution's progress; see ``Task.progress``."""
-        self._wait(self._task.progress(percent, message))
+        self._runtime.block_on(self._task.progress(percent, message))
 
     def reserve(self, budget: str | None = None, /, **amounts: int) -> SyncReservation:
         """Reserve budget for a paid call; see ``Task.reserve``."""
-        return SyncReservation(self, self._task.reserve(budget, **amounts))
+        return SyncReservation(self._runtime, ReserveBlock(self._runtime, budget, amounts))
 
     def report_usage(
         self, budget: str | None = None, /, *others: str, **amounts: int
     ) -> UsageApplied | UsageSoftBreach | UsageAlreadyApplied:
         """Charge a budget for usage that has already occurred; see ``Task.report_usage``."""
-        return self._wait(self._task.report_usage(budget, *others, **amounts))
+        return self._runtime.block_on(self._task.report_usage(budget, *others, **amounts))
 
     @overload
     def call(self, handler: Target[T], input: Any = None, **options: Unpack[SubmitOptions]) -> T: ...
@@ -241,7 +247,7 @@ class SyncTask(Claimed):
         **options: Unpack[SubmitOptions],
     ) -> Any:
         """Run a handler as a child execution and return its result; see ``Task.call``."""
-        return self._call(lambda _: self._task.call(handler, input, **options))
+        return self._runtime.call_from_thread(lambda _: self._task.call(handler, input, **options))
 
     @overload
     def submit(
@@ -268,61 +274,19 @@ class SyncTask(Claimed):
     ) -> Run[Any]:
         """Submit a child execution without waiting for it; see ``Task.submit``."""
         submit = functools.partial(self._task.submit, handler, input, detach=detach, **options)
-        return self._call(lambda _: blocking_run(submit(), self._wait))
+        return self._runtime.call_from_thread(lambda _: blocking_run(submit(), self._runtime.block_on))
 
     def resume_signals(self) -> tuple[ResumeSignal, ...]:
         """Return the signals that resumed this attempt; see ``Task.resume_signals``."""
-        return self._wait(self._task.resume_signals())
+        return self._runtime.block_on(self._task.resume_signals())
 
     def inputs(self, expected: Any = Any) -> dict[str, Any]:
         """Return the results of the executions that this one depends on in its flow; see ``Task.inputs``."""
-        return self._wait(self._task.inputs(expected))
+        return self._runtime.block_on(self._task.inputs(expected))
 
     def now(self) -> int:
         """Return the store's time in milliseconds; see ``Task.now``."""
-        return self._wait(self._task.now())
-
-    def _wait(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        try:
-            return self._call(lambda _: coroutine)
-        finally:
-            if inspect.getcoroutinestate(coroutine) == inspect.CORO_CREATED:
-                coroutine.close()
-
-    def _call(self, make: Callable[[CallingThread], Awaitable[T]]) -> T:
-        """Execute a call of the async task in the event loop, and block until it returns."""
-        if running_loop() is self._run.loop:
-            # The caller is an async step function of a sync handler, so it runs in the worker's event loop.
-            raise RuntimeError(
-                "a blocking call would stop the worker here, because this async function runs in the "
-                "worker's event loop. Either make this function sync or make the handler async"
-            )
-        try:
-            return CallingThread(self._run, self._journal.root).call(make)
-        finally:
-            if self._leased.lease.is_abandoned:
-                freeze_thread()
-
-
-class SyncReservation:
-    """A ``Reservation`` for sync handlers, used with ``with`` instead of ``async with``."""
-
-    def __init__(self, task: SyncTask, reservation: Reservation) -> None:
-        self._task = task
-        self._reservation = reservation
-
-    def settle(self, **amounts: int) -> None:
-        """Set the block's actual cost; see ``Reservation.settle``."""
-        self._reservation.settle(**amounts)
-
-    def __enter__(self) -> Self:
-        self._task._wait(self._reservation._enter())
-        self._reservation._open()
-        return self
-
-    def __exit__(self, raised: type[BaseException] | None, *_: object) -> None:
-        with self._reservation._at_work:
-            self._task._wait(self._reservation._leave(has_raised=raised is not None))
+        return self._runtime.block_on(self._task.now())
 
 
 def _in_threads(branches: Iterable[Callable[[], T]]) -> list[Coroutine[Any, Any, T]]:

@@ -6,6 +6,7 @@ was interrupted before its result was recorded. Code outside steps runs again ev
 
 from __future__ import annotations
 
+import copy
 import functools
 from collections.abc import Awaitable, Coroutine
 from datetime import timedelta
@@ -13,39 +14,43 @@ from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar, Unpack, over
 
 from flowfabric.client.approvals import Approval, ApprovalRequest, Decision
 from flowfabric.client.links import make_link
-from flowfabric.codec import Undecodable, decode_result, encode_value, require_type
-from flowfabric.codec.schemas import payload_schema
+from flowfabric.codec import require_type
 from flowfabric.contracts.budgets import (
     UsageAlreadyApplied,
     UsageApplied,
     UsageSoftBreach,
 )
 from flowfabric.contracts.conditions import ResumeCondition
-from flowfabric.contracts.executions import UpdateProgressArgs
-from flowfabric.contracts.flows import ReadParentResultsArgs
-from flowfabric.contracts.journal import (
-    JournalKind,
-)
 from flowfabric.contracts.policy import Backoff, TimeoutBehavior
-from flowfabric.contracts.signals import ObserveSignalsArgs, ResumeSignal
-from flowfabric.contracts.streams import AppendFrameArgs, DurableMode, StreamMode
+from flowfabric.contracts.signals import ResumeSignal
+from flowfabric.contracts.streams import StreamMode
 from flowfabric.contracts.suspensions import (
-    CreatePendingWaitpointArgs,
     FreshWaitpoint,
     ResumePolicy,
     SuspensionReasonCode,
     UsePendingWaitpoint,
 )
-from flowfabric.engine.ids import new_waitpoint_id
 from flowfabric.task.base import Claimed
-from flowfabric.task.calls import child_runs, children, groups, rollback, signal_waits, usage
+from flowfabric.task.calls import (
+    child_runs,
+    children,
+    groups,
+    readings,
+    reports,
+    rollback,
+    signal_waits,
+    sleeps,
+    usage,
+)
 from flowfabric.task.calls.approvals import ApprovalWait, call_approval
 from flowfabric.task.calls.notes import write_notes, write_tags
-from flowfabric.task.calls.reservations import Reservation
+from flowfabric.task.calls.reservations import ReserveBlock
 from flowfabric.task.calls.steps import run_step
+from flowfabric.task.calls.waitpoints import create_waitpoint
 from flowfabric.task.journal.entries import JournalKey
 from flowfabric.task.journal.signals import PublishedWaitpoint, ReceivedSignal, prompt_for
 from flowfabric.task.journal.step_options import step_options
+from flowfabric.task.reservation import Reservation
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
@@ -102,7 +107,7 @@ class Task(Claimed):
             Exception: any exception that the function raises. If the handler catches it and continues,
                 re-runs raise it again without calling the function.
         """
-        return self._step(self._journal.next_key(name), functools.partial(function, *args, **kwargs))
+        return self._step(self._runtime.journal.next_key(name), functools.partial(function, *args, **kwargs))
 
     async def _step(self, journal_key: JournalKey, call: functools.partial[Any]) -> Any:
         """Run a step.
@@ -110,7 +115,7 @@ class Task(Claimed):
         This wrapper exists because FlowFabric's asyncio task factory recognises a step by the module in which
         the step's coroutine is defined.
         """
-        return await run_step(self, journal_key, call)
+        return await run_step(self._runtime, journal_key, call, self._options)
 
     def with_options(
         self,
@@ -134,7 +139,9 @@ class Task(Claimed):
             process: whether to run the function in the worker's process pool. The process is killed at the
                 timeout. The function must be importable, and its arguments and result must be picklable.
         """
-        return self._with(step_options(retries, backoff, timeout, process=process))
+        task = copy.copy(self)
+        task._options = step_options(retries, backoff, timeout, process=process)  # noqa: SLF001 - our own copy
+        return task
 
     async def on_rollback(
         self, name: str, function: Callable[P, Any], /, *args: P.args, **kwargs: P.kwargs
@@ -153,7 +160,9 @@ class Task(Claimed):
         Raises:
             InvalidInput: this method was called inside a step.
         """
-        await rollback.on_rollback(self, name, functools.partial(function, *args, **kwargs))
+        await rollback.on_rollback(
+            self._runtime, name, functools.partial(function, *args, **kwargs), self._options
+        )
 
     @overload
     async def gather(self, *branches: Awaitable[T], return_exceptions: Literal[False] = False) -> list[T]: ...
@@ -171,7 +180,7 @@ class Task(Claimed):
                 Otherwise the first failure is raised, after the other branches' running steps have had up to
                 30 seconds to finish.
         """
-        return await groups.gather(self, branches, return_exceptions=return_exceptions)
+        return await groups.gather(self._runtime, branches, return_exceptions=return_exceptions)
 
     async def race(self, *branches: Awaitable[T]) -> T:
         """Run coroutines concurrently and return the result of the first that succeeds.
@@ -181,7 +190,7 @@ class Task(Claimed):
         Raises:
             ExceptionGroup: all branches failed.
         """
-        winner: T = (await groups.quorum(self, "race", 1, branches))[0]
+        winner: T = (await groups.quorum(self._runtime, "race", 1, branches))[0]
         return winner
 
     async def quorum(self, k: int, branches: Iterable[Awaitable[T]]) -> list[T]:
@@ -190,7 +199,7 @@ class Task(Claimed):
         Raises:
             ExceptionGroup: too many branches failed for ``k`` of them to succeed.
         """
-        return await groups.quorum(self, "quorum", k, groups.in_order(branches, "branches"))
+        return await groups.quorum(self._runtime, "quorum", k, groups.in_order(branches, "branches"))
 
     async def map(
         self,
@@ -210,7 +219,12 @@ class Task(Claimed):
             return_exceptions: whether to return exceptions in place of results, as in ``gather``.
         """
         return await groups.map_items(
-            self, function_or_handler, items, concurrency=concurrency, return_exceptions=return_exceptions
+            self._runtime,
+            function_or_handler,
+            items,
+            self._options,
+            concurrency=concurrency,
+            return_exceptions=return_exceptions,
         )
 
     async def wait_for_signal(
@@ -253,7 +267,7 @@ class Task(Claimed):
         require_type(payload_type, f"the payload of {name!r}")
         prompt = prompt_for(name, question, choices) if question or choices or schema else None
         return await signal_waits.wait_for_signal(
-            self,
+            self._runtime,
             name,
             timeout_ms=None if timeout is None else _milliseconds(timeout),
             payload_type=payload_type,
@@ -301,7 +315,7 @@ class Task(Claimed):
             TypeError: ``payload_type`` has no field ``approved``.
         """
         return await ApprovalWait(
-            self,
+            self._runtime,
             name,
             question=question,
             of=of,
@@ -312,7 +326,7 @@ class Task(Claimed):
             remind_every=remind_every,
             escalate_after=escalate_after,
             escalate_to=escalate_to,
-        ).decision()
+        ).decision(self._options)
 
     async def approve_call(
         self,
@@ -338,7 +352,9 @@ class Task(Claimed):
             InvalidInput: the arguments do not fit the function's signature.
             SignalTimeout: the approval was not decided in time.
         """
-        return await call_approval(self, function, arguments, options, editable=editable)(None)
+        return await call_approval(self._runtime, function, arguments, options, editable=editable)(
+            self._options, None
+        )
 
     async def sleep(self, duration: timedelta | float, name: str = "sleep") -> None:
         """Sleep without occupying a worker. Afterwards the handler may run again from the top.
@@ -347,19 +363,7 @@ class Task(Claimed):
             duration: seconds or a timedelta, counted from the first time the handler reaches this call.
             name: the name of this sleep in the journal.
         """
-        journal, duration_ms = self._journal, _milliseconds(duration)
-        journal_key = journal.next_key(name, alike=f"{duration_ms} ms")
-        async with journal.call(journal_key) as call:
-            entry = journal.find(journal_key, JournalKind.SLEEP)
-            if entry is None:
-                await self._begin(is_wait=True)
-                entry = await journal.record_sleep(journal_key, await journal.now() + duration_ms)
-            else:
-                # Check for skipped steps even though the sleep is recorded. This is valid because no later
-                # step of this branch can have been recorded while the sleep is still running.
-                call.new_key = journal_key
-            await self._sleep_until(entry.wake_at or 0)
-            call.ended_at(entry.wake_at or 0)
+        await sleeps.sleep(self._runtime, _milliseconds(duration), name)
 
     async def suspend(
         self,
@@ -387,7 +391,7 @@ class Task(Claimed):
             The signals that met the condition, in order of arrival.
         """
         return await signal_waits.suspend(
-            self,
+            self._runtime,
             name,
             condition,
             waitpoints,
@@ -412,34 +416,7 @@ class Task(Claimed):
             payload_type: the type that ``wait_for_signal`` will require, so that an early answer is validated
                 too.
         """
-        journal = self._journal
-        journal_key = journal.next_key(f"waitpoint {key}")
-        async with journal.call(journal_key) as call:
-            if (entry := journal.find(journal_key, JournalKind.STEP)) is not None:
-                call.ended_at(entry.recorded_at, is_wait=False)
-                published: PublishedWaitpoint = journal.value_of(entry, PublishedWaitpoint)
-                return published
-            await self._begin()
-            created = await self._leased.execute(
-                CreatePendingWaitpointArgs(
-                    execution_id=self.execution_id,
-                    lease_id=self._fence.lease_id,
-                    lease_epoch=self._fence.lease_epoch,
-                    attempt_id=self._fence.attempt_id,
-                    attempt_index=self._claim.attempt_index,
-                    waitpoint_id=new_waitpoint_id(),
-                    waitpoint_key=key,
-                    expires_in_ms=_milliseconds(expires_in),
-                    payload_schema=payload_schema(payload_type),
-                    journal_name=journal_key[0],
-                    journal_ordinal=journal_key[1],
-                )
-            )
-        return PublishedWaitpoint(
-            waitpoint_id=created.waitpoint_id,
-            waitpoint_key=created.waitpoint_key,
-            token=created.waitpoint_token.value,
-        )
+        return await create_waitpoint(self._runtime, key, _milliseconds(expires_in), payload_type)
 
     def waitpoint_link(
         self,
@@ -494,21 +471,7 @@ class Task(Claimed):
             mode: a stream mode from ``flowfabric.contracts``. ``SummaryMode()`` merges a dict payload into
                 the document of ``Run.summary``. ``BestEffortMode(ttl_ms=...)`` keeps the frame only briefly.
         """
-        data, encoding = _frame_payload(payload)
-        frame = AppendFrameArgs(
-            execution_id=self.execution_id,
-            attempt_index=self._claim.attempt_index,
-            lease_id=self._fence.lease_id,
-            lease_epoch=self._fence.lease_epoch,
-            attempt_id=self._fence.attempt_id,
-            frame_type=frame_type,
-            payload=data,
-            encoding=encoding,
-            correlation_id=correlation_id,
-            mode=mode or DurableMode(),
-        )
-        async with self._journal.unjournalled("emit"), self._frames.slot():
-            await self._leased.execute(frame)
+        await reports.emit(self._runtime, frame_type, payload, correlation_id, mode)
 
     async def note(self, /, **notes: Any) -> None:
         """Update the execution's notes, as in ``task.note(phase="drafting")``.
@@ -521,7 +484,7 @@ class Task(Claimed):
             InvalidInput: the notes would exceed 64 KiB of JSON in total. Nothing was changed.
             Unencodable: a value cannot be encoded as JSON.
         """
-        await write_notes(self, notes)
+        await write_notes(self._runtime, notes)
 
     async def set_tags(self, tags: Mapping[str, str]) -> None:
         """Add or replace tags, so that the run can be found by them: ``task.set_tags({"invoice": number})``.
@@ -533,7 +496,7 @@ class Task(Claimed):
             InvalidInput: a value is not a str, the app carries a tag, or the execution would have more than
                 64 tags. Nothing was changed.
         """
-        await write_tags(self, tags)
+        await write_tags(self._runtime, tags)
 
     @overload
     async def state(self, state_type: type[T]) -> T | None: ...
@@ -550,7 +513,7 @@ class Task(Claimed):
         Raises:
             InvalidInput: the execution has no lock.
         """
-        return await self._state.read(state_type)
+        return await self._runtime.state.read(state_type)
 
     async def set_state(self, value: Any) -> None:
         """Replace the state of the execution's lock, if and when the execution completes. None deletes it.
@@ -559,20 +522,11 @@ class Task(Claimed):
             InvalidInput: the execution has no lock, or the call is inside a step.
             Unencodable: the value cannot be stored, or is larger than 1 MiB.
         """
-        await self._state.write(value)
+        await self._runtime.state.write(value)
 
     async def progress(self, percent: int | None = None, message: str | None = None) -> None:
         """Report the execution's progress. If an argument is None, its previously reported value is kept."""
-        update = UpdateProgressArgs(
-            execution_id=self.execution_id,
-            lease_id=self._fence.lease_id,
-            lease_epoch=self._fence.lease_epoch,
-            attempt_id=self._fence.attempt_id,
-            progress_pct=percent,
-            progress_message=message,
-        )
-        async with self._journal.unjournalled("progress"):
-            await self._leased.execute(update)
+        await reports.progress(self._runtime, percent, message)
 
     def reserve(self, budget: str | None = None, /, **amounts: int) -> Reservation:
         """Reserve budget for a paid call: ``async with task.reserve(tokens=4_000) as spent``.
@@ -596,7 +550,7 @@ class Task(Claimed):
                 the handler also waits, as long as only other reservations use up the headroom.
             BudgetNotFound: the budget does not exist.
         """
-        return Reservation(self, budget, amounts)
+        return Reservation(ReserveBlock(self._runtime, budget, amounts))
 
     async def report_usage(
         self, budget: str | None = None, /, *others: str, **amounts: int
@@ -625,7 +579,7 @@ class Task(Claimed):
             BudgetNotFound: the budget does not exist.
         """
         budgets = others if budget is None else (budget, *others)
-        return await usage.report_usage(self, budgets, amounts)
+        return await usage.report_usage(self._runtime, budgets, amounts)
 
     @overload
     def call(
@@ -658,7 +612,7 @@ class Task(Claimed):
             InvalidInput: the input or an option is invalid, or the children are too many or nested too
                 deeply.
         """
-        return children.call_child(self, handler, input, options)
+        return children.call_child(self._runtime, handler, input, options)
 
     @overload
     def submit(
@@ -697,15 +651,11 @@ class Task(Claimed):
         Returns:
             The child's ``Run``, which is the same in every re-run. Its ``result()`` waits like ``call``.
         """
-        return child_runs.submit_child(self, handler, input, options, detach=detach)
+        return child_runs.submit_child(self._runtime, handler, input, options, detach=detach)
 
     async def resume_signals(self) -> tuple[ResumeSignal, ...]:
         """Return the signals that resumed this attempt, or an empty tuple if no signal resumed it."""
-        self._note_run_state()
-        attempt = self._claim.attempt_index
-        observe = ObserveSignalsArgs(execution_id=self.execution_id, fence=self._fence, attempt_index=attempt)
-        async with self._journal.unjournalled("signals"):
-            return (await self._leased.execute(observe)).signals
+        return await readings.resume_signals(self._runtime)
 
     async def inputs(self, expected: Any = Any) -> dict[str, Any]:
         """Return the results of the executions that this execution depends on in its flow.
@@ -717,45 +667,16 @@ class Task(Claimed):
             The results of the upstream members that have succeeded, keyed by the ``data_passing_ref`` of
             their edge. An edge without a ``data_passing_ref`` passes no result.
         """
-        async with self._journal.unjournalled("inputs") as call:
-            upstreams = (
-                await self._leased.execute(ReadParentResultsArgs(execution_id=self.execution_id))
-            ).results
-            # Store the upstream names for re-runs. If this execution was started by a quorum of its upstream
-            # executions, more of them may succeed later.
-            names = call.remembered([upstream.name for upstream in upstreams])
-        results: dict[str, Any] = {}
-        for upstream in (candidate for candidate in upstreams if candidate.name in names):
-            try:
-                data = upstream.result
-                results[upstream.name] = (
-                    None
-                    if data is None
-                    else decode_result(data, upstream.encoding, expected, is_own_type=False)
-                )
-            except Undecodable as error:
-                self._leased.hold_back(
-                    f"the result of upstream member {upstream.name!r} does not fit its type: {error}"
-                )
-        return results
+        return await readings.inputs(self._runtime, expected)
 
     async def now(self) -> int:
         """Return the store's current time in milliseconds.
 
         Outside steps, a re-run gets the same value as the first run.
         """
-        async with self._journal.unjournalled("now") as call:
-            now: int = call.remembered(await self._journal.now())
-            return now
+        return await readings.now(self._runtime)
 
 
 def _milliseconds(duration: timedelta | float) -> int:
     """Convert seconds or a timedelta to milliseconds."""
     return round((duration.total_seconds() if isinstance(duration, timedelta) else duration) * 1_000)
-
-
-def _frame_payload(payload: Any) -> tuple[bytes, str]:
-    if isinstance(payload, str):
-        return payload.encode(), "utf8"
-    data, encoding = encode_value(payload)
-    return data, encoding

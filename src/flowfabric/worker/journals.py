@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
     from flowfabric.contracts.journal import JournalEntry
-    from flowfabric.task.leases.lease import LeasedEngine
+    from flowfabric.task.leases.engine import LeasedEngine
 
 ENTRY_BYTES: Final = 512
 """The approximate memory that an entry or a signal needs in addition to its value."""

@@ -14,7 +14,7 @@ from flowfabric.reruns.interrupts import ExecutionSuspendedInterrupt
 if TYPE_CHECKING:
     from flowfabric.contracts.base import Command
     from flowfabric.handlers import Handler
-    from flowfabric.task.leases.lease import LeasedEngine
+    from flowfabric.task.leases.engine import LeasedEngine
 
 
 async def settle_keys(handler: Handler[..., Any], leased: LeasedEngine) -> None:

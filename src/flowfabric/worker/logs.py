@@ -15,7 +15,7 @@ from flowfabric.engine.outages import current_guard
 from flowfabric.reruns.branches import active_branch
 from flowfabric.reruns.calls import current_call
 from flowfabric.reruns.hooks import executor_caller
-from flowfabric.task.leases.lease import LeasedEngine
+from flowfabric.task.leases.engine import LeasedEngine
 
 if TYPE_CHECKING:
     from collections.abc import Callable

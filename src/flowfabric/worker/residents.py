@@ -31,8 +31,8 @@ if TYPE_CHECKING:
     from flowfabric.contracts.journal import JournalEntry
     from flowfabric.contracts.leases import ClaimedWork
     from flowfabric.handlers import Handler
-    from flowfabric.task import Task
-    from flowfabric.task.leases.lease import LeasedEngine
+    from flowfabric.task.leases.engine import LeasedEngine
+    from flowfabric.task.runtime import Runtime
     from flowfabric.worker.dependencies import Providers
     from flowfabric.worker.heartbeat import HeldLease
     from flowfabric.worker.slots import Slot
@@ -103,7 +103,7 @@ class Resident:
         self._written_size = 0
         self._providers, self._providers_closed = providers, providers.closed
         self._paused: PausedRun | None = None
-        self._attached: Task | None = None
+        self._attached: Runtime | None = None
         self._has_waited = False
         self._changed = asyncio.Event()
         """An event that is set when the handler is paused or has ended."""
@@ -163,21 +163,21 @@ class Resident:
         finally:
             self._outcome = None
 
-    def attach(self, task: Task) -> None:
+    def attach(self, runtime: Runtime) -> None:
         """Make the handler's waits offer it to the cache whenever they release the lease."""
-        self._attached = task
-        task._journal.on_entry, task._waits.keep = self._note_entry, self._keep  # noqa: SLF001
+        self._attached = runtime
+        runtime.leased.resident = self
 
     def _detach(self) -> None:
         """Break the references between this object and the handler, which has ended."""
-        task, self._attached, self._written = self._attached, None, None
+        runtime, self._attached, self._written = self._attached, None, None
         self.lease.has_ended = True
-        if task is not None:
-            task._journal.on_entry = task._waits.keep = None  # noqa: SLF001
-            if self._has_waited:
-                release_journal(task)
+        self.leased.resident = None
+        if runtime is not None and self._has_waited:
+            release_journal(runtime)
 
-    def _note_entry(self, entry: JournalEntry) -> None:
+    def note_entry(self, entry: JournalEntry) -> None:
+        """Keep an entry that the handler has written, or that has ended one of its waits."""
         limits = self._limits
         self._written_size += size_of(entry)
         if self._written is None or self._written_size * WRITTEN_SHARE > limits.journal_bytes:
@@ -192,12 +192,12 @@ class Resident:
         """The approximate memory that the handler and its journal need, without the handler's variables."""
         return RESIDENT_BYTES + self.journal.size + self._written_size
 
-    def _keep(self) -> bool:
+    def keep(self) -> bool:
         """Pause the handler, which has just released its lease, and return whether it was paused."""
-        task = self._attached
-        if task is None or self._written is None or not self.lease.is_cached:
+        runtime = self._attached
+        if runtime is None or self._written is None or not self.lease.is_cached:
             return False
-        paused = PausedRun.of(task, may_hold_resources=bool(self.handler.resident))
+        paused = PausedRun.of(runtime, may_hold_resources=bool(self.handler.resident))
         if paused is None:
             return False
         self._paused = paused

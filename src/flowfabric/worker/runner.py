@@ -43,13 +43,14 @@ from flowfabric.reruns.branches import BranchingRun, call_as_branch_owner
 from flowfabric.reruns.interrupts import HeldBackInterrupt, Interrupt
 from flowfabric.reruns.threads import HandlerThread, run_in_thread
 from flowfabric.task import SyncTask, Task
+from flowfabric.task.base import runtime_of
 from flowfabric.task.calls.backoff import timed_retry, wait_ms_of
 from flowfabric.task.calls.rollback import roll_back
 from flowfabric.task.calls.run_calls import JournalledCalls
 from flowfabric.task.calls.steps import call_in_process
 from flowfabric.task.journal.deployment import Deployment, StepTracing
 from flowfabric.task.journal.failures import is_out_of_budget
-from flowfabric.task.leases.lease import LEASE_LOST, LeasedEngine
+from flowfabric.task.leases.engine import LEASE_LOST, LeasedEngine
 from flowfabric.task.processes import ProcessPool
 from flowfabric.worker.cache import RunCache
 from flowfabric.worker.dependencies import Providers
@@ -418,20 +419,28 @@ class Runner:
             run.salt = zlib.crc32(claim.execution_id.encode()) & 0xFFF
             run.has_old_names = claim.journal_format < FORMAT_3
             code = Deployment(self._release, handler.version, self._broken_hooks, self._tracing)
-            task = Task(leased, claim, entries, run, self._submissions, processes=self.processes, code=code)
-            journal = task._journal  # noqa: SLF001 - the runner finalises the task's journal
+            task = Task(
+                leased,
+                claim,
+                entries,
+                run=run,
+                deployment=code,
+                submissions=self._submissions,
+                processes=self.processes,
+            )
+            runtime = runtime_of(task)
             if handler.takes_task:
                 arguments.insert(0, task if handler.is_async else SyncTask(task))
-                run.run_calls = JournalledCalls(task)
+                run.run_calls = JournalledCalls(runtime)
             if resident is not None:
-                resident.attach(task)
+                resident.attach(runtime)
             try:
                 if claim.rollback is not None:
-                    await roll_back(task, handler.bound(arguments, provided), is_async=handler.is_async)
+                    await roll_back(runtime, handler.bound(arguments, provided), is_async=handler.is_async)
                     return None
                 if handler.process:
                     function = handler.bound(arguments, provided)
-                    value = await call_in_process(task, (handler.kind, 0), function, is_step=False)
+                    value = await call_in_process(runtime, (handler.kind, 0), function, None, is_step=False)
                 else:
                     value = await _invoke(handler, arguments, provided, claim)
             except BaseException as error:
@@ -443,15 +452,17 @@ class Runner:
                 is_stopped = lease.must_stop or lease.is_stopped
                 threads_s = claim.lease_ttl_ms / 1_000 if is_stopped else STEPS_S
                 await run.end(threads_s=threads_s if lease.has_compensations else 0.0)
-                if not isinstance(error, Interrupt):
+                if not isinstance(error, Interrupt) and runtime.has("journal"):
+                    journal = runtime.journal
                     leased.failure_step = printable_name(journal.step_of(error))
                     await journal.end_attempt(journal.root_log, error)
                 raise
             # Stop recording calls in the journal, because a re-run does not repeat the calls of asyncio tasks
             # that outlive the handler.
             run.run_calls = None
-            await journal.end_run()
-            leased.unreached_steps = printable(journal.guard.unreached_steps())
+            if runtime.has("journal"):
+                await runtime.journal.end_run()
+                leased.unreached_steps = printable(runtime.journal.guard.unreached_steps())
             return value
 
     async def _unfinished(

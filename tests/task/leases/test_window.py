@@ -2,7 +2,7 @@
 
 import asyncio
 
-from flowfabric.task.leases.lease import Window
+from flowfabric.task.leases.window import Window
 
 
 class Calls:
@@ -15,7 +15,7 @@ class Calls:
 
     async def call(self, number):
         self.ends[number] = asyncio.Event()
-        async with self.window.slot():
+        async with self.window.admitted():
             self.inside.append(number)
             await self.ends[number].wait()
 

@@ -19,6 +19,8 @@ from flowfabric.integrations.http_steps.formats import token_usage
 from flowfabric.integrations.http_steps.transfers import Transfer
 from flowfabric.reruns.branches import current_branch
 from flowfabric.reruns.threads import run_in_thread
+from flowfabric.task.base import runtime_of
+from flowfabric.task.runtime import Runtime
 from flowfabric.task.sync import SyncTask
 from flowfabric.task.task import Task
 from flowfabric.util.arguments import refusal
@@ -43,11 +45,11 @@ def make_client(
 
     # Step options are reset, because a second try cannot take back what a reader has received.
     is_sync = isinstance(task, SyncTask)
-    plain_task = (task._task if isinstance(task, SyncTask) else task).with_options()
+    plain_task = (task._task if isinstance(task, SyncTask) else task).with_options()  # noqa: SLF001
     client = _subclass(*((_Client, library.Client) if is_sync else (_AsyncClient, library.AsyncClient)))(
         **options
     )
-    client._steps = Settings(library, plain_task, amounts, usage or token_usage)
+    client._steps = Settings(library, plain_task, amounts, usage or token_usage)  # noqa: SLF001 - ours
     return client
 
 
@@ -65,7 +67,7 @@ class _AsyncClient:
 
         await request.aread()
         stream_class = _subclass(_AsyncStream, self._steps.library.AsyncByteStream)
-        as_stream = functools.partial(stream_class, self._steps.task) if stream else None
+        as_stream = functools.partial(stream_class, runtime_of(self._steps.task)) if stream else None
         return await Exchange(self._steps, request, receive, as_stream).response()
 
 
@@ -74,8 +76,8 @@ class _Client:
 
     def send(self, request: Any, *, stream: bool = False, **options: Any) -> Any:
         send = super().send  # type: ignore[misc]
-        task = SyncTask(self._steps.task)
-        in_loop = task._run.loop.call_soon_threadsafe
+        runtime = runtime_of(self._steps.task)
+        in_loop = runtime.run.loop.call_soon_threadsafe
 
         def receive_in_thread(exchange: Exchange, transfer: Transfer) -> None:
             with closing(send(request, stream=True, **options)) as response:
@@ -94,46 +96,46 @@ class _Client:
 
         request.read()
         stream_class = _subclass(_Stream, self._steps.library.SyncByteStream)
-        as_stream = functools.partial(stream_class, task) if stream else None
-        return task._wait(Exchange(self._steps, request, receive, as_stream).response())
+        as_stream = functools.partial(stream_class, runtime) if stream else None
+        return runtime.block_on(Exchange(self._steps, request, receive, as_stream).response())
 
 
 class _AsyncStream:
-    def __init__(self, task: Task, transfer: Transfer) -> None:
-        self._task, self._transfer = task, transfer
+    def __init__(self, runtime: Runtime, transfer: Transfer) -> None:
+        self._runtime, self._transfer = runtime, transfer
 
     async def __aiter__(self) -> AsyncIterator[bytes]:
         while chunk := await self._transfer.read():
             yield chunk
 
     async def aclose(self) -> None:
-        if _is_running(self._task):
+        if _is_running(self._runtime):
             await self._transfer.close()
         else:
             self._transfer.stop()
 
 
 class _Stream:
-    def __init__(self, task: SyncTask, transfer: Transfer) -> None:
-        self._task, self._transfer = task, transfer
+    def __init__(self, runtime: Runtime, transfer: Transfer) -> None:
+        self._runtime, self._transfer = runtime, transfer
 
     def __iter__(self) -> Iterator[bytes]:
-        while chunk := self._task._wait(self._transfer.read()):
+        while chunk := self._runtime.block_on(self._transfer.read()):
             yield chunk
 
     def close(self) -> None:
-        loop = self._task._run.loop
-        if _is_running(self._task) and running_loop() is not loop:
-            self._task._wait(self._transfer.close())
+        loop = self._runtime.run.loop
+        if _is_running(self._runtime) and running_loop() is not loop:
+            self._runtime.block_on(self._transfer.close())
         else:
             with suppress(RuntimeError):  # the loop is closed, so the step has ended
                 loop.call_soon_threadsafe(self._transfer.stop)
 
 
-def _is_running(task: Task | SyncTask) -> bool:
-    """Return whether the caller is the task's handler. The garbage collector closes streams anywhere."""
+def _is_running(runtime: Runtime) -> bool:
+    """Return whether the caller is the run's handler. The garbage collector closes streams anywhere."""
     branch = current_branch()
-    return branch is not None and branch.run is task._run and not branch.run.is_over
+    return branch is not None and branch.run is runtime.run and not branch.run.is_over
 
 
 @functools.cache

@@ -14,6 +14,7 @@ from typing import Any, Final
 from flowfabric.integrations.http_steps import formats
 from flowfabric.integrations.http_steps.recordings import FailedResponse, Headers, Recorder, Recording
 from flowfabric.integrations.http_steps.transfers import Transfer
+from flowfabric.task.base import runtime_of
 from flowfabric.task.calls.backoff import hint_ms
 from flowfabric.task.calls.steps import run_step
 from flowfabric.task.journal.entries import FAILED, RETRIED, JournalKey, companion_key
@@ -52,6 +53,7 @@ class Exchange:
         as_stream: Callable[[Transfer], Any] | None,
     ) -> None:
         self._settings, self._library, self._task = settings, settings.library, settings.task
+        self._runtime = runtime_of(settings.task)
         self._request, self._receive, self._as_stream = request, receive, as_stream
         self._recorder = Recorder(request)
         self._name, self._digest = self._recorder.step_name(), self._recorder.digest()
@@ -93,18 +95,20 @@ class Exchange:
         async def send(_digest: str) -> Recording:  # the argument is the step's fingerprint
             return await self._send(transfer)
 
-        journal_key = self._task._journal.next_key(self._name, alike=self._digest)
+        journal_key = self._runtime.journal.next_key(self._name, alike=self._digest)
         if self._as_stream is not None and (recorded := self._look_up(journal_key)) is not None:
             # The step returns only after the calls that the reader made meanwhile in the first run, and
             # the reader needs the body to repeat those calls.
             transfer.add_head(recorded.status, recorded.headers)
             transfer.add_chunk(recorded.body)
-        recording: Recording = await run_step(self._task, journal_key, functools.partial(send, self._digest))
+        recording: Recording = await run_step(
+            self._runtime, journal_key, functools.partial(send, self._digest)
+        )
         return recording
 
     def _look_up(self, journal_key: JournalKey) -> Recording | None:
         """Return the recorded response of a stream, or None if the request must be sent."""
-        journal = self._task._journal
+        journal = self._runtime.journal
         if (entry := journal.recorded.get(journal_key)) is not None:
             recording: Recording = journal.value_of(entry, Recording)
             return recording

@@ -14,6 +14,7 @@ from flowfabric.codec import encode_value
 from flowfabric.contracts.limits import ARGUMENTS_CHARS_MAX, TEXT_CHARS_MAX
 from flowfabric.integrations.pydantic_ai.context import current_context
 from flowfabric.integrations.pydantic_ai.streaming import emit_text
+from flowfabric.task.base import runtime_of, step_options_of
 from flowfabric.task.calls.approvals import ApprovalWait
 from flowfabric.task.calls.call_questions import CallQuestion, question_text
 
@@ -34,7 +35,8 @@ async def wait_for_approvals(
         schema = tools[name].parameters_json_schema if name in tools else {}
         asked = CallQuestion(whole.encode(), schema, lambda data, _: json.loads(data), editable=editable)
         fits = len(whole) <= ARGUMENTS_CHARS_MAX
-        decision = await ApprovalWait(context.task, name, call=asked if fits else None, **options).decision()
+        wait = ApprovalWait(runtime_of(context.task), name, call=asked if fits else None, **options)
+        decision = await wait.decision(step_options_of(context.task))
         if not decision.approved:
             return ToolDenied(getattr(decision.answers[-1].payload, "comment", "") or "Refused.")
         return asked.data == whole.encode() or ToolApproved(override_args=json.loads(asked.shown))

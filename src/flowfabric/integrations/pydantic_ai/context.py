@@ -9,8 +9,6 @@ tasks change between versions of Pydantic AI, so they do not appear in journal n
   still run one at a time.
 """
 
-# ruff: noqa: SLF001 - the integration uses the task's internals
-
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
@@ -25,6 +23,7 @@ from pydantic_ai.messages import ModelResponse
 from flowfabric.engine.event_loop import running_loop
 from flowfabric.reruns.branches import framework_branch
 from flowfabric.task import Task
+from flowfabric.task.base import runtime_of
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -48,7 +47,7 @@ class AgentContext:
     @property
     def has_old_names(self) -> bool:
         """Whether the execution started under store format 1 or 2."""
-        return self.task._run.has_old_names
+        return runtime_of(self.task).run.has_old_names
 
 
 _context: Final[ContextVar[AgentContext | None]] = ContextVar("flowfabric_agent", default=None)
@@ -60,7 +59,7 @@ def find_context() -> AgentContext | None:
     The result is also None in another thread's event loop, from which the handler's ``Task`` cannot be used.
     """
     context, loop = _context.get(), running_loop()
-    return context if context is not None and loop in (None, context.task._run.loop) else None
+    return context if context is not None and loop in (None, runtime_of(context.task).run.loop) else None
 
 
 def current_context() -> AgentContext:
@@ -87,7 +86,7 @@ def agent_branch(label: str = "") -> AbstractContextManager[None]:
 
     It uses the current branch, or a new child branch if ``label`` is given.
     """
-    parent = current_context().task._journal.branch()
+    parent = runtime_of(current_context().task).journal.branch()
     return framework_branch(parent, parent.path_below(label) if label else parent.path, _is_agent_loop)
 
 
@@ -103,7 +102,7 @@ def tool_call_branch(ctx: RunContext[Any] | None) -> Iterator[bool]:
     if ctx is None or position is None or context.tool_call == (ctx.run_id, ctx.tool_call_id):
         yield False
         return
-    parent = context.task._journal.branch()
+    parent = runtime_of(context.task).journal.branch()
     with (
         using(replace(context, tool_call=(ctx.run_id, ctx.tool_call_id))),
         framework_branch(parent, f"{parent.path}tool {position} > ", _is_agent_loop),

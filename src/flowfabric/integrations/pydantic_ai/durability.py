@@ -43,6 +43,7 @@ from flowfabric.reruns.awaits import Join
 from flowfabric.reruns.calls import engine_code
 from flowfabric.reruns.interrupts import Interrupt
 from flowfabric.task import SyncTask, Task
+from flowfabric.task.base import runtime_of
 
 T = TypeVar("T")
 
@@ -80,12 +81,12 @@ async def run_agent(
     """
     if FlowFabricDurability.from_agent(agent) is None:
         raise TypeError("The agent cannot run durably. Create it with capabilities=[FlowFabricDurability()].")
-    is_in_workers_loop = asyncio.get_running_loop() is task._run.loop
+    is_in_workers_loop = asyncio.get_running_loop() is runtime_of(task).run.loop
     if isinstance(task, SyncTask):
         running = run_agent(
             task._task, agent, prompt, reserve_tokens=reserve_tokens, approval=approval, **options
         )
-        return await running if is_in_workers_loop else task._wait(running)
+        return await running if is_in_workers_loop else runtime_of(task).block_on(running)
     if not is_in_workers_loop:
         raise TypeError("The agent cannot run durably here. Await run_agent in the handler's own event loop.")
     context = AgentContext(

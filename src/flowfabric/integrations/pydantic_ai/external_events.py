@@ -17,16 +17,15 @@ from pydantic_core import to_json
 from flowfabric import errors
 from flowfabric.client.run_calls import Sender, journalled
 from flowfabric.codec import JSON
-from flowfabric.contracts.journal import JournalKind
 from flowfabric.contracts.keyring import WaitpointToken
 from flowfabric.contracts.signals import DeliverSignalArgs, DeliverSignalResult
 from flowfabric.integrations.pydantic_ai.context import current_context
+from flowfabric.task.base import runtime_of
+from flowfabric.task.calls.waitpoints import close_waitpoint
 from flowfabric.task.journal.signals import SignalTimeout
 
 if TYPE_CHECKING:
     from flowfabric.app import FlowFabric
-    from flowfabric.task import Task
-    from flowfabric.task.journal.signals import PublishedWaitpoint
 
 PREFIX: Final = "ff_"
 """The prefix of resume tokens. Tokens with this prefix are masked in logs."""
@@ -62,7 +61,7 @@ class SignalWaiter(ExternalEventWaiter):
 
         answer = cast("JsonValue", await task.step(f"ask {name}", hand_out))
         if answer is not None:
-            await _close(task, waitpoint)
+            await close_waitpoint(runtime_of(task), waitpoint)
             return answer
         try:
             signal = await task.wait_for_signal(name, waitpoint=waitpoint, timeout=timeout)
@@ -71,16 +70,6 @@ class SignalWaiter(ExternalEventWaiter):
         if signal.source_type == FAILED:
             raise ExternalEventError(signal.payload)
         return cast("JsonValue", signal.payload)
-
-
-async def _close(task: Task, waitpoint: PublishedWaitpoint) -> None:
-    """Close an unused waitpoint, because an execution can have only a limited number of open waitpoints."""
-    journal = task._journal
-    journal_key = journal.next_key(f"close {waitpoint.waitpoint_key}")
-    async with journal.call(journal_key):
-        if journal.find(journal_key, JournalKind.STEP) is None:
-            await task._begin()
-            await journal.record_note(journal_key, given_up=(waitpoint.waitpoint_id,))
 
 
 async def resolve_external_event(ff: FlowFabric, token: str, payload: object) -> None:

@@ -51,9 +51,10 @@ if TYPE_CHECKING:
     from datetime import timedelta
 
     from flowfabric.contracts.journal import JournalEntry
-    from flowfabric.task.base import TaskBase
     from flowfabric.task.journal.journal import JournalCall
+    from flowfabric.task.journal.step_options import StepOptions
     from flowfabric.task.options import ApprovalKwargs
+    from flowfabric.task.runtime import Runtime
 
 log = logging.getLogger("flowfabric.worker")
 
@@ -74,7 +75,7 @@ class ApprovalWait:
 
     def __init__(
         self,
-        task: TaskBase,
+        runtime: Runtime,
         name: str,
         *,
         question: str = "",
@@ -98,17 +99,17 @@ class ApprovalWait:
             escalate_after_ms=milliseconds(escalate_after, "escalate_after"),
             escalate_to=names(escalate_to, "escalate_to"),
         )
-        self._task = task
+        self._runtime = runtime
         self._payload_type = payload_type
         self._notify = notify
         self._remind_every_ms = milliseconds(remind_every, "remind_every", may_be_zero=False)
-        self._first = task._journal.next_key(name)
+        self._first = runtime.journal.next_key(name)
         self._name, self._terms, self._call = name, terms, call
         self._schema = schema if call is None else call.answer_schema(schema)
         # The arguments are recorded as a choice, so that other arguments make another question.
         choices = () if call is None else (Choice(label="arguments", payload=call.data.decode()),)
         self._question = Question(
-            task, self._first, Prompt(signal_name=name, question=question, choices=choices)
+            runtime, self._first, Prompt(signal_name=name, question=question, choices=choices)
         )
         self._edit: bytes | None = None
         self._notified: set[tuple[str, int, int]] = set()
@@ -121,13 +122,13 @@ class ApprovalWait:
 
     def _prepare_request(self) -> None:
         """Set the journal key, the waitpoint and the request for the current question."""
-        task, name = self._task, self._name
-        self._journal_key, _ = current_round(task._journal, self._question.journal_key)
+        runtime, name = self._runtime, self._name
+        self._journal_key, _ = current_round(runtime.journal, self._question.journal_key)
         self._waitpoint = FreshWaitpoint(
-            waitpoint_id=waitpoint_id(task, self._journal_key, name), waitpoint_key=name
+            waitpoint_id=waitpoint_id(runtime, self._journal_key, name), waitpoint_key=name
         )
         self._request = RequestApprovalArgs(
-            **task._journal.work,
+            **runtime.journal.work,
             waitpoint_id=self._waitpoint.waitpoint_id,
             name=name,
             question=self._question.prompt.question,
@@ -140,9 +141,12 @@ class ApprovalWait:
             editable=self._call is not None and self._call.editable,
         )
 
-    async def decision(self, invoke: Invoke | None = None) -> Decision:
-        """Wait for the decision. A sync handler passes ``invoke`` to run ``notify`` in its thread."""
-        journal = self._task._journal
+    async def decision(self, options: StepOptions, invoke: Invoke | None = None) -> Decision:
+        """Wait for the decision.
+
+        ``notify`` runs in steps with these options. A sync handler passes ``invoke`` to run it in its thread.
+        """
+        journal = self._runtime.journal
 
         def notify(request: ApprovalRequest) -> Awaitable[None] | None:
             assert self._notify is not None
@@ -166,7 +170,9 @@ class ApprovalWait:
                 for request in due:
                     with self._notifying():
                         journal_key = journal.next_key(self._step_name(request))
-                        await run_step(self._task, journal_key, partial(notify, request), invoke=invoke)
+                        await run_step(
+                            self._runtime, journal_key, partial(notify, request), options, invoke=invoke
+                        )
             if self._edit is not None:
                 await self._settle_arguments(self._edit)
             return due
@@ -177,7 +183,7 @@ class ApprovalWait:
         That form is recorded if it differs from ``data``, because a default factory may give a new value in
         each run.
         """
-        journal, call = self._task._journal, self._call
+        journal, call = self._runtime.journal, self._call
         if call is None:
             return
         note, call.data = companion_key(self._first, _EFFECTIVE, zlib.crc32(data)), data
@@ -194,14 +200,14 @@ class ApprovalWait:
         approvers must be notified again.
         """
         verb = f"reminder {request.reminder} to" if request.reminder else "ask"
-        fork = f" about {self._task.execution_id}" if FORKED_FROM_TAG in self._task.tags else ""
+        fork = f" about {self._runtime.execution_id}" if FORKED_FROM_TAG in self._runtime.tags else ""
         again = f" after answer {count}" if (count := self._set_aside[request.person]) else ""
         return f"{verb} {request.person}{again}{fork}"
 
     @contextmanager
     def _notifying(self) -> Iterator[None]:
         """Enter a branch in which notifications are journalled as steps inside the approval."""
-        journal = self._task._journal
+        journal = self._runtime.journal
         branch = Branch(journal.run, step_path(*self._journal_key), asyncio.current_task(), journal.branch())
         branch.is_in_step = True
         token = active_branch.set(branch)
@@ -216,7 +222,7 @@ class ApprovalWait:
 
     async def _withdraw(self) -> None:
         """Withdraw the approval request after the handler has caught an exception from ``notify``."""
-        journal = self._task._journal
+        journal = self._runtime.journal
         note = companion_key(self._first, CLOSED, journal.count(self._first, RETRIED))
         await journal.record_note(note, given_up=(self._request.waitpoint_id,))
 
@@ -225,16 +231,16 @@ class ApprovalWait:
 
         Return the decision, or the notifications that are due.
         """
-        task = self._task
+        runtime = self._runtime
         while True:
             journal_key = self._request.journal_name, self._request.journal_ordinal
             entry = self._question.find(journal_key)
             if entry is None:
-                await task._begin(is_wait=True)
-                requested = await task._leased.execute(replace(self._request, fence=task._fence))
+                await runtime.begin(is_wait=True)
+                requested = await runtime.leased.execute(replace(self._request, fence=runtime.claim.fence))
                 if due := self._due_requests(requested):
                     return due
-                entry = await task._waits.until_over(self._wait(requested))
+                entry = await runtime.waits.until_over(self._wait(requested))
             if entry is None:
                 continue
             note_end(call, entry)
@@ -308,7 +314,7 @@ class ApprovalWait:
         # Earlier releases discarded a refusal with invalid fields and kept waiting. If the journal has a
         # later decision, the handler may have acted on that decision, so the refusal must not be accepted
         # now.
-        is_last_round = (request.journal_name, ordinal) not in self._task._journal.recorded
+        is_last_round = (request.journal_name, ordinal) not in self._runtime.journal.recorded
         answers, unreadable = [], []
         edits: list[bytes] = []
         for signal in entry.signals:
@@ -323,7 +329,7 @@ class ApprovalWait:
                         continue
                 alone = replace(entry, signals=(signal,))
                 if has_type_changed(alone, request.payload_schema):
-                    self._task._leased.hold_back(
+                    self._runtime.leased.hold_back(
                         f"an answer to {request.name!r} no longer fits its type: {error}"
                     )
                 if is_last_round and (refusal := self._as_refusal(signal.payload or b"")) is not None:
@@ -367,26 +373,28 @@ class ApprovalWait:
 
 
 def call_approval(
-    task: TaskBase,
+    runtime: Runtime,
     function: Callable[..., Any],
     arguments: Mapping[str, Any],
     options: ApprovalKwargs,
     *,
     editable: bool,
-) -> Callable[[Invoke | None], Coroutine[Any, Any, dict[str, Any] | None]]:
+) -> Callable[[StepOptions, Invoke | None], Coroutine[Any, Any, dict[str, Any] | None]]:
     """Implement ``Task.approve_call``. Return a function that waits for the approved arguments."""
     name, call = question_about(function, arguments, editable=editable)
     options = options.copy()
     options.setdefault("question", question_text(name, call.shown))
-    wait = ApprovalWait(task, name, call=call, **options)
+    wait = ApprovalWait(runtime, name, call=call, **options)
 
-    async def approved_arguments(invoke: Invoke | None) -> dict[str, Any] | None:
-        if not await wait.decision(invoke):
+    async def approved_arguments(step_options: StepOptions, invoke: Invoke | None) -> dict[str, Any] | None:
+        if not await wait.decision(step_options, invoke):
             return None
         try:
             approved: dict[str, Any] = call.decode(call.data, True)  # noqa: FBT003
         except Undecodable as error:
-            task._leased.hold_back(f"the approved arguments of {name!r} no longer fit its signature: {error}")
+            runtime.leased.hold_back(
+                f"the approved arguments of {name!r} no longer fit its signature: {error}"
+            )
         return approved
 
     return approved_arguments

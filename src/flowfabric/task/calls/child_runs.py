@@ -21,7 +21,6 @@ from flowfabric.task.calls.deadlines import Deadline
 from flowfabric.task.calls.run_calls import JournalledCalls
 from flowfabric.task.calls.steps import run_step
 from flowfabric.task.journal.entries import FAILED, RETRIED, companion_key
-from flowfabric.task.journal.step_options import NO_OPTIONS
 from flowfabric.util.arguments import milliseconds
 
 if TYPE_CHECKING:
@@ -31,35 +30,35 @@ if TYPE_CHECKING:
     from flowfabric.client.submissions import SubmitOptions
     from flowfabric.contracts.runs import RunView
     from flowfabric.handlers import Handler, Target
-    from flowfabric.task.base import TaskBase
     from flowfabric.task.journal.entries import JournalKey
+    from flowfabric.task.runtime import Runtime
 
 T = TypeVar("T")
 
 
 def submit_child(
-    task: TaskBase, handler: Target[Any] | str, value: Any, options: SubmitOptions, *, detach: bool
+    runtime: Runtime, handler: Target[Any] | str, value: Any, options: SubmitOptions, *, detach: bool
 ) -> Coroutine[Any, Any, Run[Any]]:
     """Implement ``Task.submit``."""
     handler, value = unbound(handler, value)
-    submissions = task._children.submissions
+    submissions = runtime.submissions
     if detach and submissions.overlaps(handler, options):
-        return _submit_overlapping(task, handler, value, options)
-    group = Group(task, handler, [value], options, is_single=True, is_detached=detach)
+        return _submit_overlapping(runtime, handler, value, options)
+    group = Group(runtime, handler, [value], options, is_single=True, is_detached=detach)
 
     async def start() -> Run[Any]:
         await group.start()
-        return ChildRun(task, group)
+        return ChildRun(runtime, group)
 
     return start()
 
 
 async def _submit_overlapping(
-    task: TaskBase, handler: Handler[..., Any] | str, value: Any, options: SubmitOptions
+    runtime: Runtime, handler: Handler[..., Any] | str, value: Any, options: SubmitOptions
 ) -> Run[Any]:
     """Submit a detached execution as ``ff.submit`` does, because it may turn out to be an existing one."""
-    calls, engine = JournalledCalls(task), task._leased._engine
-    [run] = await task._children.submissions.submit_once(calls, lambda: engine, handler, [value], options)
+    calls, engine = JournalledCalls(runtime), runtime.leased.engine
+    [run] = await runtime.submissions.submit_once(calls, lambda: engine, handler, [value], options)
     return run
 
 
@@ -69,15 +68,15 @@ class ChildRun(Run[T]):
     Waiting for the child frees the parent's worker, and the wait survives crashes.
     """
 
-    def __init__(self, task: TaskBase, group: Group) -> None:
-        leased = task._leased
+    def __init__(self, runtime: Runtime, group: Group) -> None:
+        leased = runtime.leased
         super().__init__(
-            lambda: leased._engine,
+            lambda: leased.engine,
             group.entry.first_child_id,
             leased.namespace,
             result_type=group.result_type,
         )
-        self._task, self._group = task, group
+        self._runtime, self._group = runtime, group
 
     async def result(self, timeout: timedelta | float | None = None) -> T:
         """Wait for the child's result; see ``Run.result``.
@@ -87,7 +86,7 @@ class ChildRun(Run[T]):
         if not self._is_in_parent:
             return await super().result(timeout)
         self._group.refuse_wait_for_own_lock()
-        journal, group, timeout_ms = self._task._journal, self._group, milliseconds(timeout, "timeout")
+        journal, group, timeout_ms = self._runtime.journal, self._group, milliseconds(timeout, "timeout")
         alike = str(None if timeout_ms is None else timeout_ms / 1_000)
         journal_key = journal.next_key(f"result of child {group.entry.group}", alike=alike)
         result: T
@@ -96,7 +95,9 @@ class ChildRun(Run[T]):
             return result
         async with journal.call(journal_key, is_optional=group.is_detached) as call:
             await call.raise_stored_failure()
-            deadline = Deadline(self._task, call, journal_key, timeout_ms, f"the child {self.execution_id}")
+            deadline = Deadline(
+                self._runtime, call, journal_key, timeout_ms, f"the child {self.execution_id}"
+            )
             result = await group.only_result(call, deadline)
             return result
 
@@ -105,7 +106,7 @@ class ChildRun(Run[T]):
         if not self._is_in_parent:
             return await super().wait()
         self._group.refuse_wait_for_own_lock()
-        journal, group = self._task._journal, self._group
+        journal, group = self._runtime.journal, self._group
         journal_key = journal.next_key(f"end of child {group.entry.group}", alike="awaited")
         # Earlier releases journalled this wait as a failed call if the child did not succeed.
         has_stored_failure = (
@@ -121,13 +122,13 @@ class ChildRun(Run[T]):
         if not self._is_in_parent:
             await super().cancel(reason, rollback=rollback)
             return
-        task, entry = self._task, self._group.entry
+        runtime, entry = self._runtime, self._group.entry
 
         async def send() -> None:
-            if entry.parent_id == task.execution_id:
-                await task._leased.execute(
+            if entry.parent_id == runtime.execution_id:
+                await runtime.leased.execute(
                     CancelChildrenArgs(
-                        **task._journal.work,
+                        **runtime.journal.work,
                         group=entry.group,
                         reason=reason,
                         for_good=True,
@@ -135,20 +136,20 @@ class ChildRun(Run[T]):
                     )
                 )
 
-        journal_key = task._journal.next_key(f"cancel child {entry.group}")
-        await run_step(task._with(NO_OPTIONS), journal_key, partial(send), is_bookkeeping=True)
+        journal_key = runtime.journal.next_key(f"cancel child {entry.group}")
+        await run_step(runtime, journal_key, partial(send), is_bookkeeping=True)
 
     @property
     def _is_in_parent(self) -> bool:
         """Whether the calling code is part of the parent's running handler."""
-        branch, run = current_branch(), self._task._run
+        branch, run = current_branch(), self._runtime.run
         return not run.is_over and (branch is None or branch.run is run)
 
     async def _recorded_end(
         self, journal_key: JournalKey, timeout_ms: int | None, *, must_succeed: bool
     ) -> RunView:
         awaited = self._awaited(self.execution_id, must_succeed=must_succeed)
-        view: RunView = await JournalledCalls(self._task).wait_at(
+        view: RunView = await JournalledCalls(self._runtime).wait_at(
             journal_key, self._sender, awaited, timeout_ms
         )
         return view

@@ -42,9 +42,9 @@ if TYPE_CHECKING:
     from flowfabric.contracts.journal import JournalEntry
     from flowfabric.contracts.runs import RunView
     from flowfabric.handlers import Handler, Target
-    from flowfabric.task.base import TaskBase
     from flowfabric.task.calls.deadlines import Deadline
     from flowfabric.task.journal.journal import JournalCall
+    from flowfabric.task.runtime import Runtime
 
 RESULT: Final = " result"
 """The suffix of the journal entry that holds a single child's result."""
@@ -65,15 +65,15 @@ Polling is needed because a child that ends wakes only its own parent.
 
 
 def call_child(
-    task: TaskBase, handler: Target[Any] | str, value: Any, options: SubmitOptions
+    runtime: Runtime, handler: Target[Any] | str, value: Any, options: SubmitOptions
 ) -> Coroutine[Any, Any, Any]:
     """Implement ``Task.call``."""
     handler, value = unbound(handler, value)
-    return Group(task, handler, [value], options, is_single=True).call()
+    return Group(runtime, handler, [value], options, is_single=True).call()
 
 
 def map_children(
-    task: TaskBase,
+    runtime: Runtime,
     handler: Handler[..., Any] | str,
     items: Iterable[Any],
     *,
@@ -86,27 +86,29 @@ def map_children(
         raise refusal("items", len(inputs), f"at most {CHILDREN_MAX}; map over batches of them")
     if concurrency is not None and concurrency >= len(inputs):
         concurrency = None
-    return Group(task, handler, inputs, {}, is_single=False).map(
+    return Group(runtime, handler, inputs, {}, is_single=False).map(
         concurrency, return_exceptions=return_exceptions
     )
 
 
-async def cancel_children_of(task: TaskBase, lost: Collection[str]) -> bool:
+async def cancel_children_of(runtime: Runtime, lost: Collection[str]) -> bool:
     """Cancel the children that these branches submitted in any run, and return whether there were any."""
-    children = task._children
+    children = runtime.children
     if children.sending:
         await asyncio.wait(children.sending)
     entries = children.take_groups_of(lost)
     for entry in entries:
-        await _cancel_group(task, entry)
+        await _cancel_group(runtime, entry)
     return bool(entries)
 
 
-async def _cancel_group(task: TaskBase, entry: ChildGroupEntry) -> None:
+async def _cancel_group(runtime: Runtime, entry: ChildGroupEntry) -> None:
     # A forked execution must not cancel the children of the original execution.
-    if entry.parent_id == task.execution_id:
+    if entry.parent_id == runtime.execution_id:
         reason = "the branch of its parent that waited for it was cancelled"
-        await task._leased.execute(CancelChildrenArgs(**task._journal.work, group=entry.group, reason=reason))
+        await runtime.leased.execute(
+            CancelChildrenArgs(**runtime.journal.work, group=entry.group, reason=reason)
+        )
 
 
 class FailedChildren(Exception):
@@ -168,7 +170,7 @@ class Group:
 
     def __init__(
         self,
-        task: TaskBase,
+        runtime: Runtime,
         handler: Handler[..., Any] | str,
         inputs: Sequence[Any],
         options: SubmitOptions,
@@ -176,16 +178,16 @@ class Group:
         is_single: bool,
         is_detached: bool = False,
     ) -> None:
-        submissions = task._children.submissions
+        submissions = runtime.submissions
         submissions.require_child(handler, options)
         self.result_type, self.is_detached = submissions.result_type(handler), is_detached
-        self._task, self._submissions = task, submissions
-        if lost := submissions.carried.unset_of(task.tags):
+        self._runtime, self._submissions = runtime, submissions
+        if lost := submissions.carried.unset_of(runtime.tags):
             options = options.copy()
             options["tags"] = lost | (options.get("tags") or {})
         self._handler, self._inputs, self._options = handler, inputs, options
         self._kind = handler if isinstance(handler, str) else handler.kind
-        self._journal_key = task._journal.next_key(
+        self._journal_key = runtime.journal.next_key(
             f"{'child' if is_single else 'children'} {self._kind}"[:NAME_CHARS_MAX]
         )
         self._result_key = companion_key(self._journal_key, RESULT, 0) if is_single else None
@@ -201,7 +203,7 @@ class Group:
 
     async def call(self) -> Any:
         """Submit the single child and return its result."""
-        async with self._task._journal.call(self._journal_key) as call:
+        async with self._runtime.journal.call(self._journal_key) as call:
             call.on_cancel = functools.partial(self._give_up, call)
             self._look_up()
             await call.raise_stored_failure()
@@ -211,7 +213,7 @@ class Group:
     async def start(self) -> None:
         """Submit the single child without waiting for it."""
         self._resumes = False
-        async with self._task._journal.call(self._journal_key) as call:
+        async with self._runtime.journal.call(self._journal_key) as call:
             if (entry := self._look_up()) is not None:
                 call.ended_at(entry.recorded_at, is_wait=False)
             await call.raise_stored_failure()
@@ -219,7 +221,7 @@ class Group:
 
     async def map(self, concurrency: int | None, *, return_exceptions: bool) -> list[Any]:
         """Submit all children and return their results."""
-        async with self._task._journal.call(self._journal_key) as call:
+        async with self._runtime.journal.call(self._journal_key) as call:
             call.on_cancel = functools.partial(self._give_up, call)
             recorded = self._look_up()
             failures = await self.stored_failures(call)
@@ -245,7 +247,7 @@ class Group:
 
     def refuse_wait_for_own_lock(self) -> None:
         """Raise ``InvalidInput`` if the single child is queued for the lock that its submitter holds."""
-        lock = self._task.lock
+        lock = self._runtime.claim.lock
         if lock and self._submissions.lock_of(self._handler, self._inputs[0], self._options) == lock:
             raise errors.InvalidInput(
                 f"The child {self._kind!r} begins only after this execution has released the lock {lock!r}, "
@@ -256,11 +258,11 @@ class Group:
     @property
     def has_recorded_result(self) -> bool:
         """Whether the engine has copied the single child's result into the journal."""
-        return self._result_key in self._task._journal.recorded
+        return self._result_key in self._runtime.journal.recorded
 
     async def only_result(self, call: JournalCall, deadline: Deadline | None) -> Any:
         """Wait for the single child and return its result."""
-        journal = self._task._journal
+        journal = self._runtime.journal
         recorded = None if self._result_key is None else journal.recorded.get(self._result_key)
         if recorded is not None:
             await self._end_wait(call, deadline, recorded.recorded_at)
@@ -280,7 +282,7 @@ class Group:
         try:
             return result_of(view, self.result_type)
         except Undecodable as error:
-            self._task._leased.hold_back(
+            self._runtime.leased.hold_back(
                 f"the result of the child {self._kind!r} does not fit its type: {error}"
             )
 
@@ -302,7 +304,7 @@ class Group:
         If the handler has continued after a child's failure, re-runs see the same failure, just as they see
         an exception that the handler has caught.
         """
-        task = self._task
+        runtime = self._runtime
         views: list[RunView] = []
         if failures is not None:
             while len(views) < self.entry.size:
@@ -311,10 +313,10 @@ class Group:
                 views = await self._until_decided(call, None)
             return failures.restore(views)
         views = await self._until_decided(call, None)
-        if any(view.cancellation_reason for view in views) and task._journal.compensations.replaying():
+        if any(view.cancellation_reason for view in views) and runtime.journal.compensations.replaying():
             # The children were cancelled together with their parent, so a rollback stops re-running the
             # handler at this call.
-            await task._begin()
+            await runtime.begin()
         if any(view.public_state is not PublicState.COMPLETED for view in views):
             call.fails_with(FailedChildren.among(views))
         return views
@@ -327,10 +329,10 @@ class Group:
         """
 
         async def cancel() -> None:
-            if self._task._children.sending:
-                await asyncio.wait(self._task._children.sending)
+            if self._runtime.children.sending:
+                await asyncio.wait(self._runtime.children.sending)
             if hasattr(self, "entry"):
-                await _cancel_group(self._task, self.entry)
+                await _cancel_group(self._runtime, self.entry)
 
         assert call.log is not None
         if not call.branch.is_stopped:
@@ -341,7 +343,7 @@ class Group:
 
         If the inputs are in a different order than before, the parent execution is held back.
         """
-        journal, name = self._task._journal, self._journal_key[0]
+        journal, name = self._runtime.journal, self._journal_key[0]
         entry = journal.find(self._journal_key, JournalKind.STEP)
         recorded = 0 if entry is None else entry.fingerprint
         self._fingerprint = fingerprint_of_inputs(name, self._inputs)
@@ -355,18 +357,18 @@ class Group:
 
     async def _submit(self, *, concurrency: int | None = None, waits_for_all: bool = False) -> None:
         """Submit the children that have not been submitted yet, or that must run again."""
-        task, size = self._task, len(self._inputs)
+        runtime, size = self._runtime, len(self._inputs)
         offset = await self._submit_from()
         if offset is None:
             return
         creations = await self._submissions.creations(
-            task._leased, self._handler, self._inputs, self._options
+            runtime.leased, self._handler, self._inputs, self._options
         )
         while offset is not None:
             piece = creations[offset : offset + CHILDREN_PER_COMMIT]
             sizes = itertools.accumulate(len(creation.input_payload) for creation in piece)
             command = SubmitChildrenArgs(
-                **task._journal.work,
+                **runtime.journal.work,
                 name=self._entry_key[0],
                 ordinal=self._entry_key[1],
                 resumes=self._resumes,
@@ -380,28 +382,28 @@ class Group:
                 lineage=() if self.is_detached else current_lineage(),
                 fingerprint=self._fingerprint,
             )
-            await task._begin()
+            await runtime.begin()
             sending = asyncio.create_task(self._send(command), name="flowfabric children")
-            task._children.sending.add(sending)
-            sending.add_done_callback(task._children.sent)
+            runtime.children.sending.add(sending)
+            sending.add_done_callback(runtime.children.sent)
             offset = await asyncio.shield(sending)
         self._is_new = True
 
     async def _send(self, command: SubmitChildrenArgs) -> int | None:
-        submitted = await self._task._leased.execute(command)
+        submitted = await self._runtime.leased.execute(command)
         self.entry = submitted.entry
-        self._task._children.add(submitted.entry)
+        self._runtime.children.add(submitted.entry)
         return submitted.submit_from
 
     def _find_entry(self) -> ChildGroupEntry | None:
         """Return the group's latest journal entry, or None if it has not been submitted."""
-        task = self._task
-        while companion_key(self._entry_key, RESUBMITTED, 0) in task._journal.recorded:
+        runtime = self._runtime
+        while companion_key(self._entry_key, RESUBMITTED, 0) in runtime.journal.recorded:
             self._entry_key = companion_key(self._entry_key, RESUBMITTED, 0)
-        recorded = task._journal.recorded.get(self._entry_key)
+        recorded = runtime.journal.recorded.get(self._entry_key)
         if recorded is None:
             return None
-        self.entry = entry = task._journal.value_of(recorded, ChildGroupEntry)
+        self.entry = entry = runtime.journal.value_of(recorded, ChildGroupEntry)
         if entry.size != len(self._inputs):
             raise errors.JournalMismatch(
                 f"{recorded.name!r} had {entry.size} items before, and has {len(self._inputs)} now. The "
@@ -413,23 +415,23 @@ class Group:
 
     async def _submit_from(self) -> int | None:
         """Return the index of the first child to submit, or None if earlier runs submitted all of them."""
-        task, entry = self._task, self._find_entry()
+        runtime, entry = self._runtime, self._find_entry()
         if entry is None:
             return 0
         if self.has_recorded_result or self.is_detached:
             return None
-        is_own = entry.parent_id == task.execution_id
+        is_own = entry.parent_id == runtime.execution_id
         if (
             is_own
             and entry.size == 1
-            and entry.attempt_index == task._claim.attempt_index
+            and entry.attempt_index == runtime.claim.attempt_index
             and not self._resumes
         ):
             return None
         group = await self._read(0, with_results=False)
         if is_own:
             return group.submit_from
-        if not group.is_lost or task._journal.compensations.replaying():
+        if not group.is_lost or runtime.journal.compensations.replaying():
             return None
         self._entry_key = companion_key(self._entry_key, RESUBMITTED, 0)
         return 0
@@ -440,8 +442,8 @@ class Group:
         When a rollback re-runs the handler, a child that failed without being cancelled does not stop the
         handler. The child's failure is raised instead, as it was in the original run.
         """
-        if ended.cancellation_reason or not self._task._journal.compensations.replaying():
-            await self._task._begin(is_wait=True)
+        if ended.cancellation_reason or not self._runtime.journal.compensations.replaying():
+            await self._runtime.begin(is_wait=True)
 
     async def _until_decided(self, call: JournalCall, deadline: Deadline | None) -> list[RunView]:
         """Wait for the children, and return the views of all of them.
@@ -451,7 +453,7 @@ class Group:
         Raises:
             TimeoutError: the deadline passed before the children had finished.
         """
-        task, entry = self._task, self.entry
+        runtime, entry = self._runtime, self.entry
         views: list[RunView] = []
         while len(views) < entry.size:
             page = ChildGroupView() if self._is_new else await self._read(len(views))
@@ -462,20 +464,20 @@ class Group:
             views += page.ended
             if page.ended:
                 continue
-            await task._begin(is_wait=True)
+            await runtime.begin(is_wait=True)
             instants = [] if deadline is None else [await deadline.start()]
-            is_own = entry.parent_id == task.execution_id
+            is_own = entry.parent_id == runtime.execution_id
             if not is_own:
-                instants.append(await task._leased.now() + FORK_POLL_MS)
+                instants.append(await runtime.leased.now() + FORK_POLL_MS)
             wake_at = min(filter(None, instants), default=None)
-            await task._waits.until_over(Wait(wake_at=wake_at, group=entry.group if is_own else None))
+            await runtime.waits.until_over(Wait(wake_at=wake_at, group=entry.group if is_own else None))
         await self._end_wait(call, deadline, max((view.completed_at or 0 for view in views), default=0))
         return views
 
     async def _end_wait(self, call: JournalCall, deadline: Deadline | None, ended_at: int) -> None:
         # Do not enforce the deadline for old journals. Under an earlier release, the handler may have
         # continued with a result that arrived after the deadline.
-        if deadline is not None and not self._task._run.has_old_names:
+        if deadline is not None and not self._runtime.run.has_old_names:
             await deadline.require_met(ended_at)
         call.ended_at(ended_at)
 
@@ -483,7 +485,7 @@ class Group:
         self, offset: int, *, with_results: bool = True, with_open: bool = False
     ) -> ChildGroupView:
         entry = self.entry
-        return await self._task._leased.execute(
+        return await self._runtime.leased.execute(
             ReadChildGroupArgs(
                 execution_id=entry.parent_id,
                 group=entry.group,

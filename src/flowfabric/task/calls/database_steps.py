@@ -15,7 +15,7 @@ from flowfabric.codec import Undecodable
 from flowfabric.errors import InvalidInput
 from flowfabric.handlers.exceptions import Fatal
 from flowfabric.reruns.branches import Try
-from flowfabric.task.base import TaskBase
+from flowfabric.task.base import TaskBase, runtime_of
 from flowfabric.task.journal.step_values import return_type, step_bytes, value_from_bytes
 
 if TYPE_CHECKING:
@@ -38,7 +38,7 @@ class DatabaseStep:
             raise TypeError(f"once takes the handler's task first, not a {type(task).__name__}")
         if not callable(function):
             raise TypeError("once takes the function itself; pass the function's arguments to task.step")
-        self._task, self._function = task, function
+        self._runtime, self._function = runtime_of(task), function
         self._name: str = getattr(function, "__name__", "once")
         self._returns = return_type(function)
 
@@ -55,7 +55,7 @@ class DatabaseStep:
         Raises:
             InvalidInput: the code is not in a step, or the step has used its key already.
         """
-        tries = [scope for scope in self._task._journal.branch().scopes if isinstance(scope, Try)]
+        tries = [scope for scope in self._runtime.journal.branch().scopes if isinstance(scope, Try)]
         if not tries:
             raise InvalidInput(
                 'A function of once(...) must run as a step: task.step("name", once(...), arguments).',
@@ -69,7 +69,7 @@ class DatabaseStep:
             )
         current.in_transaction = True
         try:
-            yield self._task.step_key
+            yield self._runtime.step_key
             current.has_committed = True
         finally:
             current.in_transaction = False
@@ -89,12 +89,12 @@ class DatabaseStep:
         if data is None:
             raise Fatal(
                 f"an earlier try of {self._name!r} committed before it had a result, so only part of its "
-                f"writes may exist. Repair them, and delete the row {self._task.step_key} of {TABLE}"
+                f"writes may exist. Repair them, and delete the row {self._runtime.step_key} of {TABLE}"
             )
         try:
             return value_from_bytes(bytes(data), self._returns)
         except Undecodable as error:
-            self._task._leased.hold_back(
+            self._runtime.leased.hold_back(
                 f"the stored result of {self._name!r} does not fit its type: {error}"
             )
 

@@ -13,15 +13,15 @@ from flowfabric.task.journal.entries import FAILED, RETRIED, JournalKey, compani
 from flowfabric.task.journal.exceptions import StepFailure, failure_of
 
 if TYPE_CHECKING:
-    from flowfabric.task.base import TaskBase
     from flowfabric.task.journal.journal import JournalCall
+    from flowfabric.task.runtime import Runtime
 
 
 class Deadline:
     """The deadline of one wait for a child, another run or a flow.
 
     Args:
-        task: the task that owns the journal.
+        runtime: the handler run.
         call: the waiting call.
         journal_key: the call's journal key.
         timeout_ms: the timeout, or None for no deadline.
@@ -29,9 +29,14 @@ class Deadline:
     """
 
     def __init__(
-        self, task: TaskBase, call: JournalCall, journal_key: JournalKey, timeout_ms: int | None, subject: str
+        self,
+        runtime: Runtime,
+        call: JournalCall,
+        journal_key: JournalKey,
+        timeout_ms: int | None,
+        subject: str,
     ) -> None:
-        self._task, self._journal, self._call = task, task._journal, call
+        self._runtime, self._journal, self._call = runtime, runtime.journal, call
         self._timeout_ms, self._subject = timeout_ms, subject
         retries = self._journal.count(journal_key, RETRIED)
         self._journal_key, self._failure_key = (
@@ -74,7 +79,7 @@ class Deadline:
         The error must be stored, or else a retry would not restart the timeout.
         """
         journal, error = self._journal, TimeoutError(f"{self._subject} has not ended in time")
-        await self._task._begin(is_wait=True)
+        await self._runtime.begin(is_wait=True)
         journal.keep(await journal.record_value(self._failure_key, failure_of(error), StepFailure))
         try:
             await self._call.raise_stored_failure()

@@ -37,8 +37,9 @@ from flowfabric.task.journal.failures import Failure
 from flowfabric.util import arguments
 
 if TYPE_CHECKING:
-    from flowfabric.task.base import TaskBase
     from flowfabric.task.journal.journal import JournalCall
+    from flowfabric.task.journal.step_options import StepOptions
+    from flowfabric.task.runtime import Runtime
 
 Start = Callable[[], Awaitable[Any]]
 """A function that starts one branch of a ``gather``, ``race``, ``quorum`` or ``map``."""
@@ -49,15 +50,17 @@ CHILDREN_CANCELLED: Final = " children cancelled"
 """The suffix of the journal entry that marks the children of a group's losing branches as cancelled."""
 
 
-async def gather(task: TaskBase, branches: Sequence[Awaitable[Any]], *, return_exceptions: bool) -> list[Any]:
+async def gather(
+    runtime: Runtime, branches: Sequence[Awaitable[Any]], *, return_exceptions: bool
+) -> list[Any]:
     """Implement ``Task.gather``."""
     try:
-        return await Group(task, "gather", _starts(branches)).all(return_exceptions=return_exceptions)
+        return await Group(runtime, "gather", _starts(branches)).all(return_exceptions=return_exceptions)
     finally:
         _discard(branches)
 
 
-async def quorum(task: TaskBase, name: str, k: int, branches: Sequence[Awaitable[Any]]) -> list[Any]:
+async def quorum(runtime: Runtime, name: str, k: int, branches: Sequence[Awaitable[Any]]) -> list[Any]:
     """Implement ``Task.quorum``. ``Task.race`` is the special case in which ``k`` is 1."""
     try:
         if not branches:
@@ -66,15 +69,16 @@ async def quorum(task: TaskBase, name: str, k: int, branches: Sequence[Awaitable
             raise arguments.refusal(
                 "k", k, f"a whole number from 1 to {len(branches)}, the number of branches"
             )
-        return await Group(task, name, _starts(branches)).first(k)
+        return await Group(runtime, name, _starts(branches)).first(k)
     finally:
         _discard(branches)
 
 
 async def map_items(
-    task: TaskBase,
+    runtime: Runtime,
     function: Any,
     items: Iterable[Any],
+    options: StepOptions,
     *,
     concurrency: int | None,
     return_exceptions: bool,
@@ -89,7 +93,7 @@ async def map_items(
         raise arguments.refusal("concurrency", concurrency, "a whole number, 1 or more")
     if is_handler(function):
         return await map_children(
-            task,
+            runtime,
             function,
             in_order(items, "items"),
             concurrency=concurrency,
@@ -99,14 +103,14 @@ async def map_items(
         raise TypeError(f"map takes a function or a handler, not {type(function).__name__}")
     named = function.func if isinstance(function, functools.partial) else function
     name = getattr(named, "__name__", type(named).__name__)
-    journal = task._journal
+    journal = runtime.journal
 
     async def step(item: Any) -> Any:
         journal_key = journal.next_key(name)
         call = journal.call(journal_key)
         try:
             return await run_step(
-                task, journal_key, functools.partial(function, item), invoke=invoke, call=call
+                runtime, journal_key, functools.partial(function, item), options, invoke=invoke, call=call
             )
         except Exception:
             if return_exceptions and call.failure is not None and call.log is not None:
@@ -116,7 +120,7 @@ async def map_items(
             raise
 
     group = Group(
-        task, "map", [functools.partial(step, item) for item in in_order(items, "items")], concurrency
+        runtime, "map", [functools.partial(step, item) for item in in_order(items, "items")], concurrency
     )
     async with journal.call(group.journal_key) as map_call:
         map_call.on_handled, map_call.on_cancel = group.close, functools.partial(group.give_up, map_call)
@@ -147,9 +151,9 @@ class Group:
     """
 
     def __init__(
-        self, task: TaskBase, name: str, starts: Sequence[Start], concurrency: int | None = None
+        self, runtime: Runtime, name: str, starts: Sequence[Start], concurrency: int | None = None
     ) -> None:
-        self._task, self._journal = task, task._journal
+        self._runtime, self._journal = runtime, runtime.journal
         self.journal_key: JournalKey = self._journal.next_key(name)
         self._branch = self._journal.branch()
         self._path = label_of(self.journal_key)
@@ -203,7 +207,7 @@ class Group:
         with self._closed_on_failure():
             async with journal.call(self.journal_key) as call:
                 if entry is None:
-                    await self._task._begin()
+                    await self._runtime.begin()
                     await journal.record_value(self.journal_key, winners, list[int], ends_group=self._label)
                 else:
                     call.ended_at(entry.recorded_at, is_wait=False)
@@ -213,7 +217,7 @@ class Group:
     async def _repeat(self, winners: list[int]) -> None:
         """Re-run a race whose winners an earlier run has recorded."""
         if max(winners) >= len(self._starts):
-            self._task._leased.hold_back(
+            self._runtime.leased.hold_back(
                 f"branch {max(winners)} won {self._path!r} in an earlier run, but the code no longer has "
                 "that branch"
             )
@@ -292,7 +296,7 @@ class Group:
             except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 - the error is the member's outcome
                 # If the handler is being suspended, its waits are cancelled. That is not a failure of the
                 # branch.
-                self._task._leased.require()
+                self._runtime.leased.require()
                 if counts and not self._is_decided:
                     self._failures[index] = error
             else:
@@ -326,7 +330,7 @@ class Group:
         The duration of this wait differs between runs, so its end is stored in the event order like the end
         of a call.
         """
-        run = self._task._run
+        run = self._runtime.run
         until = time.monotonic() + (GRACE_S if len(self._failures) > self._tolerated else 0.0)
 
         def is_at_work(member: Member) -> bool:
@@ -367,7 +371,7 @@ class Group:
     async def _cancel_children(self, note: JournalKey) -> None:
         """Cancel the children of the branches that have no result, unless an earlier run has done so."""
         lost = [member.label for index, member in enumerate(self._members) if index not in self._results]
-        if note not in self._journal.recorded and await cancel_children_of(self._task, lost):
+        if note not in self._journal.recorded and await cancel_children_of(self._runtime, lost):
             await self._journal.record_note(note)
 
 

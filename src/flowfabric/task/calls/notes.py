@@ -21,43 +21,43 @@ from flowfabric.util.arguments import refusal, require
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable
 
-    from flowfabric.task.base import TaskBase
+    from flowfabric.task.runtime import Runtime
 
 
-async def write_notes(task: TaskBase, notes: dict[str, Any]) -> None:
+async def write_notes(runtime: Runtime, notes: dict[str, Any]) -> None:
     """Update the execution's notes."""
     patch, _ = encode_value(notes)
 
     async def write(fields: dict[str, Any]) -> None:
-        async with task._notes.writing:
-            await task._leased.execute(WriteNotesArgs(**fields, notes=patch))
-            task._notes.document = patch_document(task._notes.document, patch)
+        async with runtime.notes.writing:
+            await runtime.leased.execute(WriteNotesArgs(**fields, notes=patch))
+            runtime.notes.document = patch_document(runtime.notes.document, patch)
 
-    await _write_once(task, "note", notes, write)
+    await _write_once(runtime, "note", notes, write)
 
 
-async def write_tags(task: TaskBase, given: Mapping[str, str]) -> None:
+async def write_tags(runtime: Runtime, given: Mapping[str, str]) -> None:
     """Add or replace tags of the execution."""
     tags = dict(given) if isinstance(given, Mapping) else given
     require(tags, Tags, "tags", f'at most {TAGS_MAX} labels with str values, such as {{"invoice": "17"}}')
-    for key in tags.keys() & task._submissions.carried.variables.keys():
-        if tags[key] != task.tags.get(key):
+    for key in tags.keys() & runtime.submissions.carried.variables.keys():
+        if tags[key] != runtime.tags.get(key):
             raise refusal("tags", key, "not a tag that the app carries, which must be the same in every run")
 
     async def write(fields: dict[str, Any]) -> None:
-        async with task._notes.writing:
-            await task._leased.execute(WriteTagsArgs(**fields, tags=tags))
-            task.tags.update(tags)
+        async with runtime.notes.writing:
+            await runtime.leased.execute(WriteTagsArgs(**fields, tags=tags))
+            runtime.tags.update(tags)
 
     if tags:
-        await _write_once(task, "set_tags", tags, write)
+        await _write_once(runtime, "set_tags", tags, write)
 
 
 async def _write_once(
-    task: TaskBase, method: str, keys: Iterable[str], write: Callable[[dict[str, Any]], Awaitable[None]]
+    runtime: Runtime, method: str, keys: Iterable[str], write: Callable[[dict[str, Any]], Awaitable[None]]
 ) -> None:
     """Call ``write`` with the fields of the lease and the journal key, unless the journal has that key."""
-    journal, journal_key = task._journal, None
+    journal, journal_key = runtime.journal, None
     if not is_inside_step():
         listed = ", ".join(map(repr, sorted(keys)))[: NAME_CHARS_MAX // 2]
         journal_key = journal.next_key(f"{method} {listed}", alike="from threads")
@@ -69,6 +69,6 @@ async def _write_once(
         if journal_key is not None and (entry := journal.find(journal_key, JournalKind.STEP)) is not None:
             call.ended_at(entry.recorded_at, is_wait=False)
             return
-        await task._begin()
+        await runtime.begin()
         name, ordinal = journal_key or (None, 0)
         await write({**journal.work, "journal_name": name, "journal_ordinal": ordinal})

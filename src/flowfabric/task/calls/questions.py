@@ -33,8 +33,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from flowfabric.contracts.journal import JournalEntry
-    from flowfabric.task.base import TaskBase
     from flowfabric.task.journal.journal import Journal, JournalCall
+    from flowfabric.task.runtime import Runtime
 
 log = logging.getLogger("flowfabric.worker")
 
@@ -86,23 +86,23 @@ class Question:
     """The question that one call asks, and the questions that earlier runs asked in the same call.
 
     Args:
-        task: the handler's task.
+        runtime: the handler run.
         first: the call's journal key.
         prompt: the question and choices of this run.
         published_id: the id of the published waitpoint that receives the answer, if any.
     """
 
-    def __init__(self, task: TaskBase, first: JournalKey, prompt: Prompt, published_id: str = "") -> None:
-        self._task, self._journal, self._first = task, task._journal, first
+    def __init__(self, runtime: Runtime, first: JournalKey, prompt: Prompt, published_id: str = "") -> None:
+        self._runtime, self._journal, self._first = runtime, runtime.journal, first
         self._name = prompt.signal_name
-        journal, claim = self._journal, task._claim
+        journal, claim = self._journal, runtime.claim
         entries = [
             journal.recorded[companion_key(first, QUESTION, n)] for n in range(journal.count(first, QUESTION))
         ]
         self._history: list[Asked] = [journal.value_of(entry, Asked) for entry in entries]
         series = (claim.execution_id, claim.replay_count, claim.retry_count)
         # Only a fork can change the input, so the id can stand for an input that must stay hidden.
-        given = claim.execution_id.encode() if task._leased.hides_values else claim.input_payload
+        given = claim.execution_id.encode() if runtime.leased.hides_values else claim.input_payload
         self._own = Asked(
             ordinal=first[1],
             text=prompt.question,
@@ -161,13 +161,13 @@ class Question:
             # No question is recorded yet. If the wait already has an outcome, that outcome was written by an
             # earlier release.
             if journal.find(begun, JournalKind.WAIT) is None:
-                await self._task._begin(is_wait=True)
+                await self._runtime.begin(is_wait=True)
             await self._note(proposed)
         elif (proposed.text, proposed.choices) == (last.text, last.choices):
             if proposed.releases[0] not in last.releases and len(last.releases) < RELEASES_MAX:
                 await self._note(replace(last, releases=last.releases + proposed.releases))
         elif not (outcome and outcome.timed_out) and await self._is_changed(call, outcome):
-            await self._task._begin(is_wait=True)
+            await self._runtime.begin(is_wait=True)
             changed = replace(
                 proposed,
                 # Skip the wait's next unused journal key, because an answer to the old question may be about
@@ -212,9 +212,9 @@ class Question:
                 await self._note(replace(last, is_volatile=True))
                 return False
             if not last.other:
-                await self._task._begin(is_wait=True)
+                await self._runtime.begin(is_wait=True)
                 await self._append(replace(last, other=other))
-                await self._task._give_back()
+                await self._runtime.restart()
             return True
         if answer is not None and has_continued and proposed.input == last.input:
             # If the same code wrote the stored event order, this call cannot be removed from that order, so
@@ -257,7 +257,7 @@ class Question:
 
         A dry run skips the write, since it holds no lease.
         """
-        if self._task._claim.lease_epoch:
+        if self._runtime.claim.lease_epoch:
             await self._append(question)
 
     async def _append(self, question: Asked, *, withdrawn_question: str | None = None) -> None:

@@ -15,7 +15,7 @@ import asyncio
 import uuid
 from collections import Counter
 from contextlib import ExitStack, suppress
-from typing import TYPE_CHECKING, Any, Final, Self
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -36,7 +36,7 @@ from flowfabric.util.arguments import amounts as checked_amounts
 from flowfabric.util.arguments import refusal, require
 
 if TYPE_CHECKING:
-    from flowfabric.task.base import TaskBase
+    from flowfabric.task.runtime import Runtime
 
 Amounts = dict[str, int]
 
@@ -70,56 +70,41 @@ class BlockState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     has_raised: bool = False
 
 
-class Reservation:
-    """Amounts that are reserved in budgets while a paid call runs; see ``Task.reserve``."""
+class ReserveBlock:
+    """One ``task.reserve`` block, and its reservation in the budgets."""
 
-    def __init__(self, task: TaskBase, budget: str | None, amounts: Amounts) -> None:
+    def __init__(self, runtime: Runtime, budget: str | None, amounts: Amounts) -> None:
         if not checked_amounts(amounts, "amounts"):
             raise refusal("amounts", amounts, "at least one, as in reserve(tokens=4_000)")
         if budget is not None:
             require(budget, str, "budget", "the name or id of a budget")
-        self._task, self._journal = task, task._journal
+        self._runtime, self._journal = runtime, runtime.journal
         self._budget = budget
         self._amounts = amounts
-        named = task._budget_ids if budget is None else [budget_id_of(task._leased.namespace, budget)]
+        named = runtime.budget_ids if budget is None else [budget_id_of(runtime.leased.namespace, budget)]
         self._accounts: list[str | None] = [*sorted(named), None]
         """The accounts to reserve in: the sorted budget ids, followed by None for the execution's own limits.
 
         The fixed order keeps two concurrent reservations from blocking each other.
         """
-        self._is_open = False
+        self.is_open = False
         self._spent: Amounts = {}
-        self._at_work = ExitStack()
+        self.at_work = ExitStack()
+        """Marks the handler as busy from ``open`` until the block has been left."""
 
-    def settle(self, **amounts: int) -> None:
-        """Set the block's actual cost, which is charged in full when the block ends, even beyond a limit.
-
-        If this method is called again, the later amount for a dimension replaces the earlier amount.
-
-        Raises:
-            InvalidInput: an amount is negative or not an integer.
-            RuntimeError: the method was called outside the block.
-        """
-        if not self._is_open:
+    def settle(self, amounts: Amounts) -> None:
+        """Implement ``Reservation.settle``."""
+        if not self.is_open:
             raise RuntimeError("settle() must be called inside the block of task.reserve()")
         spent = {**self._spent, **checked_amounts(amounts, "amounts")}
-        check(SettleUsageArgs(execution_id=self._task.execution_id, reservation_id=NAME, spent=spent))
+        check(SettleUsageArgs(execution_id=self._runtime.execution_id, reservation_id=NAME, spent=spent))
         self._spent = spent
-
-    async def __aenter__(self) -> Self:
-        await self._enter()
-        self._open()
-        return self
-
-    async def __aexit__(self, raised: type[BaseException] | None, *_: object) -> None:
-        with self._at_work:
-            await self._leave(has_raised=raised is not None)
 
     # Entering the block
 
-    async def _enter(self) -> None:
+    async def enter(self) -> None:
         """Reserve the amounts, unless an earlier run has reserved them for this block's steps."""
-        if self._is_open:
+        if self.is_open:
             raise RuntimeError(
                 "this reservation is in use already; call task.reserve() again for each paid call"
             )
@@ -132,12 +117,12 @@ class Reservation:
             if not self._has_steps:
                 # The block itself may make the paid call, so check that the lease is still valid, as a step
                 # does.
-                await self._task._leased.confirm()
+                await self._runtime.leased.confirm()
         except BaseException:
-            if self._id != self._inherited_id:
+            if self.reservation_id != self._inherited_id:
                 # Entering the block failed or was cancelled after the amounts were reserved, so release them.
                 with suppress(errors.FlowFabricError):
-                    await self._settle(self._id, {})
+                    await self._settle(self.reservation_id, {})
             raise
 
     def _load(self) -> None:
@@ -165,24 +150,26 @@ class Reservation:
         self._has_results = self._has_begun_steps = False
         last = self._states[-1] if self._states else self._state()
         self._counted = last.counted
-        self._id = self._inherited_id = (
-            last.reservation_id if last.execution_id == self._task.execution_id else ""
+        self.reservation_id = self._inherited_id = (
+            last.reservation_id if last.execution_id == self._runtime.execution_id else ""
         )
         """The ids of the block's current reservation and of the reservation that an earlier run made."""
         self._begun = {
-            state.step: state.attempt_index for state in self._states if state.reservation_id == self._id
+            state.step: state.attempt_index
+            for state in self._states
+            if state.reservation_id == self.reservation_id
         }
         """The steps that have started under the current reservation, each with its attempt index."""
 
     async def _enter_in_step(self) -> None:
         async with self._journal.unjournalled("reserve"):
             if not self._has_steps:
-                await self._task._begin()
+                await self._runtime.begin()
                 await self._reserve(new_uuid4())
-                self._task._spending.note_payment()
+                self._runtime.spending.note_payment()
 
     async def _enter_outside_steps(self) -> None:
-        task, journal, claim = self._task, self._journal, self._task._claim
+        runtime, journal, claim = self._runtime, self._journal, self._runtime.claim
         async with journal.call(self._journal_key, is_optional=True) as call:
             await call.raise_stored_failure()
             entry = journal.find(self._journal_key, JournalKind.STEP)
@@ -190,65 +177,65 @@ class Reservation:
                 # Earlier releases wrote no journal entries for `reserve` blocks. If an old journal has a
                 # recorded step after this block, the block was already charged.
                 if not (self._has_steps or (journal.run.has_old_names and journal.guard.unreached_steps())):
-                    await task._begin()
-                    await task._spending.until_open()
-                    key = f"{task.idempotency_key}/{label_of(self._journal_key)!a}"
+                    await runtime.begin()
+                    await runtime.spending.until_open()
+                    key = f"{runtime.idempotency_key}/{label_of(self._journal_key)!a}"
                     await self._reserve(str(uuid.uuid5(_RESERVATION_IDS, key)))
-                    self._states.append(self._state(reservation_id=self._id))
+                    self._states.append(self._state(reservation_id=self.reservation_id))
                     await journal.record_value(self._journal_key, self._states[-1], BlockState)
                 return
             call.ended_at(entry.recorded_at, is_wait=False)
             is_same_attempt = self._states[-1].attempt_index == claim.attempt_index
-            if self._has_steps or (self._id and (is_same_attempt or claim.rollback is not None)):
+            if self._has_steps or (self.reservation_id and (is_same_attempt or claim.rollback is not None)):
                 return
             # The block's code runs again, so it needs a new reservation. In a resumed attempt, the
             # reservation is granted even if it exceeds a limit, because the handler must take the same code
             # path as before.
-            self._id = self._inherited_id = ""
+            self.reservation_id = self._inherited_id = ""
             if not claim.resumed:
-                await task._spending.until_open()
+                await runtime.spending.until_open()
             await self._reserve(new_uuid4(), is_forced=claim.resumed)
             if not claim.resumed and claim.rollback is None:
-                await self._record(reservation_id=self._id)
+                await self._record(reservation_id=self.reservation_id)
 
-    def _open(self) -> None:
+    def open(self) -> None:
         """Mark the ``reserve`` block as open.
 
         This must be called in the thread and context in which the block's body runs.
         """
-        self._is_open = True
+        self.is_open = True
         enclosing_reservations.set(
-            (*(block for block in enclosing_reservations.get() if block._is_open), self)
+            (*(block for block in enclosing_reservations.get() if block.is_open), self)
         )
-        self._at_work.enter_context(self._task._run.in_step(current_caller()))
+        self.at_work.enter_context(self._runtime.run.in_step(current_caller()))
 
     # The steps in the block
 
-    def _is_around_caller(self) -> bool:
+    def is_around_caller(self) -> bool:
         """Return whether the calling code is directly in this ``reserve`` block, not in a step inside it."""
-        return self._is_open and self._level == _step_level()
+        return self.is_open and self._level == _step_level()
 
-    def _note_result(self) -> None:
+    def note_result(self) -> None:
         """Record that a step in the ``reserve`` block returned its result from the journal."""
         self._has_steps = self._has_results = True
 
-    async def _cover(self, step: str) -> None:
+    async def cover(self, step: str) -> None:
         """Wait until a reservation is held and recorded for a step that is about to start."""
-        attempt_index = self._task._claim.attempt_index
+        attempt_index = self._runtime.claim.attempt_index
         while True:
             async with self._lock:
-                if self._id and self._begun.get(step, attempt_index) != attempt_index:
-                    await self._settle(self._id, self._worst_case())
-                    self._id = ""
+                if self.reservation_id and self._begun.get(step, attempt_index) != attempt_index:
+                    await self._settle(self.reservation_id, self._worst_case())
+                    self.reservation_id = ""
                 headroom = None
-                if not self._id:
+                if not self.reservation_id:
                     self._begun = {}
                     self._counted = _largest(self._counted, self._spent) if self._has_results else {}
                     headroom = await self._try_to_reserve(new_uuid4(), self._uncounted(self._amounts))
                 if headroom is None:
                     await self._record_step(step)
                     return
-            await self._task._spending.wait_for(headroom)
+            await self._runtime.spending.wait_for(headroom)
 
     async def _record_step(self, step: str) -> None:
         if step in self._begun:
@@ -257,17 +244,17 @@ class Reservation:
             # This is the block's first step. Earlier runs that died before reaching this step made no paid
             # call, so release their reservations.
             for earlier_id in {state.reservation_id: None for state in self._states}:
-                await self._settle("" if earlier_id == self._id else earlier_id, {})
+                await self._settle("" if earlier_id == self.reservation_id else earlier_id, {})
         self._has_steps = self._has_begun_steps = True
-        await self._record(reservation_id=self._id, step=step, counted=self._counted)
-        self._begun[step] = self._task._claim.attempt_index
+        await self._record(reservation_id=self.reservation_id, step=step, counted=self._counted)
+        self._begun[step] = self._runtime.claim.attempt_index
 
     # Leaving the block
 
-    async def _leave(self, *, has_raised: bool) -> None:
+    async def leave(self, *, has_raised: bool) -> None:
         """Settle the reservation, unless the handler is suspending and a re-run will re-enter the block."""
-        self._is_open = False
-        leased = self._task._leased
+        self.is_open = False
+        leased = self._runtime.leased
         is_cut_off = has_raised and (leased.is_ending() or bool(self._journal.compensations.replaying()))
         comes_back = leased.lease.is_given_up or leased.held_back is not None
         async with self._journal.unjournalled("settle"):
@@ -289,29 +276,29 @@ class Reservation:
         if self._has_begun_steps:
             with suppress(errors.FlowFabricError):
                 await self._record(counted=self._counted)
-                await self._settle(self._id, self._worst_case())
+                await self._settle(self.reservation_id, self._worst_case())
 
     async def _count(self, cost: Amounts, *, has_raised: bool, is_cut_off: bool) -> None:
         """Charge the part of the ``reserve`` block's cost that no earlier run has charged."""
-        may_reserve = not (is_cut_off or self._task._leased.is_ending())
+        may_reserve = not (is_cut_off or self._runtime.leased.is_ending())
         is_stored, has_raised_before = self._is_stored, self._states and self._states[-1].has_raised
         if self._has_steps:
             more = self._uncounted(cost)
-            if not self._id and has_raised_before and any(more.values()) and may_reserve:
+            if not self.reservation_id and has_raised_before and any(more.values()) and may_reserve:
                 await self._try_to_reserve(new_uuid4(), more, is_forced=True)
                 is_stored = True
             has_run_steps = any(state.step for state in self._states)
-            await self._settle(self._id, more if has_run_steps else {})
+            await self._settle(self.reservation_id, more if has_run_steps else {})
         else:
-            if self._id == self._inherited_id and may_reserve:
+            if self.reservation_id == self._inherited_id and may_reserve:
                 # The reservation inherited from an earlier run covers that run's cost, so this run needs a
                 # new reservation.
-                await self._settle(self._id, cost)
+                await self._settle(self.reservation_id, cost)
                 await self._try_to_reserve(new_uuid4(), self._amounts, is_forced=True)
-            await self._settle(self._id, cost)
+            await self._settle(self.reservation_id, cost)
             if any(cost.values()):
-                self._task._spending.note_payment()
-        if is_stored and self._task._claim.rollback is None:
+                self._runtime.spending.note_payment()
+        if is_stored and self._runtime.claim.rollback is None:
             # If this write fails, a re-run settles the reservation again, which is idempotent.
             with suppress(errors.FlowFabricError):
                 await self._record(counted=_largest(self._counted, cost), has_raised=has_raised)
@@ -319,7 +306,9 @@ class Reservation:
     @property
     def _is_stored(self) -> bool:
         """Whether the current reservation is in the journal, so that a re-run would inherit it."""
-        return bool(self._id and self._states and self._states[-1].reservation_id == self._id)
+        return bool(
+            self.reservation_id and self._states and self._states[-1].reservation_id == self.reservation_id
+        )
 
     def _uncounted(self, cost: Amounts) -> Amounts:
         return {name: max(amount - self._counted.get(name, 0), 0) for name, amount in cost.items()}
@@ -332,7 +321,7 @@ class Reservation:
     async def _reserve(self, reservation_id: str, *, is_forced: bool = False) -> None:
         """Reserve all amounts. If a budget has too little headroom and its policy is to pause, wait."""
         while headroom := await self._try_to_reserve(reservation_id, self._amounts, is_forced=is_forced):
-            await self._task._spending.wait_for(headroom)
+            await self._runtime.spending.wait_for(headroom)
 
     async def _try_to_reserve(
         self, reservation_id: str, amounts: Amounts, *, is_forced: bool = False
@@ -345,14 +334,14 @@ class Reservation:
         Raises:
             BudgetExceeded: a budget or one of the execution's own limits refused the reservation.
         """
-        task, tried = self._task, self._accounts[:0]
-        with task._run.in_step(current_caller()):
+        runtime, tried = self._runtime, self._accounts[:0]
+        with runtime.run.in_step(current_caller()):
             try:
                 for budget_id in self._accounts:
                     tried.append(budget_id)
                     command = ReserveUsageArgs(
-                        execution_id=task.execution_id,
-                        fence=task._fence,
+                        execution_id=runtime.execution_id,
+                        fence=runtime.claim.fence,
                         reservation_id=reservation_id,
                         amounts=amounts,
                         budget_id=budget_id,
@@ -362,20 +351,20 @@ class Reservation:
                         is_forced=is_forced,
                         own_amounts=self._held_around(budget_id),
                     )
-                    if isinstance(refused := await task._leased.execute(command), OverLimit):
+                    if isinstance(refused := await runtime.leased.execute(command), OverLimit):
                         break
                 else:
-                    self._id = reservation_id
+                    self.reservation_id = reservation_id
                     return None
             except BaseException:
                 with suppress(errors.FlowFabricError):
                     await self._settle(reservation_id, {}, tried)
                 raise
             await self._settle(reservation_id, {}, tried[:-1])
-        if refused.on_hard_limit is OnHardLimit.CANCEL and budget_id in task._budget_ids:
+        if refused.on_hard_limit is OnHardLimit.CANCEL and budget_id in runtime.budget_ids:
             # The budget is about to cancel the execution. Release the lease, so that a failure is not
             # recorded before the cancellation.
-            await task._give_back()
+            await runtime.restart()
         if budget_id is None or refused.on_hard_limit is not OnHardLimit.PAUSE:
             raise exceeded(refused, is_own=budget_id is None)
         amount = amounts.get(refused.dimension, 0)
@@ -389,28 +378,32 @@ class Reservation:
         held: Counter[str] = Counter()
         for block in enclosing_reservations.get():
             if block is not self:
-                held.update(block._held_in(budget_id))
+                held.update(block.held_in(budget_id))
         return dict(held)
 
-    def _held_in(self, budget_id: str | None) -> Amounts:
-        is_held = self._is_open and self._id and budget_id in self._accounts
+    def held_in(self, budget_id: str | None) -> Amounts:
+        """Return the amounts that the block holds in a budget, or in the execution's own limits."""
+        is_held = self.is_open and self.reservation_id and budget_id in self._accounts
         return self._uncounted(self._amounts) if is_held else {}
 
     async def _settle(
         self, reservation_id: str, spent: Amounts, accounts: list[str | None] | None = None
     ) -> None:
-        task = self._task
+        runtime = self._runtime
         commands = [
             SettleUsageArgs(
-                execution_id=task.execution_id, reservation_id=reservation_id, spent=spent, budget_id=account
+                execution_id=runtime.execution_id,
+                reservation_id=reservation_id,
+                spent=spent,
+                budget_id=account,
             )
             for account in (self._accounts if accounts is None else accounts)
             if reservation_id
         ]
-        await asyncio.shield(asyncio.gather(*map(task._leased.execute_unfenced, commands)))
+        await asyncio.shield(asyncio.gather(*map(runtime.leased.execute_unfenced, commands)))
 
     def _state(self, **fields: Any) -> BlockState:
-        claim = self._task._claim
+        claim = self._runtime.claim
         return BlockState(execution_id=claim.execution_id, attempt_index=claim.attempt_index, **fields)
 
     async def _record(self, **fields: Any) -> None:
@@ -418,7 +411,7 @@ class Reservation:
 
         The write is attempted even if the handler is being stopped.
         """
-        leased, state = self._task._leased, self._state(**fields)
+        leased, state = self._runtime.leased, self._state(**fields)
         (name, ordinal), self._changes = (
             companion_key(self._journal_key, STATE, self._changes),
             self._changes + 1,
@@ -426,7 +419,7 @@ class Reservation:
         self._states.append(state)
         value = step_bytes(name, state, BlockState)
         command = RecordStepArgs(**self._journal.work, name=name, ordinal=ordinal, value=value)
-        execute = leased.execute if self._is_open else leased.execute_unfenced
+        execute = leased.execute if self.is_open else leased.execute_unfenced
         self._journal.keep((await asyncio.shield(execute(command))).entry)
 
 

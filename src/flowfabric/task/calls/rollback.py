@@ -29,8 +29,9 @@ from flowfabric.util import arguments
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from flowfabric.task.base import TaskBase
     from flowfabric.task.journal.gate_log import GateLog
+    from flowfabric.task.journal.step_options import StepOptions
+    from flowfabric.task.runtime import Runtime
 
 
 RETRIES: Final = 10
@@ -47,52 +48,52 @@ The time is limited because the handler may hang at the point where it was origi
 POLL_S: Final = 0.005
 
 
-async def on_rollback(task: TaskBase, name: str, call: functools.partial[Any]) -> None:
+async def on_rollback(
+    runtime: Runtime, name: str, call: functools.partial[Any], options: StepOptions
+) -> None:
     """Implement ``Task.on_rollback``. A branch that is being stopped may still register a compensation."""
     if is_inside_step():
         raise arguments.refusal(
             "name", name, "on_rollback outside of steps: a recorded step does not run again"
         )
-    journal = task._journal
+    journal = runtime.journal
     compensations, journal_key = journal.compensations, journal.next_key(f"on_rollback {name}")
 
     async def register(log: GateLog | None) -> None:
         await journal.save(log)
-        if task.lock is not None:
-            await task._state.copy_to_journal()
+        if runtime.claim.lock is not None:
+            await runtime.state.copy_to_journal()
         compensations.registered.add(journal_key)
         number = len(compensations.registered)
         await journal.record_value(journal_key, number, int, compensation=CompensationState.REGISTERED)
-        compensations.found[journal_key] = Compensation(name, number, task._options, call)
+        compensations.found[journal_key] = Compensation(name, number, options, call)
 
     async with journal.call(journal_key, is_optional=True) as journal_call:
         if (entry := journal.get(journal_key, JournalKind.STEP)) is not None:
-            compensations.found[journal_key] = Compensation(
-                name, journal.value_of(entry, int), task._options, call
-            )
+            compensations.found[journal_key] = Compensation(name, journal.value_of(entry, int), options, call)
             journal_call.ended_at(entry.recorded_at, is_wait=False)
             return
         if compensations.replay is not None and compensations.replay.is_stopped:
             raise asyncio.CancelledError
-        require_recordable(task, journal_key, int)
-        task._leased.lease.has_compensations = True
+        require_recordable(runtime, journal_key, int)
+        runtime.leased.lease.has_compensations = True
         with recording():
             await uninterrupted(register(journal_call.log))
         if journal_call.is_cancel_requested:
             raise asyncio.CancelledError
 
 
-async def roll_back(task: TaskBase, handler: Callable[[], Any], *, is_async: bool) -> None:
+async def roll_back(runtime: Runtime, handler: Callable[[], Any], *, is_async: bool) -> None:
     """Re-run a handler to collect its compensations, and execute those that have not run yet.
 
     Raises:
         ExceptionGroup: some compensations failed permanently or were not found. All others have run.
     """
-    journal = task._journal
+    journal = runtime.journal
     compensations = journal.compensations
     assert compensations.undoing is not None
-    ending = await _replay(task, functools.partial(_call, handler, in_thread=not is_async))
-    task._leased.require()
+    ending = await _replay(runtime, functools.partial(_call, handler, in_thread=not is_async))
+    runtime.leased.require()
     missing: list[JournalKey] = [
         journal_key
         for journal_key in sorted(compensations.registered - compensations.found.keys())
@@ -104,13 +105,18 @@ async def roll_back(task: TaskBase, handler: Callable[[], Any], *, is_async: boo
     for journal_key, (name, _, options, call) in sorted(
         compensations.found.items(), key=lambda item: -item[1].number
     ):
-        if await _is_left_to_others(task, journal_key):
+        if await _is_left_to_others(runtime, journal_key):
             continue
-        undoer = task._with(dataclasses.replace(options, retries=options.retries or RETRIES))
+        retried = dataclasses.replace(options, retries=options.retries or RETRIES)
         invoke = None if is_async else run_branch_in_thread
         try:
             await run_step(
-                undoer, companion_key(journal_key, DONE, 0), call, invoke=invoke, is_compensation=True
+                runtime,
+                companion_key(journal_key, DONE, 0),
+                call,
+                retried,
+                invoke=invoke,
+                is_compensation=True,
             )
         except Exception as error:  # noqa: BLE001 - the other compensations must still run
             failed.append((name, error))
@@ -129,23 +135,23 @@ async def roll_back(task: TaskBase, handler: Callable[[], Any], *, is_async: boo
         raise ExceptionGroup(f"the rollback could not run {names}", [error for _, error in failed])
 
 
-async def _is_left_to_others(task: TaskBase, journal_key: JournalKey) -> bool:
+async def _is_left_to_others(runtime: Runtime, journal_key: JournalKey) -> bool:
     """Return whether another execution is responsible for running a compensation.
 
     A forked execution and its original share the compensations that were registered before the fork.
     """
-    if task._claim.rollback is None or not task._claim.rollback.is_shared:
+    if runtime.claim.rollback is None or not runtime.claim.rollback.is_shared:
         return False
-    claiming = ClaimCompensationArgs(**task._journal.work, name=journal_key[0], ordinal=journal_key[1])
-    return isinstance(await task._leased.execute(claiming), CompensationLeft)
+    claiming = ClaimCompensationArgs(**runtime.journal.work, name=journal_key[0], ordinal=journal_key[1])
+    return isinstance(await runtime.leased.execute(claiming), CompensationLeft)
 
 
-async def _replay(task: TaskBase, handler: Callable[[], Any]) -> str:
+async def _replay(runtime: Runtime, handler: Callable[[], Any]) -> str:
     """Re-run the handler to the end of its journal and cancel it.
 
     Return a description of how the handler ended, for use in error messages.
     """
-    journal, gate = task._journal, task._journal.root_log.gate
+    journal, gate = runtime.journal, runtime.journal.root_log.gate
     compensations = journal.compensations
     replay = compensations.replay
     assert replay is not None
@@ -166,7 +172,7 @@ async def _replay(task: TaskBase, handler: Callable[[], Any]) -> str:
             until = time.monotonic() + REPLAY_S
             while time.monotonic() < until:
                 has_all = compensations.registered <= compensations.found.keys()
-                if not await _is_at_work(task, at_locks=not has_all):
+                if not await _is_at_work(runtime, at_locks=not has_all):
                     break
                 if replay.recording:
                     # Time spent writing to the store does not count towards the time limit, so reset the
@@ -180,26 +186,26 @@ async def _replay(task: TaskBase, handler: Callable[[], Any]) -> str:
             gate.close()
             replay.stop()
         until = time.monotonic() + GRACE_S
-        while await _is_at_work(task, at_locks=False) and time.monotonic() < until:
+        while await _is_at_work(runtime, at_locks=False) and time.monotonic() < until:
             pass
     journal.repeats_failures = False
     return ending
 
 
-async def _is_at_work(task: TaskBase, *, at_locks: bool) -> bool:
+async def _is_at_work(runtime: Runtime, *, at_locks: bool) -> bool:
     """Return whether any part of the handler is still busy while a rollback is re-running it.
 
     If so, sleep briefly before returning. A branch that is storing a compensation is considered busy although
     it looks idle. Such a write happens if the previous run stopped between a step and its ``on_rollback``.
     """
-    await task._run.settle()
-    journal = task._journal
+    await runtime.run.settle()
+    journal = runtime.journal
     replay = journal.compensations.replay
     assert replay is not None
     is_busy = (
         replay.recording > 0
         or journal.root_log.gate.is_busy
-        or task._run.has_busy_branches(at_locks=at_locks)
+        or runtime.run.has_busy_branches(at_locks=at_locks)
     )
     if is_busy:
         await asyncio.sleep(POLL_S)

@@ -33,8 +33,7 @@ from flowfabric.engine.outages import may_pass
 from flowfabric.reruns.awaits import has_other_work
 from flowfabric.reruns.branches import UNORDERED, Branch, BranchCoroutine
 from flowfabric.reruns.calls import current_call, engine_code
-from flowfabric.reruns.interrupts import LeaseLostInterrupt, freeze_thread
-from flowfabric.reruns.threads import CallingThread
+from flowfabric.reruns.interrupts import LeaseLostInterrupt
 from flowfabric.task.calls.deadlines import Deadline
 from flowfabric.task.journal.entries import JournalKey, companion_key
 from flowfabric.task.journal.fingerprints import digest_of
@@ -45,8 +44,8 @@ if TYPE_CHECKING:
 
     from flowfabric.contracts.base import Command
     from flowfabric.contracts.journal import JournalEntry
-    from flowfabric.task.base import TaskBase
-    from flowfabric.task.journal.journal import JournalCall
+    from flowfabric.task.journal.journal import Journal, JournalCall
+    from flowfabric.task.runtime import Runtime
 
 T = TypeVar("T")
 
@@ -89,9 +88,12 @@ class Recorded(msgspec.Struct, frozen=True, omit_defaults=True):
 class JournalledCalls:
     """The object that journals one handler run's calls to other runs. It implements ``RunCalls``."""
 
-    def __init__(self, task: TaskBase) -> None:
-        self._task, self._journal = task, task._journal
-        self.loop = task._run.loop
+    def __init__(self, runtime: Runtime) -> None:
+        self._runtime, self.loop = runtime, runtime.run.loop
+
+    @property
+    def _journal(self) -> Journal:
+        return self._runtime.journal
 
     async def call(
         self,
@@ -102,7 +104,7 @@ class JournalledCalls:
         arguments: tuple[Any, ...],
     ) -> T:
         """Return a call's recorded result, or make the call and record its result."""
-        task, journal = self._task, self._journal
+        runtime, journal = self._runtime, self._journal
         if running_loop() is not self.loop:
             return await self._from_other_loop(lambda: self.call(sender, name, perform, returns, arguments))
         own_name = _name_of(name)
@@ -111,7 +113,7 @@ class JournalledCalls:
         if self._is_left_behind():
             # The call can no longer be journalled. Its ids still derive from the journal key, which prevents
             # a re-run from repeating the call's effect.
-            return await perform(RepeatableSender(task, journal_key, sender))
+            return await perform(RepeatableSender(runtime, journal_key, sender))
         async with journal.call(journal_key, is_optional=True) as call:
             entry = journal.get(journal_key, JournalKind.STEP)
             journal.guard.compare(journal_key, 0 if entry is None else entry.fingerprint, fingerprint)
@@ -121,17 +123,17 @@ class JournalledCalls:
                 return value
             await call.raise_stored_failure(perform)
             if self._blocks_old_rollback():
-                return await perform(RepeatableSender(task, journal_key, sender))
+                return await perform(RepeatableSender(runtime, journal_key, sender))
             while True:
-                await task._begin()
+                await runtime.begin()
                 await journal.leased.confirm()
                 began = self.loop.time()
                 try:
-                    value = await perform(RepeatableSender(task, journal_key, sender))
+                    value = await perform(RepeatableSender(runtime, journal_key, sender))
                     break
                 except errors.LaneClosed:
-                    await task._begin(is_wait=True)
-                await task._waits.until_over(
+                    await runtime.begin(is_wait=True)
+                await runtime.waits.until_over(
                     Wait(wake_at=await self._next_poll(journal_key, LANE_POLL_MS_MIN))
                 )
             took_ms = round((self.loop.time() - began) * 1_000)
@@ -172,7 +174,7 @@ class JournalledCalls:
 
         Such a task may be a background service that the whole process depends on.
         """
-        run, branch = self._task._run, self._journal.branch()
+        run, branch = self._runtime.run, self._journal.branch()
         return run.is_over and not branch.is_member and run.is_branch(branch.caller)
 
     async def wait_at(
@@ -185,22 +187,22 @@ class JournalledCalls:
         may_leave: bool = True,
     ) -> Any:
         """Return the recorded outcome of a wait for another run, or wait for the outcome and record it."""
-        task, journal = self._task, self._journal
+        runtime, journal = self._runtime, self._journal
         async with journal.call(journal_key, is_optional=True) as call:
             if (entry := journal.get(journal_key, JournalKind.STEP)) is not None:
                 value, ended_at = self._read(entry, awaited.returns)
                 call.ended_at(ended_at or entry.recorded_at)
                 return value
             await call.raise_stored_failure(awaited.look)
-            sender = RepeatableSender(task, journal_key, sender)
+            sender = RepeatableSender(runtime, journal_key, sender)
             if self._blocks_old_rollback():
                 if isinstance(status := await awaited.look(sender), Ended):
                     return status.unwrap()
                 if timeout_ms is not None:
                     raise TimeoutError(f"{awaited.what} has not ended in time")
-            await task._begin(is_wait=True)
+            await runtime.begin(is_wait=True)
             await journal.leased.confirm()
-            deadline = Deadline(task, call, journal_key, timeout_ms, awaited.what)
+            deadline = Deadline(runtime, call, journal_key, timeout_ms, awaited.what)
             if may_leave:
                 ended = await self._until_ended(journal_key, sender, awaited, deadline)
             else:
@@ -213,11 +215,7 @@ class JournalledCalls:
 
     def block(self, make: Callable[[], Awaitable[T]]) -> T:
         """Await ``make()`` in the worker's event loop, blocking the calling thread until it returns."""
-        try:
-            return CallingThread(self._task._run, self._journal.root).call(lambda _: make())
-        finally:
-            if self._task._leased.lease.is_abandoned:
-                freeze_thread()
+        return self._runtime.call_from_thread(lambda _: make())
 
     # Waiting for other runs
 
@@ -228,11 +226,11 @@ class JournalledCalls:
 
         If that run cannot wake the handler, for example because it is in another store, it is polled.
         """
-        task, journal = self._task, self._journal
-        silent = {None, task.execution_id}
+        runtime, journal = self._runtime, self._journal
+        silent = {None, runtime.execution_id}
         """The ids of the executions that must be polled, because their end will not wake the handler."""
         while isinstance(status := await awaited.look(sender), Open):
-            await task._begin(is_wait=True)
+            await runtime.begin(is_wait=True)
             instants = [await deadline.start()]
             waker = None if status.execution_id in silent else status.execution_id
             if waker is None:
@@ -240,7 +238,7 @@ class JournalledCalls:
             elif status.may_end_earlier:
                 instants.append(await journal.now() + POLL_MS_MAX)
             wake_at = min(filter(None, instants), default=None)
-            await task._waits.until_over(Wait(execution_id=waker, wake_at=wake_at))
+            await runtime.waits.until_over(Wait(execution_id=waker, wake_at=wake_at))
             if wake_at is None or journal.now_ms < wake_at:
                 # The wait returned early, so the awaited execution has already ended or is not in this store.
                 silent.add(waker)
@@ -278,14 +276,14 @@ class JournalledCalls:
         journal, the handler has to get past the call to reach the remaining compensations.
         """
         compensations = self._journal.compensations
-        is_old_replay = self._task._run.has_old_names and compensations.replaying() is not None
+        is_old_replay = self._runtime.run.has_old_names and compensations.replaying() is not None
         return is_old_replay and not compensations.registered <= compensations.found.keys()
 
     async def _from_other_loop(self, make: Callable[[], Awaitable[T]]) -> T:
         """Make a call on behalf of another event loop, such as ``asyncio.run`` in a sync handler."""
         if not has_other_work(asyncio.get_running_loop()):
             return self.block(make)
-        run, parent = self._task._run, self._journal.branch()
+        run, parent = self._runtime.run, self._journal.branch()
         branch = Branch(run, parent.path, None if parent.is_calling else UNORDERED, parent)
 
         async def carry_out() -> T:
@@ -347,12 +345,12 @@ class RepeatableSender(Sender):
 
     __slots__ = ("_base", "_count", "_leased")
 
-    def __init__(self, task: TaskBase, journal_key: JournalKey, sender: Sender) -> None:
+    def __init__(self, runtime: Runtime, journal_key: JournalKey, sender: Sender) -> None:
         super().__init__(sender.engine, sender.namespace)
-        self._leased = task._leased
+        self._leased = runtime.leased
         # The generated ids increase with the call's ordinal and the item's index. Queues break ties by id, so
         # submissions made within one millisecond keep their order.
-        self._base = uuid.uuid5(_IDS, f"{task.idempotency_key}/{journal_key[0]!a}").int + (
+        self._base = uuid.uuid5(_IDS, f"{runtime.idempotency_key}/{journal_key[0]!a}").int + (
             journal_key[1] << 32
         )
         self._count = 0

@@ -56,9 +56,9 @@ if TYPE_CHECKING:
     from flowfabric.contracts.journal import JournalEntry
     from flowfabric.contracts.signals import ResumeSignal
     from flowfabric.contracts.suspensions import Prompt, SuspensionReasonCode, UnreadableSignal
-    from flowfabric.task.base import TaskBase
     from flowfabric.task.journal.journal import JournalCall
     from flowfabric.task.journal.signals import PublishedWaitpoint, ReceivedSignal
+    from flowfabric.task.runtime import Runtime
 
 log = logging.getLogger("flowfabric.worker")
 
@@ -73,7 +73,7 @@ _WAITPOINT_IDS: Final = uuid.UUID("6b5f6f6d-5a0e-4f0e-9a53-0a35c4c3a7c5")
 
 
 async def wait_for_signal(
-    task: TaskBase,
+    runtime: Runtime,
     name: str,
     *,
     timeout_ms: int | None,
@@ -84,24 +84,26 @@ async def wait_for_signal(
     prompt: Prompt | None,
 ) -> ReceivedSignal:
     """Implement ``Task.wait_for_signal``."""
-    journal = task._journal
+    journal = runtime.journal
     first = journal.next_key(name)
     published_id = "" if waitpoint is None else waitpoint.waitpoint_id
-    question = None if prompt is None else Question(task, first, prompt, published_id)
+    question = None if prompt is None else Question(runtime, first, prompt, published_id)
 
     def binding_at(journal_key: JournalKey, schema: str = "") -> tuple[Binding, str]:
         key = f"{name}:{first[1]}"
-        is_first = journal_key == (name, 0) and not (task._claim.generation or task._run.has_old_names)
-        own_id = first_wait_id(task.execution_id, name) if is_first else waitpoint_id(task, journal_key, key)
+        is_first = journal_key == (name, 0) and not (runtime.claim.generation or runtime.run.has_old_names)
+        own_id = (
+            first_wait_id(runtime.execution_id, name) if is_first else waitpoint_id(runtime, journal_key, key)
+        )
         published = None if question and question.is_waitpoint_withdrawn else waitpoint
         return binding_for(published, own_id, key, schema, question.prompt if question else None)
 
     async with journal.call(first) as call:
-        wait = SignalWait(task, call, first, question)
+        wait = SignalWait(runtime, call, first, question)
         if question is not None:
             wait.waitpoints = (binding_at(wait.journal_key)[0],)
             await question.record(call, lambda begun: binding_at(begun)[0].waitpoint_id)
-            wait = SignalWait(task, call, first, question)
+            wait = SignalWait(runtime, call, first, question)
         schema = answer_schema(payload_type, question.prompt if question else None, stated_schema)
         unreadable: UnreadableSignal | None = None
         # The same waitpoint is reused after an invalid answer, so that its link accepts a corrected answer.
@@ -110,9 +112,9 @@ async def wait_for_signal(
         while wait.journal_key[1] < U32_MAX:
             entry = await wait.outcome(condition, (binding,), timeout_ms, reason, instead_of=unreadable)
             for signal in entry.signals:
-                task._leased.require_decoded(signal.payload, signal.payload_encoding)
+                runtime.leased.require_decoded(signal.payload, signal.payload_encoding)
             try:
-                if task._leased.has_codecs:
+                if runtime.leased.has_codecs:
                     require_fit(entry, schema)
                 return received(entry, name, payload_type)
             except SignalTimeout as error:
@@ -123,7 +125,9 @@ async def wait_for_signal(
                     with suppress(Undecodable):
                         return received(entry, name, payload_type, was_accepted=True)
                 if has_type_changed(entry, schema):
-                    task._leased.hold_back(f"the answer to {name!r} does not fit its type any more: {error}")
+                    runtime.leased.hold_back(
+                        f"the answer to {name!r} does not fit its type any more: {error}"
+                    )
                 log.warning("the invalid answer to %r is set aside, and the wait continues: %s", name, error)
                 unreadable = unreadable_signal(entry, error)
             wait.journal_key = first[0], wait.journal_key[1] + WAIT_ORDINAL_STRIDE
@@ -131,7 +135,7 @@ async def wait_for_signal(
 
 
 async def suspend(
-    task: TaskBase,
+    runtime: Runtime,
     name: str,
     condition: ResumeCondition,
     waitpoints: tuple[Binding, ...],
@@ -142,10 +146,10 @@ async def suspend(
     reason: SuspensionReasonCode,
 ) -> tuple[ResumeSignal, ...]:
     """Implement ``Task.suspend``."""
-    journal = task._journal
+    journal = runtime.journal
     first = journal.next_key(name)
     async with journal.call(first) as call:
-        wait = SignalWait(task, call, first)
+        wait = SignalWait(runtime, call, first)
         if journal.find(wait.journal_key, JournalKind.WAIT) is None:
             command = SuspendExecutionArgs(
                 **journal.work,
@@ -162,28 +166,30 @@ async def suspend(
             )
             validate_suspend(command)
             if resume_policy is None and timeout_behavior is TimeoutBehavior.AUTO_RESUME_WITH_TIMEOUT_SIGNAL:
-                waitpoints = await _lasting(task, wait, waitpoints)
+                waitpoints = await _lasting(runtime, wait, waitpoints)
             else:
                 # A resume policy or a special timeout behaviour applies to the whole execution, so this wait
                 # cannot share a suspension with other waits.
-                await task._begin(is_wait=True)
-                await task._waits.until_over(Wait(command=command))
+                await runtime.begin(is_wait=True)
+                await runtime.waits.until_over(Wait(command=command))
                 await journal.read_again()
         return (await wait.outcome(condition, waitpoints, timeout_ms, reason)).signals
 
 
-async def _lasting(task: TaskBase, wait: SignalWait, waitpoints: tuple[Binding, ...]) -> tuple[Binding, ...]:
+async def _lasting(
+    runtime: Runtime, wait: SignalWait, waitpoints: tuple[Binding, ...]
+) -> tuple[Binding, ...]:
     """Return the waitpoints with their ids from the first run, since each run may generate new ids."""
-    journal, journal_key = task._journal, companion_key(wait.journal_key, WAITPOINTS, 0)
+    journal, journal_key = runtime.journal, companion_key(wait.journal_key, WAITPOINTS, 0)
     ids = [waitpoint.waitpoint_id for waitpoint in waitpoints]
-    if task._run.has_old_names:
+    if runtime.run.has_old_names:
         ids = [
-            waitpoint_id(task, wait.journal_key, getattr(waitpoint, "waitpoint_key", ""))
+            waitpoint_id(runtime, wait.journal_key, getattr(waitpoint, "waitpoint_key", ""))
             for waitpoint in waitpoints
         ]
     elif any(isinstance(waitpoint, FreshWaitpoint) for waitpoint in waitpoints):
         if journal_key not in journal.recorded:
-            await task._begin(is_wait=True)
+            await runtime.begin(is_wait=True)
             await journal.record_note(journal_key, ids)
         recorded: list[str] = journal.value_of(journal.recorded[journal_key], list[str])
         ids[: len(recorded)] = recorded
@@ -193,9 +199,9 @@ async def _lasting(task: TaskBase, wait: SignalWait, waitpoints: tuple[Binding, 
     )
 
 
-def waitpoint_id(task: TaskBase, journal_key: JournalKey, key: str) -> str:
+def waitpoint_id(runtime: Runtime, journal_key: JournalKey, key: str) -> str:
     """Return the id of a wait's waitpoint, which is the same in every run."""
-    return str(uuid.uuid5(_WAITPOINT_IDS, f"{task.idempotency_key}/{journal_key}/{key}"))
+    return str(uuid.uuid5(_WAITPOINT_IDS, f"{runtime.idempotency_key}/{journal_key}/{key}"))
 
 
 def note_end(call: JournalCall, entry: JournalEntry) -> None:
@@ -213,9 +219,9 @@ class SignalWait:
     """
 
     def __init__(
-        self, task: TaskBase, call: JournalCall, first: JournalKey, question: Question | None = None
+        self, runtime: Runtime, call: JournalCall, first: JournalKey, question: Question | None = None
     ) -> None:
-        self._task, self._journal, self._call, self._question = task, task._journal, call, question
+        self._runtime, self._journal, self._call, self._question = runtime, runtime.journal, call, question
         first = first if question is None else question.journal_key
         self.journal_key, rounds = current_round(self._journal, first)
         self._deadline_key = companion_key(first, TIMEOUT, rounds)
@@ -239,14 +245,14 @@ class SignalWait:
             waitpoint.waitpoint_id for waitpoint in waitpoints if isinstance(waitpoint, UsePendingWaitpoint)
         }
         if self._is_repeated:
-            self._task._reopened.update(published)
+            self._runtime.reopened.update(published)
         entry = (
             self._question.find(self.journal_key)
             if self._question
             else journal.find(self.journal_key, JournalKind.WAIT)
         )
         if entry is None:
-            await self._task._begin(is_wait=True)
+            await self._runtime.begin(is_wait=True)
             deadline = journal.recorded.get(self._deadline_key)
             timeout_at = None
             if timeout_ms is not None:
@@ -258,10 +264,10 @@ class SignalWait:
                 resume_condition=condition,
                 timeout_at=timeout_at,
                 instead_of=instead_of,
-                reopens=not published.isdisjoint(self._task._reopened),
+                reopens=not published.isdisjoint(self._runtime.reopened),
             )
             unrecorded = self._deadline_key if deadline is None else None
-            entry = await self._task._waits.until_over(
+            entry = await self._runtime.waits.until_over(
                 Wait(signals=signals, deadline_key=unrecorded, reason=reason)
             )
             assert entry is not None
@@ -273,7 +279,7 @@ class SignalWait:
 
         A signal that the wait has already received is returned to the mailbox for the next wait.
         """
-        gate_log, waits = self._call.log, self._task._waits
+        gate_log, waits = self._call.log, self._runtime.waits
         assert gate_log is not None
         gate_log.given_up += [
             waitpoint.waitpoint_id for waitpoint in self.waitpoints if isinstance(waitpoint, FreshWaitpoint)
@@ -284,11 +290,11 @@ class SignalWait:
             gate_log.cleanups.append(self._return_signals)
 
     async def _return_signals(self) -> None:
-        async with self._task._waits.asking:
+        async with self._runtime.waits.asking:
             entry = self._journal.recorded.get(self.journal_key)
         if entry is not None and entry.signals and not entry.timed_out:
             unused = tuple(signal.sequence for signal in entry.signals)
             await self._journal.record_note(
                 companion_key(self.journal_key, WAITS_AGAIN, 0), unused_signals=unused
             )
-            self._task._reopened.update(waitpoint.waitpoint_id for waitpoint in self.waitpoints)
+            self._runtime.reopened.update(waitpoint.waitpoint_id for waitpoint in self.waitpoints)

@@ -40,10 +40,11 @@ from flowfabric.task.journal.exceptions import summary
 from flowfabric.task.journal.failures import is_out_of_budget, leaves
 from flowfabric.task.journal.fingerprints import fingerprint_of
 from flowfabric.task.journal.journal import JournalCall, waits_label
+from flowfabric.task.journal.step_options import NO_OPTIONS, StepOptions
 from flowfabric.task.journal.step_values import return_type
 
 if TYPE_CHECKING:
-    from flowfabric.task.base import TaskBase
+    from flowfabric.task.runtime import Runtime
 
 Invoke = Callable[[Callable[[], Any]], Awaitable[Any]]
 """A function that calls a step's function in a thread other than the event loop's."""
@@ -55,9 +56,10 @@ NEVER_RETRIED: Final = (Fatal, errors.BudgetExceeded, errors.JournalMismatch, Un
 
 
 async def run_step(
-    task: TaskBase,
+    runtime: Runtime,
     journal_key: JournalKey,
     function: functools.partial[Any],
+    options: StepOptions = NO_OPTIONS,
     *,
     invoke: Invoke | None = None,
     is_compensation: bool = False,
@@ -67,16 +69,17 @@ async def run_step(
     """Return a step's recorded result, or run the step and record its result.
 
     Args:
-        task: the task that provides the journal and the step options.
+        runtime: the handler run.
         journal_key: the step's journal key.
         function: the step's function with its arguments.
+        options: the step's retries, timeout and process.
         invoke: how to call the function in a sync handler's thread.
         is_compensation: whether the step is a compensation, whose result is discarded.
         is_bookkeeping: whether the function is the engine's own. Its entry gets no duration, and is not
             listed as a step.
         call: the step's ``JournalCall``, if the caller needs to inspect it afterwards.
     """
-    journal = task._journal
+    journal = runtime.journal
     returns = Any if is_compensation else return_type(function)
     fingerprint, is_mutable = fingerprint_of(journal_key[0], function)
 
@@ -89,14 +92,14 @@ async def run_step(
         if entry is not None:
             call.ended_at(entry.recorded_at, is_wait=False)
             return journal.value_of(entry, returns)
-        require_recordable(task, journal_key, returns)
+        require_recordable(runtime, journal_key, returns)
         call.on_cancel = functools.partial(_close_inner_waits, call, journal_key)
         await call.raise_stored_failure(function.func)
 
         # Run
-        await task._begin()
+        await runtime.begin()
         await journal.leased.confirm()
-        tries = Tries(task, call, journal_key, invoke)
+        tries = Tries(runtime, call, journal_key, options, invoke)
         value = await tries.until_success(function)
 
         # Record
@@ -117,7 +120,7 @@ async def run_step(
         return journal.value_of(entry, returns)
 
 
-def require_recordable(task: TaskBase, journal_key: JournalKey, returns: Any) -> None:
+def require_recordable(runtime: Runtime, journal_key: JournalKey, returns: Any) -> None:
     """Check that the journal can record a step's result, before the step has any effect.
 
     Raises:
@@ -125,7 +128,7 @@ def require_recordable(task: TaskBase, journal_key: JournalKey, returns: Any) ->
         InvalidInput: the step's name is invalid.
     """
     require_result_type(returns, f"the result of step {journal_key[0]!r}")
-    check(RecordStepArgs(**task._journal.work, name=journal_key[0], ordinal=journal_key[1], value=b""))
+    check(RecordStepArgs(**runtime.journal.work, name=journal_key[0], ordinal=journal_key[1], value=b""))
 
 
 def _close_inner_waits(call: JournalCall, journal_key: JournalKey) -> None:
@@ -141,10 +144,15 @@ class Tries:
     """
 
     def __init__(
-        self, task: TaskBase, call: JournalCall, journal_key: JournalKey, invoke: Invoke | None
+        self,
+        runtime: Runtime,
+        call: JournalCall,
+        journal_key: JournalKey,
+        options: StepOptions,
+        invoke: Invoke | None,
     ) -> None:
         self.has_made_calls = False
-        self._task, self._journal, self._options = task, task._journal, task._options
+        self._runtime, self._journal, self._options = runtime, runtime.journal, options
         self._call, self._journal_key, self._invoke = call, journal_key, invoke
         self._next_at: int | None = None
         claim = self._journal.claim
@@ -177,8 +185,8 @@ class Tries:
         try_once = self._try_once if journal.tracing is None else self._try_in_span
         while True:
             if self._next_at is not None:
-                await self._task._sleep_until(self._next_at)
-                await self._task._begin()
+                await self._runtime.sleep_until(self._next_at)
+                await self._runtime.begin()
             gate = Gate(journal.run, self._call.task)
             try:
                 value = await try_once(function, gate)
@@ -223,7 +231,7 @@ class Tries:
         running[self._try] = self._began = time.monotonic()
         try:
             if self._options.process:
-                return await call_in_process(self._task, self._journal_key, function)
+                return await call_in_process(self._runtime, self._journal_key, function, timeout_ms)
             if timeout_ms is None:
                 return await self._call_function(function, gate, self._invoke)
             return await self._call_within(timeout_ms, function, gate)
@@ -303,14 +311,19 @@ class Tries:
 
 
 async def call_in_process(
-    task: TaskBase, journal_key: JournalKey, function: functools.partial[Any], *, is_step: bool = True
+    runtime: Runtime,
+    journal_key: JournalKey,
+    function: functools.partial[Any],
+    timeout_ms: int | None,
+    *,
+    is_step: bool = True,
 ) -> Any:
     """Run one try of a step, or a whole handler, in the worker's process pool, and record its usage."""
-    journal = task._journal
+    journal = runtime.journal
     in_trace = nullcontext if journal.tracing is None else journal.tracing.for_process()
-    carried = task._submissions.carried.for_process(str(getattr(function.func, "__module__", "")))
+    carried = runtime.submissions.carried.for_process(str(getattr(function.func, "__module__", "")))
     on_log = functools.partial(journal.leased.keep_log, branch=None, step=journal_key[0] if is_step else None)
-    answer = await task._processes.call(function, task._options.timeout_ms, in_trace, carried, on_log)
+    answer = await runtime.processes.call(function, timeout_ms, in_trace, carried, on_log)
     await journal.record_sleep(
         companion_key(journal_key, PROCESS, journal.count(journal_key, PROCESS)), 0, process=answer.usage
     )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import hashlib
 from typing import Any, Final
 
 from flowfabric import errors
@@ -16,65 +17,65 @@ from flowfabric.contracts.budgets import (
     UsageSoftBreach,
 )
 from flowfabric.contracts.ids import budget_id_of
+from flowfabric.contracts.limits import NAME_CHARS_MAX
 from flowfabric.contracts.spending import OverLimit, RecordCostArgs
-from flowfabric.reruns.branches import is_inside_step
-from flowfabric.task.base import TaskBase
+from flowfabric.reruns.branches import current_tries, is_inside_step
 from flowfabric.task.calls.reservations import current_step, exceeded
 from flowfabric.task.calls.steps import run_step
 from flowfabric.task.journal.entries import companion_key
 from flowfabric.task.journal.reserved_blocks import reservations_around
-from flowfabric.task.journal.step_options import NO_OPTIONS
+from flowfabric.task.runtime import Runtime
 
 COUNTED: Final = " counted"
 """The suffix of the journal entry that marks a usage report as charged, although it raised an error."""
 
 
 async def report_usage(
-    task: TaskBase, budgets: tuple[str, ...], amounts: dict[str, int]
+    runtime: Runtime, budgets: tuple[str, ...], amounts: dict[str, int]
 ) -> UsageApplied | UsageSoftBreach | UsageAlreadyApplied:
     """Implement ``Task.report_usage``."""
-    journal = task._journal
+    journal = runtime.journal
     journal_key = journal.next_key(f"usage {' '.join(budgets)}", alike=str(sorted(amounts.items())))
     if is_inside_step():
         async with journal.unjournalled("usage"):
-            await task._begin()
-            task._spending.note_payment()
-            return await _report_spent(task, budgets, amounts, journal_key, is_again=True)
+            await runtime.begin()
+            runtime.spending.note_payment()
+            return await _report_spent(runtime, budgets, amounts, journal_key, is_again=True)
     is_new = journal_key not in journal.recorded
     counted: UsageApplied | UsageSoftBreach | UsageAlreadyApplied = await run_step(
-        task._with(NO_OPTIONS),
+        runtime,
         journal_key,
-        functools.partial(_report_once, task, budgets, amounts, journal_key),
+        functools.partial(_report_once, runtime, budgets, amounts, journal_key),
         is_bookkeeping=True,
         call=journal.call(journal_key, is_optional=True),
     )
-    if is_new and task._spending.is_paused and not reservations_around():
+    if is_new and runtime.spending.is_paused and not reservations_around():
         async with journal.unjournalled("pause"):
-            await task._begin()
-            await task._spending.until_open()
+            await runtime.begin()
+            await runtime.spending.until_open()
     return counted
 
 
 async def _report_once(
-    task: TaskBase, budgets: tuple[str, ...], amounts: dict[str, int], journal_key: tuple[str, int]
+    runtime: Runtime, budgets: tuple[str, ...], amounts: dict[str, int], journal_key: tuple[str, int]
 ) -> UsageApplied | UsageSoftBreach | UsageAlreadyApplied:
     """Report usage from outside a step, so that the usage is charged only once.
 
     If the report has already raised ``BudgetExceeded``, a retry or a fork checks the limits again but charges
     nothing.
     """
-    journal, note = task._journal, companion_key(journal_key, COUNTED, 0)
+    journal, note = runtime.journal, companion_key(journal_key, COUNTED, 0)
     if note in journal.recorded:
-        return await _report_spent(task, budgets, dict.fromkeys(amounts, 0), journal_key, is_again=False)
+        return await _report_spent(runtime, budgets, dict.fromkeys(amounts, 0), journal_key, is_again=False)
     try:
-        return await _report_spent(task, budgets, amounts, journal_key, is_again=False)
+        return await _report_spent(runtime, budgets, amounts, journal_key, is_again=False)
     except errors.BudgetExceeded:
         await journal.record_note(note)
         raise
 
 
 async def _report_spent(
-    task: TaskBase,
+    runtime: Runtime,
     budgets: tuple[str, ...],
     amounts: dict[str, int],
     journal_key: tuple[str, int],
@@ -85,17 +86,17 @@ async def _report_spent(
 
     If ``is_again`` is true, the usage is charged again in every run instead of being deduplicated.
     """
-    is_named, budgets = bool(budgets), budgets or task._budget_ids
+    is_named, budgets = bool(budgets), budgets or runtime.budget_ids
     results = [
-        await _count_spent(task, budget, amounts, journal_key, is_again=is_again, is_named=is_named)
+        await _count_spent(runtime, budget, amounts, journal_key, is_again=is_again, is_named=is_named)
         for budget in budgets
     ]
-    own_cost = await task._leased.execute(
+    own_cost = await runtime.leased.execute(
         RecordCostArgs(
-            execution_id=task.execution_id,
-            fence=task._fence,
+            execution_id=runtime.execution_id,
+            fence=runtime.claim.fence,
             amounts=amounts,
-            dedup_key=task._usage_key(journal_key, task._fence.lease_epoch if is_again else None),
+            dedup_key=_usage_key(runtime, journal_key, runtime.claim.fence.lease_epoch if is_again else None),
             step=current_step(),
         )
     )
@@ -105,8 +106,8 @@ async def _report_spent(
     for budget, answer in zip(budgets, results, strict=True):
         if not isinstance(answer, UsageHardBreach):
             continue
-        budget_id = budget_id_of(task._leased.namespace, budget)
-        is_attached = budget_id in task._budget_ids
+        budget_id = budget_id_of(runtime.leased.namespace, budget)
+        is_attached = budget_id in runtime.budget_ids
         if answer.on_hard_limit is not OnHardLimit.PAUSE or not is_attached:
             # Allow a retry of the execution only under two conditions: the retry will wait for headroom in
             # the budget, and it will not repeat a step that has already made its paid call.
@@ -121,9 +122,9 @@ async def _report_spent(
             )
         pausing[budget_id] = answer
     # A rollback is never paused by a budget.
-    if pausing and task._leased.lease.claim.rollback is None:
-        async with task._journal.unjournalled("pause"):
-            await task._spending.pause(pausing.keys())
+    if pausing and runtime.leased.lease.claim.rollback is None:
+        async with runtime.journal.unjournalled("pause"):
+            await runtime.spending.pause(pausing.keys())
         breach = next(iter(pausing.values()))
         return UsageSoftBreach(
             dimension=breach.dimension, current_usage=breach.current_usage, soft_limit=breach.hard_limit
@@ -133,7 +134,7 @@ async def _report_spent(
 
 
 async def _count_spent(
-    task: TaskBase,
+    runtime: Runtime,
     budget: str,
     amounts: dict[str, int],
     journal_key: tuple[str, int],
@@ -142,19 +143,33 @@ async def _count_spent(
     is_named: bool,
 ) -> ReportUsageResult:
     report = ReportUsageArgs(
-        budget_id=budget_id_of(task._leased.namespace, budget),
-        execution_id=task.execution_id,
-        fence=task._fence,
+        budget_id=budget_id_of(runtime.leased.namespace, budget),
+        execution_id=runtime.execution_id,
+        fence=runtime.claim.fence,
         dimensions=tuple(amounts),
         deltas=tuple(amounts.values()),
-        dedup_key=task._usage_key(journal_key, task._fence.lease_epoch if is_again else None),
+        dedup_key=_usage_key(runtime, journal_key, runtime.claim.fence.lease_epoch if is_again else None),
         already_spent=True,
         known_dimensions_only=not is_named,
     )
     try:
-        return await task._leased.execute(report)
+        return await runtime.leased.execute(report)
     except errors.IdempotencyConflict:
         if is_again:
             raise
         # An earlier run reported a different amount in this same call, so charge this report separately.
-        return await _count_spent(task, budget, amounts, journal_key, is_again=True, is_named=is_named)
+        return await _count_spent(runtime, budget, amounts, journal_key, is_again=True, is_named=is_named)
+
+
+def _usage_key(runtime: Runtime, journal_key: tuple[str, int], lease_epoch: int | None) -> str:
+    """Return the deduplication key for a usage report.
+
+    By default the key is the same in every run. With ``lease_epoch``, the key is specific to that lease and
+    to the current try of each enclosing step.
+    """
+    tries = (enclosing.index for enclosing in current_tries())
+    key = "/".join(map(str, journal_key if lease_epoch is None else (*journal_key, lease_epoch, *tries)))
+    room = NAME_CHARS_MAX - len(runtime.idempotency_key) - 1
+    if len(key) > room:
+        key = hashlib.sha256(key.encode()).hexdigest()
+    return f"{runtime.idempotency_key}/{key}"

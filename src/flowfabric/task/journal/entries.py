@@ -16,9 +16,9 @@ from flowfabric.reruns.branches import journal_name, recording
 from flowfabric.task.journal.step_values import coded_step_bytes, step_bytes, step_value
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Iterable
 
-    from flowfabric.task.leases.lease import LeasedEngine
+    from flowfabric.task.leases.engine import LeasedEngine
 
 JournalKey = tuple[str, int]
 """The key of a journal entry: a name, and an ordinal that counts the earlier uses of that name."""
@@ -47,12 +47,9 @@ class Entries:
             that entry up again.
         work: the fields that identify this run in every command.
         now_ms: the latest reading of the store's clock.
-        on_entry: a callback for each entry that this run writes, or that ends one of its waits.
         repeats_failures: whether a stored failure is raised again even if it was marked for a retry. A
             rollback needs this in order to follow the same code path as the failed attempt.
     """
-
-    on_entry: Callable[[JournalEntry], None] | None = None
 
     def __init__(self, leased: LeasedEngine, entries: Iterable[JournalEntry]) -> None:
         self.leased = leased
@@ -102,8 +99,8 @@ class Entries:
 
     def _note(self, entry: JournalEntry) -> JournalEntry:
         self.now_ms = max(self.now_ms, entry.recorded_at)
-        if self.on_entry is not None:
-            self.on_entry(entry)
+        if self.leased.resident is not None:
+            self.leased.resident.note_entry(entry)
         return entry
 
     async def now(self) -> int:

@@ -1,6 +1,6 @@
-"""The journal of one handler run, shared by ``Task`` and ``SyncTask``.
+"""The journal of one handler run.
 
-Every call to a ``Task`` method has the same life cycle, which ``steps.py`` shows in full:
+Every call to a ``Task`` method has the same life cycle, which ``calls/steps.py`` shows in full:
 
 1. ``next_key`` allocates the call's journal key.
 2. Inside ``async with journal.call(key)``, ``find`` looks up the call's entry.
@@ -41,7 +41,8 @@ if TYPE_CHECKING:
     from flowfabric.contracts.journal import JournalEntry
     from flowfabric.reruns.branches import BranchingRun
     from flowfabric.task.journal.deployment import Deployment
-    from flowfabric.task.leases.lease import Lease, LeasedEngine
+    from flowfabric.task.leases.engine import LeasedEngine
+    from flowfabric.task.leases.lease import Lease
 
 
 class Journal(Entries):
@@ -50,8 +51,8 @@ class Journal(Entries):
     Args:
         leased: the engine, used under the run's lease.
         entries: the entries that earlier runs have recorded.
-        run: the handler run. The constructor creates the ``Gate`` that orders the events of the run's root
-            branch.
+        run: the handler run.
+        root: the run's root branch. The constructor opens its gate.
         code: the deployment that runs the handler.
 
     Attributes:
@@ -62,18 +63,19 @@ class Journal(Entries):
         logs: ``root_log``, and the stored event order of each running step that has made calls of its own.
         leaving: a lock that is held while the lease is being released, since a call that started during the
             release would not be recorded.
-        has_read_lease: whether code outside steps has read a value that the next lease changes, such as
-            ``task.fence``.
     """
 
-    has_read_lease = False
-
     def __init__(
-        self, leased: LeasedEngine, entries: Sequence[JournalEntry], run: BranchingRun, code: Deployment
+        self,
+        leased: LeasedEngine,
+        entries: Sequence[JournalEntry],
+        run: BranchingRun,
+        root: Branch,
+        code: Deployment,
     ) -> None:
         super().__init__(leased, entries)
         claim = self.claim
-        self.run, self.root = run, run.root
+        self.run, self.root = run, root
         self.tracing = code.tracing
         self.own_names: dict[str, str] = {}
         """A mapping from journal names, which may be digests, to the names that the handler passed.
@@ -100,7 +102,6 @@ class Journal(Entries):
 
         Each exception is paired with the name of the innermost call that raised it.
         """
-        self.root.gate = Gate(run, run.task if claim.rollback is None else None)
         self.root_log = self.log_of(self.root)
 
     def move_to(self, lease: Lease, new_entries: Sequence[JournalEntry]) -> None:
@@ -202,7 +203,7 @@ class Journal(Entries):
                 call.new_key = journal_key
             elif kind is JournalKind.STEP and not call.is_optional:
                 for reservation in reservations_around():
-                    reservation._note_result()
+                    reservation.note_result()
         return entry
 
     # Calls

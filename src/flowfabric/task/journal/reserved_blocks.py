@@ -7,18 +7,22 @@ from typing import Final, Protocol
 
 
 class ReservedBlock(Protocol):
-    """The internal interface of a ``Reservation``."""
+    """The interface of a ``ReserveBlock``."""
 
-    _is_open: bool
-    _id: str
+    is_open: bool
+    reservation_id: str
 
-    def _is_around_caller(self) -> bool: ...
+    def is_around_caller(self) -> bool:
+        """Return whether the calling code is directly in this block, not in a step inside it."""
 
-    def _held_in(self, budget_id: str | None) -> dict[str, int]: ...
+    def held_in(self, budget_id: str | None) -> dict[str, int]:
+        """Return the amounts that the block holds in a budget, or in the execution's own limits."""
 
-    def _note_result(self) -> None: ...
+    def note_result(self) -> None:
+        """Record that a step in the block returned its result from the journal."""
 
-    async def _cover(self, step: str) -> None: ...
+    async def cover(self, step: str) -> None:
+        """Wait until a reservation is held and recorded for a step that is about to start."""
 
 
 enclosing_reservations: Final[ContextVar[tuple[ReservedBlock, ...]]] = ContextVar(
@@ -32,4 +36,4 @@ def reservations_around() -> list[ReservedBlock]:
 
     A block is left out if a step lies between the block and the calling code.
     """
-    return [block for block in enclosing_reservations.get() if block._is_around_caller()]
+    return [block for block in enclosing_reservations.get() if block.is_around_caller()]

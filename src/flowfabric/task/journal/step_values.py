@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from flowfabric.contracts.journal import JournalEntry
-    from flowfabric.task.leases.lease import LeasedEngine
+    from flowfabric.task.leases.engine import LeasedEngine
 
 _RUNNERS: Final = {"to_thread": 0, "run_in_executor": 1, "Context.run": 0}
 """The standard library functions that call a callable argument and have no return annotation.

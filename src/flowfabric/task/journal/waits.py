@@ -159,11 +159,8 @@ class Waits:
     Attributes:
         asking: a lock that is held from the moment the store is asked about the waits until the answers are
             in the journal.
-        keep: a function that is called when the lease has been released, and returns whether the handler
-            stays in memory. If so, ``resume`` or ``leave`` is called later. None if it never stays.
     """
 
-    keep: Callable[[], bool] | None = None
     _is_kept = False
 
     def __init__(self, journal: Journal) -> None:
@@ -287,7 +284,7 @@ class Waits:
                         is_cached=self._leased.lease.is_cached,
                     )
                 )
-            self._is_kept = self.keep is not None and self.keep()
+            self._is_kept = self._leased.resident is not None and self._leased.resident.keep()
             self._leased.gone = self._leased.lease.is_given_up = True
             raise ExecutionSuspendedInterrupt
 

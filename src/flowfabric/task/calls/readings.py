@@ -1,0 +1,53 @@
+"""The calls that only read from the store: the time, a flow's inputs and the resuming signals."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from flowfabric.codec import Undecodable, decode_result
+from flowfabric.contracts.flows import ReadParentResultsArgs
+from flowfabric.contracts.signals import ObserveSignalsArgs, ResumeSignal
+
+if TYPE_CHECKING:
+    from flowfabric.task.runtime import Runtime
+
+
+async def now(runtime: Runtime) -> int:
+    """Implement ``Task.now``."""
+    async with runtime.journal.unjournalled("now") as call:
+        now_ms: int = call.remembered(await runtime.journal.now())
+        return now_ms
+
+
+async def inputs(runtime: Runtime, expected: Any) -> dict[str, Any]:
+    """Implement ``Task.inputs``."""
+    async with runtime.journal.unjournalled("inputs") as call:
+        upstreams = (
+            await runtime.leased.execute(ReadParentResultsArgs(execution_id=runtime.execution_id))
+        ).results
+        # Store the upstream names for re-runs. If this execution was started by a quorum of its upstream
+        # executions, more of them may succeed later.
+        names = call.remembered([upstream.name for upstream in upstreams])
+    results: dict[str, Any] = {}
+    for upstream in (candidate for candidate in upstreams if candidate.name in names):
+        try:
+            data = upstream.result
+            results[upstream.name] = (
+                None if data is None else decode_result(data, upstream.encoding, expected, is_own_type=False)
+            )
+        except Undecodable as error:
+            runtime.leased.hold_back(
+                f"the result of upstream member {upstream.name!r} does not fit its type: {error}"
+            )
+    return results
+
+
+async def resume_signals(runtime: Runtime) -> tuple[ResumeSignal, ...]:
+    """Implement ``Task.resume_signals``."""
+    runtime.note_reading(of_run=True, of_lease=True)
+    attempt = runtime.claim.attempt_index
+    observe = ObserveSignalsArgs(
+        execution_id=runtime.execution_id, fence=runtime.claim.fence, attempt_index=attempt
+    )
+    async with runtime.journal.unjournalled("signals"):
+        return (await runtime.leased.execute(observe)).signals

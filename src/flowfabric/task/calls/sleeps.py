@@ -1,0 +1,27 @@
+"""Sleeping until a time that the journal records."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from flowfabric.contracts.journal import JournalKind
+
+if TYPE_CHECKING:
+    from flowfabric.task.runtime import Runtime
+
+
+async def sleep(runtime: Runtime, duration_ms: int, name: str) -> None:
+    """Implement ``Task.sleep``."""
+    journal = runtime.journal
+    journal_key = journal.next_key(name, alike=f"{duration_ms} ms")
+    async with journal.call(journal_key) as call:
+        entry = journal.find(journal_key, JournalKind.SLEEP)
+        if entry is None:
+            await runtime.begin(is_wait=True)
+            entry = await journal.record_sleep(journal_key, await journal.now() + duration_ms)
+        else:
+            # Check for skipped steps even though the sleep is recorded. This is valid because no later
+            # step of this branch can have been recorded while the sleep is still running.
+            call.new_key = journal_key
+        await runtime.sleep_until(entry.wake_at or 0)
+        call.ended_at(entry.wake_at or 0)

@@ -1,0 +1,355 @@
+"""A worker's lease on one execution, and the engine commands sent under that lease.
+
+- A store outage never raises an error in the handler. The handler's calls wait instead; see
+  ``engine.outages``.
+- If a single call keeps failing while lease renewals succeed, the execution is held back. This does not count
+  as a retry.
+- The handler is stopped when the store refuses a command because another worker owns the execution.
+- A handler is never stopped on the basis of the local clock alone. If the lease may have expired while the
+  process was paused, the worker checks with the store before it starts new work.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import time
+from typing import TYPE_CHECKING, Any, Final, NoReturn, Protocol, TypeVar
+
+from flowfabric import errors
+from flowfabric.codec import Undecodable, Unencodable, require_decoded
+from flowfabric.contracts.reads import ServerTimeArgs
+from flowfabric.engine.operations.registry import unwrap
+from flowfabric.engine.outages import is_outage, may_pass
+from flowfabric.reruns.interrupts import HeldBackInterrupt, LeaseLostInterrupt
+from flowfabric.task.leases.lease import Lease, is_overdue
+from flowfabric.task.leases.logs import LogBuffer
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from flowfabric.contracts.base import Command
+    from flowfabric.contracts.journal import JournalEntry
+    from flowfabric.engine.interface import AnyEngine
+    from flowfabric.reruns.branches import Branch
+    from flowfabric.task.leases.outages import Outage
+
+R = TypeVar("R")
+
+LEASE_LOST: Final = (
+    errors.StaleLease,
+    errors.LeaseExpired,
+    errors.LeaseRevoked,
+    errors.ExecutionNotActive,
+    errors.AlreadySuspended,
+    errors.StaleOwnerCannotAppend,
+    errors.StreamClosed,
+    errors.ExecutionNotFound,
+    errors.StoreReplaced,
+)
+"""The errors that indicate a lost lease. ``StoreReplaced`` means that the store itself is gone."""
+
+CODEC_PAUSE_S: Final = 0.05
+CODEC_PAUSE_S_MAX: Final = 5.0
+
+log = logging.getLogger("flowfabric.worker")
+
+
+class Residence(Protocol):
+    """The worker's interface for a handler that may stay in memory while it waits."""
+
+    def note_entry(self, entry: JournalEntry) -> None:
+        """Keep an entry that the handler has written, or that has ended one of its waits."""
+
+    def keep(self) -> bool:
+        """Pause the handler, which has just released its lease, and return whether it was paused.
+
+        If so, ``Waits.resume`` or ``Waits.leave`` is called later.
+        """
+
+
+class LeasedEngine:
+    """A wrapper that sends one handler run's engine commands under its lease, and retries them in outages.
+
+    Attributes:
+        gone: whether the lease is lost or released. After that, no command that requires the lease is sent.
+        held_back: the reason why this version of the code cannot continue, or None.
+        has_begun: False if the handler could not be called at all and its journal is empty.
+        sent: the types of the commands that were passed to ``execute``.
+        namespace: the execution's namespace.
+        lease: the lease under which commands are sent.
+        stores_logs: whether the handler's log records are stored with the execution.
+        resident: the worker's view of the handler, if it may stay in memory while it waits.
+        notifier: the engine's notifier, which wakes waiters in this process.
+    """
+
+    stores_logs = _is_sending_logs = False
+    resident: Residence | None = None
+
+    def __init__(self, engine: AnyEngine, namespace: str, lease: Lease, outage: Outage) -> None:
+        self.gone = False
+        self.failure_step = ""
+        """The name of the step whose error ended the handler, if any."""
+        self.unreached_steps = ""
+        """A description of the recorded steps that the handler did not reach before it returned."""
+        self.new_state: tuple[bytes | None, str | None] | None = None
+        """The encoded state that the handler has set for its lock, or None if it has set none."""
+        self.held_back: str | None = None
+        self.has_begun = True
+        self.sent: set[type] = set()
+        self.namespace = namespace
+        self.lease = lease
+        self.engine = engine
+        self._outage = outage
+        self.notifier = engine.notifier
+
+    async def execute(self, command: Command[R]) -> R:
+        """Execute a command under the lease, retrying it during an outage.
+
+        Raises:
+            LeaseLostInterrupt: the lease is gone, so the handler may not continue.
+            FlowFabricError: the engine refused the command for another reason.
+        """
+        self.require()
+        self.sent.add(type(command))
+        try:
+            return await self._outage.outlast(self._sender_of(command), self._should_repeat_fenced)
+        except LEASE_LOST as error:
+            self.gone = self.lease.must_stop = True
+            raise LeaseLostInterrupt(str(error)) from error
+
+    @property
+    def has_codecs(self) -> bool:
+        """Whether the app transforms values before they are stored."""
+        return self.engine.codecs is not None
+
+    @property
+    def hides_values(self) -> bool:
+        """Whether the app's codecs hide values, so that no plain digest of a value may be stored."""
+        return self.engine.codecs is not None and self.engine.codecs.hides
+
+    async def encode(self, data: bytes, encoding: str | None) -> tuple[bytes, str | None]:
+        """Apply the app's codecs to a value. A failure is retried, because the work is done already.
+
+        Raises:
+            Unencodable: a codec refuses the value for good.
+            LeaseLostInterrupt: the lease was lost or the handler was stopped while a codec kept failing.
+        """
+        pause_s, codecs = CODEC_PAUSE_S, self.engine.codecs
+        while codecs is not None:
+            try:
+                return await codecs.encode(data, encoding)
+            except Unencodable:
+                raise
+            except Exception as error:
+                if self.gone or self._was_stopped():
+                    raise LeaseLostInterrupt(
+                        "the handler was stopped while its codec kept failing"
+                    ) from error
+                self.engine.fault_log.warn(log, "a codec failed and is tried again", error)
+            await asyncio.sleep(pause_s)
+            pause_s = min(2 * pause_s, CODEC_PAUSE_S_MAX)
+        return data, encoding
+
+    def require_decoded(self, data: bytes | None, encoding: str | None) -> None:
+        """Hold the execution back if a payload needs a codec that is missing or has failed."""
+        try:
+            require_decoded(data, encoding)
+        except Undecodable as error:
+            self.hold_back(str(error))
+
+    async def execute_unfenced(self, command: Command[R]) -> R:
+        """Execute a command that needs no lease. The command is not retried once the handler is ending."""
+        return await self.persist(self._sender_of(command))
+
+    async def report(self, command: Command[R], is_lost: Callable[[], bool]) -> R:
+        """Send a finished handler's outcome, retrying until the store answers or the lease is lost.
+
+        Raises:
+            HeldBackInterrupt: this command keeps failing although lease renewals succeed.
+        """
+
+        def should_repeat(error: Exception, since: float) -> bool:
+            if not _is_fenced_outage(error) or is_lost():
+                return False
+            self._hold_back_if_alone(error, since)
+            return True
+
+        return await self._outage.outlast(self._sender_of(command), should_repeat)
+
+    def keep_log(self, record: logging.LogRecord, branch: Branch | None, step: str | None = None) -> None:
+        """Add a record of the handler to the lease's buffer, if it is to be stored. Any thread may call this.
+
+        A handler that has given up its lease is only unwinding, and runs the same code again later.
+        """
+        lease, is_own = self.lease, str(record.name).partition(".")[0] == "flowfabric"
+        if self.stores_logs and record.levelno >= logging.INFO and not (is_own or lease.is_given_up):
+            self._log_buffer().add(record, branch, step)
+
+    def note_try(self, path: str) -> None:
+        """Note that a branch has really run a step, so that its next log records are no repeats."""
+        if self.stores_logs and self.lease.claim.attempt_index:
+            self._log_buffer().tried_in.add(path)
+
+    def _log_buffer(self) -> LogBuffer:
+        lease = self.lease
+        logs: LogBuffer = vars(lease).setdefault(
+            "logs", LogBuffer(lease.claim) if lease.logs is None else lease.logs
+        )
+        return logs
+
+    async def flush_logs(self) -> None:
+        """Send the log records that no commit has taken along. They are lost if the store is unreachable."""
+        lease = self.lease
+        while lease.logs and not lease.is_abandoned and (command := lease.logs.command(held_for_s=0)):
+            try:
+                await self.engine.execute(command, namespace=self.namespace)
+            except errors.FlowFabricError:
+                return
+            lease.logs.forget(command)
+
+    @property
+    def submitter_id(self) -> str:
+        """The execution's id; see ``OutageGuard``."""
+        return self.lease.claim.execution_id
+
+    def covers(self, engine: object) -> bool:
+        """Return whether this handler retries calls to ``engine`` in an outage; see ``OutageGuard``."""
+        return engine is self.engine and (not self.gone or self._was_stopped())
+
+    def repeat(self, send: Callable[[str], Awaitable[R]]) -> Awaitable[R]:
+        """Retry a call until the store's outage is over.
+
+        The outage's error is raised only if the caller is an asyncio task that has outlived its handler.
+
+        Raises:
+            LeaseLostInterrupt: the handler was stopped during an outage.
+        """
+
+        def should_repeat(error: Exception, since: float) -> bool:
+            if is_outage(error) and self._was_stopped():
+                raise LeaseLostInterrupt("the handler was stopped during a store outage") from error
+            if not is_outage(error) or not self._should_repeat(error, since):
+                return False
+            # The timeout may be caused by a database lock that the handler itself holds, in a transaction
+            # that stays open until the handler is interrupted.
+            if isinstance(error, errors.StoreTimeout) and is_overdue(since, time.monotonic()):
+                self.hold_back(
+                    "one of its calls keeps failing, possibly because the handler itself holds a database "
+                    f"lock that the call needs: {error}"
+                )
+            return True
+
+        return self._outage.outlast(send, should_repeat)
+
+    def persist(self, send: Callable[[str], Awaitable[R]], request_id: str | None = None) -> Awaitable[R]:
+        """Retry a call while it fails with a transient error.
+
+        If the lease is gone or the handler was stopped, raise the error instead.
+        """
+        return self._outage.outlast(send, self._should_repeat, request_id)
+
+    def _was_stopped(self) -> bool:
+        return self.lease.must_stop or self.lease.is_stopped
+
+    def _sender_of(self, command: Command[R]) -> Callable[[str], Awaitable[R]]:
+        def send(request_id: str) -> Awaitable[R]:
+            lease = self.lease
+            if (lease.logs or lease.has_outdated_steps) and hasattr(command, "fence"):
+                return self._send_with_reports(command, request_id, lease)
+            return self.engine.execute(command, request_id=request_id, namespace=self.namespace)
+
+        return send
+
+    async def _send_with_reports(self, command: Command[R], request_id: str, lease: Lease) -> R:
+        """Send a command in one batch with the unsent log records, and the end of reported steps."""
+        is_last, logs, appending = lease.has_ended or lease.is_leaving, lease.logs, None
+        if logs and (is_last or not self._is_sending_logs):
+            appending = logs.command(held_for_s=0 if is_last else math.inf)
+            while is_last and appending is not None and not logs.is_last(appending):
+                [result] = await self.engine.execute_many([appending], namespace=self.namespace)
+                lease.settle_logs(appending, result)
+                appending = None if isinstance(result, Exception) else logs.command(held_for_s=0)
+        batch: list[Command[Any]] = [] if appending is None else [appending]
+        if lease.has_outdated_steps and not lease.has_ended:
+            batch.append(lease.renewal())
+        request_ids = [*(None for _ in batch), request_id]
+        self._is_sending_logs |= appending is not None
+        try:
+            results = await self.engine.execute_many(
+                [*batch, command], request_ids=request_ids, namespace=self.namespace
+            )
+        finally:
+            self._is_sending_logs &= appending is None
+        if appending is not None:
+            lease.settle_logs(appending, results[0])
+        outcome: R = unwrap(results[-1])
+        return outcome
+
+    def _should_repeat(self, error: Exception, since: float) -> bool:
+        if not may_pass(error) or self.is_ending():
+            return False
+        self._hold_back_if_alone(error, since)
+        return True
+
+    def _should_repeat_fenced(self, error: Exception, since: float) -> bool:
+        if not _is_fenced_outage(error):
+            return False
+        self.require()
+        self._hold_back_if_alone(error, since)
+        return True
+
+    def _hold_back_if_alone(self, error: Exception, since: float) -> None:
+        if self.lease.fails_alone(error, since):
+            cause = error if isinstance(error, errors.FlowFabricError) else type(error).__name__
+            self.hold_back(
+                f"one of its calls keeps failing, although the store answers other requests: {cause}"
+            )
+
+    def is_ending(self) -> bool:
+        """Return whether the lease is gone or the handler was stopped."""
+        return self.gone or self.lease.is_stopped
+
+    async def now(self) -> int:
+        """Return the store's time in milliseconds."""
+        return (await self.execute(ServerTimeArgs())).now_ms
+
+    async def confirm(self) -> None:
+        """Renew a lease that may have expired, to confirm that it is still valid before new work starts.
+
+        The renewal also informs the store when a handler starts to run alone in its process.
+
+        Raises:
+            LeaseLostInterrupt: another worker owns the execution.
+        """
+        if self.lease.may_have_expired() or self.lease.alone:
+            asked_at = time.monotonic()
+            await self.execute(self.lease.renewal())
+            self.lease.keep(asked_at)
+
+    def require(self) -> None:
+        """Raise ``LeaseLostInterrupt`` if the lease is lost or released."""
+        if self.gone:
+            raise LeaseLostInterrupt("the lease was released or lost before this call was made")
+
+    def hold_back(self, reason: str) -> NoReturn:
+        """Interrupt the handler, because this version of the code cannot continue with the stored state.
+
+        The worker releases the execution with this reason even if the handler swallows the interrupt, as
+        ``asyncio.gather(..., return_exceptions=True)`` does.
+        """
+        if not self.gone:
+            self.gone, self.held_back = True, reason
+        raise HeldBackInterrupt(reason)
+
+
+def _is_fenced_outage(error: Exception) -> bool:
+    """Return whether a command that was sent under a lease should be retried after this error.
+
+    ``Unauthorized`` is retried too. The engine never raises it for a lease holder's command, so it can only
+    mean that the worker's access token has lost its role.
+    """
+    return not isinstance(error, errors.StoreReplaced) and (
+        may_pass(error) or isinstance(error, errors.Unauthorized)
+    )

@@ -1,0 +1,233 @@
+"""The runtime of one handler run: the state behind ``Task``, on which the modules in ``calls`` work."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import threading
+import uuid
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+
+from flowfabric import errors
+from flowfabric.contracts.executions import DelayExecutionArgs
+from flowfabric.contracts.limits import EARLIER_REQUESTS_MAX
+from flowfabric.core.merge_patch import EMPTY_DOCUMENT
+from flowfabric.engine.event_loop import running_loop
+from flowfabric.reruns.branches import Try, is_inside_step
+from flowfabric.reruns.gate import Gate
+from flowfabric.reruns.interrupts import freeze_thread
+from flowfabric.reruns.threads import CallingThread
+from flowfabric.task.budgets import Spending
+from flowfabric.task.child_groups import Children
+from flowfabric.task.journal.entries import label_of
+from flowfabric.task.journal.journal import Journal
+from flowfabric.task.journal.reserved_blocks import enclosing_reservations
+from flowfabric.task.journal.waits import Wait, Waits
+from flowfabric.task.leases.window import Window
+from flowfabric.task.state import RunState
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Coroutine, Sequence
+
+    from flowfabric.client.submissions import Submissions
+    from flowfabric.contracts.journal import JournalEntry
+    from flowfabric.contracts.leases import ClaimedWork
+    from flowfabric.reruns.branches import BranchingRun
+    from flowfabric.task.journal.deployment import Deployment
+    from flowfabric.task.leases.engine import LeasedEngine
+    from flowfabric.task.processes import ProcessPool
+
+T = TypeVar("T")
+
+_STEP_KEYS: Final = uuid.UUID("0d0c7c1e-3f56-4f0b-8a0e-5b1f6f2c9a44")
+_building: Final = threading.RLock()
+
+
+class Part(Generic[T]):
+    """An attribute that is built on first use, and only once although several threads may use it first."""
+
+    def __init__(self, build: Callable[[Runtime], T]) -> None:
+        self._build, self._name, self.__doc__ = build, build.__name__, build.__doc__
+
+    def __get__(self, runtime: Runtime, _owner: object) -> T:
+        with _building:
+            parts = vars(runtime)
+            if self._name not in parts:
+                parts[self._name] = self._build(runtime)
+            part: T = parts[self._name]
+            return part
+
+
+class Notes:
+    """The handler's copy of the execution's notes. Only the lease holder writes notes, so it is current."""
+
+    def __init__(self, document: bytes | None) -> None:
+        self.document = document or EMPTY_DOCUMENT
+        self.writing = asyncio.Lock()
+        """A lock that makes the copy and the store apply concurrent writes in the same order."""
+
+
+class Runtime:
+    """The parts of one handler run. Each is built on first use, so a run without calls pays for none.
+
+    Args:
+        leased: the engine, used under the run's lease.
+        entries: the journal entries of earlier runs.
+        run: the handler's asyncio tasks and threads.
+        deployment: the code that runs the handler.
+        submissions: the builder of the commands that submit other executions.
+        processes: the worker's process pool.
+
+    Attributes:
+        tags: the execution's tags, including those that this run has set.
+        idempotency_key: the prefix of all ids that must be the same in every run.
+        has_read_lease: whether code outside steps has read a value that the next lease changes, such as
+            ``task.fence``.
+    """
+
+    has_read_lease = False
+
+    def __init__(
+        self,
+        leased: LeasedEngine,
+        entries: Sequence[JournalEntry],
+        *,
+        run: BranchingRun,
+        deployment: Deployment,
+        submissions: Submissions,
+        processes: ProcessPool,
+    ) -> None:
+        claim = leased.lease.claim
+        self.leased, self.run, self.root = leased, run, run.root
+        self.submissions, self.processes = submissions, processes
+        self.execution_id = claim.execution_id
+        self.tags = dict(claim.tags)
+        self.idempotency_key = f"{claim.execution_id}/{claim.generation}"
+        self.budget_ids = () if claim.policy is None else claim.policy.budget_ids or ()
+        self._entries, self._deployment = entries, deployment
+        self.root.gate = Gate(run, run.task if claim.rollback is None else None, self._open_journal)
+        if entries:
+            self._open_journal()
+
+    @Part
+    def journal(self) -> Journal:
+        """The journal. Building it opens the handler's gate, so the first asyncio timer builds it too."""
+        entries, self._entries = self._entries, ()
+        return Journal(self.leased, entries, self.run, self.root, self._deployment)
+
+    @Part
+    def waits(self) -> Waits:
+        """The pending waits."""
+        return Waits(self.journal)
+
+    @Part
+    def spending(self) -> Spending:
+        """The paid calls, and the budgets that block the run."""
+        return Spending(self.journal, lambda: self.waits)
+
+    @Part
+    def children(self) -> Children:
+        """The groups of child executions."""
+        return Children(self.journal.recorded.values())
+
+    @Part
+    def state(self) -> RunState:
+        """The state of the execution's lock."""
+        return RunState(self.journal)
+
+    @Part
+    def notes(self) -> Notes:
+        """The execution's notes."""
+        return Notes(self.claim.notes)
+
+    @Part
+    def frames(self) -> Window:
+        """The limit on concurrent calls of ``emit``."""
+        return Window(EARLIER_REQUESTS_MAX)
+
+    @Part
+    def reopened(self) -> set[str]:
+        """The ids of the published waitpoints that were closed by a discarded signal or timeout."""
+        return set()
+
+    def has(self, part: str) -> bool:
+        """Return whether the named part has been built."""
+        return part in vars(self)
+
+    def _open_journal(self) -> None:
+        _ = self.journal
+
+    @property
+    def claim(self) -> ClaimedWork:
+        """The current claim, which changes if the handler stays in memory during a wait."""
+        return self.leased.lease.claim
+
+    @property
+    def step_key(self) -> str:
+        """The idempotency key of the running step; see ``Task.step_key``."""
+        tries = [scope for scope in self.journal.branch().scopes if isinstance(scope, Try)]
+        if not tries:
+            raise errors.InvalidInput(
+                "task.step_key was read outside of a step. Read it inside the step's function, "
+                'as in task.step("charge", lambda: charge(key=task.step_key)). '
+                "A thread from run_in_executor or a pool has no step context: pass the key to it, "
+                "or use asyncio.to_thread.",
+                field="step_key",
+            )
+        return str(uuid.uuid5(_STEP_KEYS, f"{self.idempotency_key}/{label_of(tries[-1].journal_key)!a}"))
+
+    def note_reading(self, *, of_run: bool = False, of_lease: bool = False) -> None:
+        """Record that the handler has read a value that differs between its runs, or between its leases.
+
+        Code outside steps may then take another path than in earlier runs, or must be re-run after a wait.
+        """
+        if not is_inside_step():
+            self.has_read_lease |= of_lease
+            if of_run:
+                self.journal.guard.has_read_run_state = True
+
+    async def begin(self, *, is_wait: bool = False) -> None:
+        """Wait until the current call may start; see ``Journal.begin``.
+
+        Unless ``is_wait`` is true, also wait until the execution's budgets allow the call.
+        """
+        await self.journal.begin(is_wait=is_wait)
+        if not is_wait and (self.budget_ids or enclosing_reservations.get()):
+            await self.spending.admit()
+
+    async def sleep_until(self, wake_at: int) -> None:
+        """Wait until a recorded wake-up time.
+
+        If that time had already passed when the execution was claimed, return without contacting the store.
+        """
+        if wake_at > self.journal.claimed_at:
+            await self.begin(is_wait=True)
+            if wake_at > self.journal.now_ms:
+                await self.waits.until_over(Wait(wake_at=wake_at))
+
+    async def restart(self) -> None:
+        """Release the lease and end this run. The execution is resumed at once, in the same attempt."""
+        delay = DelayExecutionArgs(**self.journal.work, delay_until=0, source="lease_holder")
+        await self.waits.until_over(Wait(command=delay))
+
+    def call_from_thread(self, make: Callable[[CallingThread], Awaitable[T]]) -> T:
+        """Make a call in the worker's event loop, and block the calling thread until it returns."""
+        if running_loop() is self.run.loop:
+            # The caller is an async step function of a sync handler.
+            raise RuntimeError(
+                "a blocking call would stop the worker here, because this async function runs in the "
+                "worker's event loop. Either make this function sync or make the handler async"
+            )
+        try:
+            return CallingThread(self.run, self.root).call(make)
+        finally:
+            if self.leased.lease.is_abandoned:
+                freeze_thread()
+
+    def block_on(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        """Run a coroutine as ``call_from_thread`` does, and close it if it was never started."""
+        try:
+            return self.call_from_thread(lambda _: coroutine)
+        finally:
+            if inspect.getcoroutinestate(coroutine) == inspect.CORO_CREATED:
+                coroutine.close()
