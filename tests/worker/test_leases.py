@@ -265,7 +265,7 @@ async def test_five_hundred_leases_are_renewed_in_a_few_commits() -> None:
         store.commits.clear()
         await worker._heartbeat._renew(leases)
         assert len(store.commits) <= 3
-        assert {lease.stopped for lease in leases} == {None}
+        assert {lease.stop_reason for lease in leases} == {None}
         for lease in leases:
             worker._heartbeat.let_go(lease)
 

@@ -20,7 +20,8 @@ from flowfabric.reruns.interrupts import LeaseLostInterrupt
 from flowfabric.server import Role, ServerOptions, Service, entry_for, make_app
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.stores.sqlite import SqliteStore
-from flowfabric.task.leases import lease, outages
+from flowfabric.task.leases import engine as leased_engine
+from flowfabric.task.leases import outages
 from flowfabric.testing.stores import StoreAround
 from tests.worker.stage import until, working
 
@@ -199,7 +200,7 @@ async def test_a_call_that_alone_keeps_failing_holds_its_execution_back(monkeypa
             return await self.inner.execute(command, **options)
 
     is_damaged = True
-    monkeypatch.setattr(lease, "PATIENCE_S", 0.0)
+    monkeypatch.setattr(leased_engine, "PATIENCE_S", 0.0)
     monkeypatch.setattr(outages, "FIRST_PAUSE_MS", 5)
     async with FlowFabric("memory://", layers=[Damaged]) as ff:
         order, seen = shop(ff)
@@ -248,7 +249,7 @@ async def test_an_outage_takes_a_few_lines_of_the_log(caplog, monkeypatch):
 async def test_a_step_that_waits_for_its_own_lock_is_held_back_instead_of_blocking_the_store(
     tmp_path, monkeypatch
 ):
-    monkeypatch.setattr(lease, "PATIENCE_S", 0.0)
+    monkeypatch.setattr(leased_engine, "PATIENCE_S", 0.0)
     store = SqliteStore(str(tmp_path / "work.db"), synchronous="NORMAL", busy_timeout_ms=50)
     async with FlowFabric(store=store) as ff:
 

@@ -8,10 +8,9 @@ from contextlib import nullcontext, suppress
 
 import pytest
 
-from flowfabric import Depends, FlowFabric, SignalTimeout, Task
+from flowfabric import Depends, FlowFabric, SignalTimeout, Task, errors
 from flowfabric.contracts.branches import SuspendBranchesArgs
 from flowfabric.reruns.interrupts import LeaseLostInterrupt
-from flowfabric.worker.heartbeat import Stop
 from tests.caches import EVERY_RUN
 from tests.simulations import everywhere
 from tests.worker.stage import until
@@ -435,7 +434,7 @@ async def test_a_renewal_that_is_refused_because_of_the_suspension_stops_nothing
 
         def refuse_renewal(command, is_done):
             if isinstance(command, SuspendBranchesArgs) and is_done:
-                sim._worker.worker.leases[-1].stop(Stop.LOST)
+                sim._worker.worker.leases[-1].refuse_renewal(errors.ExecutionNotActive())
 
         sim._activity.on_worker_command = refuse_renewal
         run = await ff.submit(chat)

@@ -74,6 +74,9 @@ class Participant(Protocol):
     path: str
     is_in_step: bool
     is_member: bool
+    is_shared: bool
+    is_unwinding: bool
+    begun_at: int
 
     @property
     def is_framework_owned(self) -> bool:
@@ -149,13 +152,17 @@ class HandlerRun(ABC):
         moves: the number of callbacks that the handler's code has scheduled.
         changed: an event that is set when a branch ends. None until the first waiter needs it.
         is_over: whether the handler has ended.
-        has_left: whether the handler was stopped because its execution is waiting.
+        left_with: the interrupt for which the handler's task was cancelled, or None.
+        first_interrupt: the value of ``next_tick`` and the monotonic time at the first interrupted call.
+        has_ended_tasks: whether the run has cancelled its remaining tasks; see ``unwinding``.
         run_calls: the ``RunCalls`` that journals calls to other runs, or None if they are not journalled.
     """
 
     package = ""
     salt = moves = 0
-    has_old_names = has_pool_threads = has_lent = is_over = has_left = False
+    has_old_names = has_pool_threads = has_lent = is_over = has_ended_tasks = False
+    left_with: BaseException | None = None
+    first_interrupt: tuple[int, float] | None = None
     framework: Framework | None = None
     changed: asyncio.Event | None = None
     run_calls: Any = None
@@ -202,6 +209,10 @@ class HandlerRun(ABC):
         The tasks belong to the process from now on. The handler neither waits for them nor cancels them.
         """
         self._left_behind[gate] = time.monotonic() + GRACE_S if has_failed else -math.inf
+
+    def is_left_behind(self, branch: Participant) -> bool:
+        """Return whether a step that has ended started this branch."""
+        return branch.gate in self._left_behind
 
     def add_thread(self) -> Callable[[], None]:
         """Register a thread that runs handler code, and return a thread-safe callback to report its end."""
@@ -266,14 +277,16 @@ class HandlerRun(ABC):
         """Return whether a caller is an asyncio task that the handler has started."""
         return self.caller is self.task and caller is not self.task
 
-    def leave(self) -> None:
-        """Cancel the handler's asyncio task, so that the handler stops and frees its worker.
+    def leave(self, interrupt: BaseException, *, again: bool = False) -> None:
+        """Cancel the handler's asyncio task once, so that the run ends with ``interrupt``.
 
         If the handler function itself is blocked in a wait, nothing is cancelled, because that wait raises an
         interrupt instead.
         """
-        if not self.is_over and not self.waiting[self.caller]:
-            self.has_left = True
+        if not (self.is_over or self.waiting[self.caller]) and (again or self.left_with is None):
+            if self.left_with is not None:
+                self.task.uncancel()
+            self.left_with = interrupt
             self.task.cancel()
 
     def tasks_in(self, states: Container[State]) -> list[asyncio.Task[Any]] | None:
@@ -439,7 +452,7 @@ class HandlerRun(ABC):
             return True
         if within is None and self._steps[self.task] and self._is_busy(self.task):
             return True
-        for task, branch in self._own_branches().items():
+        for task, branch in self.own_branches().items():
             counts = self._steps[task] or branch.is_in_step or (members and branch.is_member)
             if counts and (within is None or within in branch.scopes) and self._is_busy(task):
                 return True
@@ -454,7 +467,7 @@ class HandlerRun(ABC):
         If ``at_locks`` is true, a branch that is waiting for a lock is considered busy too.
         """
         idle = {State.IDLE} if at_locks else {State.IDLE, State.LOCK}
-        states = map(self.state_of, self._own_branches())
+        states = map(self.state_of, self.own_branches())
         return self._threads_at_work(lending=False) or not idle.issuperset(states)
 
     def busy_branch_names(self) -> list[str]:
@@ -511,9 +524,10 @@ class HandlerRun(ABC):
         return not self.waiting[branch.gate]
 
     def _tasks(self) -> list[asyncio.Task[Any]]:
-        return [self.task, *self._own_branches()] if self.caller is self.task else list(self._own_branches())
+        return [self.task, *self.own_branches()] if self.caller is self.task else list(self.own_branches())
 
-    def _own_branches(self) -> dict[asyncio.Task[Any], Participant]:
+    def own_branches(self) -> dict[asyncio.Task[Any], Participant]:
+        """Return the running branches by asyncio task, except those that a finished step has left behind."""
         if not self._left_behind:
             return self._branches
         return {task: branch for task, branch in self._branches.items() if self._is_own(task)}
@@ -534,9 +548,7 @@ class HandlerRun(ABC):
     def _in_steps(self) -> list[asyncio.Task[Any]]:
         """Return the asyncio tasks that run a step, part of a step, or a member of a group such as a race."""
         return [
-            task
-            for task, branch in self._own_branches().items()
-            if branch.is_member or self._is_in_step(task)
+            task for task, branch in self.own_branches().items() if branch.is_member or self._is_in_step(task)
         ]
 
     def _threads_at_work(self, *, lending: bool) -> bool:

@@ -25,7 +25,6 @@ from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 from flowfabric.reruns.activity import HandlerRun
 from flowfabric.reruns.awaits import context_of
 from flowfabric.reruns.calls import current_call, engine_code, next_tick, shortened
-from flowfabric.reruns.interrupts import ExecutionSuspendedInterrupt
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterator
@@ -127,6 +126,8 @@ class Branch:
             no ``task`` parameter.
         scopes: the group members and step tries that enclose the branch, outermost first.
         framework: a predicate for the modules of the framework that the branch runs in, if any.
+        is_shared: whether an installed library runs the branch for itself, as a connection pool does.
+        is_unwinding: whether the branch has got, or is about to get, an interrupt from a call.
         begun_at: the value of ``next_tick`` when the branch was started.
         continued_at: the value of ``next_tick`` when the branch last made a journalled call, or last started
             a child branch that has made such a call.
@@ -142,19 +143,22 @@ class Branch:
         "gate",
         "is_in_step",
         "is_member",
+        "is_shared",
+        "is_unwinding",
         "path",
         "run",
         "scopes",
     )
 
-    def __init__(self, run: HandlerRun, path: str, caller: object, begun_by: Branch | None = None) -> None:
+    def __init__(self, run: BranchingRun, path: str, caller: object, begun_by: Branch | None = None) -> None:
         self.run = run
         self.path = path
         self.caller = caller
         self.begun_by = begun_by
         self.gate: Gate | None = None if begun_by is None else begun_by.gate
         self.is_in_step: bool = begun_by is not None and begun_by.is_in_step
-        self.is_member = False
+        self.is_member = self.is_unwinding = False
+        self.is_shared: bool = begun_by is not None and begun_by.is_shared
         self.framework: Framework | None = None if begun_by is None else begun_by.framework
         self.scopes: tuple[CancelScope, ...] = () if begun_by is None else begun_by.scopes
         self.begun_at = next_tick()
@@ -324,10 +328,11 @@ class BranchingRun(HandlerRun):
         if self.root.gate is not None:
             self.root.gate.close()
         del self.root
-        if self.has_left:
+        if self.left_with is not None:
+            interrupt, self.left_with = self.left_with, None
             self.task.uncancel()
             if isinstance(error, asyncio.CancelledError):
-                raise ExecutionSuspendedInterrupt from None
+                raise interrupt from None
 
     def _calling_branch(self, task: asyncio.Task[Any]) -> Branch | None:
         context = context_of(task)

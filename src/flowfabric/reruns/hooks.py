@@ -26,7 +26,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric.reruns.activity import NoSlot
-from flowfabric.reruns.awaits import Framework, State
+from flowfabric.reruns.awaits import State
 from flowfabric.reruns.branches import (
     FRAMEWORK,
     UNORDERED,
@@ -208,9 +208,17 @@ def _as_branch(parent: Branch, coroutine: Any, creator: FrameType | None) -> Bra
     if is_ours and not is_wait_for and creator and _module_of(creator).startswith("flowfabric."):
         return None
 
-    if parent.framework is not None and _is_created_by(parent.framework, creator):
+    while creator is not None and _module_of(creator).startswith(("asyncio.", "anyio.")):
+        creator = creator.f_back
+    package = parent.run.package
+    is_shared = _is_library(creator, package) and (
+        module.startswith("asyncio.") or _is_library(frame, package)
+    )
+    if parent.framework is not None and creator is not None and parent.framework(_module_of(creator)):
         caller = UNORDERED if parent.caller is UNORDERED else FRAMEWORK
-        return BranchCoroutine(coroutine, Branch(parent.run, parent.path, caller, parent), is_concurrent=True)
+        branch = Branch(parent.run, parent.path, caller, parent)
+        branch.is_shared |= is_shared
+        return BranchCoroutine(coroutine, branch, is_concurrent=True)
 
     path, is_in_order = parent.path, parent.is_calling
     function = str(getattr(coroutine, "__name__", type(coroutine).__name__))
@@ -225,15 +233,20 @@ def _as_branch(parent: Branch, coroutine: Any, creator: FrameType | None) -> Bra
         # An asyncio task that is created in an event loop callback also has a reproducible order.
         is_in_order |= parent.caller is not UNORDERED and asyncio.current_task() is None
         if is_in_order:
-            path = parent.path_below(_label(function, module, parent.run.package))
+            path = parent.path_below(_label(function, module, package))
     branch = Branch(parent.run, path, None if is_in_order else UNORDERED, parent)
+    branch.is_shared |= is_shared
     return BranchCoroutine(coroutine, branch, is_concurrent=not is_wait_for)
 
 
-def _is_created_by(framework: Framework, creator: FrameType | None) -> bool:
-    while creator is not None and _module_of(creator).startswith(("asyncio.", "anyio.")):
-        creator = creator.f_back
-    return creator is not None and framework(_module_of(creator))
+def _is_library(frame: FrameType | None, own_package: str) -> bool:
+    """Return whether a frame runs the code of an installed package other than the handler's and ours.
+
+    Other packages of an installed application count too. That only lets their tasks outlive a suspension.
+    """
+    if frame is None or _module_of(frame).partition(".")[0] in (own_package, "flowfabric"):
+        return False
+    return any(folder in frame.f_code.co_filename for folder in ("site-packages", "dist-packages"))
 
 
 def _label(function: str, module: str, own_package: str) -> str:

@@ -20,7 +20,7 @@ from flowfabric.reruns.calls import current_call
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine
 
-    from flowfabric.reruns.activity import HandlerRun
+    from flowfabric.reruns.branches import BranchingRun
 
 R = TypeVar("R")
 
@@ -114,7 +114,7 @@ class CallingThread:
         root: the run's root branch, used as the parent branch in a thread started by the handler itself.
     """
 
-    def __init__(self, run: HandlerRun, root: Branch) -> None:
+    def __init__(self, run: BranchingRun, root: Branch) -> None:
         self._run = run
         self._ident = threading.get_ident()
         self._inbox: SimpleQueue[Callable[[], None] | asyncio.Task[Any]] = SimpleQueue()

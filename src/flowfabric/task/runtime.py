@@ -23,6 +23,7 @@ from flowfabric.task.journal.entries import label_of
 from flowfabric.task.journal.journal import Journal
 from flowfabric.task.journal.reserved_blocks import enclosing_reservations
 from flowfabric.task.journal.waits import Wait, Waits
+from flowfabric.task.leases.lease import Stop
 from flowfabric.task.leases.window import Window
 from flowfabric.task.state import RunState
 
@@ -221,7 +222,7 @@ class Runtime:
         try:
             return CallingThread(self.run, self.root).call(make)
         finally:
-            if self.leased.lease.is_abandoned:
+            if self.leased.lease.stop_reason is Stop.CRASH:
                 freeze_thread()
 
     def block_on(self, coroutine: Coroutine[Any, Any, T]) -> T:

@@ -42,7 +42,13 @@ def _copy_prefix(lock: str) -> str:
 
 
 class RunState:
-    """The state as one run of a handler sees it."""
+    """The state as one run of a handler sees it.
+
+    Attributes:
+        new: the encoded state that the handler has set, or None if it has set none.
+    """
+
+    new: tuple[bytes | None, str | None] | None = None
 
     def __init__(self, journal: Journal) -> None:
         self._journal = journal
@@ -63,10 +69,10 @@ class RunState:
         """Implement ``Task.state``."""
         lock, leased = self._lock("state"), self._journal.leased
         async with self._journal.unjournalled("state"):
-            if self._stored is None and leased.new_state is None:
+            if self._stored is None and self.new is None:
                 self._stored = await self._load(lock)
         # The value is chosen after the call's turn in the event order, which a re-run repeats.
-        data, encoding = leased.new_state or self._stored or (None, None)
+        data, encoding = self.new or self._stored or (None, None)
         self._type = state_type
         try:
             return None if data is None else decode_accepted(data, encoding, state_type)
@@ -112,7 +118,7 @@ class RunState:
         encoded = (None, None) if value is None else self._encode(value)
         async with self._journal.unjournalled("set_state"):
             self._journal.require_unstopped(self._journal.branch())
-        self._journal.leased.new_state = encoded
+        self.new = encoded
 
     def _encode(self, value: Any) -> tuple[bytes, str]:
         encoded = None

@@ -25,9 +25,10 @@ from flowfabric.errors import StaleLease
 from flowfabric.reruns.activity import HandlerRun
 from flowfabric.reruns.awaits import Join
 from flowfabric.reruns.branches import current_branch
+from flowfabric.task.leases.lease import Lease
 from flowfabric.task.leases.outages import Outage
-from flowfabric.worker.heartbeat import HeldLease
-from flowfabric.worker.runner import Runner, arguments_of
+from flowfabric.worker.invocation import arguments_of
+from flowfabric.worker.runner import Runner
 from flowfabric.worker.slots import Slots
 
 if TYPE_CHECKING:
@@ -126,7 +127,7 @@ async def dry_run(
     return read_only.finding
 
 
-class _ExpiredLease(HeldLease):
+class _ExpiredLease(Lease):
     def may_have_expired(self) -> bool:
         return True
 

@@ -9,14 +9,12 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from enum import StrEnum
 from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric import errors
-from flowfabric.contracts.executions import ExpireReason
-from flowfabric.contracts.leases import LeaseRenewed, ReportStopArgs
+from flowfabric.contracts.leases import LeaseRenewed
 from flowfabric.engine.outages import is_outage
-from flowfabric.task.leases.lease import Lease
+from flowfabric.task.leases.lease import Lease, Stop
 from flowfabric.task.leases.logs import HELD_AT_RENEWAL_S
 
 if TYPE_CHECKING:
@@ -44,90 +42,6 @@ LATE_RENEWAL: Final = (
 )
 
 
-class Stop(StrEnum):
-    """The reason why a handler is stopped early."""
-
-    LOST = "lost"
-    GIVE_BACK = "give_back"
-    ATTEMPT_TIMEOUT = ExpireReason.ATTEMPT_TIMEOUT.value
-    EXECUTION_DEADLINE = ExpireReason.EXECUTION_DEADLINE.value
-
-
-class HeldLease(Lease):
-    """A lease held by this worker, and the handler that runs under it.
-
-    Attributes:
-        run: the handler's asyncio task, once started.
-        stopped: the reason why the handler was stopped, or None.
-        error: the exception that the handler raised, if it failed.
-        timer: the timer that stops the handler at its attempt timeout or deadline, whichever is earlier.
-        threads: the handler's threads that are still running, or None if the execution has no quota or lock.
-        is_outlived: whether a thread was still running when the handler ended, and keeps the lock.
-    """
-
-    is_outlived = False
-
-    def __init__(self, claim: ClaimedWork, asked_at: float) -> None:
-        super().__init__(claim, asked_at)
-        self.run: asyncio.Task[Any] | None = None
-        self.stopped: Stop | None = None
-        self.error: BaseException | None = None
-        self.timer: asyncio.TimerHandle | None = None
-        has_quota = claim.policy is not None and claim.policy.quota_policy_id is not None
-        self.threads: set[object] | None = set() if has_quota or claim.lock else None
-        timeout_at, deadline_at = claim.attempt_timeout_at, claim.execution_deadline_at
-        if timeout_at is not None and (deadline_at is None or timeout_at <= deadline_at):
-            self._stop_at(timeout_at, Stop.ATTEMPT_TIMEOUT)
-        elif deadline_at is not None:
-            self._stop_at(deadline_at, Stop.EXECUTION_DEADLINE)
-
-    @property
-    def is_stopped(self) -> bool:
-        """Whether the worker has stopped the handler."""
-        return self.stopped is not None
-
-    def stop(self, reason: Stop) -> None:
-        """Stop the handler and record the reason.
-
-        ``Stop.LOST`` replaces any reason that was recorded earlier.
-        """
-        if reason is Stop.LOST and self.is_leaving:
-            # The handler's own release may be the cause of a refused renewal. If not, the release fails too.
-            return
-        if self.stopped in (None, Stop.GIVE_BACK) or reason is Stop.LOST:
-            first, self.stopped = self.stopped is None, reason
-            if first and not self.has_ended and self.run is not None:
-                if not self.is_given_up:
-                    log.warning("the handler of %s is stopped: %s", self.claim.execution_id, reason)
-                self.run.cancel()
-
-    @property
-    def may_hold_quota_slot(self) -> bool:
-        """Whether the execution may hold a quota slot until the worker reports that the handler has ended."""
-        if self.threads is None or self.is_abandoned:
-            return False
-        return self.must_stop or self.is_outlived or self.stopped not in (None, Stop.GIVE_BACK)
-
-    def stop_report(self, *, has_stopped: bool) -> ReportStopArgs:
-        """Build the command that reports whether the handler has stopped.
-
-        The execution's quota slot is released if the handler has stopped, and stays occupied otherwise.
-        """
-        return ReportStopArgs(
-            execution_id=self.claim.execution_id, fence=self.claim.fence, has_stopped=has_stopped
-        )
-
-    def _stop_at(self, instant: int, reason: Stop) -> None:
-        """Schedule the handler to be stopped at ``instant``, a time on the store's clock.
-
-        The delay is measured from the time of the claim, as reported by the store, so the local wall clock is
-        not used.
-        """
-        claimed_at = self.claim.lease_expires_at - self.claim.lease_ttl_ms
-        left_s = (instant - claimed_at) / 1_000 + LIMIT_SLACK_S
-        self.timer = asyncio.get_running_loop().call_later(left_s, self.stop, reason)
-
-
 class Heartbeat:
     """Renews all leases of one worker in batches.
 
@@ -142,24 +56,29 @@ class Heartbeat:
         self._engine = engine
         self._namespace = namespace
         self._outage = outage
-        self._held: dict[str, HeldLease] = {}
+        self._held: dict[str, Lease] = {}
 
-    def hold(self, claim: ClaimedWork, asked_at: float) -> HeldLease:
-        """Start renewing a lease. ``asked_at`` is the monotonic time at which its claim was sent."""
-        lease = HeldLease(claim, asked_at)
+    def hold(self, claim: ClaimedWork, asked_at: float) -> Lease:
+        """Start renewing a lease, and watching its time limits. ``asked_at`` is as for ``Lease``."""
+        lease = Lease(claim, asked_at)
         self._held[claim.lease_id] = lease
+        timeout_at, deadline_at = claim.attempt_timeout_at, claim.execution_deadline_at
+        if timeout_at is not None and (deadline_at is None or timeout_at <= deadline_at):
+            _stop_at(lease, timeout_at, Stop.ATTEMPT_TIMEOUT)
+        elif deadline_at is not None:
+            _stop_at(lease, deadline_at, Stop.EXECUTION_DEADLINE)
         return lease
 
-    def let_go(self, lease: HeldLease) -> None:
+    def let_go(self, lease: Lease) -> None:
         """Stop renewing a lease."""
         if lease.timer is not None:
             lease.timer.cancel()
         self._held.pop(lease.claim.lease_id, None)
 
-    def held(self) -> list[HeldLease]:
+    def held(self) -> list[Lease]:
         return list(self._held.values())
 
-    def due(self) -> list[HeldLease]:
+    def due(self) -> list[Lease]:
         """Return the leases that are due for renewal because a third of their TTL has passed.
 
         A lease is also due if the store lists one of its steps as running although the step has ended.
@@ -168,9 +87,7 @@ class Heartbeat:
         return [
             lease
             for lease in self.held()
-            if now - lease.asked_at >= self.period_s
-            or lease.may_have_expired()
-            or (lease.has_outdated_steps and not lease.has_ended)
+            if now - lease.asked_at >= self.period_s or lease.may_have_expired() or lease.has_outdated_steps
         ]
 
     def is_late(self) -> bool:
@@ -199,7 +116,7 @@ class Heartbeat:
             except Exception as error:  # noqa: BLE001 - one error must not end the renewal of all leases
                 self._outage.begin(self, error)
 
-    async def _renew(self, leases: Sequence[HeldLease]) -> None:
+    async def _renew(self, leases: Sequence[Lease]) -> None:
         answers = await renew(self._engine, self._namespace, leases)
         faults = [answer for answer in answers if isinstance(answer, Exception) and is_outage(answer)]
         if faults:
@@ -210,12 +127,12 @@ class Heartbeat:
             if not isinstance(answer, Exception) or answer in faults:
                 continue
             if isinstance(answer, (errors.StateRefusal, errors.NotFound)):
-                lease.stop(Stop.LOST)
+                lease.refuse_renewal(answer)
             else:
                 log.warning("the lease of %s could not be renewed: %s", lease.claim.execution_id, answer)
 
 
-async def renew(engine: AnyEngine, namespace: str, leases: Sequence[HeldLease]) -> list[Any]:
+async def renew(engine: AnyEngine, namespace: str, leases: Sequence[Lease]) -> list[Any]:
     """Renew leases, send their unsent log records along, and return the results of the renewals.
 
     If a renewal is refused for an execution with a quota slot, report that its handler is still running, so
@@ -231,7 +148,8 @@ async def renew(engine: AnyEngine, namespace: str, leases: Sequence[HeldLease]) 
     answers = await engine.execute_many(commands, namespace=namespace)
     results = answers[: len(leases)]
     for (lease, command), answer in zip(appends, answers[len(leases) :], strict=True):
-        lease.settle_logs(command, answer)
+        assert lease.logs is not None
+        lease.logs.settle(command, answer)
     still_running = []
     for lease, result in zip(leases, results, strict=True):
         if isinstance(result, LeaseRenewed):
@@ -241,3 +159,10 @@ async def renew(engine: AnyEngine, namespace: str, leases: Sequence[HeldLease]) 
     if still_running:
         await engine.execute_many(still_running, namespace=namespace)
     return results
+
+
+def _stop_at(lease: Lease, instant: int, reason: Stop) -> None:
+    """Stop a handler at a time on the store's clock, measured from the time of the claim on that clock."""
+    claimed_at = lease.claim.lease_expires_at - lease.claim.lease_ttl_ms
+    left_s = (instant - claimed_at) / 1_000 + LIMIT_SLACK_S
+    lease.timer = asyncio.get_running_loop().call_later(left_s, lease.stop, reason)

@@ -9,7 +9,7 @@ from flowfabric.contracts.executions import INPUT_MISFIT
 from flowfabric.contracts.journal import ListStepsArgs
 from flowfabric.contracts.locks import RequestLockArgs
 from flowfabric.contracts.quotas import ChangeQuotaKeyArgs
-from flowfabric.reruns.interrupts import ExecutionSuspendedInterrupt
+from flowfabric.worker.outcomes import HeldBack, Outcome, Released
 
 if TYPE_CHECKING:
     from flowfabric.contracts.base import Command
@@ -17,10 +17,10 @@ if TYPE_CHECKING:
     from flowfabric.task.leases.engine import LeasedEngine
 
 
-async def settle_keys(handler: Handler[..., Any], leased: LeasedEngine) -> None:
-    """Return an execution to its queue with a missing lock or a corrected quota key, and end this run.
+async def settle_keys(handler: Handler[..., Any], leased: LeasedEngine) -> Outcome | None:
+    """Return an execution to its queue with a missing lock or a corrected quota key.
 
-    If the execution has the right lock and key already, do nothing.
+    Return the outcome of this run, or None if the execution has the right lock and key already.
     """
     claim = leased.lease.claim
     fields: dict[str, Any] = {
@@ -39,11 +39,11 @@ async def settle_keys(handler: Handler[..., Any], leased: LeasedEngine) -> None:
             lock = handler.lock_of(claim.input_payload, claim.payload_encoding)
             command = None if lock is None else RequestLockArgs(**fields, lock=lock)
     except Undecodable as error:
-        leased.has_begun = bool((await leased.execute(ListStepsArgs(execution_id=claim.execution_id))).steps)
-        leased.hold_back(f"{INPUT_MISFIT}: {error}")
+        entries = (await leased.execute(ListStepsArgs(execution_id=claim.execution_id))).steps
+        return HeldBack(f"{INPUT_MISFIT}: {error}", has_begun=bool(entries))
     if command is None:
-        return
-    async with leased.lease.leaving():
+        return None
+    async with leased.lease.releasing():
         await leased.execute(command)
-        leased.gone = leased.lease.is_given_up = True
-    raise ExecutionSuspendedInterrupt
+        leased.lease.suspend()
+    return Released()

@@ -7,7 +7,6 @@ in a separate task, which each claim's task follows until the handler ends or is
 from __future__ import annotations
 
 import asyncio
-from traceback import clear_frames
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from msgspec.structs import replace
@@ -19,22 +18,20 @@ from flowfabric.contracts.leases import RenewLeaseArgs
 from flowfabric.contracts.reads import ServerTimeArgs
 from flowfabric.contracts.streams import AppendFrameArgs
 from flowfabric.engine.outages import current_guard
-from flowfabric.reruns.interrupts import ExecutionSuspendedInterrupt
 from flowfabric.task.residence import PausedRun, release_journal
-from flowfabric.worker.failures import warn_of_swallowed_interrupt
 from flowfabric.worker.journals import JournalCopy, size_of
+from flowfabric.worker.outcomes import Outcome, Released
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    from collections.abc import Callable
 
-    from flowfabric.contracts.base import Command
     from flowfabric.contracts.journal import JournalEntry
     from flowfabric.contracts.leases import ClaimedWork
     from flowfabric.handlers import Handler
     from flowfabric.task.leases.engine import LeasedEngine
-    from flowfabric.task.runtime import Runtime
+    from flowfabric.task.leases.lease import Lease
     from flowfabric.worker.dependencies import Providers
-    from flowfabric.worker.heartbeat import HeldLease
+    from flowfabric.worker.invocation import Invocation
     from flowfabric.worker.slots import Slot
 
 WITHOUT_HIDDEN_ENTRIES: Final = frozenset(
@@ -70,9 +67,8 @@ class Resident:
     """One run of a handler that may outlive its lease.
 
     Args:
-        handler: the handler.
-        lease: the lease under which the handler starts.
-        leased: the handler's own engine wrapper, which is moved from lease to lease.
+        invocation: the call of the handler, which the constructor starts. It has an engine wrapper of its
+            own, which is moved from lease to lease.
         journal: the worker's copy of the execution's journal.
         providers: the worker's dependencies.
         limits: the limits of the worker's cache.
@@ -80,60 +76,50 @@ class Resident:
 
     Attributes:
         lease: the handler's current or latest lease.
-        task: the asyncio task that runs the handler, once started.
+        task: the asyncio task that runs the handler.
     """
-
-    task: asyncio.Task[None]
 
     def __init__(
         self,
-        handler: Handler[..., Any],
-        lease: HeldLease,
-        leased: LeasedEngine,
+        invocation: Invocation,
         journal: JournalCopy,
         *,
         providers: Providers,
         limits: CacheLimits,
         admit: Callable[[Resident], bool],
     ) -> None:
-        self.handler, self.lease, self.leased, self.journal = handler, lease, leased, journal
+        self._invocation, self.journal = invocation, journal
+        self.handler, self.leased, self.lease = invocation.handler, invocation.leased, invocation.leased.lease
         self._limits, self._admit = limits, admit
         self._written: list[JournalEntry] | None = []
         """The entries written under the current lease, or None if they were too large to keep."""
         self._written_size = 0
         self._providers, self._providers_closed = providers, providers.closed
         self._paused: PausedRun | None = None
-        self._attached: Runtime | None = None
         self._has_waited = False
         self._changed = asyncio.Event()
         """An event that is set when the handler is paused or has ended."""
-        self._outcome: Command[Any] | BaseException | None = None
-
-    def start(self, call: Callable[[], Awaitable[Command[Any]]]) -> None:
-        """Start the handler. ``call`` runs it, and returns the command that reports its result."""
-
-        async def run() -> None:
-            current_guard.set(self.leased)
-            try:
-                self._outcome = await call()
-            except GeneratorExit:
-                raise
-            except BaseException as error:  # noqa: BLE001 - raised again in the task that holds the lease
-                self._outcome = error
-            finally:
-                self._detach()
-                self._changed.set()
-
-        self.task = asyncio.create_task(run(), name=f"flowfabric {self.lease.claim.execution_id}")
+        self._outcome: Outcome | None = None
+        self.leased.resident = self
+        self.task = asyncio.create_task(self._run(), name=f"flowfabric {self.lease.claim.execution_id}")
         self.task.add_done_callback(lambda _: self._changed.set())
-        self.lease.run = self.task
 
-    async def follow(self, leased: LeasedEngine) -> Command[Any]:
-        """Wait until the handler ends or is paused, and return or raise as a direct call of it would.
+    async def _run(self) -> None:
+        current_guard.set(self.leased)
+        self.lease.task = asyncio.current_task()
+        try:
+            self._outcome = await self._invocation.run()
+        finally:
+            self.lease.end()
+            # Break the references between this object and the handler.
+            runtime, self._invocation.runtime = self._invocation.runtime, None
+            self.leased.resident = self._written = None
+            if runtime is not None and self._has_waited:
+                release_journal(runtime)
+            self._changed.set()
 
-        Args:
-            leased: the engine wrapper of the claim's task, which takes over the state of the handler's.
-        """
+    async def follow(self) -> Outcome:
+        """Wait until the handler ends or is paused, and return the outcome of its run under this lease."""
         changed = self._changed
         while not changed.is_set():
             try:
@@ -141,40 +127,12 @@ class Resident:
             except asyncio.CancelledError:
                 self.task.cancel()
         if not self.task.done():
-            leased.gone = True
-            raise ExecutionSuspendedInterrupt
-        own = self.leased
-        leased.gone, leased.held_back, leased.has_begun = own.gone, own.held_back, own.has_begun
-        leased.failure_step, own.gone = own.failure_step, True
-        return self._take_outcome()
-
-    def _take_outcome(self) -> Command[Any]:
-        """Return or raise the ended handler's outcome.
-
-        No reference to an exception is kept: its traceback would keep the handler's variables in memory until
-        the next full garbage collection.
-        """
-        try:
-            if isinstance(self._outcome, BaseException):
-                raise self._outcome
-            if self._outcome is None:  # The task was cancelled before it started.
-                raise asyncio.CancelledError
-            return self._outcome
-        finally:
-            self._outcome = None
-
-    def attach(self, runtime: Runtime) -> None:
-        """Make the handler's waits offer it to the cache whenever they release the lease."""
-        self._attached = runtime
-        runtime.leased.resident = self
-
-    def _detach(self) -> None:
-        """Break the references between this object and the handler, which has ended."""
-        runtime, self._attached, self._written = self._attached, None, None
-        self.lease.has_ended = True
-        self.leased.resident = None
-        if runtime is not None and self._has_waited:
-            release_journal(runtime)
+            return Released()
+        self.task.result()  # It raises if the task was cancelled from outside, or before it started.
+        # Keep no failure: its traceback would keep the handler's variables in memory.
+        outcome, self._outcome = self._outcome, None
+        assert outcome is not None
+        return outcome
 
     def note_entry(self, entry: JournalEntry) -> None:
         """Keep an entry that the handler has written, or that has ended one of its waits."""
@@ -194,7 +152,7 @@ class Resident:
 
     def keep(self) -> bool:
         """Pause the handler, which has just released its lease, and return whether it was paused."""
-        runtime = self._attached
+        runtime = self._invocation.runtime
         if runtime is None or self._written is None or not self.lease.is_cached:
             return False
         paused = PausedRun.of(runtime, may_hold_resources=bool(self.handler.resident))
@@ -207,7 +165,7 @@ class Resident:
             return True
         self._has_waited = True
         # A renewal that is still in flight will be refused, which must not cancel the handler.
-        self.lease.has_ended = True
+        self.lease.task = None
         self._changed.set()
         return True
 
@@ -216,19 +174,10 @@ class Resident:
         paused, self._paused = self._paused, None
         if paused is not None:
             paused.interrupt()
-            self.task.add_done_callback(self._log_outcome)
-
-    def _log_outcome(self, _: object) -> None:
-        outcome, self._outcome = self._outcome, None
-        if isinstance(outcome, BaseException):
-            warn_of_swallowed_interrupt(self.lease.claim, outcome)
-            clear_frames(outcome.__traceback__)
-        elif outcome is not None:
-            warn_of_swallowed_interrupt(self.lease.claim, None)
 
     def is_continued_by(self, claim: ClaimedWork, instance_id: str) -> bool:
         """Return whether a claim directly follows the handler's lease, and is otherwise unchanged."""
-        last = self.lease.claim
+        last, runtime = self.lease.claim, self._invocation.runtime
         # The epoch alone is not enough: after a failover has lost this worker's lease, another worker gets a
         # lease with the same epoch.
         is_next = claim.lease_epoch == last.lease_epoch + 1 and claim.cached_by == instance_id
@@ -245,12 +194,12 @@ class Resident:
             resumed=last.resumed,
             journal=last.journal,
             notes=last.notes,
-            tags=last.tags if self._attached and self._attached.tags == claim.tags else claim.tags,
+            tags=last.tags if runtime and runtime.tags == claim.tags else claim.tags,
             has_compensations=last.has_compensations,
         )
 
     async def resume(
-        self, lease: HeldLease, leased: LeasedEngine, slot: Slot, enter_span: Callable[[], object] | None
+        self, lease: Lease, leased: LeasedEngine, slot: Slot, enter_span: Callable[[], object] | None
     ) -> bool:
         """Continue the paused handler under a new lease, and return whether that was possible.
 
@@ -266,7 +215,7 @@ class Resident:
             return False
         self._paused, self._changed = None, asyncio.Event()
         self._written, self._written_size = [], 0
-        self.lease, lease.run, lease.is_cached = lease, self.task, True
+        self.lease, lease.task, lease.is_cached = lease, self.task, True
         if enter_span is not None:
             for context in paused.contexts:
                 context.run(enter_span)

@@ -11,7 +11,7 @@ from flowfabric import errors
 
 if TYPE_CHECKING:
     from flowfabric.engine.interface import AnyEngine
-    from flowfabric.worker.heartbeat import HeldLease
+    from flowfabric.task.leases.lease import Lease
 
 log = logging.getLogger("flowfabric.worker")
 
@@ -19,7 +19,7 @@ POLL_S: Final = 0.02
 """The interval between checks for whether a stopped handler's threads have ended."""
 
 
-async def report_when_stopped(engine: AnyEngine, namespace: str, lease: HeldLease, period_s: float) -> None:
+async def report_when_stopped(engine: AnyEngine, namespace: str, lease: Lease, period_s: float) -> None:
     """Keep an execution's quota slot occupied until all of its handler's threads have ended, then release it.
 
     Args:

@@ -114,6 +114,6 @@ def _describe_blocker(loop: asyncio.AbstractEventLoop, thread_id: int, heartbeat
     lines = traceback.extract_stack(frame)[-FRAMES_SHOWN:]
     location = " > ".join(f"{line.name} ({line.filename}:{line.lineno})" for line in lines)
     for lease in heartbeat.held():
-        if lease.run is task and task is not None:
+        if lease.task is task and task is not None:
             return f"the handler {lease.claim.execution_kind!r} of {lease.claim.execution_id}, at {location},"
     return f"{'code' if task is None else task.get_name()} at {location}"

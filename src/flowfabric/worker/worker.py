@@ -30,9 +30,10 @@ from flowfabric.engine.claims.scopes import QueueMatcher
 from flowfabric.engine.event_loop import running_loop
 from flowfabric.engine.ids import new_uuid4
 from flowfabric.engine.notifications.topics import claimable_topic
+from flowfabric.task.leases.lease import Lease, Stop
 from flowfabric.task.leases.outages import Outage
 from flowfabric.util import constants
-from flowfabric.worker.heartbeat import Heartbeat, HeldLease, Stop
+from flowfabric.worker.heartbeat import Heartbeat
 from flowfabric.worker.isolation import isolation_here
 from flowfabric.worker.registration import Registration, release_of
 from flowfabric.worker.residents import CacheLimits
@@ -67,7 +68,7 @@ NO_KINDS: Final = frozenset({" "})
 
 The set holds a placeholder that matches no kind, because an empty set would match every kind.
 """
-GIVE_BACK_S: Final = 1.0
+HAND_OVER_S: Final = 1.0
 """How long stopped handlers may take to exit before the worker abandons them."""
 
 
@@ -189,7 +190,7 @@ class Worker:
                 idle_s=self.options.resident_idle_s,
             ),
         )
-        self._running: dict[asyncio.Task[Any], tuple[HeldLease, Slot]] = {}
+        self._running: dict[asyncio.Task[Any], tuple[Lease, Slot]] = {}
         self._reporting: set[asyncio.Task[None]] = set()
         """The asyncio tasks that release stopped handlers' quota slots once their threads have ended."""
         self._slots = Slots(self.options.concurrency, self._wake_up)
@@ -242,7 +243,7 @@ class Worker:
                 self._loop.call_soon_threadsafe(self._begin_shutdown)
 
     @property
-    def leases(self) -> list[HeldLease]:
+    def leases(self) -> list[Lease]:
         """The leases that the worker currently holds."""
         return self._heartbeat.held()
 
@@ -264,7 +265,7 @@ class Worker:
         self._watchdog.stop()
         self._runner.stop()
         for lease in self.leases:
-            lease.is_abandoned = True
+            lease.note_stop(Stop.CRASH)
             self._heartbeat.let_go(lease)
             isolation_here().end(lease)
 
@@ -305,7 +306,7 @@ class Worker:
                 await self._drain(changes)
         finally:
             try:
-                await self._give_back()
+                await self._hand_over()
                 registration.cancel()
                 await self._registration.leave()
             finally:
@@ -355,7 +356,7 @@ class Worker:
         runs_max = RUNS_PER_SLOT * self.options.concurrency + self._slots.lent
         return min(self._slots.free, runs_max - len(self._running))
 
-    async def _claim(self, limit: int) -> list[HeldLease]:
+    async def _claim(self, limit: int) -> list[Lease]:
         """Claim up to ``limit`` executions, retrying until the store responds or a fatal error occurs.
 
         Overdue leases are renewed first. Otherwise, a worker whose process was paused could claim the
@@ -399,7 +400,7 @@ class Worker:
             return not error.from_transport
         return isinstance(error, errors.StoreReplaced)
 
-    def _start(self, leases: list[HeldLease]) -> None:
+    def _start(self, leases: list[Lease]) -> None:
         """Start the handlers of newly claimed executions.
 
         Executions claimed during shutdown return to the queue without being started.
@@ -407,7 +408,7 @@ class Worker:
         is_stopping = self._stopping.is_set()
         for lease in leases:
             if is_stopping:
-                lease.stop(Stop.GIVE_BACK)
+                lease.stop(Stop.HAND_OVER)
             slot = self._slots.take()
             task = self._runner.run(lease, slot)
             self._running[task] = lease, slot
@@ -415,11 +416,10 @@ class Worker:
 
     def _finished(self, task: asyncio.Task[Any]) -> None:
         lease, slot = self._running.pop(task)
-        # The task's context refers to the lease, so this reference would leave both to the garbage collector.
-        lease.run = None
+        # The runner may not have ended the lease and left the slot: the task may have been cancelled before
+        # it started, or frozen by a simulation.
+        lease.end()
         self._heartbeat.let_go(lease)
-        # Release the slot in case the runner did not: the task may have been cancelled before it started, or
-        # frozen by a simulation.
         slot.leave()
         self._wake_up()
         if lease.may_hold_quota_slot and not task.cancelled():
@@ -441,13 +441,13 @@ class Worker:
         while self._running and not self._at_once and loop.time() < deadline:
             await changes.wait((deadline - loop.time()) * 1_000)
 
-    async def _give_back(self) -> None:
+    async def _hand_over(self) -> None:
         """Interrupt the handlers that are still running, and return their executions to the queue."""
         for lease in self._heartbeat.held():
-            lease.stop(Stop.GIVE_BACK)
+            lease.stop(Stop.HAND_OVER)
         self._runner.cache.close()
         if ending := {*self._running, *self._runner.cache.evicted}:
-            await asyncio.wait(ending, timeout=GIVE_BACK_S)
+            await asyncio.wait(ending, timeout=HAND_OVER_S)
         for task in self._running:
             log.warning(
                 "%s did not end when it was stopped; it is left behind, and the worker is shutting down "
@@ -455,7 +455,7 @@ class Worker:
                 task.get_name(),
             )
         if self._reporting:
-            await asyncio.wait(self._reporting, timeout=GIVE_BACK_S)
+            await asyncio.wait(self._reporting, timeout=HAND_OVER_S)
 
     def _make_claim_args(self) -> ClaimBatchArgs:
         options = self.options

@@ -29,7 +29,7 @@ from flowfabric.contracts.limits import RESULT_BYTES_MAX
 from flowfabric.contracts.signals import SendSignalArgs
 from flowfabric.task.calls.run_calls import JournalledCalls
 from flowfabric.testing import crash_at_each_step, simulate
-from flowfabric.worker import runner
+from flowfabric.worker import invocation
 from tests.simulations import HttpSimulation, everywhere, exact_instants, on
 from tests.worker.stage import settled, working
 
@@ -679,7 +679,7 @@ async def test_an_async_handler_may_block_its_loop_with_a_call(ff):
 def old_release(monkeypatch):
     """Until this is undone, workers begin journals of format 2, without entries for calls to other runs."""
     monkeypatch.setattr("flowfabric.core.journal_formats.JOURNAL_FORMAT", 2)
-    monkeypatch.setattr(runner, "JournalledCalls", lambda _: None)
+    monkeypatch.setattr(invocation, "JournalledCalls", lambda _: None)
     return monkeypatch
 
 
@@ -694,7 +694,7 @@ async def test_an_execution_of_an_earlier_release_goes_on_and_rolls_back(ff, sim
 
     run = await start(ff, body)
     await sim.advance(2 * HOUR)
-    old_release.setattr(runner, "JournalledCalls", JournalledCalls)
+    old_release.setattr(invocation, "JournalledCalls", JournalledCalls)
     if end == "cancelled":
         await run.cancel()
     view = await run.wait()

@@ -92,7 +92,7 @@ def _quiet_handlers() -> Iterator[None]:
     """Redirect the handlers' output to standard error, and suppress the worker's log of outcomes."""
 
     def is_not_from_runner(record: logging.LogRecord) -> bool:
-        return record.module != "runner"
+        return record.module not in ("invocation", "outcomes", "runner")
 
     log = logging.getLogger("flowfabric.worker")
     log.addFilter(is_not_from_runner)

@@ -296,7 +296,7 @@ class Group:
             except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 - the error is the member's outcome
                 # If the handler is being suspended, its waits are cancelled. That is not a failure of the
                 # branch.
-                self._runtime.leased.require()
+                self._runtime.leased.lease.require_write()
                 if counts and not self._is_decided:
                     self._failures[index] = error
             else:

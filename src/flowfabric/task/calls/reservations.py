@@ -32,6 +32,7 @@ from flowfabric.reruns.branches import current_branch, current_caller, current_t
 from flowfabric.task.journal.entries import companion_key, label_of
 from flowfabric.task.journal.reserved_blocks import enclosing_reservations
 from flowfabric.task.journal.step_values import step_bytes
+from flowfabric.task.leases.lease import Phase
 from flowfabric.util.arguments import amounts as checked_amounts
 from flowfabric.util.arguments import refusal, require
 
@@ -255,12 +256,14 @@ class ReserveBlock:
         """Settle the reservation, unless the handler is suspending and a re-run will re-enter the block."""
         self.is_open = False
         leased = self._runtime.leased
-        is_cut_off = has_raised and (leased.is_ending() or bool(self._journal.compensations.replaying()))
-        comes_back = leased.lease.is_given_up or leased.held_back is not None
+        is_cut_off = has_raised and (
+            leased.lease.is_interrupted or bool(self._journal.compensations.replaying())
+        )
+        comes_back = leased.lease.phase in (Phase.SUSPENDED, Phase.HELD_BACK)
         async with self._journal.unjournalled("settle"):
             if is_cut_off and comes_back and self._is_stored:
                 return
-            if is_cut_off and leased.is_ending() and self._has_steps:
+            if is_cut_off and leased.lease.is_interrupted and self._has_steps:
                 leaving = self._stop()
             else:
                 cost = self._spent if has_raised and not is_cut_off else {**self._amounts, **self._spent}
@@ -280,7 +283,7 @@ class ReserveBlock:
 
     async def _count(self, cost: Amounts, *, has_raised: bool, is_cut_off: bool) -> None:
         """Charge the part of the ``reserve`` block's cost that no earlier run has charged."""
-        may_reserve = not (is_cut_off or self._runtime.leased.is_ending())
+        may_reserve = not (is_cut_off or self._runtime.leased.lease.is_interrupted)
         is_stored, has_raised_before = self._is_stored, self._states and self._states[-1].has_raised
         if self._has_steps:
             more = self._uncounted(cost)

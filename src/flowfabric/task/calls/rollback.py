@@ -93,7 +93,7 @@ async def roll_back(runtime: Runtime, handler: Callable[[], Any], *, is_async: b
     compensations = journal.compensations
     assert compensations.undoing is not None
     ending = await _replay(runtime, functools.partial(_call, handler, in_thread=not is_async))
-    runtime.leased.require()
+    runtime.leased.lease.require_write()
     missing: list[JournalKey] = [
         journal_key
         for journal_key in sorted(compensations.registered - compensations.found.keys())

@@ -172,9 +172,12 @@ class JournalledCalls:
     def _is_left_behind(self) -> bool:
         """Return whether the caller is an asyncio task that has outlived the handler run.
 
-        Such a task may be a background service that the whole process depends on.
+        Such a task may be a background service that the whole process depends on. A task that the run has
+        cancelled is not one; see ``reruns.unwinding``.
         """
         run, branch = self._runtime.run, self._journal.branch()
+        if run.has_ended_tasks and not branch.is_shared and not run.is_left_behind(branch):
+            return False
         return run.is_over and not branch.is_member and run.is_branch(branch.caller)
 
     async def wait_at(
@@ -317,9 +320,13 @@ class JournalledCalls:
             parts = dict(enumerate(range(0, len(data), PART_BYTES), journal.count(journal_key, PART)))
             for ordinal, offset in parts.items():
                 piece = data[offset : offset + PART_BYTES]
-                await journal.record_result(companion_key(journal_key, PART, ordinal), piece, bytes)
+                await journal.record_result(
+                    companion_key(journal_key, PART, ordinal), piece, bytes, is_finished_work=True
+                )
             recorded = Recorded(ended_at=ended_at, parts=tuple(parts))
-        await journal.record_result(journal_key, msgspec.msgpack.encode(recorded), bytes, **fields)
+        await journal.record_result(
+            journal_key, msgspec.msgpack.encode(recorded), bytes, is_finished_work=True, **fields
+        )
 
     def _read(self, entry: JournalEntry, returns: Any) -> tuple[Any, int | None]:
         """Return a recorded value, and the time at which the awaited run ended."""
@@ -361,7 +368,7 @@ class RepeatableSender(Sender):
         return self._send(command, namespace or self.namespace, f"{self.uuid()}-{self._count}")
 
     async def _send(self, command: Command[T], namespace: str, request_id: str) -> T:
-        engine, was_ending = self.engine(), self._leased.is_ending()
+        engine, was_ending = self.engine(), self._leased.lease.is_interrupted
         try:
             return await self._leased.persist(
                 lambda same_id: engine.execute(command, request_id=same_id, namespace=namespace), request_id

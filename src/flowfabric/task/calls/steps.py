@@ -102,7 +102,7 @@ async def run_step(
         tries = Tries(runtime, call, journal_key, options, invoke)
         value = await tries.until_success(function)
 
-        # Record
+        # Record. An async function that returns although it was cancelled may have cut its work short.
         if is_mutable and fingerprint_of(journal_key[0], function)[0] != fingerprint:
             # The function mutated its arguments. A re-run skips the function and may see other argument
             # values, so no fingerprint is stored.
@@ -111,6 +111,7 @@ async def run_step(
             journal_key,
             None if is_compensation else value,
             returns,
+            is_finished_work=invoke is not None or not call.is_cancel_requested,
             took_ms=None if is_bookkeeping else tries.took_ms,
             compensation=CompensationState.DONE if is_compensation else None,
             fingerprint=fingerprint,

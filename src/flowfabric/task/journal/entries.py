@@ -14,6 +14,7 @@ from flowfabric.contracts.journal import (
 )
 from flowfabric.reruns.branches import journal_name, recording
 from flowfabric.task.journal.step_values import coded_step_bytes, step_bytes, step_value
+from flowfabric.task.leases.lease import Stop
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -131,14 +132,17 @@ class Entries:
             packed = await coded_step_bytes(self.leased, journal_key[0], value, returns)
         return await self.record_bytes(journal_key, packed, **fields)
 
-    async def record_bytes(self, journal_key: JournalKey, value: bytes, **fields: Any) -> JournalEntry:
-        """Record a value that is already encoded."""
+    async def record_bytes(
+        self, journal_key: JournalKey, value: bytes, *, is_finished_work: bool = False, **fields: Any
+    ) -> JournalEntry:
+        """Record a value that is already encoded. See ``Lease.require_write`` for ``is_finished_work``."""
         command = RecordStepArgs(
             **self.work, name=journal_key[0], ordinal=journal_key[1], value=value, **fields
         )
         with recording():
-            recorded = await self.leased.execute(command)
-        self.leased.lease.must_stop |= recorded.must_stop
+            recorded = await self.leased.execute(command, is_finished_work=is_finished_work)
+        if recorded.must_stop:
+            self.leased.lease.note_stop(Stop.ROLLBACK)
         return self._note(recorded.entry)
 
     async def record_note(self, journal_key: JournalKey, value: Any = None, **fields: Any) -> None:

@@ -100,11 +100,7 @@ class GateLog:
     @property
     def is_ending(self) -> bool:
         """Whether the handler is being stopped."""
-        leased = self._entries.leased
-        lease = leased.lease
-        return (
-            leased.gone or lease.is_stopped or lease.must_stop or lease.is_abandoned or self.gate.run.is_over
-        )
+        return self._entries.leased.lease.is_interrupted or self.gate.run.is_over
 
     @property
     def now_ms(self) -> int:

@@ -25,7 +25,8 @@ from flowfabric.reruns.awaits import Join
 from flowfabric.reruns.branches import UNORDERED, Branch, Member, Try, active_branch, journal_name
 from flowfabric.reruns.calls import Call, current_call, engine_code, next_tick, shortened
 from flowfabric.reruns.gate import Gate
-from flowfabric.reruns.interrupts import Interrupt, LeaseLostInterrupt
+from flowfabric.reruns.interrupts import Interrupt
+from flowfabric.reruns.unwinding import note_interrupt
 from flowfabric.task.journal.compensations import Compensations, park
 from flowfabric.task.journal.entries import FAILED, RETRIED, Entries, JournalKey, companion_key, label_of
 from flowfabric.task.journal.exceptions import StepFailure, error_of, failure_of
@@ -34,6 +35,7 @@ from flowfabric.task.journal.gate_log import GateLog
 from flowfabric.task.journal.reserved_blocks import reservations_around
 from flowfabric.task.journal.signals import WAIT_ORDINAL_STRIDE
 from flowfabric.task.journal.versions import JournalGuard
+from flowfabric.task.leases.lease import Phase
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -61,8 +63,6 @@ class Journal(Entries):
         release: an id of the code and the handler's version.
         root_log: the stored event order of the handler's code outside steps.
         logs: ``root_log``, and the stored event order of each running step that has made calls of its own.
-        leaving: a lock that is held while the lease is being released, since a call that started during the
-            release would not be recorded.
     """
 
     def __init__(
@@ -86,7 +86,6 @@ class Journal(Entries):
         self.ordinals: dict[str, int] = {}
         self.guard = JournalGuard(self, entries, self.ordinals, version=code.version)
         self.compensations = Compensations(entries, is_rollback=claim.rollback is not None)
-        self.leaving = asyncio.Lock()
         self.logs: dict[Gate, GateLog] = {}
         self._broken_hooks = code.broken_hooks
         self._series = f"{claim.execution_id}/{claim.replay_count}/{claim.retry_count}"
@@ -106,7 +105,7 @@ class Journal(Entries):
 
     def move_to(self, lease: Lease, new_entries: Sequence[JournalEntry]) -> None:
         """Continue under the execution's next lease, with the entries that were recorded meanwhile."""
-        self.leased.lease, self.leased.gone = lease, False
+        self.leased.lease = lease
         self._adopt_claim()
         self.claimed_at = self.now_ms
         self.recorded.update(((entry.name, entry.ordinal), entry) for entry in new_entries)
@@ -170,7 +169,8 @@ class Journal(Entries):
             name = f"{name} {alike}"
         full_name = journal_name(branch.path, name)
         ordinal = self.ordinals.get(full_name, 0)
-        if ordinal and not alike and (not is_in_order or full_name in self._used_once):
+        is_ambiguous = ordinal and not alike and (not is_in_order or full_name in self._used_once)
+        if is_ambiguous and self.leased.lease.is_open:  # Otherwise the lease refuses the call.
             raise errors.JournalMismatch(
                 f"{name!r} is used in several threads or callbacks, and the next run of the handler may "
                 "reach them in a different order. Give each use a name of its own, or use task.map.",
@@ -229,7 +229,7 @@ class Journal(Entries):
         have been stored.
 
         Raises:
-            LeaseLostInterrupt: the handler has ended, or another worker is running the execution.
+            LeaseLostInterrupt: the lease admits no new call; see ``Lease.require_call``.
             HeldBackInterrupt: the code does not match the journal.
             CancelledError: this branch has lost a race, or the execution is being rolled back.
         """
@@ -254,26 +254,23 @@ class Journal(Entries):
         if self.run.awaiting_others or self.run.has_lent:
             await self.run.keep_slot()
         self.require_unstopped(branch)
-        if self.leased.lease.must_stop:
-            raise asyncio.CancelledError
-        if self.run.is_over:
-            raise LeaseLostInterrupt("this call was made after the handler had ended")
+        self.leased.lease.require_call()
 
     def require_unstopped(self, branch: Branch) -> None:
         """Raise if the lease is gone or the branch was stopped, for example because it lost a race."""
-        self.leased.require()
+        self.leased.lease.require_write()
         if branch.scopes and branch.is_stopped:
             raise asyncio.CancelledError
 
     async def save(self, log: GateLog | None) -> None:
         """Store the events delivered so far in the journal. Raise if the lease is released meanwhile."""
         while True:
-            if self.leaving.locked():
-                async with self.leaving:
-                    self.leased.require()
+            if self.leased.lease.phase is Phase.RELEASING:
+                await self.leased.lease.until_release_is_answered()
+                self.leased.lease.require_write()
             if log is not None and not log.is_saved:
                 await log.save()
-            if not self.leaving.locked():
+            if self.leased.lease.phase is not Phase.RELEASING:
                 return
 
     async def _require_fit(self, call: JournalCall, gate: Gate, *, is_wait: bool) -> None:
@@ -319,7 +316,7 @@ class Journal(Entries):
 
         This method is called after the handler, or a try of a step, has raised an exception.
         """
-        if not self.leased.is_ending():
+        if not self.leased.lease.is_interrupted:
             with engine_code():
                 await log.end_attempt(reasons_of(error, self._origins))
 
@@ -408,6 +405,8 @@ class JournalCall(Call):
         with suppress(ValueError):  # the garbage collector may close a coroutine in another context
             current_call.reset(self._token)
         try:
+            if isinstance(error, (Interrupt, asyncio.CancelledError)):
+                self._note_unwinding(error)
             if isinstance(error, (Interrupt, GeneratorExit)):
                 return
             self.error = error
@@ -428,9 +427,14 @@ class JournalCall(Call):
             journal.note_origin(raised, self._journal_key[0])
         if raised is not error:
             assert raised is not None
+            self._note_unwinding(raised)
             raise raised
         if not self.is_delivered:
             self._report_failure()
+
+    def _note_unwinding(self, error: BaseException) -> None:
+        if isinstance(error, Interrupt) or self._journal.leased.lease.is_continued_later:
+            note_interrupt(self.branch, error)
 
     def deliver(self) -> None:
         """Let the call return to its caller.

@@ -40,6 +40,7 @@ from flowfabric.reruns.branches import Member, Try, current_scopes
 from flowfabric.reruns.calls import ENGINE, SLEEP, Timer, current_call
 from flowfabric.reruns.interrupts import ExecutionSuspendedInterrupt, Interrupt
 from flowfabric.task.journal.journal import JournalCall, waits_label
+from flowfabric.task.leases.lease import Phase
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
@@ -245,7 +246,7 @@ class Waits:
         Raises:
             Interrupt: the lease was released or lost.
         """
-        self._leased.require()
+        self._leased.lease.require_write()
         waits = list(self._waits)
         if not waits or waits != self.pending():
             return 0.0
@@ -261,7 +262,7 @@ class Waits:
         instants += await self._record_timers()
         if self._stayed_at > -math.inf and instants and min(instants) <= await self._journal.now():
             return await self._stay(waits, POLL_S_MIN)
-        async with self._journal.leaving, self._leased.lease.leaving():
+        async with self._leased.lease.releasing():
             is_saved = all(gate_log.is_saved for gate_log in self._journal.logs.values())
             if waits != self.pending() or not is_saved or self._patience_s() > 0:
                 return 0.0
@@ -285,7 +286,7 @@ class Waits:
                     )
                 )
             self._is_kept = self._leased.resident is not None and self._leased.resident.keep()
-            self._leased.gone = self._leased.lease.is_given_up = True
+            self._leased.lease.suspend()
             raise ExecutionSuspendedInterrupt
 
     async def _stay(self, waits: list[Wait], patience_s: float) -> float:
@@ -484,7 +485,6 @@ class Waits:
 
     def leave(self) -> None:
         """Stop the handler, because its execution is now suspended or owned by another worker."""
-        self._leased.gone = True
         for wait in self._waits:
             if wait.over.done():
                 continue
@@ -492,7 +492,8 @@ class Waits:
                 wait.over.cancel()
             else:
                 wait.over.set_exception(ExecutionSuspendedInterrupt())
-        self._run.leave()
+        if self._leased.lease.phase is not Phase.HANDING_OVER:  # Otherwise it is unwinding already.
+            self._run.leave(ExecutionSuspendedInterrupt())
         for gate in list(self._journal.logs):
             gate.close()
 

@@ -1,12 +1,10 @@
-"""A worker's lease on one execution, and the engine commands sent under that lease.
+"""The engine commands that a handler run sends under its lease.
 
 - A store outage never raises an error in the handler. The handler's calls wait instead; see
   ``engine.outages``.
 - If a single call keeps failing while lease renewals succeed, the execution is held back. This does not count
   as a retry.
 - The handler is stopped when the store refuses a command because another worker owns the execution.
-- A handler is never stopped on the basis of the local clock alone. If the lease may have expired while the
-  process was paused, the worker checks with the store before it starts new work.
 """
 
 from __future__ import annotations
@@ -22,8 +20,8 @@ from flowfabric.codec import Undecodable, Unencodable, require_decoded
 from flowfabric.contracts.reads import ServerTimeArgs
 from flowfabric.engine.operations.registry import unwrap
 from flowfabric.engine.outages import is_outage, may_pass
-from flowfabric.reruns.interrupts import HeldBackInterrupt, LeaseLostInterrupt
-from flowfabric.task.leases.lease import Lease, is_overdue
+from flowfabric.reruns.interrupts import LeaseLostInterrupt
+from flowfabric.task.leases.lease import Lease, Phase, Stop
 from flowfabric.task.leases.logs import LogBuffer
 
 if TYPE_CHECKING:
@@ -50,6 +48,9 @@ LEASE_LOST: Final = (
 )
 """The errors that indicate a lost lease. ``StoreReplaced`` means that the store itself is gone."""
 
+PATIENCE_S: Final = 60.0
+"""How long a call may keep failing with a non-transient error while lease renewals succeed."""
+
 CODEC_PAUSE_S: Final = 0.05
 CODEC_PAUSE_S_MAX: Final = 5.0
 
@@ -73,9 +74,7 @@ class LeasedEngine:
     """A wrapper that sends one handler run's engine commands under its lease, and retries them in outages.
 
     Attributes:
-        gone: whether the lease is lost or released. After that, no command that requires the lease is sent.
-        held_back: the reason why this version of the code cannot continue, or None.
-        has_begun: False if the handler could not be called at all and its journal is empty.
+        engine: the engine.
         sent: the types of the commands that were passed to ``execute``.
         namespace: the execution's namespace.
         lease: the lease under which commands are sent.
@@ -88,15 +87,6 @@ class LeasedEngine:
     resident: Residence | None = None
 
     def __init__(self, engine: AnyEngine, namespace: str, lease: Lease, outage: Outage) -> None:
-        self.gone = False
-        self.failure_step = ""
-        """The name of the step whose error ended the handler, if any."""
-        self.unreached_steps = ""
-        """A description of the recorded steps that the handler did not reach before it returned."""
-        self.new_state: tuple[bytes | None, str | None] | None = None
-        """The encoded state that the handler has set for its lock, or None if it has set none."""
-        self.held_back: str | None = None
-        self.has_begun = True
         self.sent: set[type] = set()
         self.namespace = namespace
         self.lease = lease
@@ -104,19 +94,19 @@ class LeasedEngine:
         self._outage = outage
         self.notifier = engine.notifier
 
-    async def execute(self, command: Command[R]) -> R:
-        """Execute a command under the lease, retrying it during an outage.
+    async def execute(self, command: Command[R], *, is_finished_work: bool = False) -> R:
+        """Execute a command under the lease, retrying it during an outage; see ``Lease.require_write``.
 
         Raises:
             LeaseLostInterrupt: the lease is gone, so the handler may not continue.
             FlowFabricError: the engine refused the command for another reason.
         """
-        self.require()
+        self.lease.require_write(is_finished_work=is_finished_work)
         self.sent.add(type(command))
         try:
             return await self._outage.outlast(self._sender_of(command), self._should_repeat_fenced)
         except LEASE_LOST as error:
-            self.gone = self.lease.must_stop = True
+            self.lease.note_stop(Stop.LOST)
             raise LeaseLostInterrupt(str(error)) from error
 
     @property
@@ -143,7 +133,7 @@ class LeasedEngine:
             except Unencodable:
                 raise
             except Exception as error:
-                if self.gone or self._was_stopped():
+                if self.lease.is_interrupted:
                     raise LeaseLostInterrupt(
                         "the handler was stopped while its codec kept failing"
                     ) from error
@@ -163,7 +153,7 @@ class LeasedEngine:
         """Execute a command that needs no lease. The command is not retried once the handler is ending."""
         return await self.persist(self._sender_of(command))
 
-    async def report(self, command: Command[R], is_lost: Callable[[], bool]) -> R:
+    async def report(self, command: Command[R]) -> R:
         """Send a finished handler's outcome, retrying until the store answers or the lease is lost.
 
         Raises:
@@ -171,7 +161,7 @@ class LeasedEngine:
         """
 
         def should_repeat(error: Exception, since: float) -> bool:
-            if not _is_fenced_outage(error) or is_lost():
+            if not _is_fenced_outage(error) or self.lease.is_refused:
                 return False
             self._hold_back_if_alone(error, since)
             return True
@@ -184,7 +174,11 @@ class LeasedEngine:
         A handler that has given up its lease is only unwinding, and runs the same code again later.
         """
         lease, is_own = self.lease, str(record.name).partition(".")[0] == "flowfabric"
-        if self.stores_logs and record.levelno >= logging.INFO and not (is_own or lease.is_given_up):
+        if (
+            self.stores_logs
+            and record.levelno >= logging.INFO
+            and not (is_own or lease.phase is Phase.SUSPENDED)
+        ):
             self._log_buffer().add(record, branch, step)
 
     def note_try(self, path: str) -> None:
@@ -202,7 +196,11 @@ class LeasedEngine:
     async def flush_logs(self) -> None:
         """Send the log records that no commit has taken along. They are lost if the store is unreachable."""
         lease = self.lease
-        while lease.logs and not lease.is_abandoned and (command := lease.logs.command(held_for_s=0)):
+        while (
+            lease.logs
+            and lease.stop_reason is not Stop.CRASH
+            and (command := lease.logs.command(held_for_s=0))
+        ):
             try:
                 await self.engine.execute(command, namespace=self.namespace)
             except errors.FlowFabricError:
@@ -216,7 +214,7 @@ class LeasedEngine:
 
     def covers(self, engine: object) -> bool:
         """Return whether this handler retries calls to ``engine`` in an outage; see ``OutageGuard``."""
-        return engine is self.engine and (not self.gone or self._was_stopped())
+        return engine is self.engine and (self.lease.is_open or self.lease.stop_reason is not None)
 
     def repeat(self, send: Callable[[str], Awaitable[R]]) -> Awaitable[R]:
         """Retry a call until the store's outage is over.
@@ -228,13 +226,13 @@ class LeasedEngine:
         """
 
         def should_repeat(error: Exception, since: float) -> bool:
-            if is_outage(error) and self._was_stopped():
+            if is_outage(error) and self.lease.stop_reason is not None:
                 raise LeaseLostInterrupt("the handler was stopped during a store outage") from error
             if not is_outage(error) or not self._should_repeat(error, since):
                 return False
             # The timeout may be caused by a database lock that the handler itself holds, in a transaction
             # that stays open until the handler is interrupted.
-            if isinstance(error, errors.StoreTimeout) and is_overdue(since, time.monotonic()):
+            if isinstance(error, errors.StoreTimeout) and time.monotonic() - since >= PATIENCE_S:
                 self.hold_back(
                     "one of its calls keeps failing, possibly because the handler itself holds a database "
                     f"lock that the call needs: {error}"
@@ -250,9 +248,6 @@ class LeasedEngine:
         """
         return self._outage.outlast(send, self._should_repeat, request_id)
 
-    def _was_stopped(self) -> bool:
-        return self.lease.must_stop or self.lease.is_stopped
-
     def _sender_of(self, command: Command[R]) -> Callable[[str], Awaitable[R]]:
         def send(request_id: str) -> Awaitable[R]:
             lease = self.lease
@@ -264,15 +259,15 @@ class LeasedEngine:
 
     async def _send_with_reports(self, command: Command[R], request_id: str, lease: Lease) -> R:
         """Send a command in one batch with the unsent log records, and the end of reported steps."""
-        is_last, logs, appending = lease.has_ended or lease.is_leaving, lease.logs, None
+        is_last, logs, appending = lease.phase is Phase.RELEASING or not lease.is_open, lease.logs, None
         if logs and (is_last or not self._is_sending_logs):
             appending = logs.command(held_for_s=0 if is_last else math.inf)
             while is_last and appending is not None and not logs.is_last(appending):
                 [result] = await self.engine.execute_many([appending], namespace=self.namespace)
-                lease.settle_logs(appending, result)
+                logs.settle(appending, result)
                 appending = None if isinstance(result, Exception) else logs.command(held_for_s=0)
         batch: list[Command[Any]] = [] if appending is None else [appending]
-        if lease.has_outdated_steps and not lease.has_ended:
+        if lease.has_outdated_steps:
             batch.append(lease.renewal())
         request_ids = [*(None for _ in batch), request_id]
         self._is_sending_logs |= appending is not None
@@ -282,13 +277,13 @@ class LeasedEngine:
             )
         finally:
             self._is_sending_logs &= appending is None
-        if appending is not None:
-            lease.settle_logs(appending, results[0])
+        if logs is not None and appending is not None:
+            logs.settle(appending, results[0])
         outcome: R = unwrap(results[-1])
         return outcome
 
     def _should_repeat(self, error: Exception, since: float) -> bool:
-        if not may_pass(error) or self.is_ending():
+        if not may_pass(error) or self.lease.is_interrupted:
             return False
         self._hold_back_if_alone(error, since)
         return True
@@ -296,20 +291,18 @@ class LeasedEngine:
     def _should_repeat_fenced(self, error: Exception, since: float) -> bool:
         if not _is_fenced_outage(error):
             return False
-        self.require()
+        self.lease.require_write(is_finished_work=True)
         self._hold_back_if_alone(error, since)
         return True
 
     def _hold_back_if_alone(self, error: Exception, since: float) -> None:
-        if self.lease.fails_alone(error, since):
+        """Hold the execution back if a call has failed since ``since``, although later renewals succeeded."""
+        is_transient = isinstance(error, errors.StoreFull) or getattr(error, "retryable", False)
+        if not is_transient and self.lease.asked_at - since >= PATIENCE_S:
             cause = error if isinstance(error, errors.FlowFabricError) else type(error).__name__
             self.hold_back(
                 f"one of its calls keeps failing, although the store answers other requests: {cause}"
             )
-
-    def is_ending(self) -> bool:
-        """Return whether the lease is gone or the handler was stopped."""
-        return self.gone or self.lease.is_stopped
 
     async def now(self) -> int:
         """Return the store's time in milliseconds."""
@@ -328,20 +321,9 @@ class LeasedEngine:
             await self.execute(self.lease.renewal())
             self.lease.keep(asked_at)
 
-    def require(self) -> None:
-        """Raise ``LeaseLostInterrupt`` if the lease is lost or released."""
-        if self.gone:
-            raise LeaseLostInterrupt("the lease was released or lost before this call was made")
-
     def hold_back(self, reason: str) -> NoReturn:
-        """Interrupt the handler, because this version of the code cannot continue with the stored state.
-
-        The worker releases the execution with this reason even if the handler swallows the interrupt, as
-        ``asyncio.gather(..., return_exceptions=True)`` does.
-        """
-        if not self.gone:
-            self.gone, self.held_back = True, reason
-        raise HeldBackInterrupt(reason)
+        """Hold the execution back under the current lease; see ``Lease.hold_back``."""
+        self.lease.hold_back(reason)
 
 
 def _is_fenced_outage(error: Exception) -> bool:

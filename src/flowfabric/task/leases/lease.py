@@ -1,116 +1,298 @@
-"""A worker's lease on one execution, and the engine commands sent under that lease.
+"""A worker's lease on one execution, whose state decides what the handler may still do.
 
-- A store outage never raises an error in the handler. The handler's calls wait instead; see
-  ``engine.outages``.
-- If a single call keeps failing while lease renewals succeed, the execution is held back. This does not count
-  as a retry.
-- The handler is stopped when the store refuses a command because another worker owns the execution.
-- A handler is never stopped on the basis of the local clock alone. If the lease may have expired while the
-  process was paused, the worker checks with the store before it starts new work.
+The state is a ``Phase`` and a ``Stop`` reason, and only the methods of ``Lease`` change it.
+
+| phase | may a call begin? | may a running call write? | the worker then reports |
+| --- | --- | --- | --- |
+| ``HELD`` | yes, unless a rollback is pending | yes | |
+| ``RELEASING`` | it waits for the next phase | yes | |
+| ``FINISHING`` | no | yes | the result, the failure or the expiry |
+| ``HANDING_OVER`` | no | only the result of finished work | that any worker may continue |
+| ``HELD_BACK`` | no | no | the reason |
+| ``SUSPENDED``, ``LOST``, ``ENDED`` | no | no | nothing |
+
+``require_call`` answers the first question, and ``require_write`` the second. The lease is the only authority
+that refuses a call for good. An admitted call may still wait: for its turn at the gate, for a budget, for
+the worker's slot, or for the cancellation of a branch that may only repeat recorded calls.
+
+A handler is never stopped by the local clock alone: a lease that may have expired is renewed before new work.
 """
 
 from __future__ import annotations
 
+import asyncio
+import logging
 import time
 from contextlib import asynccontextmanager
+from enum import Enum, StrEnum, auto
 from itertools import islice
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from flowfabric import errors
-from flowfabric.contracts.leases import RenewLeaseArgs
+from flowfabric.contracts.executions import ExpireReason
+from flowfabric.contracts.leases import RenewLeaseArgs, ReportStopArgs
+from flowfabric.contracts.states import TerminalOutcome
 from flowfabric.contracts.steps import RUNNING_STEPS_MAX, StepInProgress
-from flowfabric.engine.outages import may_pass
-from flowfabric.task.leases.logs import LogBuffer
+from flowfabric.reruns.calls import next_tick
+from flowfabric.reruns.interrupts import HeldBackInterrupt, LeaseLostInterrupt
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
     from flowfabric.contracts.leases import ClaimedWork
-    from flowfabric.contracts.logs import AppendLogsArgs
     from flowfabric.reruns.branches import Try
+    from flowfabric.task.leases.logs import LogBuffer
 
-PATIENCE_S: Final = 60.0
-"""How long a call may keep failing with a non-transient error while lease renewals succeed."""
+log = logging.getLogger("flowfabric.worker")
+
+
+class Phase(Enum):
+    """The stage of a lease's life. The first four are *open*: the worker still has the execution."""
+
+    HELD = auto()
+    """The handler is running."""
+    RELEASING = auto()
+    """The handler has asked the store to release the lease for a wait, and has no answer yet."""
+    FINISHING = auto()
+    """The handler function has returned or raised. Steps that are still running may be recorded."""
+    HANDING_OVER = auto()
+    """The worker is shutting down, and another worker will continue the same attempt."""
+    SUSPENDED = auto()
+    """The lease is released, and the execution waits."""
+    HELD_BACK = auto()
+    """This version of the code cannot continue with the stored state."""
+    LOST = auto()
+    """The store has refused the lease, so another worker may be running the execution."""
+    ENDED = auto()
+    """The run is over, and only its outcome remains to be reported."""
+
+
+class Stop(StrEnum):
+    """The reason why a handler is stopped early. A reason replaces those that are listed before it.
+
+    After a time limit or a cancellation the attempt really ends, so a ``finally`` block may still run a step.
+    """
+
+    HAND_OVER = "hand_over"
+    """The worker is shutting down."""
+    ATTEMPT_TIMEOUT = ExpireReason.ATTEMPT_TIMEOUT.value
+    EXECUTION_DEADLINE = ExpireReason.EXECUTION_DEADLINE.value
+    CANCELLED = "cancelled"
+    """A renewal has found the execution cancelled, expired or deleted."""
+    ROLLBACK = "rollback"
+    """The store has recorded a step, and answered that a rollback waits for the handler to stop."""
+    LOST = "lost"
+    """The store has refused a command or a renewal under this lease for any other reason."""
+    CRASH = "crash"
+    """A simulation treats the worker as dead, although its process is running."""
+
+
+_OPEN: Final = (Phase.HELD, Phase.RELEASING, Phase.FINISHING, Phase.HANDING_OVER)
+_RANKS: Final = {None: -1} | {reason: rank for rank, reason in enumerate(Stop)}
 
 
 class Lease:
-    """A lease and its remaining time, as measured by the worker's clocks.
+    """A lease that this worker has claimed, and the state of the handler that runs under it.
 
-    The time is measured from just before the claim or renewal was sent, so the lease never expires later on
-    the worker than in the store. The wall clock is checked too, since the monotonic clock stops while a
-    machine sleeps.
+    Args:
+        claim: the claimed execution.
+        asked_at: the monotonic time at which the claim was sent.
 
     Attributes:
+        phase: the stage of the lease's life.
+        stop_reason: why the handler was stopped, or None.
+        hold_back_reason: the text for operators, in the phase ``HELD_BACK``.
+        interrupted_at: the value of ``next_tick`` when the handler was first stopped or lost its lease, or 0.
+        task: the asyncio task that a stop cancels, while the handler runs.
+        cancellations: how often the lease has cancelled that task: 0 or 1.
         asked_at: the monotonic time at which the claim or the last renewal was sent.
+        timer: the timer that stops the handler at its attempt timeout or deadline.
         alone: whether this execution is the only one running in the process.
-        is_abandoned: whether the worker is treated as dead although its process is still running; see
-            ``Worker.abandon``.
         has_compensations: whether the execution may need a rollback.
-        is_leaving: whether the handler is releasing the lease, and the store has not answered yet.
-        is_given_up: whether the handler has released the lease in order to wait.
-        has_ended: whether the handler has ended, leaving nothing to stop.
         is_cached: whether the worker keeps the execution's journal after the lease is released.
-        must_stop: whether the store has forbidden new work under this lease.
+        threads: the handler's threads that are still running, or None if the execution has no quota or lock.
+        is_outlived: whether a thread was still running when the handler ended, and keeps the lock.
         logs: the log records that are not stored yet, or None before the first one.
         steps: the monotonic start time of each running try of a step, oldest first.
-        reported_steps: the tries that the latest renewal has listed as running.
     """
 
+    phase = Phase.HELD
+    stop_reason: Stop | None = None
+    hold_back_reason = ""
+    interrupted_at = cancellations = 0
+    task: asyncio.Task[Any] | None = None
+    timer: asyncio.TimerHandle | None = None
+    alone = is_cached = is_outlived = False
     logs: LogBuffer | None = None
-    reported_steps: tuple[Try, ...] = ()
+    _reported_steps: tuple[Try, ...] = ()
 
     def __init__(self, claim: ClaimedWork, asked_at: float) -> None:
         self.claim = claim
-        self.is_abandoned = self.is_leaving = False
-        self.alone = self.is_given_up = self.must_stop = self.has_ended = self.is_cached = False
         self.has_compensations = claim.has_compensations
         self.steps: dict[Try, float] = {}
-        self._ttl_s = claim.lease_ttl_ms / 1_000
+        has_quota = claim.policy is not None and claim.policy.quota_policy_id is not None
+        self.threads: set[object] | None = set() if has_quota or claim.lock else None
         self.keep(asked_at)
 
-    def keep(self, asked_at: float) -> None:
-        """Reset the lease's remaining time.
+    # What the handler may do
 
-        ``asked_at`` is the monotonic time at which the claim or renewal was sent.
+    def require_call(self) -> None:
+        """Raise unless a new call may begin. The caller has waited in ``until_release_is_answered``.
+
+        Raises:
+            LeaseLostInterrupt: the lease is not simply held.
+            CancelledError: a rollback is pending.
+        """
+        if self.phase not in (Phase.HELD, Phase.RELEASING):
+            raise self._refusal()
+        if self.stop_reason is Stop.ROLLBACK:
+            raise asyncio.CancelledError
+
+    def require_write(self, *, is_finished_work: bool = False) -> None:
+        """Raise ``LeaseLostInterrupt`` unless a running call may send a command under the lease.
+
+        Args:
+            is_finished_work: whether the command records work that the next worker would otherwise repeat.
+        """
+        if self.phase not in _OPEN or (self.phase is Phase.HANDING_OVER and not is_finished_work):
+            raise self._refusal()
+
+    def _refusal(self) -> LeaseLostInterrupt:
+        if self.phase is Phase.HANDING_OVER:
+            return LeaseLostInterrupt("the execution is being handed over to another worker")
+        if self.phase in (Phase.FINISHING, Phase.ENDED):
+            return LeaseLostInterrupt("this call was made after the handler had ended")
+        return LeaseLostInterrupt("the lease was released or lost before this call was made")
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the worker still has the execution, as far as it knows."""
+        return self.phase in _OPEN
+
+    @property
+    def is_interrupted(self) -> bool:
+        """Whether the handler was stopped or has no lease, so that it can only unwind."""
+        return self.stop_reason is not None or self.phase not in _OPEN
+
+    @property
+    def is_continued_later(self) -> bool:
+        """Whether a re-run will continue this attempt, and start the handler's asyncio tasks again."""
+        return self.phase in (Phase.SUSPENDED, Phase.HELD_BACK, Phase.HANDING_OVER)
+
+    @property
+    def is_refused(self) -> bool:
+        """Whether the store has refused the lease, or will refuse the handler's outcome."""
+        return _RANKS[self.stop_reason] >= _RANKS[Stop.CANCELLED]
+
+    # Changes of the state
+
+    @asynccontextmanager
+    async def releasing(self) -> AsyncIterator[None]:
+        """Delay new calls while the block asks the store to release the lease; see ``suspend``.
+
+        Raises:
+            LeaseLostInterrupt: the lease is not simply held.
+        """
+        if self.phase is not Phase.HELD:
+            raise self._refusal()
+        self.phase, self._answered = Phase.RELEASING, asyncio.Event()
+        try:
+            yield
+        finally:
+            if self.phase is Phase.RELEASING:
+                self.phase = Phase.HELD
+            self._answered.set()
+
+    async def until_release_is_answered(self) -> None:
+        """Wait for the end of the phase ``RELEASING``, in which a new call would not be recorded."""
+        await self._answered.wait()
+
+    def suspend(self) -> None:
+        """Record that the store has released the lease."""
+        self._close(Phase.SUSPENDED)
+
+    def hold_back(self, reason: str) -> NoReturn:
+        """Interrupt the handler, because this version of the code cannot continue with the stored state.
+
+        The worker reports the reason even if the handler swallows the interrupt.
+        """
+        if self.phase in _OPEN:
+            self.hold_back_reason = reason
+            self._close(Phase.HELD_BACK)
+        raise HeldBackInterrupt(reason)
+
+    def finish(self) -> None:
+        """Record that the handler function has returned or raised."""
+        if self.phase in (Phase.HELD, Phase.RELEASING):
+            self.phase = Phase.FINISHING
+
+    def end(self) -> None:
+        """Record that the run is over, so that no later stop cancels its asyncio task."""
+        self.task = None
+        if self.phase in _OPEN:
+            self.phase = Phase.ENDED
+
+    def stop(self, reason: Stop) -> None:
+        """Record a reason to stop, and cancel the handler unless an earlier stop has done so."""
+        self.note_stop(reason)
+        if self.task is not None and not self.cancellations:
+            if self.phase is not Phase.SUSPENDED:
+                log.warning("the handler of %s is stopped: %s", self.claim.execution_id, reason)
+            self.cancellations = 1
+            self.task.cancel()
+
+    def note_stop(self, reason: Stop) -> None:
+        """Record a reason to stop without cancelling the handler, which learns of it from its next call."""
+        if _RANKS[reason] <= _RANKS[self.stop_reason]:
+            return
+        self.stop_reason, self.interrupted_at = reason, self.interrupted_at or next_tick()
+        if reason is Stop.LOST:
+            self._close(Phase.LOST)
+        elif reason is Stop.HAND_OVER and self.phase in _OPEN:
+            self.phase = Phase.HANDING_OVER
+
+    def refuse_renewal(self, refusal: errors.FlowFabricError) -> None:
+        """Stop the handler, because the store has refused to renew the lease."""
+        if self.phase is Phase.RELEASING:
+            return  # The handler's own release may be the cause. If not, the release is refused too.
+        outcome = refusal.details.get("terminal_outcome")
+        has_ended = outcome in (TerminalOutcome.CANCELLED, TerminalOutcome.EXPIRED)
+        is_cancelled = (
+            has_ended or "awaits_rollback" in refusal.details or isinstance(refusal, errors.NotFound)
+        )
+        self.stop(Stop.CANCELLED if is_cancelled else Stop.LOST)
+
+    def _close(self, phase: Phase) -> None:
+        if self.phase in _OPEN:
+            self.phase, self.interrupted_at = phase, self.interrupted_at or next_tick()
+
+    # The remaining time
+
+    def keep(self, asked_at: float) -> None:
+        """Restart the lease's time from the monotonic time at which a claim or renewal was sent.
+
+        So the lease never expires later on the worker than in the store.
         """
         self.asked_at = asked_at
         self._asked_at_wall = time.time() - (time.monotonic() - asked_at)
 
-    @asynccontextmanager
-    async def leaving(self) -> AsyncIterator[None]:
-        """Mark the block in which the handler tries to release the lease."""
-        self.is_leaving = True
-        try:
-            yield
-        finally:
-            self.is_leaving = False
-
     def may_have_expired(self) -> bool:
-        """Return whether the lease may have expired, so that another worker may own the execution."""
-        return (
-            self.is_abandoned
-            or time.monotonic() - self.asked_at >= self._ttl_s
-            or time.time() - self._asked_at_wall >= self._ttl_s
-        )
+        """Return whether another worker may own the execution by now.
 
-    def fails_alone(self, error: Exception, since: float) -> bool:
-        """Return whether one call has kept failing for too long, although lease renewals succeed.
-
-        ``since`` is the monotonic time of the call's first error.
+        The wall clock is checked too, since the monotonic clock stops while a machine sleeps.
         """
-        is_transient = isinstance(error, errors.StoreFull) or getattr(error, "retryable", False)
-        return not is_transient and is_overdue(since, self.asked_at)
-
-    @property
-    def is_stopped(self) -> bool:
-        """Whether the worker has stopped the handler."""
-        return False
+        ttl_s = self.claim.lease_ttl_ms / 1_000
+        return (
+            self.stop_reason is Stop.CRASH
+            or time.monotonic() - self.asked_at >= ttl_s
+            or time.time() - self._asked_at_wall >= ttl_s
+        )
 
     def renewal(self) -> RenewLeaseArgs:
         """Return the command that renews the lease and reports its running steps."""
         # The watchdog's thread renews leases too, so work on a copy.
         steps, now = self.steps.copy(), time.monotonic()
-        self.reported_steps = reported = tuple(islice(steps, RUNNING_STEPS_MAX))
+        self._reported_steps = reported = tuple(islice(steps, RUNNING_STEPS_MAX))
         return RenewLeaseArgs(
             execution_id=self.claim.execution_id,
             attempt_index=self.claim.attempt_index,
@@ -127,16 +309,21 @@ class Lease:
 
     @property
     def has_outdated_steps(self) -> bool:
-        """Whether the store lists a step as running that has ended."""
-        return bool(self.reported_steps) and any(step not in self.steps for step in self.reported_steps)
+        """Whether the store lists a step as running that has ended, while the run goes on."""
+        reported = self._reported_steps
+        return bool(reported) and self.phase in _OPEN and any(step not in self.steps for step in reported)
 
-    def settle_logs(self, command: AppendLogsArgs, result: object) -> None:
-        """Remove the log records of a command from the buffer, unless sending them again may help."""
-        assert self.logs is not None
-        if not (isinstance(result, Exception) and may_pass(result)):
-            self.logs.forget(command)
+    # The quota slot and the lock
 
+    @property
+    def may_hold_quota_slot(self) -> bool:
+        """Whether the execution may hold a quota slot until the worker reports that the handler has ended."""
+        if self.threads is None or self.stop_reason is Stop.CRASH:
+            return False
+        return self.is_outlived or self.stop_reason not in (None, Stop.HAND_OVER)
 
-def is_overdue(failing_since: float, now: float) -> bool:
-    """Return whether a call has been failing for longer than ``PATIENCE_S``, by the monotonic clock."""
-    return now - failing_since >= PATIENCE_S
+    def stop_report(self, *, has_stopped: bool) -> ReportStopArgs:
+        """Build the command that releases the execution's quota slot, or keeps it if the handler runs on."""
+        return ReportStopArgs(
+            execution_id=self.claim.execution_id, fence=self.claim.fence, has_stopped=has_stopped
+        )

@@ -22,6 +22,7 @@ from msgspec.structs import replace
 from flowfabric.contracts.limits import NAME_CHARS_MAX
 from flowfabric.contracts.logs import LOG_MESSAGE_BYTES_MAX, LOG_RECORDS_MAX, AppendLogsArgs, NewLogRecord
 from flowfabric.core.steps import branch_and_name
+from flowfabric.engine.outages import may_pass
 from flowfabric.observability.logs import message_of
 from flowfabric.reruns.branches import Try
 from flowfabric.util.escapes import escape_line
@@ -164,6 +165,11 @@ class LogBuffer:
     def is_last(self, command: AppendLogsArgs) -> bool:
         """Return whether a command has all the records that are ready to be sent."""
         return command.first + len(command.records) >= self._count
+
+    def settle(self, command: AppendLogsArgs, result: object) -> None:
+        """Remove the records of a command that was sent, unless sending them again may help."""
+        if not (isinstance(result, Exception) and may_pass(result)):
+            self.forget(command)
 
     def forget(self, command: AppendLogsArgs) -> None:
         """Remove the records of a command that the store has answered."""

@@ -39,7 +39,7 @@ from flowfabric.testing.simulation.crashes import (
 )
 from flowfabric.testing.simulation.timers import Timers
 from flowfabric.util.arguments import milliseconds
-from flowfabric.worker.heartbeat import Stop, renew
+from flowfabric.worker.heartbeat import renew
 
 if TYPE_CHECKING:
     from flowfabric.engine.engine import Engine
@@ -423,11 +423,11 @@ class Simulation:
         """Renew leases, deliver answers and run due duties. Return whether that changed anything."""
         async with self._changing:
             with self._activity.calling():
-                if leases := [lease for lease in self._worker.worker.leases if not lease.has_ended]:
+                if leases := [lease for lease in self._worker.worker.leases if lease.is_open or lease.task]:
                     results = await renew(self.engine, self._app.namespace, leases)
                     for lease, result in zip(leases, results, strict=True):
                         if isinstance(result, (errors.StateRefusal, errors.NotFound)):
-                            lease.stop(Stop.LOST)
+                            lease.refuse_renewal(result)
                 has_answered = await self._responder.give(self.answers, self._running())
                 return await self._timers.fire(self._clock.now_ms, self._running()) or has_answered
 

@@ -122,7 +122,7 @@ def fenced(
         raise errors.FenceRequired(execution_id=execution.execution_id)
     lease, attempt = check_lease(work, execution, fence)
     if is_stopping(execution):
-        raise errors.LeaseRevoked(execution_id=execution.execution_id)
+        raise errors.LeaseRevoked(execution_id=execution.execution_id, awaits_rollback=True)
     if attempt_index not in (None, attempt.attempt_index):
         raise errors.StaleLease(
             execution_id=execution.execution_id, current_attempt_index=attempt.attempt_index

@@ -1,0 +1,268 @@
+"""One call of a handler function from the top: its input, its dependencies, its task and its result."""
+
+from __future__ import annotations
+
+import inspect
+import logging
+import zlib
+from contextlib import nullcontext
+from traceback import clear_frames
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from msgspec.structs import replace
+
+from flowfabric.codec import Undecodable, Unencodable, encode_result, encode_value, require_size
+from flowfabric.contracts.executions import INPUT_MISFIT, CompleteExecutionArgs
+from flowfabric.contracts.journal import FORMAT_3
+from flowfabric.contracts.limits import RESULT_BYTES_MAX
+from flowfabric.reruns.activity import STEPS_S
+from flowfabric.reruns.branches import BranchingRun, call_as_branch_owner
+from flowfabric.reruns.interrupts import Interrupt
+from flowfabric.reruns.threads import HandlerThread, run_in_thread
+from flowfabric.reruns.unwinding import end_tasks
+from flowfabric.task import SyncTask, Task
+from flowfabric.task.base import runtime_of
+from flowfabric.task.calls.rollback import roll_back
+from flowfabric.task.calls.run_calls import JournalledCalls
+from flowfabric.task.calls.steps import call_in_process
+from flowfabric.task.journal.deployment import Deployment
+from flowfabric.task.leases.lease import Phase
+from flowfabric.worker.failures import printable, printable_name
+from flowfabric.worker.outcomes import LEASE_HOLDER, Outcome, outcome_of
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from flowfabric.client.submissions import Submissions
+    from flowfabric.contracts.journal import JournalEntry
+    from flowfabric.contracts.leases import ClaimedWork
+    from flowfabric.handlers import Handler
+    from flowfabric.task.journal.deployment import StepTracing
+    from flowfabric.task.leases.engine import LeasedEngine
+    from flowfabric.task.processes import ProcessPool
+    from flowfabric.task.runtime import Runtime
+    from flowfabric.worker.dependencies import Providers
+    from flowfabric.worker.slots import Slot
+
+log = logging.getLogger("flowfabric.worker")
+
+
+class WorkerContext(NamedTuple):
+    """The objects and settings that all runs on one worker share."""
+
+    providers: Providers
+    processes: ProcessPool
+    submissions: Submissions
+    release: str
+    tracing: StepTracing | None
+    store_logs: bool | None
+    broken_hooks: tuple[str, ...] = ()
+
+
+class Invocation:
+    """One call of a handler function. If the handler stays in memory, the call spans several leases.
+
+    Args:
+        worker: the worker's shared objects.
+        handler: the handler.
+        leased: the engine, which always has the run's current lease.
+        slot: the handler's slot on the worker.
+        entries: the journal entries of earlier runs.
+
+    Attributes:
+        runtime: the runtime behind the handler's task, while the handler runs. None if it needs none.
+    """
+
+    runtime: Runtime | None = None
+    _has_begun = True
+    _failed_step = _unreached_steps = ""
+    _new_state: tuple[bytes | None, str | None] | None = None
+
+    def __init__(
+        self,
+        worker: WorkerContext,
+        handler: Handler[..., Any],
+        leased: LeasedEngine,
+        slot: Slot,
+        entries: Sequence[JournalEntry],
+    ) -> None:
+        self.handler, self.leased = handler, leased
+        self._worker, self._slot, self._entries = worker, slot, entries
+
+    async def run(self) -> Outcome:
+        """Decode the input, open the dependencies, call the handler, and return the run's outcome."""
+        handler, leased, worker = self.handler, self.leased, self._worker
+        claim = leased.lease.claim
+        wanted = worker.store_logs if handler.store_logs is None else handler.store_logs
+        leased.stores_logs = not leased.hides_values if wanted is None else wanted
+        try:
+            try:
+                arguments, named = arguments_of(handler, claim, has_begun=bool(self._entries))
+            except Undecodable as error:
+                self._has_begun = bool(self._entries)
+                leased.lease.hold_back(f"{INPUT_MISFIT}: {error}")
+            if handler.dependencies or worker.providers.common:
+                value = await self._call_with_dependencies(arguments, named)
+            else:
+                value = await self._call(arguments, named)
+            return outcome_of(leased.lease, await self._completion(value))
+        except BaseException as error:  # noqa: BLE001 - no exception from a handler may stop the worker
+            if leased.resident is not None and isinstance(error, Interrupt):
+                # A long run is in the oldest generation, so its variables would outlive it for a long time.
+                clear_frames(error.__traceback__)
+            return outcome_of(leased.lease, error, handler, step=self._failed_step, has_begun=self._has_begun)
+
+    async def _call_with_dependencies(self, arguments: list[Any], named: dict[str, Any]) -> Any:
+        handler, claim = self.handler, self.leased.lease.claim
+        name = f"flowfabric-handler {claim.execution_id}"
+        with nullcontext() if handler.is_async else HandlerThread(name) as thread:
+            async with self._worker.providers.opened(handler.dependencies, claim, thread) as provided:
+                try:
+                    return await self._call(arguments, named | provided)
+                finally:
+                    if not self.leased.lease.is_open:
+                        self.leased.lease.end()  # A refused renewal must not cancel the closing providers.
+
+    async def _call(self, arguments: list[Any], named: dict[str, Any]) -> Any:
+        """Call the handler with its asyncio tasks as branches, and end them if a re-run will follow."""
+        handler, leased, lease = self.handler, self.leased, self.leased.lease
+        with BranchingRun(self._slot, lease.task, lease.threads) as run:
+            run.package = str(getattr(handler.function, "__module__", "")).partition(".")[0]
+            try:
+                if handler.takes_task or handler.process or lease.claim.rollback:
+                    value = await self._call_with_task(run, arguments, named)
+                else:
+                    value = await self._invoke(arguments, named)
+                if leased.lease.phase is Phase.HANDING_OVER:
+                    leased.lease.require_write()  # It has swallowed its cancellation, so its work is cut off.
+                return value
+            finally:
+                leased.lease.finish()
+                if leased.lease.is_continued_later:
+                    await end_tasks(run, leased.lease.interrupted_at)
+
+    async def _call_with_task(self, run: BranchingRun, arguments: list[Any], named: dict[str, Any]) -> Any:
+        handler, worker, claim = self.handler, self._worker, self.leased.lease.claim
+        run.salt = zlib.crc32(claim.execution_id.encode()) & 0xFFF
+        run.has_old_names = claim.journal_format < FORMAT_3
+        task = Task(
+            self.leased,
+            claim,
+            self._entries,
+            run=run,
+            deployment=Deployment(worker.release, handler.version, worker.broken_hooks, worker.tracing),
+            submissions=worker.submissions,
+            processes=worker.processes,
+        )
+        self.runtime = runtime = runtime_of(task)
+        self._entries = ()
+        if handler.takes_task:
+            arguments.insert(0, task if handler.is_async else SyncTask(task))
+            run.run_calls = JournalledCalls(runtime)
+        try:
+            if claim.rollback is not None:
+                await roll_back(runtime, handler.bound(arguments, named), is_async=handler.is_async)
+                return None
+            if handler.process:
+                function = handler.bound(arguments, named)
+                value = await call_in_process(runtime, (handler.kind, 0), function, None, is_step=False)
+            else:
+                value = await self._invoke(arguments, named)
+        except BaseException as error:
+            await self._end_steps(runtime, error)
+            raise
+        if not self.leased.lease.is_continued_later:
+            # A re-run does not repeat the calls of asyncio tasks that outlive the handler.
+            run.run_calls = None
+        if runtime.has("journal"):
+            await runtime.journal.end_run()
+            self._unreached_steps = printable(runtime.journal.guard.unreached_steps())
+            self._new_state = runtime.state.new if runtime.has("state") else None
+        return value
+
+    async def _invoke(self, arguments: list[Any], named: dict[str, Any]) -> Any:
+        handler = self.handler
+        if not handler.is_async:
+            name = f"flowfabric-handler {self.leased.lease.claim.execution_id}"
+            return await run_in_thread(call_as_branch_owner, handler.bound(arguments, named), name=name)
+        value = handler.bound(arguments, named)() if named else handler.function(*arguments)
+        return await value if inspect.isawaitable(value) else value
+
+    async def _end_steps(self, runtime: Runtime, error: BaseException) -> None:
+        """Wait for the running steps of a handler that has raised, and prepare the journal for a retry."""
+        lease = self.leased.lease
+        is_stopped = lease.stop_reason is not None
+        if isinstance(error, Interrupt) and not (lease.has_compensations and is_stopped):
+            return
+        # A rollback must not start before the steps have ended. A stopped handler's lease is no longer
+        # renewed, so there is no point in waiting for longer than its TTL.
+        threads_s = lease.claim.lease_ttl_ms / 1_000 if is_stopped else STEPS_S
+        lease.finish()
+        await runtime.run.end(threads_s=threads_s if lease.has_compensations else 0.0)
+        if not isinstance(error, Interrupt) and runtime.has("journal"):
+            self._failed_step = printable_name(runtime.journal.step_of(error))
+            await runtime.journal.end_attempt(runtime.journal.root_log, error)
+
+    async def _completion(self, value: Any) -> CompleteExecutionArgs:
+        """Build the command that completes the execution with the handler's result and new state."""
+        leased, claim = self.leased, self.leased.lease.claim
+        data, encoding = (None, None) if value is None else _encoded(claim, value, self.handler.result_type)
+        if self._unreached_steps:
+            log.warning(
+                "%s is completing without having reached these recorded steps: %s. Their effects are "
+                "not undone. To undo a step only when the execution fails permanently, use "
+                "task.on_rollback",
+                claim.execution_id,
+                self._unreached_steps,
+            )
+        if data is not None:
+            if leased.has_codecs:
+                data, encoding = await leased.encode(data, encoding)
+            require_size(data, RESULT_BYTES_MAX, "the result")
+        completed = CompleteExecutionArgs(
+            execution_id=claim.execution_id,
+            fence=claim.fence,
+            attempt_index=claim.attempt_index,
+            result_payload=data,
+            result_encoding=encoding,
+            unreached_steps=self._unreached_steps,
+            source=LEASE_HOLDER,
+        )
+        if self._new_state is None:
+            return completed
+        data, encoding = self._new_state
+        if data is not None and leased.has_codecs:
+            data, encoding = await leased.encode(data, encoding)
+            require_size(data, RESULT_BYTES_MAX, "the state")
+        return replace(completed, writes_state=True, state_payload=data, state_encoding=encoding)
+
+
+def arguments_of(
+    handler: Handler[..., Any], claim: ClaimedWork, *, has_begun: bool
+) -> tuple[list[Any], dict[str, Any]]:
+    """Decode a claim's input into positional and keyword arguments.
+
+    Raises:
+        Undecodable: the input does not fit the handler's parameters.
+    """
+    parameters = handler.parameters
+    if has_begun and claim.journal_format < FORMAT_3 and not (parameters.single or parameters.required):
+        # An earlier release began this run, and gave such a handler no arguments.
+        return [], {}
+    values = parameters.decode(claim.input_payload, claim.payload_encoding, has_begun=has_begun)
+    return parameters.arranged(values)
+
+
+def _encoded(claim: ClaimedWork, result: Any, expected: Any) -> tuple[bytes, str]:
+    """Encode a result. One that does not match the return annotation is still stored, if it can be."""
+    try:
+        return encode_result(result, expected, claim.execution_id)
+    except (Undecodable, Unencodable) as error:
+        encoded = encode_value(result)
+        log.warning(
+            "the result of %s does not match its annotation, so reading it as the annotated type "
+            "will give a different value: %s",
+            claim.execution_id,
+            error,
+        )
+        return encoded

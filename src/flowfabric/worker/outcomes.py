@@ -1,0 +1,203 @@
+"""The outcomes of a handler run, and their reports to the store.
+
+A run has exactly one outcome. The state of its lease takes precedence over the handler's result or exception.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
+
+from flowfabric import errors
+from flowfabric.contracts.executions import (
+    CompleteExecutionArgs,
+    DelayExecutionArgs,
+    ExecutionCompleted,
+    ExpireExecutionArgs,
+    ExpireReason,
+    FailExecutionArgs,
+    HoldBackExecutionArgs,
+    TerminalFailed,
+)
+from flowfabric.contracts.reads import ServerTimeArgs
+from flowfabric.reruns.interrupts import HeldBackInterrupt, Interrupt
+from flowfabric.task.calls.backoff import timed_retry, wait_ms_of
+from flowfabric.task.journal.failures import is_out_of_budget
+from flowfabric.task.leases.engine import LEASE_LOST
+from flowfabric.task.leases.lease import Phase, Stop
+from flowfabric.worker.failures import (
+    category_of,
+    describe,
+    held_back_reason,
+    printable,
+    traceback_of,
+    warn_of_swallowed_interrupt,
+)
+
+if TYPE_CHECKING:
+    from flowfabric.contracts.base import Command
+    from flowfabric.handlers import Handler
+    from flowfabric.task.leases.engine import LeasedEngine
+    from flowfabric.task.leases.lease import Lease
+
+log = logging.getLogger("flowfabric.worker")
+
+LEASE_HOLDER: Final = "lease_holder"
+
+
+class Failed(NamedTuple):
+    """The handler has raised an exception, in the named step if ``step`` is not empty."""
+
+    error: BaseException
+    category: str
+    step: str
+
+
+class HeldBack(NamedTuple):
+    """The execution waits for other code. ``has_begun`` is False if no handler has ever been called."""
+
+    reason: str
+    has_begun: bool = True
+
+
+class HandedOver(NamedTuple):
+    """Any worker may continue the same attempt, from the store's time ``until`` on."""
+
+    until: int = 0
+
+
+class Expired(NamedTuple):
+    """The attempt's timeout or the execution's deadline has stopped the handler."""
+
+    reason: ExpireReason
+
+
+class Released(NamedTuple):
+    """The execution is suspended, or is no longer this worker's. There is nothing to report."""
+
+
+Outcome: TypeAlias = CompleteExecutionArgs | Failed | HeldBack | HandedOver | Expired | Released
+"""How a run has ended. The outcome of a handler that has returned is the command that stores its result."""
+
+
+def outcome_of(
+    lease: Lease,
+    ending: CompleteExecutionArgs | BaseException,
+    handler: Handler[..., Any] | None = None,
+    *,
+    step: str = "",
+    has_begun: bool = True,
+) -> Outcome:
+    """Return the outcome of a run that has ended in the current asyncio task.
+
+    Args:
+        lease: the run's latest lease.
+        ending: the handler's result or exception.
+        handler: the handler, if the run has got as far as calling it.
+        step: the step that has raised the exception.
+        has_begun: see ``HeldBack``.
+
+    Raises:
+        CancelledError: code other than the worker has cancelled the task. A ``CancelledError`` that the
+            handler raises itself, for example from a cancelled task of its own, is an ordinary failure.
+    """
+    error = ending if isinstance(ending, BaseException) else None
+    if isinstance(error, asyncio.CancelledError):
+        task = asyncio.current_task()
+        if task is not None and task.cancelling() > lease.cancellations:
+            raise error
+    if lease.phase is Phase.HELD_BACK and not lease.is_refused:
+        return HeldBack(lease.hold_back_reason, has_begun)
+    if not lease.is_open:
+        warn_of_swallowed_interrupt(lease.claim, error)
+        return Released()
+    if lease.is_refused:
+        return Released()
+    if (reason := held_back_reason(error)) is not None:
+        return HeldBack(reason, has_begun)
+    if lease.stop_reason not in (None, Stop.HAND_OVER):
+        return Expired(ExpireReason(lease.stop_reason))
+    if not isinstance(ending, BaseException):
+        return ending
+    if lease.stop_reason is Stop.HAND_OVER:
+        return HandedOver()
+    return Failed(ending, category_of(ending, lease.claim.policy, handler), step)
+
+
+async def report(leased: LeasedEngine, outcome: Outcome, release: str) -> None:
+    """Send an outcome to the store until it is accepted or the lease is lost, and log the result.
+
+    If the store keeps failing on this outcome alone, the execution is held back instead.
+    """
+    if isinstance(outcome, Released):
+        return
+    lease = leased.lease
+    execution_id = lease.claim.execution_id
+    try:
+        try:
+            if lease.threads and lease.claim.lock:
+                lease.is_outlived = True
+                await leased.report(lease.stop_report(has_stopped=False))
+            command = (
+                outcome
+                if isinstance(outcome, CompleteExecutionArgs)
+                else await _command(leased, outcome, release)
+            )
+            result = await leased.report(command)
+        except HeldBackInterrupt as refused:
+            outcome = HeldBack(refused.reason)
+            result = await leased.report(await _command(leased, outcome, release))
+    except LEASE_LOST as error:
+        lease.note_stop(Stop.LOST)
+        log.warning("the outcome of %s came too late to be stored: %s", execution_id, error)
+    except (Exception, HeldBackInterrupt):
+        log.exception(
+            "the outcome of %s could not be recorded, so the execution will run again", execution_id
+        )
+    else:
+        if isinstance(outcome, Failed) and isinstance(result, TerminalFailed):
+            log.error("%s has failed and will not be retried", execution_id, exc_info=outcome.error)
+        elif isinstance(outcome, Failed):
+            log.info("%s has failed and will be retried", execution_id, exc_info=outcome.error)
+        elif type(result) is ExecutionCompleted and result.unread_signals:
+            unread = "%s has completed without reading the signals that it accepted: %s"
+            log.warning(unread, execution_id, ", ".join(result.unread_signals))
+
+
+async def _command(
+    leased: LeasedEngine, outcome: Failed | HeldBack | HandedOver | Expired, release: str
+) -> Command[Any]:
+    """Build the command that reports an outcome other than a result."""
+    claim = leased.lease.claim
+    fields: dict[str, Any] = {
+        "execution_id": claim.execution_id,
+        "fence": claim.fence,
+        "attempt_index": claim.attempt_index,
+    }
+    match outcome:
+        case Expired(reason):
+            return ExpireExecutionArgs(execution_id=claim.execution_id, expire_reason=reason)
+        case HandedOver(until):
+            return DelayExecutionArgs(**fields, delay_until=until, source=LEASE_HOLDER)
+        case HeldBack(text, has_begun):
+            log.warning("%s is held back and will be tried again later: %s", claim.execution_id, text)
+            return HoldBackExecutionArgs(
+                **fields, reason=printable(text), release=release, has_begun=has_begun
+            )
+    retry_after_ms = None
+    if retry := timed_retry(outcome.error):
+        # The report itself will meet the same error, and handle it.
+        with suppress(Interrupt, errors.FlowFabricError):
+            retry_after_ms = wait_ms_of(retry, (await leased.report(ServerTimeArgs())).now_ms)
+    return FailExecutionArgs(
+        **fields,
+        failure_reason=describe(outcome.error),
+        failure_category=outcome.category,
+        is_final=is_out_of_budget(outcome.error),
+        failure_step=outcome.step,
+        failure_traceback=traceback_of(outcome.error),
+        retry_after_ms=retry_after_ms,
+        source=LEASE_HOLDER,
+    )

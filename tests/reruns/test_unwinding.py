@@ -1,0 +1,361 @@
+"""A handler that is suspended, handed over or held back starts no call, writes nothing and leaves no task."""
+
+import asyncio
+import importlib.util
+import threading
+from contextlib import suppress
+
+import pytest
+
+from flowfabric import Depends, SyncTask, Task
+from flowfabric.contracts import ReadJournalArgs, RevokeLeaseArgs
+from flowfabric.contracts.states import PublicState
+from flowfabric.reruns import unwinding
+from flowfabric.task.base import runtime_of
+from flowfabric.task.leases.lease import Stop
+from tests.worker.stage import until, working
+
+ENDINGS = ("suspended", "handed over", "held back")
+
+
+class Ending:
+    """One of the ways in which a run ends although its attempt continues."""
+
+    def __init__(self, app, name):
+        self.app, self.name = app, name
+        self.is_reached, self.has_unwound = asyncio.Event(), asyncio.Event()
+
+    async def reach(self, task):
+        self.is_reached.set()
+        if self.name == "suspended":
+            await task.wait_for_signal("never")
+        elif self.name == "held back":
+            runtime_of(task).leased.hold_back("the code does not fit")
+        else:
+            await task.step("long", asyncio.Event().wait)
+
+    async def run(self, body):
+        """Run ``body(task)`` as a handler until this ending has been reported. Return the run."""
+
+        async def watch():
+            try:
+                yield
+            finally:
+                self.has_unwound.set()
+
+        @self.app.handler
+        async def job(task: Task, _: None = Depends(watch)):
+            return await body(task)
+
+        @self.app.handler
+        async def other():
+            pass
+
+        async with working(self.app) as worker:
+            run = await self.app.submit(job)
+            await self.is_reached.wait()
+            if self.name != "handed over":
+                await until(lambda: self.has_unwound.is_set() and not worker.leases)
+        assert self.has_unwound.is_set()
+        expected = PublicState.SUSPENDED if self.name == "suspended" else PublicState.WAITING
+        assert await run.state() in (expected, PublicState.DELAYED)
+        return run
+
+
+@pytest.fixture(params=ENDINGS)
+def ending(app, request):
+    return Ending(app, request.param)
+
+
+async def names_in(app, run):
+    return [
+        entry.name
+        for entry in (await app.engine.execute(ReadJournalArgs(execution_id=run.execution_id))).entries
+    ]
+
+
+async def reserve(task, did):
+    async with task.reserve(tokens=1):
+        did.append("paid")
+
+
+CALLS = {
+    "step": lambda app, task, did: task.step("delete", did.append, "deleted"),
+    "step in a task": lambda app, task, did: asyncio.create_task(task.step("delete", did.append, "deleted")),
+    "map": lambda app, task, did: task.map(did.append, ["deleted"]),
+    "race": lambda app, task, did: task.race(task.step("delete", did.append, "deleted")),
+    "on_rollback": lambda app, task, did: task.on_rollback("undo", did.append, "undone"),
+    "sleep": lambda app, task, did: task.sleep(60),
+    "signal": lambda app, task, did: task.wait_for_signal("later"),
+    "approval": lambda app, task, did: task.wait_for_approval(question="May we?"),
+    "waitpoint": lambda app, task, did: task.create_waitpoint("later"),
+    "emit": lambda app, task, did: task.emit("token", "bye"),
+    "progress": lambda app, task, did: task.progress(100),
+    "note": lambda app, task, did: task.note(phase="over"),
+    "set_tags": lambda app, task, did: task.set_tags({"phase": "over"}),
+    "usage": lambda app, task, did: task.report_usage(tokens=1),
+    "reserve": lambda app, task, did: reserve(task, did),
+    "call": lambda app, task, did: task.call("other"),
+    "submit": lambda app, task, did: task.submit("other"),
+    "ff.submit": lambda app, task, did: app.submit("other"),
+}
+
+
+@pytest.mark.parametrize("place", ["handler", "background task"])
+async def test_no_call_in_a_finally_block_begins_or_writes(app, ending, did, place):
+    refused = []
+
+    async def clean_up_after(task, awaitable):
+        try:
+            await awaitable
+        finally:
+            for name, call in CALLS.items():
+                try:
+                    await call(app, task, did)
+                except BaseException as error:  # noqa: BLE001 - the interrupt is the subject
+                    refused.append((name, isinstance(error, Exception)))
+
+    async def body(task):
+        if place == "handler":
+            await clean_up_after(task, ending.reach(task))
+        tasks.append(asyncio.create_task(clean_up_after(task, asyncio.sleep(3_600))))
+        await ending.reach(task)
+
+    tasks = []
+    run = await ending.run(body)
+    await asyncio.gather(*tasks, return_exceptions=True)
+    assert refused == [(name, False) for name in CALLS]
+    assert (did, await names_in(app, run), await run.notes()) == ([], [], {})
+    assert [found.execution_id async for found in app.runs()] == [run.execution_id]
+
+
+async def test_a_result_that_swallows_the_interrupt_is_not_stored(ending):
+    async def body(task):
+        with suppress(BaseException):
+            await ending.reach(task)
+        return "partial"
+
+    await ending.run(body)
+
+
+@pytest.mark.parametrize("reaction", ["returns", "raises"])
+async def test_a_step_that_a_hand_over_cuts_short_leaves_no_entry(app, reaction):
+    ending = Ending(app, "handed over")
+
+    async def train():
+        ending.is_reached.set()
+        with suppress(asyncio.CancelledError):
+            await asyncio.Event().wait()
+        if reaction == "raises":
+            raise ConnectionError
+        return "partial"
+
+    run = await ending.run(lambda task: task.with_options(retries=3).step("train", train))
+    assert await names_in(app, run) == []
+
+
+async def test_a_step_that_ends_in_its_thread_during_a_hand_over_is_recorded(app, did):
+    is_running, may_end = threading.Event(), threading.Event()
+
+    def charge():
+        is_running.set()
+        may_end.wait()
+
+    @app.handler
+    def job(task: SyncTask):
+        try:
+            task.step("charge", charge)
+        finally:
+            task.step("delete", did.append, "deleted")
+
+    async with working(app) as worker:
+        run = await app.submit(job)
+        await until(is_running.is_set)
+        [lease] = worker.leases
+        worker.stop()
+        await until(lambda: lease.stop_reason)
+        may_end.set()
+    assert (await names_in(app, run), did) == (["charge"], [])
+
+
+async def tick():
+    while True:
+        await asyncio.sleep(0.01)
+
+
+async def swallow_once():
+    with suppress(asyncio.CancelledError):
+        await asyncio.sleep(3_600)
+    await tick()
+
+
+BACKGROUND = {
+    "ticker": lambda task: tick(),
+    "queue": lambda task: asyncio.Queue().get(),
+    "wait": lambda task: task.wait_for_signal("other"),
+    "swallows its cancellation": lambda task: swallow_once(),
+}
+
+
+@pytest.mark.parametrize("background", BACKGROUND)
+async def test_no_background_task_keeps_running(ending, background, monkeypatch):
+    monkeypatch.setattr(unwinding, "AWAITED_S", 0.01)
+    monkeypatch.setattr(unwinding, "CLEANUP_S", 0.02)
+    tasks = []
+
+    async def body(task):
+        tasks.append(asyncio.create_task(BACKGROUND[background](task)))
+        await ending.reach(task)
+
+    await ending.run(body)
+    await until(tasks[0].done)
+    await asyncio.gather(*tasks, return_exceptions=True)
+
+
+async def test_a_handler_without_a_task_parameter_leaves_no_task_when_it_is_handed_over(app):
+    tasks = []
+
+    @app.handler
+    async def job():
+        tasks.append(asyncio.create_task(tick()))
+        await asyncio.Event().wait()
+
+    async with working(app):
+        await app.submit(job)
+        await until(lambda: tasks)
+    assert tasks[0].cancelled()
+
+
+@pytest.mark.parametrize("how", ["directly", "as_completed", "finally"])
+async def test_a_loop_that_takes_interrupts_for_results_ends(ending, how, monkeypatch):
+    monkeypatch.setattr(unwinding, "REPEATS_S", 0.01)
+    tasks = []
+
+    async def repeat(task):
+        tasks.append(asyncio.current_task())
+        while True:
+            await asyncio.gather(ending.reach(task), task.sleep(3_600), return_exceptions=True)
+
+    async def body(task):
+        if how == "as_completed":
+            await next(asyncio.as_completed([repeat(task), repeat(task)]))
+        try:
+            await (ending.reach(task) if how == "finally" else repeat(task))
+        finally:
+            if how == "finally":
+                await repeat(task)
+
+    await ending.run(body)
+    await until(lambda: all(task.done() for task in tasks))
+
+
+async def test_cleanup_code_runs_to_its_end_before_the_dependencies_close(ending, did, monkeypatch):
+    monkeypatch.setattr(unwinding, "AWAITED_S", 60)
+    monkeypatch.setattr("flowfabric.worker.worker.HAND_OVER_S", 60)
+    tasks, flushed = [], asyncio.Queue()
+
+    async def close(name):
+        for _ in range(10):
+            await asyncio.sleep(0)
+        did.append((name, ending.has_unwound.is_set()))
+
+    async def closing(name, make):
+        try:
+            await make()
+        finally:
+            await close(name)
+
+    async def flusher():
+        await flushed.get()
+        flushed.task_done()
+
+    async def body(task):
+        background = {
+            "cancelled by the worker": tick,
+            "cancelled by the handler": tick,
+            "in a wait": lambda: task.wait_for_signal("other"),
+            "above a wait": lambda: asyncio.gather(task.wait_for_signal("third")),
+        }
+        tasks.extend(asyncio.create_task(closing(*item)) for item in background.items())
+        tasks.append(asyncio.create_task(flusher()))
+        await asyncio.sleep(0)
+        try:
+            await ending.reach(task)
+        finally:
+            tasks[1].cancel()
+            flushed.put_nowait("last")
+            await flushed.join()
+            tasks.append(asyncio.create_task(close("started in finally")))
+
+    await ending.run(body)
+    await asyncio.gather(*tasks, return_exceptions=True)
+    assert (len(did), {was_closed for _, was_closed in did}) == (5, {False})
+
+
+POOL = """
+import asyncio
+
+
+class Pool:
+    def open(self):
+        self.task = asyncio.create_task(self._maintain())
+
+    async def _maintain(self):
+        await asyncio.Event().wait()
+"""
+
+
+async def test_the_tasks_of_libraries_and_finished_steps_continue(ending, tmp_path):
+    path = tmp_path / "site-packages" / "pools.py"
+    path.parent.mkdir()
+    path.write_text(POOL)
+    spec = importlib.util.spec_from_file_location("pools", path)
+    spec.loader.exec_module(pools := importlib.util.module_from_spec(spec))
+    pool, tasks = pools.Pool(), []
+
+    async def body(task):
+        pool.open()
+        await task.step("start", lambda: tasks.extend([pool.task, asyncio.create_task(tick())]))
+        await ending.reach(task)
+
+    await ending.run(body)
+    assert [task.done() or task.cancelling() for task in tasks] == [0, 0]
+    for task in tasks:
+        task.cancel()
+
+
+@pytest.mark.parametrize(
+    ("stop", "runs_step"), [("cancel", True), ("rollback", True), ("timeout", True), ("revoke", False)]
+)
+async def test_a_finally_block_runs_its_step_only_if_the_attempt_really_ends(app, did, stop, runs_step):
+    is_running, has_unwound = asyncio.Event(), asyncio.Event()
+
+    async def train():
+        is_running.set()
+        await asyncio.Event().wait()
+
+    @app.handler
+    async def job(task: Task):
+        if stop == "rollback":
+            await task.on_rollback("undo", int)
+        try:
+            await task.step("train", train)
+        finally:
+            try:
+                await task.step("delete", did.append, "deleted")
+            finally:
+                has_unwound.set()
+
+    async with working(app, concurrency=1) as worker:
+        run = await app.submit(job)
+        await is_running.wait()
+        [lease] = worker.leases
+        if stop == "timeout":
+            lease.stop(Stop.ATTEMPT_TIMEOUT)
+        elif stop == "revoke":
+            await app.engine.execute(RevokeLeaseArgs(execution_id=run.execution_id, reason="moved"))
+        else:
+            await run.cancel()
+        await worker._heartbeat._renew([lease] if stop != "timeout" else [])
+        await has_unwound.wait()
+    assert did == ["deleted"] * runs_step
