@@ -114,7 +114,7 @@ class Question:
         )
         self._current = self._history[-1] if self._history else self._own
         compensations = journal.compensations
-        if compensations.replaying() and compensations.registered - compensations.found.keys():
+        if compensations.replaying() and compensations.unreached:
             # When a rollback re-runs the handler, use the last question that was answered, even if a newer
             # question is still open. The handler needs that answer to reach its compensations.
             answered = [

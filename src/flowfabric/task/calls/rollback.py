@@ -4,6 +4,11 @@ Functions cannot be stored, so the journal records only that a compensation was 
 recover the functions, a rollback re-runs the handler. Recorded calls return their results from the journal,
 and each branch blocks at its first new call. Once all branches are blocked, the handler is cancelled and the
 compensations run as steps, in reverse order.
+
+The re-run may reach a compensation that is not stored: the handler stopped between a step and its
+``on_rollback``, or the code has changed. It is registered only if the re-run has also reached all stored
+compensations, because it may otherwise be one of those under a new name. For the same reason, a re-run of
+another version registers it only when its next new call has passed the check for skipped steps.
 """
 
 from __future__ import annotations
@@ -58,16 +63,6 @@ async def on_rollback(
         )
     journal = runtime.journal
     compensations, journal_key = journal.compensations, journal.next_key(f"on_rollback {name}")
-
-    async def register(log: GateLog | None) -> None:
-        await journal.save(log)
-        if runtime.claim.lock is not None:
-            await runtime.state.copy_to_journal()
-        compensations.registered.add(journal_key)
-        number = len(compensations.registered)
-        await journal.record_value(journal_key, number, int, compensation=CompensationState.REGISTERED)
-        compensations.found[journal_key] = Compensation(name, number, options, call)
-
     async with journal.call(journal_key, is_optional=True) as journal_call:
         if (entry := journal.get(journal_key, JournalKind.STEP)) is not None:
             compensations.found[journal_key] = Compensation(name, journal.value_of(entry, int), options, call)
@@ -76,11 +71,37 @@ async def on_rollback(
         if compensations.replay is not None and compensations.replay.is_stopped:
             raise asyncio.CancelledError
         require_recordable(runtime, journal_key, int)
-        runtime.leased.lease.has_compensations = True
-        with recording():
-            await uninterrupted(register(journal_call.log))
+        runtime.leased.lease.require_write()
+        compensations.unstored[journal_key] = Compensation(name, 0, options, call)
+        if compensations.replay is not None:
+            return
+        register = functools.partial(_register, runtime, journal_call.log)
+        if journal.guard.is_other_version and compensations.unreached and not compensations.is_caught_up:
+            compensations.before_new_call = register
+            return
+        await register()
         if journal_call.is_cancel_requested:
             raise asyncio.CancelledError
+
+
+async def _register(runtime: Runtime, log: GateLog | None) -> None:
+    """Store the compensations that no run has registered, after the events that have led to them."""
+    journal, compensations = runtime.journal, runtime.journal.compensations
+    unstored, compensations.unstored, compensations.before_new_call = compensations.unstored, {}, None
+
+    async def store() -> None:
+        await journal.save(log)
+        if runtime.claim.lock is not None:
+            await runtime.state.copy_to_journal()
+        for journal_key, new in unstored.items():
+            compensations.registered.add(journal_key)
+            number = len(compensations.registered)
+            await journal.record_value(journal_key, number, int, compensation=CompensationState.REGISTERED)
+            compensations.found[journal_key] = new._replace(number=number)
+
+    runtime.leased.lease.has_compensations = True
+    with recording(), engine_code():
+        await uninterrupted(store())
 
 
 async def roll_back(runtime: Runtime, handler: Callable[[], Any], *, is_async: bool) -> None:
@@ -94,12 +115,11 @@ async def roll_back(runtime: Runtime, handler: Callable[[], Any], *, is_async: b
     assert compensations.undoing is not None
     ending = await _replay(runtime, functools.partial(_call, handler, in_thread=not is_async))
     runtime.leased.lease.require_write()
-    missing: list[JournalKey] = [
-        journal_key
-        for journal_key in sorted(compensations.registered - compensations.found.keys())
-        if companion_key(journal_key, DONE, 0) not in journal.recorded
-    ]
-    journal.guard.require_compensations(missing)
+    unreached = sorted(compensations.unreached)
+    missing = [key for key in unreached if companion_key(key, DONE, 0) not in journal.recorded]
+    journal.guard.require_compensations(unreached if compensations.unstored else missing)
+    if compensations.unstored and not unreached:
+        await _register(runtime, journal.root_log)
     journal.root.scopes += (compensations.undoing,)
     failed: list[tuple[str, Exception]] = []
     for journal_key, (name, _, options, call) in sorted(
@@ -130,6 +150,11 @@ async def roll_back(runtime: Runtime, handler: Callable[[], Any], *, is_async: b
         )
         for journal_key in missing
     ]
+    if unreached:
+        doubt = (
+            f"it is not run, because it may be the stored compensation {unreached[0][0]!r} under a new name"
+        )
+        failed += [(new.name, LookupError(doubt)) for new in compensations.unstored.values()]
     if failed:
         names = ", ".join(repr(name) for name, _ in failed)
         raise ExceptionGroup(f"the rollback could not run {names}", [error for _, error in failed])
@@ -171,16 +196,10 @@ async def _replay(runtime: Runtime, handler: Callable[[], Any]) -> str:
         try:
             until = time.monotonic() + REPLAY_S
             while time.monotonic() < until:
-                has_all = compensations.registered <= compensations.found.keys()
+                has_all = not compensations.unreached
                 if not await _is_at_work(runtime, at_locks=not has_all):
                     break
-                if replay.recording:
-                    # Time spent writing to the store does not count towards the time limit, so reset the
-                    # deadline.
-                    while replay.recording:  # noqa: ASYNC110 - a counter has no event to wait for
-                        await asyncio.sleep(POLL_S)
-                    until = time.monotonic() + REPLAY_S
-                elif has_all and not gate.is_busy:
+                if has_all and not gate.is_busy:
                     until = min(until, time.monotonic() + GRACE_S)
         finally:
             gate.close()
@@ -195,18 +214,10 @@ async def _replay(runtime: Runtime, handler: Callable[[], Any]) -> str:
 async def _is_at_work(runtime: Runtime, *, at_locks: bool) -> bool:
     """Return whether any part of the handler is still busy while a rollback is re-running it.
 
-    If so, sleep briefly before returning. A branch that is storing a compensation is considered busy although
-    it looks idle. Such a write happens if the previous run stopped between a step and its ``on_rollback``.
+    If so, sleep briefly before returning.
     """
     await runtime.run.settle()
-    journal = runtime.journal
-    replay = journal.compensations.replay
-    assert replay is not None
-    is_busy = (
-        replay.recording > 0
-        or journal.root_log.gate.is_busy
-        or runtime.run.has_busy_branches(at_locks=at_locks)
-    )
+    is_busy = runtime.journal.root_log.gate.is_busy or runtime.run.has_busy_branches(at_locks=at_locks)
     if is_busy:
         await asyncio.sleep(POLL_S)
     return is_busy

@@ -280,7 +280,7 @@ class JournalledCalls:
         """
         compensations = self._journal.compensations
         is_old_replay = self._runtime.run.has_old_names and compensations.replaying() is not None
-        return is_old_replay and not compensations.registered <= compensations.found.keys()
+        return is_old_replay and bool(compensations.unreached)
 
     async def _from_other_loop(self, make: Callable[[], Awaitable[T]]) -> T:
         """Make a call on behalf of another event loop, such as ``asyncio.run`` in a sync handler."""

@@ -12,7 +12,7 @@ from flowfabric.reruns.branches import CancelScope, Member, current_scopes
 from flowfabric.task.journal.entries import JournalKey
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Awaitable, Callable, Iterable
 
     from flowfabric.contracts.journal import JournalEntry
     from flowfabric.task.journal.step_options import StepOptions
@@ -32,10 +32,16 @@ class Compensations:
 
     Attributes:
         registered: the journal keys of the compensations that any run has registered.
-        found: the compensations that this run has reached.
+        found: the registered compensations that this run has reached.
+        unstored: the compensations that this run has reached, and that no run has registered yet.
+        before_new_call: a function that registers ``unstored``, if that is put off until the next new call.
+        is_caught_up: whether this run has begun a step or another call that a re-run must repeat.
         replay: the cancel scope in which a rollback re-runs the handler. None outside a rollback.
         undoing: the cancel scope in which a rollback runs the compensations. None outside a rollback.
     """
+
+    before_new_call: Callable[[], Awaitable[None]] | None = None
+    is_caught_up = False
 
     def __init__(self, journal: Iterable[JournalEntry], *, is_rollback: bool) -> None:
         self.registered = {
@@ -44,8 +50,14 @@ class Compensations:
             if entry.compensation is CompensationState.REGISTERED
         }
         self.found: dict[JournalKey, Compensation] = {}
+        self.unstored: dict[JournalKey, Compensation] = {}
         self.replay = Member("rollback", 0) if is_rollback else None
         self.undoing = CancelScope() if is_rollback else None
+
+    @property
+    def unreached(self) -> set[JournalKey]:
+        """The keys of the registered compensations that this run has not reached."""
+        return self.registered - self.found.keys()
 
     def replaying(self) -> Member | None:
         """Return the cancel scope in which a rollback is re-running the handler.

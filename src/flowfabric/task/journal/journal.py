@@ -250,6 +250,12 @@ class Journal(Entries):
             await (park(replay) if replay else Join())
         if log is not None:
             await self._require_fit(call, log.gate, is_wait=is_wait)
+        if not call.is_optional:
+            self.compensations.is_caught_up = True
+            if self.compensations.before_new_call is not None:
+                await self.compensations.before_new_call()
+                if call.is_cancel_requested:
+                    raise asyncio.CancelledError
         await self.save(log)
         if self.run.awaiting_others or self.run.has_lent:
             await self.run.keep_slot()

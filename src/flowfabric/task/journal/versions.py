@@ -109,9 +109,14 @@ class JournalGuard:
         """Drop the entries, because the run has ended."""
         self._entries = ()
 
+    @property
+    def is_other_version(self) -> bool:
+        """Whether the handler's version differs from the one that began the journal."""
+        return (self._version or 1) != self._leased.lease.claim.version
+
     def may_diverge(self) -> bool:
         """Return whether unchanged code may take a different path than in earlier runs."""
-        return self.has_read_run_state and (self._version or 1) == self._leased.lease.claim.version
+        return self.has_read_run_state and not self.is_other_version
 
     def compare(self, journal_key: JournalKey, recorded: int, current: int) -> None:
         """Compare a call's fingerprint with the recorded fingerprint, which is 0 if there is no entry.
