@@ -12,7 +12,8 @@ from flowfabric.client.runs import ENDED
 from flowfabric.contracts.journal import RecordStepArgs
 from flowfabric.contracts.streams import AppendFrameArgs
 from flowfabric.core.registry import RULES
-from flowfabric.task.journal.entries import FAILED, companion_key
+from flowfabric.core.roles import Role
+from flowfabric.task.journal.entries import attachment_key
 from flowfabric.testing import Simulation, Stuck
 from flowfabric.testing.simulation.answers import open_waits
 from tests.caches import cache_options
@@ -210,7 +211,7 @@ class Trial:
         effect.is_cut_off = self._is_cutting_off
         self.ledger.effects.append(effect)
         self._unrecorded[execution_id, *place] = effect
-        self._unrecorded[execution_id, companion_key(place, FAILED, 0)[0]] = effect
+        self._unrecorded[execution_id, attachment_key(place, Role.FAILURE, 0)[0]] = effect
 
     # What disturbances do with it
 

@@ -3,7 +3,8 @@
 from flowfabric import FlowFabric
 from flowfabric.contracts import ExplainExecutionArgs
 from flowfabric.contracts.journal import ReadJournalArgs
-from flowfabric.core.order import decode_splice, is_order_entry
+from flowfabric.core.order import decode_splice
+from flowfabric.core.roles import is_order_name
 
 HOUR = 3_600
 
@@ -33,4 +34,4 @@ async def entries_of(sim, run, *, with_order=False):
 
 async def splices_of(sim, run):
     entries = await entries_of(sim, run, with_order=True)
-    return [decode_splice(entry.value) for entry in entries if is_order_entry(entry.name) and entry.value]
+    return [decode_splice(entry.value) for entry in entries if is_order_name(entry.name) and entry.value]

@@ -13,7 +13,16 @@ from msgspec import Meta
 
 from flowfabric.contracts.base import Command, Outcome, Value
 from flowfabric.contracts.executions import CreateExecutionArgs
-from flowfabric.contracts.ids import Amount, AttemptIndex, ExecutionId, LeaseFence, Name, Text, TimestampMs
+from flowfabric.contracts.ids import (
+    Amount,
+    AttemptIndex,
+    ExecutionId,
+    LeaseFence,
+    Name,
+    OptionalName,
+    Text,
+    TimestampMs,
+)
 from flowfabric.contracts.journal import Ordinal
 from flowfabric.contracts.limits import CHILD_DEPTH_MAX, CHILDREN_MAX, CHILDREN_PER_COMMIT, SUBMIT_BYTES_MAX
 from flowfabric.contracts.runs import RunView
@@ -99,6 +108,10 @@ class SubmitChildrenArgs(Command[SubmitChildrenResult]):
     """
     fingerprint: Amount = 0
     """A digest of the children's inputs, stored in the group's journal entry."""
+    role: OptionalName = ""
+    """That entry's meaning; see ``JournalEntry.role``."""
+    full_name: Text = ""
+    """The name with its whole path, if ``name`` is its digest."""
 
     def validate(self) -> None:
         """Validate each child and the total input size, and check that the batch fits within the group."""

@@ -16,6 +16,7 @@ from flowfabric.contracts.ids import (
     ExecutionId,
     LeaseFence,
     Name,
+    OptionalName,
     Text,
     TimestampMs,
     WaitpointId,
@@ -33,6 +34,8 @@ JOURNAL_FORMAT: Final = 4
 """The format of the journals that this release begins. Compare a journal's format with a fixed one only."""
 FORMAT_3: Final = 3
 """The journal format that introduced the current branch names, start times of steps, and named arguments."""
+FORMAT_4: Final = 4
+"""The journal format that introduced the escaping of users' names that look like the engine's."""
 
 Ordinal: TypeAlias = Annotated[int, Meta(ge=0, le=U32_MAX)]
 StepValue: TypeAlias = Annotated[bytes, Meta(max_length=JOURNAL_BYTES_MAX)]
@@ -102,6 +105,10 @@ class JournalEntry(Value):
     process: ProcessUsage | None = None
     fingerprint: Amount = 0
     """A digest of the step's name and its plain-data arguments, or 0 if none was computed."""
+    role: str = ""
+    """The entry's meaning, such as ``step`` or ``failure``. Empty if an earlier release recorded it."""
+    full_name: str = ""
+    """The name with its whole path, if ``name`` is the digest of a name that is too long."""
 
 
 class JournalPage(Value):
@@ -158,6 +165,10 @@ class RecordStepArgs(Command[RecordStepResult]):
 
     The waitpoint is closed, and an answer to the withdrawn question is not delivered to any other wait.
     """
+    role: OptionalName = ""
+    """The entry's meaning; see ``JournalEntry.role``."""
+    full_name: Text = ""
+    """The name with its whole path, if ``name`` is its digest."""
 
 
 class RecordSleepArgs(Command[RecordStepResult]):
@@ -177,6 +188,10 @@ class RecordSleepArgs(Command[RecordStepResult]):
 
     If set, the journal entry only records this usage and does not represent a real sleep.
     """
+    role: OptionalName = ""
+    """The entry's meaning; see ``JournalEntry.role``."""
+    full_name: Text = ""
+    """The name with its whole path, if ``name`` is its digest."""
 
 
 class ReadJournalArgs(Command[JournalPage]):

@@ -13,9 +13,6 @@ from typing import Final, NamedTuple
 from flowfabric.contracts.journal import JournalKind
 from flowfabric.contracts.limits import NAME_CHARS_MAX, U32_MAX
 
-TRY: Final = " try"
-"""The name suffix of the journal entries that record a step's failed tries."""
-
 _POINTER: Final = re.compile(
     rf"journal:(?P<kind>wait|sleep):(?P<ordinal>[0-9]{{1,10}}):(?P<name>.{{1,{NAME_CHARS_MAX}}})"
 )

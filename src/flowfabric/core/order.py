@@ -1,6 +1,6 @@
 """The stored delivery order: the sequence in which call results and timers reached a handler's code.
 
-The order is stored in journal entries whose names start with ``ORDER``. These entries are internal to the
+The order is stored in journal entries with the role ``ORDER``. These entries are internal to the
 worker, so journal reads return them only on request.
 """
 
@@ -10,8 +10,6 @@ from enum import IntFlag
 from typing import Any, Final
 
 import msgspec
-
-ORDER: Final = "flowfabric order "
 
 
 class Flag(IntFlag):
@@ -73,8 +71,3 @@ class Splice(msgspec.Struct, array_like=True, frozen=True):
 
 encode_splice: Final = msgspec.msgpack.Encoder().encode
 decode_splice: Final = msgspec.msgpack.Decoder(Splice).decode
-
-
-def is_order_entry(name: str) -> bool:
-    """Return whether the named journal entry stores a delivery order or an asyncio timer's deadline."""
-    return name.startswith(ORDER)

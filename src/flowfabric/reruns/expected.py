@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import itertools
-import re
 import time
 from typing import TYPE_CHECKING, Final
 
 from flowfabric.core.order import Event, Flag
+from flowfabric.core.roles import is_digest
 from flowfabric.reruns.awaits import State, thread_states
 from flowfabric.reruns.calls import OWN_KINDS, READINGS, SLEEP, Call, Timer, anchor_and_kind
 from flowfabric.reruns.permits import advance_permit
@@ -38,9 +38,6 @@ LOCK_S: Final = 2.0
 
 The limit is short because another handler may hold the lock.
 """
-
-_DIGEST: Final = re.compile(r"[0-9a-f]{64}")
-"""A pattern for a name that was shortened to a digest, and so does not reveal its branch."""
 
 
 class ExpectedEvents:
@@ -149,7 +146,7 @@ class ExpectedEvents:
             self._store.is_strict
             or self._code.threads
             or event.key in self._calls
-            or _DIGEST.match(event.key)
+            or is_digest(event.key.partition("[")[0])
         ):
             return False
         tasks = self._tasks_of(event)

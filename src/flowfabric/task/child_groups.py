@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 from flowfabric.contracts.children import (
     ChildGroupEntry,
 )
+from flowfabric.core.roles import Role, role_of
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable
@@ -45,7 +46,8 @@ class Children:
     def take_groups_of(self, branches: Collection[str]) -> list[ChildGroupEntry]:
         """Remove and return the child groups that these branches submitted."""
         for recorded in self._unread:
-            self.add(ChildGroupEntry.read(recorded.value))
+            if role_of(recorded) in (Role.CHILDREN, Role.RESUBMISSION):
+                self.add(ChildGroupEntry.read(recorded.value))
         labels = set(branches)
         child_ids = [key for key, entry in self._in_branches.items() if labels.intersection(entry.lineage)]
         return [self._in_branches.pop(key) for key in child_ids]

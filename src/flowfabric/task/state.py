@@ -25,6 +25,7 @@ from flowfabric.contracts.limits import RESULT_BYTES_MAX
 from flowfabric.contracts.locks import ReadLockArgs
 from flowfabric.core.coded_payloads import CODED
 from flowfabric.core.filters import digest
+from flowfabric.core.roles import STATE_COPY_SUFFIX, Role, role_of
 from flowfabric.errors import InvalidInput
 
 if TYPE_CHECKING:
@@ -32,8 +33,6 @@ if TYPE_CHECKING:
 
 
 _ABSENT: Final = "absent"
-_COPY: Final = "[0] copy"
-"""The end of the name of the state's copy, which marks the entry as data about a call and not as a step."""
 
 
 def _copy_prefix(lock: str) -> str:
@@ -83,8 +82,8 @@ class RunState:
         leased, revision = self._journal.leased, self._journal.claim.state_revision
         is_rollback, prefix = self._journal.claim.rollback is not None, _copy_prefix(lock)
         for (name, _), entry in self._journal.recorded.items() if is_rollback else ():
-            if name.startswith(prefix) and name.endswith(_COPY):
-                encoding = name[len(prefix) : -len(_COPY)]
+            if name.startswith(prefix) and role_of(entry) is Role.STATE_COPY:
+                encoding = name[len(prefix) : -len(STATE_COPY_SUFFIX)]
                 leased.require_decoded(entry.value, f"{encoding}+{CODED}")
                 return (None, None) if encoding == _ABSENT else (entry.value, encoding or None)
         if not revision:
@@ -101,10 +100,14 @@ class RunState:
         if self._stored is None:
             return
         journal, (data, encoding) = self._journal, self._stored
-        name = _copy_prefix(self._lock("state")) + (_ABSENT if data is None else encoding or "") + _COPY
+        name = (
+            _copy_prefix(self._lock("state"))
+            + (_ABSENT if data is None else encoding or "")
+            + STATE_COPY_SUFFIX
+        )
         if (name, 0) not in journal.recorded:
             stored = b"null" if data is None else (await journal.leased.encode(data, encoding))[0]
-            journal.keep(await journal.record_bytes((name, 0), stored))
+            journal.keep(await journal.record_bytes((name, 0), Role.STATE_COPY, stored))
 
     async def write(self, value: Any) -> None:
         """Implement ``Task.set_state``."""

@@ -30,6 +30,7 @@ from flowfabric.contracts.suspensions import (
     SuspensionReasonCode,
     UsePendingWaitpoint,
 )
+from flowfabric.core.roles import JournalKey
 from flowfabric.task.base import Claimed
 from flowfabric.task.calls import (
     child_runs,
@@ -47,7 +48,6 @@ from flowfabric.task.calls.notes import write_notes, write_tags
 from flowfabric.task.calls.reservations import ReserveBlock
 from flowfabric.task.calls.steps import run_step
 from flowfabric.task.calls.waitpoints import create_waitpoint
-from flowfabric.task.journal.entries import JournalKey
 from flowfabric.task.journal.signals import PublishedWaitpoint, ReceivedSignal, prompt_for
 from flowfabric.task.journal.step_options import step_options
 from flowfabric.task.reservation import Reservation

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import re
 from typing import TYPE_CHECKING, Final
 
 from flowfabric.core.instants import shown_time
+from flowfabric.core.roles import Role, parts_of, role_of, unescape
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -14,8 +14,6 @@ if TYPE_CHECKING:
 
 JOURNAL_HEADERS: Final = ["RECORDED", "KIND", "NAME", "#", "DETAIL"]
 INDENT: Final = "  "
-
-_BETWEEN_PARTS: Final = re.compile(r"(?<=[0-9\]]) > ")
 
 
 def journal_rows(entries: Sequence[JournalEntry]) -> list[list[str]]:
@@ -26,7 +24,7 @@ def journal_rows(entries: Sequence[JournalEntry]) -> list[list[str]]:
     first_seen: dict[tuple[str, ...], int] = {}
     ordered = []
     for index, entry in enumerate(entries):
-        *path, name = _BETWEEN_PARTS.split(entry.name)
+        *path, name = map(unescape, parts_of(entry.full_name or entry.name))
         order = [first_seen.setdefault(tuple(path[: depth + 1]), index) for depth in range(len(path))]
         ordered.append(([*order, index], path, name, entry))
     rows = []
@@ -36,7 +34,8 @@ def journal_rows(entries: Sequence[JournalEntry]) -> list[list[str]]:
             for depth, part in enumerate(path)
             if order[depth] == order[-1]
         ]
-        kind = "try" if entry.failed_try else "process" if entry.process else entry.kind
+        role = role_of(entry)
+        kind = role if role in (Role.TRY, Role.PROCESS) else entry.kind
         rows.append(
             [
                 shown_time(entry.recorded_at),

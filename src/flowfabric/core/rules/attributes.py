@@ -24,6 +24,7 @@ from flowfabric.contracts.states import LifecyclePhase
 from flowfabric.contracts.tags import WriteTagsArgs
 from flowfabric.core.records import Execution, in_order
 from flowfabric.core.registry import rule
+from flowfabric.core.roles import Role
 from flowfabric.core.rules.journal import journal_once
 from flowfabric.core.rules.shared.fencing import fenced
 from flowfabric.core.rules.shared.operator_log import log_action
@@ -92,7 +93,7 @@ def write_tags(work: Work, args: WriteTagsArgs) -> TagsSet:
     fenced(work, execution, args.fence, attempt_index=args.attempt_index)
     if args.journal_name is not None:
         value = msgspec.json.encode(in_order(args.tags)), "json"
-        if not journal_once(work, execution, (args.journal_name, args.journal_ordinal), value):
+        if not journal_once(work, execution, (args.journal_name, args.journal_ordinal), value, Role.TAGS):
             return TagsSet(count=len(args.tags))
     return _merge_tags(work, execution, args.tags)
 

@@ -35,6 +35,7 @@ from flowfabric.contracts.children import (
     SubmitChildrenResult,
 )
 from flowfabric.contracts.executions import CreateExecutionArgs, ReplayExecutionArgs
+from flowfabric.contracts.journal import JournalKind
 from flowfabric.contracts.limits import (
     BUDGETS_PER_EXECUTION_MAX,
     CHILD_DEPTH_MAX,
@@ -60,6 +61,7 @@ from flowfabric.core.records import (
     with_bit,
 )
 from flowfabric.core.registry import execution_subject, no_subject, rule
+from flowfabric.core.roles import Role, checked_role
 from flowfabric.core.rules.branches import child_group, wake
 from flowfabric.core.rules.declarations import with_declaration
 from flowfabric.core.rules.executions.cancel import cancel
@@ -213,7 +215,16 @@ def _open_group(work: Work, parent: Execution, args: SubmitChildrenArgs) -> Chil
         lineage=args.lineage,
     )
     value = msgspec.json.encode(entry), "json"
-    journal_once(work, parent, (args.name, args.ordinal), value, fingerprint=args.fingerprint)
+    role = checked_role(args.role, JournalKind.STEP)
+    journal_once(
+        work,
+        parent,
+        (args.name, args.ordinal),
+        value,
+        role,
+        fingerprint=args.fingerprint,
+        full_name=args.full_name,
+    )
     return entry
 
 
@@ -351,7 +362,13 @@ def follow_child(work: Work, child: Execution) -> None:
         view = _view_for_parent(work, child)
         data = b"null" if view.result is None else view.result
         if len(data) <= JOURNALLED_RESULT_BYTES_MAX:
-            journal_once(work, parent, (group.result_name, 0), (data, view.result_encoding or "json"))
+            journal_once(
+                work,
+                parent,
+                (group.result_name, 0),
+                (data, view.result_encoding or "json"),
+                Role.CHILD_RESULT,
+            )
     publish(work, parent, Family.EXECUTION, "children_ended", group=group.first)
     if group.first in parent.awaited_groups:
         wake(work, work.edit(parent), "children")

@@ -36,6 +36,7 @@ from flowfabric.core.records import (
     key_for,
 )
 from flowfabric.core.registry import no_subject, rule
+from flowfabric.core.roles import Role, checked_role
 from flowfabric.core.rules.rollback.children import report_compensations
 from flowfabric.core.rules.shared.fencing import check_lease, fenced, is_stopping
 from flowfabric.core.rules.shared.mailbox import buffered_signal, find_mailbox, move_to_mailbox, pin_answer
@@ -80,7 +81,8 @@ def record_step(work: Work, args: RecordStepArgs) -> RecordStepResult:
     Raises:
         ExecutionNotFound: the execution does not exist.
         ExecutionNotActive, LeaseRevoked, StaleLease: the caller does not hold the lease.
-        JournalMismatch: the journal key holds a wait or a sleep.
+        JournalMismatch: the journal key holds a wait, a sleep, or an entry with another role.
+        InvalidInput: the role is not that of a step's entry.
     """
     return _record(work, args, JournalKind.STEP, value=args.value)
 
@@ -92,7 +94,8 @@ def record_sleep(work: Work, args: RecordSleepArgs) -> RecordStepResult:
     Raises:
         ExecutionNotFound: the execution does not exist.
         ExecutionNotActive, LeaseRevoked, StaleLease: the caller does not hold the lease.
-        JournalMismatch: the journal key holds a step or a wait.
+        JournalMismatch: the journal key holds a step, a wait, or an entry with another role.
+        InvalidInput: the role is not that of a sleep's entry.
     """
     return _record(work, args, JournalKind.SLEEP, wake_at=args.wake_at, failed_try=args.failed_try)
 
@@ -111,6 +114,7 @@ def _record(
     lease, attempt = (check_lease if must_stop else fenced)(work, execution, args.fence)
     if attempt.attempt_index != args.attempt_index:
         raise errors.StaleLease(execution_id=args.execution_id, current_epoch=lease.epoch)
+    role = checked_role(args.role, kind)
     entry = _entry_at(work, execution, args.name, args.ordinal)
     if entry is None:
         entry = JournalRecord(
@@ -127,6 +131,8 @@ def _record(
             process=args.process if isinstance(args, RecordSleepArgs) else None,
             fingerprint=args.fingerprint if isinstance(args, RecordStepArgs) else 0,
             started_at=None if args.took_ms is None else max(work.now - args.took_ms, lease.acquired_at),
+            role=role,
+            full_name=args.full_name,
         )
         work.add(entry)
         if entry.compensation is CompensationState.REGISTERED:
@@ -141,9 +147,12 @@ def _record(
             _withdraw_question(work, execution, args.withdrawn_question)
         if execution.lost_leases and entry.process is None:
             reset_lost_leases(work.edit(execution))
-    elif entry.kind != kind:
+    elif entry.kind != kind or (role and entry.role and entry.role != role):
         raise errors.JournalMismatch(
-            name=args.name, ordinal=args.ordinal, recorded_kind=entry.kind, requested_kind=kind
+            name=args.name,
+            ordinal=args.ordinal,
+            recorded_kind=entry.role or entry.kind,
+            requested_kind=role or kind,
         )
     return StepRecorded(entry=journal_entry(entry), must_stop=must_stop)
 
@@ -226,6 +235,7 @@ def journal_waitpoint(
             kind=JournalKind.STEP,
             recorded_at=work.now,
             value=_encode((published, "json")),
+            role=Role.WAITPOINT.value,
         )
     )
 
@@ -241,7 +251,7 @@ def journalled_waitpoint(work: Work, execution: Execution, args: CreatePendingWa
     if entry is None:
         return None
     waitpoint_id = published_waitpoint_id(entry)
-    if waitpoint_id is None:
+    if waitpoint_id is None or entry.role not in ("", Role.WAITPOINT):
         raise errors.JournalMismatch(
             name=name, ordinal=ordinal, recorded_kind=entry.kind, requested_kind="waitpoint"
         )
@@ -249,7 +259,7 @@ def journalled_waitpoint(work: Work, execution: Execution, args: CreatePendingWa
 
 
 def published_waitpoint_id(entry: JournalRecord) -> str | None:
-    """Return the waitpoint id in a journal entry that published a waitpoint, or None for other entries."""
+    """Return the id of the waitpoint that is an entry's value, or None if it has any other value."""
     try:
         published, _ = msgspec.msgpack.decode(entry.value or b"", type=tuple[bytes, str])
         return msgspec.json.decode(published, type=_Published).waitpoint_id
@@ -286,6 +296,7 @@ def journal_wait(
             value=_encode(satisfying_signals(work, suspension)),
             timed_out=suspension.close_reason.startswith(TIMED_OUT),
             is_checked=is_checked,
+            role=(Role.WAIT if pointer.kind is JournalKind.WAIT else Role.SLEEP).value,
         )
     )
 
@@ -295,10 +306,11 @@ def journal_once(
     execution: Execution,
     journal_key: tuple[str, int],
     value: object,
-    kind: JournalKind = JournalKind.STEP,
+    role: str,
     *,
     is_checked: bool = False,
     fingerprint: int = 0,
+    full_name: str = "",
 ) -> bool:
     """Write a journal entry unless ``journal_key`` already has one, and return whether it was written.
 
@@ -309,11 +321,13 @@ def journal_once(
         generation=execution.journal_generation,
         name=journal_key[0],
         ordinal=journal_key[1],
-        kind=kind,
+        kind=JournalKind.WAIT if role == Role.WAIT else JournalKind.STEP,
         recorded_at=work.now,
         value=msgspec.msgpack.encode(value),
         is_checked=is_checked,
         fingerprint=fingerprint,
+        role=str(role),
+        full_name=full_name,
     )
     if is_new := work.read_new(JournalRecord, record.identity) is None:
         work.add(record)
@@ -365,4 +379,6 @@ def journal_entry(record: JournalRecord) -> JournalEntry:
         compensation=record.compensation,
         process=record.process,
         fingerprint=record.fingerprint,
+        role=record.role,
+        full_name=record.full_name,
     )

@@ -13,6 +13,7 @@ from flowfabric.contracts.notes import NotesDocument, NotesWritten, ReadNotesArg
 from flowfabric.core.merge_patch import EMPTY_DOCUMENT, patch_document
 from flowfabric.core.records import Execution, Key, Notes, key_for
 from flowfabric.core.registry import rule
+from flowfabric.core.roles import Role
 from flowfabric.core.rules.journal import journal_once
 from flowfabric.core.rules.shared.fencing import fenced
 from flowfabric.core.rules.streams import position_among_frames
@@ -39,7 +40,7 @@ def write_notes(work: Work, args: WriteNotesArgs) -> NotesWritten:
     fenced(work, execution, args.fence, attempt_index=args.attempt_index)
     if args.journal_name is not None:
         journal_key = args.journal_name, args.journal_ordinal
-        if not journal_once(work, execution, journal_key, (args.notes, "json")):
+        if not journal_once(work, execution, journal_key, (args.notes, "json"), Role.NOTES):
             return NotesWritten()
     document = patch_document(notes_of(work, execution) or EMPTY_DOCUMENT, args.notes)
     if len(document) > NOTES_BYTES_MAX:

@@ -17,7 +17,6 @@ from flowfabric.core import indexes
 from flowfabric.core.explain import Facts, explain
 from flowfabric.core.indexes import eligible_scope, index_rows, scope_of
 from flowfabric.core.journal_formats import registered_formats
-from flowfabric.core.journal_pointer import TRY
 from flowfabric.core.records import (
     ChildGroup,
     CompensatingChildren,
@@ -34,6 +33,7 @@ from flowfabric.core.records import (
     kind_identity,
     lane_identity,
 )
+from flowfabric.core.roles import SUFFIXES, Role
 from flowfabric.core.rules.flows.joins import IMPOSSIBLE, PENDING
 from flowfabric.core.rules.lanes import under_lane
 from flowfabric.core.rules.rollback.compensations import CHILDREN_FIRST
@@ -157,7 +157,9 @@ async def _next_try(
     scope = scope_of(execution.execution_id, str(execution.journal_generation))
     rows = await engine.store.read_index(indexes.JOURNAL, scope, limit=ENTRIES_MAX, descending=True)
     tries = await load_all(
-        engine.store, JournalRecord, [member for member in members(rows) if member.endswith(TRY)]
+        engine.store,
+        JournalRecord,
+        [member for member in members(rows) if member.endswith(SUFFIXES[Role.TRY])],
     )
     return next((entry for entry in tries if entry.failed_try and entry.wake_at in instants), None)
 

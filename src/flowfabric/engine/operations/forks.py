@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
-import re
 import uuid
 from typing import TYPE_CHECKING, Final
 
 from flowfabric import errors
 from flowfabric.contracts.forks import ExecutionForked, ForkExecutionArgs
 from flowfabric.contracts.limits import SUBMIT_BYTES_MAX
+from flowfabric.core import roles
 from flowfabric.core.commands import CopyJournalArgs
 from flowfabric.core.filters import failure_step_of
 from flowfabric.core.indexes import JOURNAL, scope_of
-from flowfabric.core.order import Flag, decode_splice, is_order_entry
+from flowfabric.core.order import Flag, decode_splice
 from flowfabric.core.records import Execution, JournalRecord, key_for
+from flowfabric.core.roles import Role
 from flowfabric.core.rules.forks import refuse_undone
 from flowfabric.core.rules.journal import journal_entry, published_waitpoint_id
 from flowfabric.engine.operations.lists import index_pages, require_execution
@@ -26,7 +27,6 @@ if TYPE_CHECKING:
 
 ENTRIES_PER_COMMIT: Final = 256
 NAMES_SHOWN: Final = 50
-_NESTED_SUFFIX: Final = re.compile(r"\[\d+\][ /].*")
 
 
 @operation(ForkExecutionArgs)
@@ -43,12 +43,10 @@ async def fork_execution(engine: Context, args: ForkExecutionArgs, envelope: Env
     refuse_undone(original, entries, args.step)
     # Waitpoints belong to the original execution. Copy the journal entry of a waitpoint only if the signal
     # that it received is copied too. Otherwise the fork creates a new waitpoint.
+    published = {published_waitpoint_id(entry) for entry in entries if entry.role in ("", Role.WAITPOINT)}
     answered = {signal.waitpoint_id for entry in entries for signal in journal_entry(entry).signals}
-    entries = [
-        entry
-        for entry in entries
-        if (waitpoint_id := published_waitpoint_id(entry)) is None or waitpoint_id in answered
-    ]
+    unanswered = published - answered - {None}
+    entries = [entry for entry in entries if published_waitpoint_id(entry) not in unanswered]
 
     # The fork shares the original's partition, so that one commit can write both.
     own_id, partition = split_tag(args.execution_id)
@@ -88,47 +86,74 @@ def _entries_before(step: str, entries: list[JournalRecord], failed_step: str) -
     That first entry is the step's result, a failed try of the step, or a call nested in the step. A step
     inside a branch or inside another step can be given by its own name, without its full path.
     """
-    step_pattern = re.compile(rf"(\A| > ){re.escape(step)}(\Z|\[\d+\][ /])")
     called = [_calls_in(entry) for entry in entries]
     for position, calls in enumerate(called):
-        if any(map(step_pattern.search, calls)):
-            later = {name for calls in called[position:] for name in calls}
+        if any(_is_in(step, name) for name, _ in calls):
+            later = {
+                journal_key
+                for entry, calls in zip(entries[position:], called[position:], strict=True)
+                if roles.role_of(entry) is Role.ORDER
+                for journal_key in calls
+            }
             return [
                 earlier
                 for earlier in entries[:position]
                 if not _was_running(earlier, entries[position], later)
             ]
-    if step_pattern.search(failed_step):
+    if failed_step == step or _is_in(step, failed_step):
         return entries
-    paths = [*(entry.name for entry in entries if not is_order_entry(entry.name)), failed_step]
-    names = dict.fromkeys(_NESTED_SUFFIX.sub("", path.rpartition(" > ")[2]) for path in paths if path)
+    used = [name for calls in called for name, _ in calls if name] + ([failed_step] if failed_step else [])
+    names = dict.fromkeys(roles.shown_parts(name)[1] for name in used)
     shown = ", ".join(map(repr, list(names)[:NAMES_SHOWN])) or "none"
     raise errors.InvalidInput(
         field="step", value=repr(step), rule=f"a step that the execution has used: {shown}"
     )
 
 
-def _calls_in(entry: JournalRecord) -> list[str]:
-    """Return the names of the calls that a journal entry records.
+def _is_in(step: str, name: str) -> bool:
+    """Return whether a journal name is that of ``step``, or of a call inside it.
 
-    An ordinary entry records one call. An entry that stores the order of concurrent calls lists several,
-    including cancelled calls, which have no entry of their own.
+    ``step`` is a name as the handler gave it, with any number of the segments of its path before it.
     """
-    if not is_order_entry(entry.name):
-        return [entry.name]
-    events = decode_splice(entry.value).events if entry.value else []
-    return [
-        f"{event.key} "
-        for event in events
-        if not event.flags & (Flag.SEQUENTIAL | Flag.HINT) and event.key.endswith("]")
-    ]
+    path = roles.split(name)[0]
+    calls = [name, *(outer for (outer, _), _ in roles.enclosing_calls(path))]
+    for parts in map(roles.parts_of, calls):
+        if any(roles.unescape(" > ".join(parts[start:])) == step for start in range(len(parts))):
+            return True
+    return False
 
 
-def _was_running(entry: JournalRecord, first_of_step: JournalRecord, later_calls: set[str]) -> bool:
+def _calls_in(entry: JournalRecord) -> list[roles.JournalKey]:
+    """Return the keys of the calls that a journal entry records or belongs to.
+
+    An entry that stores the order of concurrent calls lists several, including cancelled calls, which have
+    no entry of their own.
+    """
+    role = roles.role_of(entry)
+    if role in roles.CALLS:
+        return [(name, entry.ordinal) for name in (entry.name, entry.full_name) if name]
+    if role in roles.SUFFIXES:
+        return _with_owners((entry.name, entry.ordinal))[role is not Role.UNDO :]
+    events = decode_splice(entry.value).events if role is Role.ORDER and entry.value else []
+    keys = (
+        roles.key_of_label(event.key) for event in events if not event.flags & (Flag.SEQUENTIAL | Flag.HINT)
+    )
+    return [_with_owners(journal_key)[-1] for journal_key in keys if journal_key is not None]
+
+
+def _with_owners(journal_key: roles.JournalKey) -> list[roles.JournalKey]:
+    """Return a key, followed by the keys of the calls to which it is attached."""
+    owner = roles.owner_of(journal_key[0])
+    return [journal_key, *(_with_owners(owner) if owner else ())]
+
+
+def _was_running(
+    entry: JournalRecord, first_of_step: JournalRecord, later_calls: set[roles.JournalKey]
+) -> bool:
     """Return whether a journal entry is a sleep or timeout that was still running at the fork point.
 
     Such an entry is not copied, so the fork starts that timer again.
     """
     if entry.wake_at is None or entry.failed_try or entry.process:
         return False
-    return entry.wake_at > first_of_step.recorded_at or f"{entry.name}[{entry.ordinal}] " in later_calls
+    return entry.wake_at > first_of_step.recorded_at or (entry.name, entry.ordinal) in later_calls

@@ -18,8 +18,8 @@ from flowfabric.contracts.journal import (
 )
 from flowfabric.contracts.leases import ClaimedWork
 from flowfabric.core.indexes import JOURNAL, scope_of
-from flowfabric.core.order import is_order_entry
 from flowfabric.core.records import Execution, JournalRecord, key_for
+from flowfabric.core.roles import is_order_name, unescape
 from flowfabric.core.rules.journal import journal_entry
 from flowfabric.core.state import is_eligible
 from flowfabric.core.vocabulary import Continuation
@@ -71,7 +71,7 @@ async def read_journal(engine: Context, args: ReadJournalArgs, envelope: Envelop
         wanted = (
             rows
             if args.with_order
-            else [row for row in rows if not is_order_entry(_name_and_ordinal(row[1])[0])]
+            else [row for row in rows if not is_order_name(_name_and_ordinal(row[1])[0])]
         )
         entries += await _entries(engine, wanted, {})
         if len(rows) < PAGE_ENTRIES:
@@ -98,8 +98,8 @@ async def list_steps(engine: Context, args: ListStepsArgs, envelope: Envelope) -
     steps = []
     for recorded_at, identity in rows:
         name, ordinal = _name_and_ordinal(identity)
-        if not is_order_entry(name):
-            steps.append(StepInfo(name=name, ordinal=ordinal, recorded_at=recorded_at))
+        if not is_order_name(name):
+            steps.append(StepInfo(name=unescape(name), ordinal=ordinal, recorded_at=recorded_at))
     return StepsPage(
         steps=tuple(steps), next_cursor=format_cursor(rows[-1]) if len(rows) == PAGE_ENTRIES else None
     )

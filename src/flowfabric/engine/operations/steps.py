@@ -10,7 +10,7 @@ from flowfabric.contracts.journal import FORMAT_3
 from flowfabric.contracts.steps import ReadStepsArgs, RecordedStep, RecordedSteps, StepOrder
 from flowfabric.core.indexes import JOURNAL, scope_of
 from flowfabric.core.records import JournalRecord, key_for
-from flowfabric.core.steps import branch_and_name, is_step
+from flowfabric.core.roles import is_listed_step, shown_parts
 from flowfabric.engine.operations.journal import PAGE_ENTRIES
 from flowfabric.engine.operations.lists import index_pages, load_all, require_execution
 from flowfabric.engine.operations.registry import operation
@@ -88,7 +88,7 @@ async def _scan(engine: Context, execution: Execution, wanted: int | None) -> li
                 len(entry.value or b""),
             )
             for _, version, entry in loaded.rows
-            if isinstance(entry, JournalRecord) and is_step(entry, has_start_times=has_start_times)
+            if isinstance(entry, JournalRecord) and is_listed_step(entry, has_start_times=has_start_times)
         )
     return sorted(steps)
 
@@ -99,7 +99,7 @@ def _recorded_step(entry: JournalRecord, number: int) -> RecordedStep:
     except (msgspec.DecodeError, UnicodeError):
         # A worker written in another language may record any bytes.
         result, encoding = entry.value or b"", None
-    branch, name = branch_and_name(entry.name)
+    branch, name = shown_parts(entry.full_name or entry.name)
     return RecordedStep(
         number=number,
         name=name,

@@ -11,13 +11,14 @@ from datetime import timedelta
 from types import ModuleType
 from typing import Any, Final
 
+from flowfabric.core.roles import JournalKey, Role
 from flowfabric.integrations.http_steps import formats
 from flowfabric.integrations.http_steps.recordings import FailedResponse, Headers, Recorder, Recording
 from flowfabric.integrations.http_steps.transfers import Transfer
 from flowfabric.task.base import runtime_of
 from flowfabric.task.calls.backoff import hint_ms
 from flowfabric.task.calls.steps import run_step
-from flowfabric.task.journal.entries import FAILED, RETRIED, JournalKey, companion_key
+from flowfabric.task.journal.entries import attachment_key
 from flowfabric.task.journal.exceptions import StepFailure, error_of
 from flowfabric.task.task import Task
 
@@ -112,10 +113,10 @@ class Exchange:
         if (entry := journal.recorded.get(journal_key)) is not None:
             recording: Recording = journal.value_of(entry, Recording)
             return recording
-        retries = journal.count(journal_key, RETRIED)
-        entry = journal.recorded.get(companion_key(journal_key, FAILED, retries))
+        retries = journal.count(journal_key, Role.RETRY)
+        entry = journal.recorded.get(attachment_key(journal_key, Role.FAILURE, retries))
         if entry is None and journal.repeats_failures:
-            entry = journal.recorded.get(companion_key(journal_key, FAILED, retries - 1))
+            entry = journal.recorded.get(attachment_key(journal_key, Role.FAILURE, retries - 1))
         if entry is None:
             return None
         failure = error_of(journal.value_of(entry, StepFailure), self._send, journal.leased.hold_back)

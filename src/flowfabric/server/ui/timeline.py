@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from bisect import bisect_left
 from collections import Counter
 from itertools import accumulate, pairwise
@@ -12,8 +11,8 @@ import msgspec
 
 from flowfabric.contracts.journal import JournalEntry, JournalKind
 from flowfabric.contracts.states import AttemptLifecycle
+from flowfabric.core.roles import Role, owner_of, role_of, shown_parts
 from flowfabric.server.ui.formats import payload
-from flowfabric.task.journal.waits import LEFT_AT_WORK
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -22,7 +21,10 @@ if TYPE_CHECKING:
     from flowfabric.contracts.steps import RunningStep
 
 RESULT_CHARS_MAX: Final = 4_000
-_AUXILIARY_ENTRY: Final = re.compile(r"(.+)\[(\d+)\] ([a-z ]+)")
+_WITHOUT_BAR: Final = frozenset(
+    {Role.RETRY, Role.RESTART, Role.CLEANUP, Role.LOSERS_CANCELLED, Role.UNSTORED_FAILURE}
+    | {Role.PROCESS, Role.DEADLINE, Role.WAITPOINT_IDS, Role.INTERRUPTION}
+)
 
 
 class Bar(msgspec.Struct, kw_only=True):
@@ -76,7 +78,7 @@ def timeline(
     for attempt, (_, bars) in zip(attempts, groups[1:], strict=True):
         is_lost = attempt.attempt_state is AttemptLifecycle.INTERRUPTED_RECLAIMED
         if attempt.ended_at is not None and (attempt.failure_reason or is_lost):
-            step = attempt.failure_step.rpartition(" > ")[2]
+            step = shown_parts(attempt.failure_step)[1]
             bars.append(
                 Bar(
                     key=f"failure-{attempt.attempt_index}",
@@ -141,7 +143,10 @@ def _bars_of(entry: JournalEntry, default_start: int, now: int) -> list[Bar]:
 
     Most of the entries that the engine records for its own bookkeeping produce no bar.
     """
-    branch, _, name = entry.name.rpartition(" > ")
+    role = role_of(entry)
+    if role in _WITHOUT_BAR:
+        return []
+    branch, name = shown_parts(entry.full_name or entry.name)
     journal_key = f"{entry.name}[{entry.ordinal}]"
     bar = Bar(
         key=journal_key,
@@ -151,27 +156,21 @@ def _bars_of(entry: JournalEntry, default_start: int, now: int) -> list[Bar]:
         start=entry.started_at or default_start,
         end=entry.recorded_at,
     )
-    auxiliary = _AUXILIARY_ENTRY.fullmatch(name)
-    match auxiliary and auxiliary[3]:
-        case "try" if auxiliary and entry.failed_try is not None:
+    call = name if (owner := owner_of(entry.name)) is None else shown_parts(owner[0])[1]
+    match role:
+        case Role.TRY if entry.failed_try is not None:
             bar.name, bar.detail, bar.tone = (
-                f"{auxiliary[1]}, try {entry.failed_try.number}",
+                f"{call}, try {entry.failed_try.number}",
                 entry.failed_try.error,
                 "bad",
             )
-        case "failed" if auxiliary:
-            bar.name, bar.detail, bar.tone = f"{auxiliary[1]} failed", _result(entry), "bad"
-        case "result" if auxiliary:
-            bar.name, bar.detail, bar.is_wait = f"result of {auxiliary[1]}", _result(entry), True
-        case "done" if auxiliary:
-            bar.name = f"{auxiliary[1]} done"
-        case "begun anew" | "children cancelled" | "closed" | "not remembered" | "process" | "timeout":
-            return []
-        case "waits again" | "waitpoints":
-            return []
-        case _ if entry.name == LEFT_AT_WORK:
-            return []
-        case _ if entry.started_at is None and name.startswith("set_tags '"):
+        case Role.FAILURE:
+            bar.name, bar.detail, bar.tone = f"{call} failed", _result(entry), "bad"
+        case Role.CHILD_RESULT:
+            bar.name, bar.detail, bar.is_wait = f"result of {call}", _result(entry), True
+        case Role.UNDO:
+            bar.name = f"{call} done"
+        case Role.TAGS:
             # The time since the previous entry was spent in the handler's own code, not on the tags.
             bar.name, bar.detail, bar.start = "set tags", _result(entry), entry.recorded_at
         case _ if entry.kind is JournalKind.SLEEP:

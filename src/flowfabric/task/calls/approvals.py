@@ -30,13 +30,14 @@ from flowfabric.contracts.conditions import ByName, Single
 from flowfabric.contracts.forks import FORKED_FROM_TAG
 from flowfabric.contracts.questions import ApprovalRequested, ApprovalTerms, RequestApprovalArgs
 from flowfabric.contracts.suspensions import Choice, FreshWaitpoint, Prompt, SuspensionReasonCode
+from flowfabric.core.roles import Role
 from flowfabric.reruns.branches import Branch, active_branch, step_path
 from flowfabric.settings import variable
 from flowfabric.task.calls.call_questions import CallQuestion, question_about, question_text
 from flowfabric.task.calls.questions import Question, current_round
 from flowfabric.task.calls.signal_waits import note_end, waitpoint_id
 from flowfabric.task.calls.steps import Invoke, run_step
-from flowfabric.task.journal.entries import CLOSED, RETRIED, WAITS_AGAIN, companion_key
+from flowfabric.task.journal.entries import attachment_key
 from flowfabric.task.journal.signals import (
     WAIT_ORDINAL_STRIDE,
     SignalTimeout,
@@ -58,7 +59,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("flowfabric.worker")
 
-_EFFECTIVE: Final = " effective arguments"
 
 REMINDERS_MAX: Final = 500
 """The maximum number of reminders per approval.
@@ -186,11 +186,11 @@ class ApprovalWait:
         journal, call = self._runtime.journal, self._call
         if call is None:
             return
-        note, call.data = companion_key(self._first, _EFFECTIVE, zlib.crc32(data)), data
-        if (entry := journal.recorded.get(note)) is not None:
+        marker, call.data = attachment_key(self._first, Role.ARGUMENTS, zlib.crc32(data)), data
+        if (entry := journal.recorded.get(marker)) is not None:
             call.data = journal.value_of(entry, bytes)
         elif (effective := call.effective()) != data and not journal.compensations.replaying():
-            await journal.record_note(note, effective)
+            await journal.record_marker(marker, Role.ARGUMENTS, effective)
             call.data = effective
 
     def _step_name(self, request: ApprovalRequest) -> str:
@@ -223,8 +223,8 @@ class ApprovalWait:
     async def _withdraw(self) -> None:
         """Withdraw the approval request after the handler has caught an exception from ``notify``."""
         journal = self._runtime.journal
-        note = companion_key(self._first, CLOSED, journal.count(self._first, RETRIED))
-        await journal.record_note(note, given_up=(self._request.waitpoint_id,))
+        marker = attachment_key(self._first, Role.CLEANUP, journal.count(self._first, Role.RETRY))
+        await journal.record_marker(marker, Role.CLEANUP, given_up=(self._request.waitpoint_id,))
 
     async def _advance(self, call: JournalCall) -> Decision | list[ApprovalRequest]:
         """Wait until the approval is decided or notifications are due.
@@ -247,7 +247,9 @@ class ApprovalWait:
             if entry.timed_out or not entry.signals:
                 error = SignalTimeout(f"the approval {self._request.name!r} was not decided in time")
                 call.on_handled = None
-                call.fails_again(error, companion_key(journal_key, WAITS_AGAIN, 0), entry.recorded_at)
+                call.fails_again(
+                    error, attachment_key(journal_key, Role.RESTART, 0), entry.recorded_at, role=Role.RESTART
+                )
                 raise error
             if (decision := self._read(call, entry)) is not None:
                 return decision

@@ -14,13 +14,14 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from flowfabric.client.runs import Run
 from flowfabric.contracts.children import CancelChildrenArgs
+from flowfabric.core.roles import Role
 from flowfabric.handlers import unbound
 from flowfabric.reruns.branches import current_branch
 from flowfabric.task.calls.children import Group
 from flowfabric.task.calls.deadlines import Deadline
 from flowfabric.task.calls.run_calls import JournalledCalls
 from flowfabric.task.calls.steps import run_step
-from flowfabric.task.journal.entries import FAILED, RETRIED, companion_key
+from flowfabric.task.journal.entries import attachment_key
 from flowfabric.util.arguments import milliseconds
 
 if TYPE_CHECKING:
@@ -29,8 +30,8 @@ if TYPE_CHECKING:
 
     from flowfabric.client.submissions import SubmitOptions
     from flowfabric.contracts.runs import RunView
+    from flowfabric.core.roles import JournalKey
     from flowfabric.handlers import Handler, Target
-    from flowfabric.task.journal.entries import JournalKey
     from flowfabric.task.runtime import Runtime
 
 T = TypeVar("T")
@@ -110,7 +111,8 @@ class ChildRun(Run[T]):
         journal_key = journal.next_key(f"end of child {group.entry.group}", alike="awaited")
         # Earlier releases journalled this wait as a failed call if the child did not succeed.
         has_stored_failure = (
-            companion_key(journal_key, FAILED, journal.count(journal_key, RETRIED)) in journal.recorded
+            attachment_key(journal_key, Role.FAILURE, journal.count(journal_key, Role.RETRY))
+            in journal.recorded
         )
         if group.is_detached and not has_stored_failure:
             return await self._recorded_end(journal_key, None, must_succeed=False)
@@ -137,7 +139,7 @@ class ChildRun(Run[T]):
                 )
 
         journal_key = runtime.journal.next_key(f"cancel child {entry.group}")
-        await run_step(runtime, journal_key, partial(send), is_bookkeeping=True)
+        await run_step(runtime, journal_key, partial(send), role=Role.CHILD_CANCELLATION)
 
     @property
     def _is_in_parent(self) -> bool:
@@ -150,6 +152,6 @@ class ChildRun(Run[T]):
     ) -> RunView:
         awaited = self._awaited(self.execution_id, must_succeed=must_succeed)
         view: RunView = await JournalledCalls(self._runtime).wait_at(
-            journal_key, self._sender, awaited, timeout_ms
+            journal_key, Role.CHILD_END, self._sender, awaited, timeout_ms
         )
         return view

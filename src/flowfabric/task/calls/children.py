@@ -25,12 +25,12 @@ from flowfabric.contracts.children import (
     ReadChildGroupArgs,
     SubmitChildrenArgs,
 )
-from flowfabric.contracts.journal import JournalKind
 from flowfabric.contracts.limits import CHILDREN_MAX, CHILDREN_PER_COMMIT, NAME_CHARS_MAX, PAYLOAD_BYTES_MAX
 from flowfabric.contracts.states import PublicState
+from flowfabric.core.roles import Role
 from flowfabric.handlers import unbound
 from flowfabric.reruns.branches import current_lineage, is_inside_step
-from flowfabric.task.journal.entries import companion_key
+from flowfabric.task.journal.entries import attachment_key
 from flowfabric.task.journal.fingerprints import fingerprint_of_inputs, is_reordered
 from flowfabric.task.journal.waits import Wait
 from flowfabric.util.arguments import refusal
@@ -46,15 +46,8 @@ if TYPE_CHECKING:
     from flowfabric.task.journal.journal import JournalCall
     from flowfabric.task.runtime import Runtime
 
-RESULT: Final = " result"
-"""The suffix of the journal entry that holds a single child's result."""
 _NO_RESULT: Final = msgspec.msgpack.encode((b"null", "json"))
 
-RESUBMITTED: Final = " anew"
-"""The suffix of the journal entry for children that a forked execution submits again.
-
-A fork submits children again if the original execution's children did not succeed.
-"""
 FAILURE_CHARS_MAX: Final = 80_000
 
 FORK_POLL_MS: Final = 60_000
@@ -190,7 +183,7 @@ class Group:
         self._journal_key = runtime.journal.next_key(
             f"{'child' if is_single else 'children'} {self._kind}"[:NAME_CHARS_MAX]
         )
-        self._result_key = companion_key(self._journal_key, RESULT, 0) if is_single else None
+        self._result_key = attachment_key(self._journal_key, Role.CHILD_RESULT, 0) if is_single else None
         self._entry_key = self._journal_key
         self._resumes = is_inside_step()
         """Whether to resume the children that were cancelled earlier in this attempt.
@@ -344,7 +337,7 @@ class Group:
         If the inputs are in a different order than before, the parent execution is held back.
         """
         journal, name = self._runtime.journal, self._journal_key[0]
-        entry = journal.find(self._journal_key, JournalKind.STEP)
+        entry = journal.find(self._journal_key, Role.CHILDREN)
         recorded = 0 if entry is None else entry.fingerprint
         self._fingerprint = fingerprint_of_inputs(name, self._inputs)
         if is_reordered(recorded, self._fingerprint):
@@ -381,6 +374,8 @@ class Group:
                 result_name=None if self._result_key is None else self._result_key[0],
                 lineage=() if self.is_detached else current_lineage(),
                 fingerprint=self._fingerprint,
+                role=str(Role.CHILDREN if self._entry_key == self._journal_key else Role.RESUBMISSION),
+                full_name=runtime.journal.full_name(self._entry_key),
             )
             await runtime.begin()
             sending = asyncio.create_task(self._send(command), name="flowfabric children")
@@ -398,8 +393,8 @@ class Group:
     def _find_entry(self) -> ChildGroupEntry | None:
         """Return the group's latest journal entry, or None if it has not been submitted."""
         runtime = self._runtime
-        while companion_key(self._entry_key, RESUBMITTED, 0) in runtime.journal.recorded:
-            self._entry_key = companion_key(self._entry_key, RESUBMITTED, 0)
+        while attachment_key(self._entry_key, Role.RESUBMISSION, 0) in runtime.journal.recorded:
+            self._entry_key = attachment_key(self._entry_key, Role.RESUBMISSION, 0)
         recorded = runtime.journal.recorded.get(self._entry_key)
         if recorded is None:
             return None
@@ -433,7 +428,7 @@ class Group:
             return group.submit_from
         if not group.is_lost or runtime.journal.compensations.replaying():
             return None
-        self._entry_key = companion_key(self._entry_key, RESUBMITTED, 0)
+        self._entry_key = attachment_key(self._entry_key, Role.RESUBMISSION, 0)
         return 0
 
     async def _stop_if_cancelled(self, ended: RunView) -> None:

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NoReturn
 
-from flowfabric.task.calls.signal_waits import TIMEOUT
-from flowfabric.task.journal.entries import FAILED, RETRIED, JournalKey, companion_key
+from flowfabric.core.roles import JournalKey, Role
+from flowfabric.task.journal.entries import attachment_key
 from flowfabric.task.journal.exceptions import StepFailure, failure_of
 
 if TYPE_CHECKING:
@@ -38,10 +38,10 @@ class Deadline:
     ) -> None:
         self._runtime, self._journal, self._call = runtime, runtime.journal, call
         self._timeout_ms, self._subject = timeout_ms, subject
-        retries = self._journal.count(journal_key, RETRIED)
+        retries = self._journal.count(journal_key, Role.RETRY)
         self._journal_key, self._failure_key = (
-            companion_key(journal_key, TIMEOUT, retries),
-            companion_key(journal_key, FAILED, retries),
+            attachment_key(journal_key, Role.DEADLINE, retries),
+            attachment_key(journal_key, Role.FAILURE, retries),
         )
 
     @property
@@ -59,7 +59,7 @@ class Deadline:
             return None
         now = await self._journal.now()
         if self._at is None:
-            await self._journal.record_sleep(self._journal_key, now + self._timeout_ms)
+            await self._journal.record_sleep(self._journal_key, Role.DEADLINE, now + self._timeout_ms)
         if (self._at or 0) <= now:
             await self.expire()
         return self._at
@@ -80,7 +80,9 @@ class Deadline:
         """
         journal, error = self._journal, TimeoutError(f"{self._subject} has not ended in time")
         await self._runtime.begin(is_wait=True)
-        journal.keep(await journal.record_value(self._failure_key, failure_of(error), StepFailure))
+        journal.keep(
+            await journal.record_value(self._failure_key, Role.FAILURE, failure_of(error), StepFailure)
+        )
         try:
             await self._call.raise_stored_failure()
         finally:

@@ -21,8 +21,8 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final
 
-from flowfabric.contracts.journal import JournalKind
 from flowfabric.core.order import Flag
+from flowfabric.core.roles import GROUP_STOP_SUFFIX, JournalKey, Role
 from flowfabric.handlers import BoundCall, Handler
 from flowfabric.reruns.activity import GRACE_S
 from flowfabric.reruns.awaits import Join
@@ -31,7 +31,7 @@ from flowfabric.reruns.calls import LAST
 from flowfabric.reruns.interrupts import Interrupt
 from flowfabric.task.calls.children import cancel_children_of, map_children
 from flowfabric.task.calls.steps import Invoke, run_step
-from flowfabric.task.journal.entries import CLOSED, FAILED, RETRIED, JournalKey, companion_key, label_of
+from flowfabric.task.journal.entries import attachment_key, label_of
 from flowfabric.task.journal.exceptions import StepFailure
 from flowfabric.task.journal.failures import Failure
 from flowfabric.util import arguments
@@ -45,9 +45,6 @@ Start = Callable[[], Awaitable[Any]]
 """A function that starts one branch of a ``gather``, ``race``, ``quorum`` or ``map``."""
 
 POLL_S: Final = 0.002
-
-CHILDREN_CANCELLED: Final = " children cancelled"
-"""The suffix of the journal entry that marks the children of a group's losing branches as cancelled."""
 
 
 async def gather(
@@ -158,7 +155,7 @@ class Group:
         self._branch = self._journal.branch()
         self._path = label_of(self.journal_key)
         self._label = journal_name(self._path, "")
-        self._round = self._journal.count(self.journal_key, RETRIED)
+        self._round = self._journal.count(self.journal_key, Role.RETRY)
         self._starts = starts
         self._members = [Member(self._label, index) for index in range(len(starts))]
         self._concurrency = concurrency or len(starts)
@@ -191,7 +188,7 @@ class Group:
     async def first(self, k: int) -> list[Any]:
         """Return the results of the first ``k`` branches that succeed, in the order of the branches."""
         journal, count = self._journal, len(self._starts)
-        entry = journal.get(self.journal_key, JournalKind.STEP)
+        entry = journal.get(self.journal_key, Role.WINNERS)
         if entry is None:
             await self._raise_stored_failure()
             with self._closed_on_failure():
@@ -208,10 +205,12 @@ class Group:
             async with journal.call(self.journal_key) as call:
                 if entry is None:
                     await self._runtime.begin()
-                    await journal.record_value(self.journal_key, winners, list[int], ends_group=self._label)
+                    await journal.record_value(
+                        self.journal_key, Role.WINNERS, winners, list[int], ends_group=self._label
+                    )
                 else:
                     call.ended_at(entry.recorded_at, is_wait=False)
-                await self._cancel_children(companion_key(self.journal_key, CHILDREN_CANCELLED, 0))
+                await self._cancel_children(Role.LOSERS_CANCELLED, 0)
         return [self._results[index] for index in winners]
 
     async def _repeat(self, winners: list[int]) -> None:
@@ -232,7 +231,7 @@ class Group:
 
         The group's branches are still started, but only to repeat their recorded calls.
         """
-        entry = self._journal.recorded.get(companion_key(self.journal_key, FAILED, self._round))
+        entry = self._journal.recorded.get(attachment_key(self.journal_key, Role.FAILURE, self._round))
         if entry is None:
             return
         if self._journal.value_of(entry, StepFailure).cancelled_after_ms is None:
@@ -252,12 +251,12 @@ class Group:
         try:
             yield
         except (Exception, asyncio.CancelledError) as error:
-            note = companion_key(self.journal_key, RETRIED, self._round)
+            marker = attachment_key(self.journal_key, Role.RETRY, self._round)
             failure = Failure(
                 journal_key=self.journal_key,
                 error=error,
                 branch=self._branch,
-                note=note,
+                marker=marker,
                 on_handled=self.close,
             )
             self._journal.log_of(self._branch).add_failure(failure)
@@ -336,7 +335,7 @@ class Group:
         def is_at_work(member: Member) -> bool:
             return bool(member.recording) or (time.monotonic() < until and run.has_busy_steps(within=member))
 
-        async with self._journal.call((f"{self._path} stop", 0), is_optional=True) as call:
+        async with self._journal.call((self._path + GROUP_STOP_SUFFIX, 0), is_optional=True) as call:
             assert call.log is not None
             if call.gated is call:
                 call.moment = LAST
@@ -366,13 +365,14 @@ class Group:
 
     async def close(self) -> None:
         """Cancel the children of a group whose failure the handler has caught."""
-        await self._cancel_children(companion_key(self.journal_key, CLOSED, self._round))
+        await self._cancel_children(Role.CLEANUP, self._round)
 
-    async def _cancel_children(self, note: JournalKey) -> None:
+    async def _cancel_children(self, role: Role, ordinal: int) -> None:
         """Cancel the children of the branches that have no result, unless an earlier run has done so."""
         lost = [member.label for index, member in enumerate(self._members) if index not in self._results]
-        if note not in self._journal.recorded and await cancel_children_of(self._runtime, lost):
-            await self._journal.record_note(note)
+        marker = attachment_key(self.journal_key, role, ordinal)
+        if marker not in self._journal.recorded and await cancel_children_of(self._runtime, lost):
+            await self._journal.record_marker(marker, role)
 
 
 def _starts(branches: Sequence[Awaitable[Any]]) -> list[Start]:

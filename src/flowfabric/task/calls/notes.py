@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING, Any
 
 from flowfabric.codec import encode_value
 from flowfabric.contracts.ids import Tags
-from flowfabric.contracts.journal import JournalKind
 from flowfabric.contracts.limits import NAME_CHARS_MAX, TAGS_MAX
 from flowfabric.contracts.notes import WriteNotesArgs
 from flowfabric.contracts.tags import WriteTagsArgs
 from flowfabric.core.merge_patch import patch_document
+from flowfabric.core.roles import Role
 from flowfabric.reruns.branches import is_inside_step
 from flowfabric.util.arguments import refusal, require
 
@@ -33,7 +33,7 @@ async def write_notes(runtime: Runtime, notes: dict[str, Any]) -> None:
             await runtime.leased.execute(WriteNotesArgs(**fields, notes=patch))
             runtime.notes.document = patch_document(runtime.notes.document, patch)
 
-    await _write_once(runtime, "note", notes, write)
+    await _write_once(runtime, Role.NOTES, "note", notes, write)
 
 
 async def write_tags(runtime: Runtime, given: Mapping[str, str]) -> None:
@@ -50,11 +50,15 @@ async def write_tags(runtime: Runtime, given: Mapping[str, str]) -> None:
             runtime.tags.update(tags)
 
     if tags:
-        await _write_once(runtime, "set_tags", tags, write)
+        await _write_once(runtime, Role.TAGS, "set_tags", tags, write)
 
 
 async def _write_once(
-    runtime: Runtime, method: str, keys: Iterable[str], write: Callable[[dict[str, Any]], Awaitable[None]]
+    runtime: Runtime,
+    role: Role,
+    method: str,
+    keys: Iterable[str],
+    write: Callable[[dict[str, Any]], Awaitable[None]],
 ) -> None:
     """Call ``write`` with the fields of the lease and the journal key, unless the journal has that key."""
     journal, journal_key = runtime.journal, None
@@ -66,7 +70,7 @@ async def _write_once(
         if journal_key is None
         else journal.call(journal_key, is_optional=True) as call
     ):
-        if journal_key is not None and (entry := journal.find(journal_key, JournalKind.STEP)) is not None:
+        if journal_key is not None and (entry := journal.find(journal_key, role)) is not None:
             call.ended_at(entry.recorded_at, is_wait=False)
             return
         await runtime.begin()

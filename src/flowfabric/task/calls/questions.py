@@ -16,17 +16,15 @@ from __future__ import annotations
 
 import hashlib
 import logging
-import re
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 from msgspec.structs import replace
 
-from flowfabric.contracts.journal import JournalKind
 from flowfabric.contracts.suspensions import Choice, Prompt
-from flowfabric.core.order import is_order_entry
+from flowfabric.core.roles import ACTIONS, JournalKey, Role, full_name_of, is_in_step, role_of, split
 from flowfabric.reruns.branches import current_tries
-from flowfabric.task.journal.entries import WAITS_AGAIN, JournalKey, companion_key
+from flowfabric.task.journal.entries import attachment_key
 from flowfabric.task.journal.signals import WAIT_ORDINAL_STRIDE
 
 if TYPE_CHECKING:
@@ -38,8 +36,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("flowfabric.worker")
 
-QUESTION: Final = " question"
-"""The suffix of the journal entries that record the question that a wait shows to people."""
 
 CHANGES_MAX: Final = 3
 """The maximum number of times per attempt that a question is asked again because its text changed.
@@ -48,10 +44,6 @@ Without a limit, workers that run different releases could keep replacing each o
 """
 RELEASES_MAX: Final = 8
 """The maximum number of code releases that the journal records as having asked the same question."""
-
-_NO_STEP: Final = re.compile(
-    r"race|quorum|[0-9a-f]{64}|(note '|usage |on_rollback |waitpoint ).*|.*\[\d+\] [a-z ]+"
-)
 
 
 class Asked(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -97,7 +89,8 @@ class Question:
         self._name = prompt.signal_name
         journal, claim = self._journal, runtime.claim
         entries = [
-            journal.recorded[companion_key(first, QUESTION, n)] for n in range(journal.count(first, QUESTION))
+            journal.recorded[attachment_key(first, Role.QUESTION, n)]
+            for n in range(journal.count(first, Role.QUESTION))
         ]
         self._history: list[Asked] = [journal.value_of(entry, Asked) for entry in entries]
         series = (claim.execution_id, claim.replay_count, claim.retry_count)
@@ -160,7 +153,7 @@ class Question:
         if not self._history:
             # No question is recorded yet. If the wait already has an outcome, that outcome was written by an
             # earlier release.
-            if journal.find(begun, JournalKind.WAIT) is None:
+            if journal.find(begun, Role.WAIT) is None:
                 await self._runtime.begin(is_wait=True)
             await self._note(proposed)
         elif (proposed.text, proposed.choices) == (last.text, last.choices):
@@ -186,7 +179,7 @@ class Question:
         recorded after the earlier answer.
         """
         look_up = self._journal.find if self.journal_key == self._first else self._journal.get
-        return look_up(journal_key, JournalKind.WAIT)
+        return look_up(journal_key, Role.WAIT)
 
     async def _is_changed(self, call: JournalCall, answer: JournalEntry | None) -> bool:
         """Return whether a question whose text has changed in this run must be asked again.
@@ -222,7 +215,7 @@ class Question:
             is_bound = call.listed is not None and call.log is not None and call.log.is_strict
             # A retry may rely on this approval to repeat a failed step, so a reworded question is asked
             # again, unless a loop has already moved on to its next question.
-            next_round = companion_key((self._first[0], self._first[1] + 1), QUESTION, 0)
+            next_round = attachment_key((self._first[0], self._first[1] + 1), Role.QUESTION, 0)
             is_reworded = not is_same_code and (is_same_attempt or next_round in self._journal.recorded)
             if is_bound or ((last.is_volatile or is_reworded) and self._has_steps_since(call, answer)):
                 await self._note(replace(proposed, ordinal=last.ordinal, is_volatile=last.is_volatile))
@@ -236,19 +229,16 @@ class Question:
         """Return whether a step or a child was recorded after an answer. Concurrent branches are ignored."""
         journal, lineage = self._journal, list(call.branch.lineage())
         for entry in journal.recorded.values():
-            path = "".join(entry.name.rpartition(" > ")[:2])
-            if (
-                entry.kind is not JournalKind.STEP
-                or entry.recorded_at < answer.recorded_at
-                or entry.ordinal < journal.ordinals.get(entry.name, 0)
-                or is_order_entry(entry.name)
-                or _NO_STEP.fullmatch(entry.name.removeprefix(path))
-            ):
+            is_later = entry.recorded_at >= answer.recorded_at
+            if not is_later or entry.ordinal < journal.ordinals.get(entry.name, 0):
                 continue
+            if role_of(entry) not in ACTIONS or (name := full_name_of(entry)) is None:
+                continue
+            path = split(name)[0]
             ancestor = next(branch for branch in lineage if path.startswith(branch.path))
             below = path.removeprefix(ancestor.path)
             is_concurrent = ancestor.gate is not None and ancestor.gate.has_line(path)
-            if not below or not (is_concurrent or "] > " in below):
+            if not below or not (is_concurrent or is_in_step(below)):
                 return True
         return False
 
@@ -261,9 +251,9 @@ class Question:
             await self._append(question)
 
     async def _append(self, question: Asked, *, withdrawn_question: str | None = None) -> None:
-        journal_key = companion_key(self._first, QUESTION, len(self._history))
+        journal_key = attachment_key(self._first, Role.QUESTION, len(self._history))
         entry = await self._journal.record_value(
-            journal_key, question, Asked, withdrawn_question=withdrawn_question
+            journal_key, Role.QUESTION, question, Asked, withdrawn_question=withdrawn_question
         )
         self._current = self._journal.value_of(self._journal.keep(entry), Asked)
         self._history.append(self._current)
@@ -274,7 +264,7 @@ def current_round(journal: Journal, first: JournalKey) -> tuple[JournalKey, int]
     name, ordinal = first
     starts = [ordinal]
     while (name, ordinal) in journal.recorded:
-        if companion_key((name, ordinal), WAITS_AGAIN, 0) in journal.recorded:
+        if attachment_key((name, ordinal), Role.RESTART, 0) in journal.recorded:
             starts.append(ordinal + WAIT_ORDINAL_STRIDE)
         ordinal += WAIT_ORDINAL_STRIDE
     is_not_over = len(starts) > 1 and starts[-1] == ordinal

@@ -24,12 +24,13 @@ from flowfabric.contracts.branches import HeadroomWait
 from flowfabric.contracts.budgets import OnHardLimit
 from flowfabric.contracts.check import check
 from flowfabric.contracts.ids import budget_id_of
-from flowfabric.contracts.journal import JournalKind, RecordStepArgs
+from flowfabric.contracts.journal import RecordStepArgs
 from flowfabric.contracts.limits import NAME_CHARS_MAX
 from flowfabric.contracts.spending import OverLimit, ReserveUsageArgs, SettleUsageArgs
+from flowfabric.core.roles import Role, enclosing_calls
 from flowfabric.engine.ids import new_uuid4
 from flowfabric.reruns.branches import current_branch, current_caller, current_tries, is_inside_step
-from flowfabric.task.journal.entries import companion_key, label_of
+from flowfabric.task.journal.entries import attachment_key, label_of
 from flowfabric.task.journal.reserved_blocks import enclosing_reservations
 from flowfabric.task.journal.step_values import step_bytes
 from flowfabric.task.leases.lease import Phase
@@ -43,8 +44,6 @@ Amounts = dict[str, int]
 
 NAME: Final = "usage (reservation)"
 """The journal name of a ``task.reserve`` block."""
-STATE: Final = " state"
-"""The suffix of the journal entries that record changes to the state of a ``task.reserve`` block."""
 
 _RESERVATION_IDS: Final = uuid.UUID("3c1f6f0e-7a52-4d0b-9d5e-8a4b2c7e91f3")
 
@@ -130,20 +129,11 @@ class ReserveBlock:
         """Allocate the block's journal key, and load the states that earlier runs recorded for it."""
         journal = self._journal
         self._journal_key = journal.next_key(NAME, alike=str(sorted(self._amounts.items())))
-        journal_keys = [
-            self._journal_key,
-            *(
-                companion_key(self._journal_key, STATE, n)
-                for n in range(journal.count(self._journal_key, STATE))
-            ),
-        ]
-        entries = [
-            entry
-            for journal_key in journal_keys
-            if (entry := journal.get(journal_key, JournalKind.STEP)) is not None
-        ]
+        self._changes = journal.count(self._journal_key, Role.RESERVATION_STATE)
+        changes = (attachment_key(self._journal_key, Role.RESERVATION_STATE, n) for n in range(self._changes))
+        first = journal.get(self._journal_key, Role.RESERVATION)
+        entries = [*([first] if first else []), *(journal.recorded[journal_key] for journal_key in changes)]
         self._states: list[BlockState] = [journal.value_of(entry, BlockState) for entry in entries]
-        self._changes = len(journal_keys) - 1
         self._level = _step_level()
         self._spent = {}
         self._lock = asyncio.Lock()
@@ -173,7 +163,7 @@ class ReserveBlock:
         runtime, journal, claim = self._runtime, self._journal, self._runtime.claim
         async with journal.call(self._journal_key, is_optional=True) as call:
             await call.raise_stored_failure()
-            entry = journal.find(self._journal_key, JournalKind.STEP)
+            entry = journal.find(self._journal_key, Role.RESERVATION)
             if entry is None:
                 # Earlier releases wrote no journal entries for `reserve` blocks. If an old journal has a
                 # recorded step after this block, the block was already charged.
@@ -183,7 +173,9 @@ class ReserveBlock:
                     key = f"{runtime.idempotency_key}/{label_of(self._journal_key)!a}"
                     await self._reserve(str(uuid.uuid5(_RESERVATION_IDS, key)))
                     self._states.append(self._state(reservation_id=self.reservation_id))
-                    await journal.record_value(self._journal_key, self._states[-1], BlockState)
+                    await journal.record_value(
+                        self._journal_key, Role.RESERVATION, self._states[-1], BlockState
+                    )
                 return
             call.ended_at(entry.recorded_at, is_wait=False)
             is_same_attempt = self._states[-1].attempt_index == claim.attempt_index
@@ -416,12 +408,14 @@ class ReserveBlock:
         """
         leased, state = self._runtime.leased, self._state(**fields)
         (name, ordinal), self._changes = (
-            companion_key(self._journal_key, STATE, self._changes),
+            attachment_key(self._journal_key, Role.RESERVATION_STATE, self._changes),
             self._changes + 1,
         )
         self._states.append(state)
         value = step_bytes(name, state, BlockState)
-        command = RecordStepArgs(**self._journal.work, name=name, ordinal=ordinal, value=value)
+        command = RecordStepArgs(
+            **self._journal.work, name=name, ordinal=ordinal, value=value, role=Role.RESERVATION_STATE.value
+        )
         execute = leased.execute if self.is_open else leased.execute_unfenced
         self._journal.keep((await asyncio.shield(execute(command))).entry)
 
@@ -459,4 +453,5 @@ def current_step() -> str:
     """Return the innermost enclosing step as ``name[ordinal]``, or an empty string outside steps."""
     branch = current_branch()
     path = branch.path if branch is not None and branch.is_in_step else ""
-    return path[: path.rfind("] > ") + 1][-NAME_CHARS_MAX:]
+    steps = [journal_key for journal_key, is_group in enclosing_calls(path) if not is_group]
+    return label_of(steps[-1])[-NAME_CHARS_MAX:] if steps else ""

@@ -20,14 +20,15 @@ import inspect
 import time
 from typing import TYPE_CHECKING, Any, Final
 
-from flowfabric.contracts.journal import CompensationState, JournalKind
+from flowfabric.contracts.journal import CompensationState
 from flowfabric.contracts.rollback import ClaimCompensationArgs, CompensationLeft
+from flowfabric.core.roles import JournalKey, Role
 from flowfabric.reruns.branches import begin_member, is_inside_step, recording
 from flowfabric.reruns.calls import engine_code
 from flowfabric.reruns.threads import run_branch_in_thread, uninterrupted
 from flowfabric.task.calls.steps import require_recordable, run_step
 from flowfabric.task.journal.compensations import Compensation
-from flowfabric.task.journal.entries import JournalKey, companion_key
+from flowfabric.task.journal.entries import attachment_key
 from flowfabric.task.journal.exceptions import summary
 from flowfabric.util import arguments
 
@@ -40,8 +41,6 @@ if TYPE_CHECKING:
 
 
 RETRIES: Final = 10
-DONE: Final = " done"
-"""The suffix that marks a step in the journal as the execution of a compensation."""
 
 REPLAY_S: Final = 300.0
 """How long a rollback may re-run the handler in order to reach all registered compensations."""
@@ -64,7 +63,7 @@ async def on_rollback(
     journal = runtime.journal
     compensations, journal_key = journal.compensations, journal.next_key(f"on_rollback {name}")
     async with journal.call(journal_key, is_optional=True) as journal_call:
-        if (entry := journal.get(journal_key, JournalKind.STEP)) is not None:
+        if (entry := journal.get(journal_key, Role.COMPENSATION)) is not None:
             compensations.found[journal_key] = Compensation(name, journal.value_of(entry, int), options, call)
             journal_call.ended_at(entry.recorded_at, is_wait=False)
             return
@@ -96,7 +95,9 @@ async def _register(runtime: Runtime, log: GateLog | None) -> None:
         for journal_key, new in unstored.items():
             compensations.registered.add(journal_key)
             number = len(compensations.registered)
-            await journal.record_value(journal_key, number, int, compensation=CompensationState.REGISTERED)
+            await journal.record_value(
+                journal_key, Role.COMPENSATION, number, int, compensation=CompensationState.REGISTERED
+            )
             compensations.found[journal_key] = new._replace(number=number)
 
     runtime.leased.lease.has_compensations = True
@@ -116,7 +117,7 @@ async def roll_back(runtime: Runtime, handler: Callable[[], Any], *, is_async: b
     ending = await _replay(runtime, functools.partial(_call, handler, in_thread=not is_async))
     runtime.leased.lease.require_write()
     unreached = sorted(compensations.unreached)
-    missing = [key for key in unreached if companion_key(key, DONE, 0) not in journal.recorded]
+    missing = [key for key in unreached if attachment_key(key, Role.UNDO, 0) not in journal.recorded]
     journal.guard.require_compensations(unreached if compensations.unstored else missing)
     if compensations.unstored and not unreached:
         await _register(runtime, journal.root_log)
@@ -132,11 +133,11 @@ async def roll_back(runtime: Runtime, handler: Callable[[], Any], *, is_async: b
         try:
             await run_step(
                 runtime,
-                companion_key(journal_key, DONE, 0),
+                attachment_key(journal_key, Role.UNDO, 0),
                 call,
                 retried,
                 invoke=invoke,
-                is_compensation=True,
+                role=Role.UNDO,
             )
         except Exception as error:  # noqa: BLE001 - the other compensations must still run
             failed.append((name, error))

@@ -21,13 +21,13 @@ import msgspec
 
 from flowfabric import errors
 from flowfabric.client.run_calls import Awaited, CallName, Ended, Open, Sender
-from flowfabric.contracts.journal import JournalKind
 from flowfabric.contracts.limits import JOURNAL_BYTES_MAX
 from flowfabric.contracts.locks import LockInfo
 from flowfabric.contracts.reads import ServerTimeArgs
 from flowfabric.contracts.runs import RunView
 from flowfabric.contracts.words import unknown_words_kept
 from flowfabric.core.coded_payloads import MARKER
+from flowfabric.core.roles import JournalKey, Role
 from flowfabric.engine.event_loop import running_loop
 from flowfabric.engine.outages import may_pass
 from flowfabric.reruns.awaits import has_other_work
@@ -35,7 +35,7 @@ from flowfabric.reruns.branches import UNORDERED, Branch, BranchCoroutine
 from flowfabric.reruns.calls import current_call, engine_code
 from flowfabric.reruns.interrupts import LeaseLostInterrupt
 from flowfabric.task.calls.deadlines import Deadline
-from flowfabric.task.journal.entries import JournalKey, companion_key
+from flowfabric.task.journal.entries import attachment_key
 from flowfabric.task.journal.fingerprints import digest_of
 from flowfabric.task.journal.waits import Wait
 
@@ -49,11 +49,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-PART: Final = " part"
-"""The suffix of the entries that hold the parts of a value that is too large for one entry."""
 PART_BYTES: Final = JOURNAL_BYTES_MAX - 4_096
-POLLED_SINCE: Final = " polled since"
-"""The suffix of the entry that records when a wait started polling."""
 
 POLL_MS_MIN: Final = 250
 POLL_MS_MAX: Final = 3_600_000
@@ -108,6 +104,7 @@ class JournalledCalls:
         if running_loop() is not self.loop:
             return await self._from_other_loop(lambda: self.call(sender, name, perform, returns, arguments))
         own_name = _name_of(name)
+        role = Role.SUBMISSION if str(name[0]).startswith("submit") else Role.RUN_CALL
         fingerprint = digest_of(own_name, arguments)
         journal_key = journal.next_key(own_name, alike=f"{fingerprint:x}")
         if self._is_left_behind():
@@ -115,7 +112,7 @@ class JournalledCalls:
             # a re-run from repeating the call's effect.
             return await perform(RepeatableSender(runtime, journal_key, sender))
         async with journal.call(journal_key, is_optional=True) as call:
-            entry = journal.get(journal_key, JournalKind.STEP)
+            entry = journal.get(journal_key, role)
             journal.guard.compare(journal_key, 0 if entry is None else entry.fingerprint, fingerprint)
             if entry is not None:
                 call.ended_at(entry.recorded_at, is_wait=False)
@@ -137,7 +134,7 @@ class JournalledCalls:
                     Wait(wake_at=await self._next_poll(journal_key, LANE_POLL_MS_MIN))
                 )
             took_ms = round((self.loop.time() - began) * 1_000)
-            await self._record(journal_key, value, took_ms=took_ms, fingerprint=fingerprint)
+            await self._record(journal_key, role, value, took_ms=took_ms, fingerprint=fingerprint)
             return value
 
     async def send(self, sender: Sender, name: CallName, command: Command[T]) -> T:
@@ -155,7 +152,7 @@ class JournalledCalls:
 
         def wait(*, may_leave: bool) -> Awaitable[Any]:
             journal_key = self._journal.next_key(_name_of(name), alike=f"{timeout_ms} ms")
-            return self.wait_at(journal_key, sender, awaited, timeout_ms, may_leave=may_leave)
+            return self.wait_at(journal_key, Role.RUN_CALL, sender, awaited, timeout_ms, may_leave=may_leave)
 
         if self._is_left_behind():
             with engine_code():
@@ -183,6 +180,7 @@ class JournalledCalls:
     async def wait_at(
         self,
         journal_key: JournalKey,
+        role: Role,
         sender: Sender,
         awaited: Awaited,
         timeout_ms: int | None,
@@ -192,7 +190,7 @@ class JournalledCalls:
         """Return the recorded outcome of a wait for another run, or wait for the outcome and record it."""
         runtime, journal = self._runtime, self._journal
         async with journal.call(journal_key, is_optional=True) as call:
-            if (entry := journal.get(journal_key, JournalKind.STEP)) is not None:
+            if (entry := journal.get(journal_key, role)) is not None:
                 value, ended_at = self._read(entry, awaited.returns)
                 call.ended_at(ended_at or entry.recorded_at)
                 return value
@@ -213,7 +211,7 @@ class JournalledCalls:
             await deadline.require_met(ended.at)
             ended_at = ended.at or journal.now_ms
             call.ended_at(ended_at)
-            await self._record(journal_key, ended.unwrap(), ended_at)
+            await self._record(journal_key, role, ended.unwrap(), ended_at)
             return ended.value
 
     def block(self, make: Callable[[], Awaitable[T]]) -> T:
@@ -250,8 +248,10 @@ class JournalledCalls:
     async def _next_poll(self, journal_key: JournalKey, least_ms: int) -> int:
         """Return the time at which to poll next for a change that would not wake the handler by itself."""
         journal = self._journal
-        now, since = await journal.now(), companion_key(journal_key, POLLED_SINCE, 0)
-        began_at = (journal.recorded.get(since) or await journal.record_sleep(since, 0)).recorded_at
+        now, since = await journal.now(), attachment_key(journal_key, Role.POLLING, 0)
+        began_at = (
+            journal.recorded.get(since) or await journal.record_sleep(since, Role.POLLING, 0)
+        ).recorded_at
         return now + min(max((now - began_at) // POLL_SHARE, least_ms), POLL_MS_MAX)
 
     async def _until_ended_here(
@@ -304,7 +304,7 @@ class JournalledCalls:
     # Recording and reading results
 
     async def _record(
-        self, journal_key: JournalKey, value: Any, ended_at: int | None = None, **fields: Any
+        self, journal_key: JournalKey, role: Role, value: Any, ended_at: int | None = None, **fields: Any
     ) -> None:
         """Record a value of any size, splitting a large value across several journal entries.
 
@@ -317,15 +317,19 @@ class JournalledCalls:
             journal.leased.require_decoded(value.state, value.state_encoding)
         recorded = Recorded(data, ended_at)
         if len(data) > PART_BYTES:
-            parts = dict(enumerate(range(0, len(data), PART_BYTES), journal.count(journal_key, PART)))
+            parts = dict(enumerate(range(0, len(data), PART_BYTES), journal.count(journal_key, Role.PART)))
             for ordinal, offset in parts.items():
                 piece = data[offset : offset + PART_BYTES]
                 await journal.record_result(
-                    companion_key(journal_key, PART, ordinal), piece, bytes, is_finished_work=True
+                    attachment_key(journal_key, Role.PART, ordinal),
+                    Role.PART,
+                    piece,
+                    bytes,
+                    is_finished_work=True,
                 )
             recorded = Recorded(ended_at=ended_at, parts=tuple(parts))
         await journal.record_result(
-            journal_key, msgspec.msgpack.encode(recorded), bytes, is_finished_work=True, **fields
+            journal_key, role, msgspec.msgpack.encode(recorded), bytes, is_finished_work=True, **fields
         )
 
     def _read(self, entry: JournalEntry, returns: Any) -> tuple[Any, int | None]:
@@ -334,7 +338,8 @@ class JournalledCalls:
         try:
             recorded = msgspec.msgpack.decode(journal.value_of(entry, bytes), type=Recorded)
             parts = [
-                journal.recorded[companion_key(journal_key, PART, ordinal)] for ordinal in recorded.parts
+                journal.recorded[attachment_key(journal_key, Role.PART, ordinal)]
+                for ordinal in recorded.parts
             ]
             data = recorded.value or b"".join(journal.value_of(part, bytes) for part in parts)
             with unknown_words_kept():

@@ -33,11 +33,12 @@ from flowfabric.contracts.suspensions import (
     validate_suspend,
 )
 from flowfabric.core.journal_pointer import first_wait_id, journal_pointer
+from flowfabric.core.roles import JournalKey, Role
 from flowfabric.engine.ids import new_suspension_id
 from flowfabric.reruns.branches import current_members
 from flowfabric.reruns.calls import AFTER_SIGNALS
 from flowfabric.task.calls.questions import Question, current_round
-from flowfabric.task.journal.entries import WAITS_AGAIN, JournalKey, companion_key
+from flowfabric.task.journal.entries import attachment_key
 from flowfabric.task.journal.signals import (
     WAIT_ORDINAL_STRIDE,
     SignalTimeout,
@@ -64,10 +65,6 @@ log = logging.getLogger("flowfabric.worker")
 
 Binding = FreshWaitpoint | UsePendingWaitpoint
 
-TIMEOUT: Final = " timeout"
-"""The suffix of the journal entry that records a wait's deadline."""
-WAITPOINTS: Final = " waitpoints"
-"""The suffix of the entry that records the waitpoint ids that the first run passed to ``suspend``."""
 
 _WAITPOINT_IDS: Final = uuid.UUID("6b5f6f6d-5a0e-4f0e-9a53-0a35c4c3a7c5")
 
@@ -118,7 +115,12 @@ async def wait_for_signal(
                     require_fit(entry, schema)
                 return received(entry, name, payload_type)
             except SignalTimeout as error:
-                call.fails_again(error, companion_key(wait.journal_key, WAITS_AGAIN, 0), entry.recorded_at)
+                call.fails_again(
+                    error,
+                    attachment_key(wait.journal_key, Role.RESTART, 0),
+                    entry.recorded_at,
+                    role=Role.RESTART,
+                )
                 raise
             except Undecodable as error:
                 if call.was_acted_on(entry):
@@ -150,7 +152,7 @@ async def suspend(
     first = journal.next_key(name)
     async with journal.call(first) as call:
         wait = SignalWait(runtime, call, first)
-        if journal.find(wait.journal_key, JournalKind.WAIT) is None:
+        if journal.find(wait.journal_key, Role.WAIT) is None:
             command = SuspendExecutionArgs(
                 **journal.work,
                 suspension_id=new_suspension_id(),
@@ -180,7 +182,7 @@ async def _lasting(
     runtime: Runtime, wait: SignalWait, waitpoints: tuple[Binding, ...]
 ) -> tuple[Binding, ...]:
     """Return the waitpoints with their ids from the first run, since each run may generate new ids."""
-    journal, journal_key = runtime.journal, companion_key(wait.journal_key, WAITPOINTS, 0)
+    journal, journal_key = runtime.journal, attachment_key(wait.journal_key, Role.WAITPOINT_IDS, 0)
     ids = [waitpoint.waitpoint_id for waitpoint in waitpoints]
     if runtime.run.has_old_names:
         ids = [
@@ -190,7 +192,7 @@ async def _lasting(
     elif any(isinstance(waitpoint, FreshWaitpoint) for waitpoint in waitpoints):
         if journal_key not in journal.recorded:
             await runtime.begin(is_wait=True)
-            await journal.record_note(journal_key, ids)
+            await journal.record_marker(journal_key, Role.WAITPOINT_IDS, ids)
         recorded: list[str] = journal.value_of(journal.recorded[journal_key], list[str])
         ids[: len(recorded)] = recorded
     return tuple(
@@ -224,7 +226,7 @@ class SignalWait:
         self._runtime, self._journal, self._call, self._question = runtime, runtime.journal, call, question
         first = first if question is None else question.journal_key
         self.journal_key, rounds = current_round(self._journal, first)
-        self._deadline_key = companion_key(first, TIMEOUT, rounds)
+        self._deadline_key = attachment_key(first, Role.DEADLINE, rounds)
         self._is_repeated = rounds > 0
         self.waitpoints: tuple[Binding, ...] = ()
         self._has_lost = any(member.has_lost for member in current_members())
@@ -249,7 +251,7 @@ class SignalWait:
         entry = (
             self._question.find(self.journal_key)
             if self._question
-            else journal.find(self.journal_key, JournalKind.WAIT)
+            else journal.find(self.journal_key, Role.WAIT)
         )
         if entry is None:
             await self._runtime.begin(is_wait=True)
@@ -294,7 +296,7 @@ class SignalWait:
             entry = self._journal.recorded.get(self.journal_key)
         if entry is not None and entry.signals and not entry.timed_out:
             unused = tuple(signal.sequence for signal in entry.signals)
-            await self._journal.record_note(
-                companion_key(self.journal_key, WAITS_AGAIN, 0), unused_signals=unused
+            await self._journal.record_marker(
+                attachment_key(self.journal_key, Role.RESTART, 0), Role.RESTART, unused_signals=unused
             )
             self._runtime.reopened.update(waitpoint.waitpoint_id for waitpoint in self.waitpoints)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from flowfabric.contracts.journal import JournalKind
+from flowfabric.core.roles import Role
 
 if TYPE_CHECKING:
     from flowfabric.task.runtime import Runtime
@@ -15,13 +15,13 @@ async def sleep(runtime: Runtime, duration_ms: int, name: str) -> None:
     journal = runtime.journal
     journal_key = journal.next_key(name, alike=f"{duration_ms} ms")
     async with journal.call(journal_key) as call:
-        entry = journal.find(journal_key, JournalKind.SLEEP)
+        entry = journal.find(journal_key, Role.SLEEP)
         if entry is None:
             await runtime.begin(is_wait=True)
-            entry = await journal.record_sleep(journal_key, await journal.now() + duration_ms)
+            entry = await journal.record_sleep(journal_key, Role.SLEEP, await journal.now() + duration_ms)
         else:
             # Check for skipped steps even though the sleep is recorded. This is valid because no later
             # step of this branch can have been recorded while the sleep is still running.
-            call.new_key = journal_key
+            call.new = journal_key, Role.SLEEP
         await runtime.sleep_until(entry.wake_at or 0)
         call.ended_at(entry.wake_at or 0)

@@ -23,19 +23,18 @@ from flowfabric.contracts.check import check
 from flowfabric.contracts.journal import (
     CompensationState,
     FailedTry,
-    JournalKind,
     RecordStepArgs,
 )
 from flowfabric.contracts.limits import SAFE_INTEGER_MAX
-from flowfabric.core.journal_pointer import TRY
 from flowfabric.core.policies import retry_delay_ms
+from flowfabric.core.roles import JournalKey, Role, shown_parts, unescape
 from flowfabric.handlers.exceptions import Fatal, is_marked_final
 from flowfabric.reruns.branches import Branch, Try, active_branch, current_tries, step_path
 from flowfabric.reruns.calls import current_call
 from flowfabric.reruns.gate import Gate
 from flowfabric.reruns.threads import run_branch_in_thread
 from flowfabric.task.calls.backoff import hint_ms
-from flowfabric.task.journal.entries import JournalKey, companion_key
+from flowfabric.task.journal.entries import attachment_key
 from flowfabric.task.journal.exceptions import summary
 from flowfabric.task.journal.failures import is_out_of_budget, leaves
 from flowfabric.task.journal.fingerprints import fingerprint_of
@@ -49,8 +48,6 @@ if TYPE_CHECKING:
 Invoke = Callable[[Callable[[], Any]], Awaitable[Any]]
 """A function that calls a step's function in a thread other than the event loop's."""
 
-PROCESS: Final = " process"
-"""The suffix of the journal entries that record each try's resource usage in a pool process."""
 
 NEVER_RETRIED: Final = (Fatal, errors.BudgetExceeded, errors.JournalMismatch, Undecodable, Unencodable)
 
@@ -62,8 +59,7 @@ async def run_step(
     options: StepOptions = NO_OPTIONS,
     *,
     invoke: Invoke | None = None,
-    is_compensation: bool = False,
-    is_bookkeeping: bool = False,
+    role: Role = Role.STEP,
     call: JournalCall | None = None,
 ) -> Any:
     """Return a step's recorded result, or run the step and record its result.
@@ -74,12 +70,11 @@ async def run_step(
         function: the step's function with its arguments.
         options: the step's retries, timeout and process.
         invoke: how to call the function in a sync handler's thread.
-        is_compensation: whether the step is a compensation, whose result is discarded.
-        is_bookkeeping: whether the function is the engine's own. Its entry gets no duration, and is not
-            listed as a step.
+        role: the role of the entry. ``UNDO`` discards the result. With any role but that and ``STEP``, the
+            function is the engine's own, and its entry gets no duration.
         call: the step's ``JournalCall``, if the caller needs to inspect it afterwards.
     """
-    journal = runtime.journal
+    journal, is_compensation = runtime.journal, role is Role.UNDO
     returns = Any if is_compensation else return_type(function)
     fingerprint, is_mutable = fingerprint_of(journal_key[0], function)
 
@@ -87,7 +82,7 @@ async def run_step(
     # exception to the handler. If `call` was passed in, `as call` rebinds it to the same object.
     async with call or journal.call(journal_key) as call:  # noqa: PLR1704
         # Look up
-        entry = journal.find(journal_key, JournalKind.STEP)
+        entry = journal.find(journal_key, role)
         journal.guard.compare(journal_key, 0 if entry is None else entry.fingerprint, fingerprint)
         if entry is not None:
             call.ended_at(entry.recorded_at, is_wait=False)
@@ -109,10 +104,11 @@ async def run_step(
             fingerprint = 0
         entry = await journal.record_result(
             journal_key,
+            role,
             None if is_compensation else value,
             returns,
             is_finished_work=invoke is not None or not call.is_cancel_requested,
-            took_ms=None if is_bookkeeping else tries.took_ms,
+            took_ms=tries.took_ms if is_compensation or role is Role.STEP else None,
             compensation=CompensationState.DONE if is_compensation else None,
             fingerprint=fingerprint,
             given_up=(waits_label(journal_key),) if tries.has_made_calls else (),
@@ -166,7 +162,7 @@ class Tries:
         """The number of failed tries in the current attempt, or in the current try of an enclosing step."""
         index = 0
         while (
-            entry := self._journal.recorded.get(companion_key(journal_key, TRY, index))
+            entry := self._journal.recorded.get(attachment_key(journal_key, Role.TRY, index))
         ) and entry.failed_try:
             index += 1
             self._next_at = entry.wake_at
@@ -219,11 +215,11 @@ class Tries:
         assert journal.tracing is not None
         attributes: dict[str, str | int] = {
             "execution_id": journal.claim.execution_id,
-            "step": name,
+            "step": unescape(name),
             "step_ordinal": ordinal,
             "try_index": self._try.index,
         }
-        with journal.tracing.step(journal.own_names.get(name, name), attributes):
+        with journal.tracing.step(shown_parts(journal.full_names.get(name, name))[1], attributes):
             return await self._try_once(function, gate)
 
     async def _try_once(self, function: functools.partial[Any], gate: Gate) -> Any:
@@ -302,8 +298,10 @@ class Tries:
             is_hinted=requested_ms is not None,
         )
         self._next_at = min(now + wait_ms, SAFE_INTEGER_MAX)
-        journal_key = companion_key(self._journal_key, TRY, self._try.index)
-        await journal.record_sleep(journal_key, self._next_at, took_ms=self.took_ms, failed_try=failed_try)
+        journal_key = attachment_key(self._journal_key, Role.TRY, self._try.index)
+        await journal.record_sleep(
+            journal_key, Role.TRY, self._next_at, took_ms=self.took_ms, failed_try=failed_try
+        )
         if self._try.names and not is_last:
             await journal.read_again()
             journal.rewind(self._try.names)
@@ -326,7 +324,10 @@ async def call_in_process(
     on_log = functools.partial(journal.leased.keep_log, branch=None, step=journal_key[0] if is_step else None)
     answer = await runtime.processes.call(function, timeout_ms, in_trace, carried, on_log)
     await journal.record_sleep(
-        companion_key(journal_key, PROCESS, journal.count(journal_key, PROCESS)), 0, process=answer.usage
+        attachment_key(journal_key, Role.PROCESS, journal.count(journal_key, Role.PROCESS)),
+        Role.PROCESS,
+        0,
+        process=answer.usage,
     )
     if answer.error is not None:
         raise answer.error

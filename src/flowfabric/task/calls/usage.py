@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 import hashlib
-from typing import Any, Final
+from typing import Any
 
 from flowfabric import errors
 from flowfabric.contracts.budgets import (
@@ -19,15 +19,13 @@ from flowfabric.contracts.budgets import (
 from flowfabric.contracts.ids import budget_id_of
 from flowfabric.contracts.limits import NAME_CHARS_MAX
 from flowfabric.contracts.spending import OverLimit, RecordCostArgs
+from flowfabric.core.roles import Role
 from flowfabric.reruns.branches import current_tries, is_inside_step
 from flowfabric.task.calls.reservations import current_step, exceeded
 from flowfabric.task.calls.steps import run_step
-from flowfabric.task.journal.entries import companion_key
+from flowfabric.task.journal.entries import attachment_key
 from flowfabric.task.journal.reserved_blocks import reservations_around
 from flowfabric.task.runtime import Runtime
-
-COUNTED: Final = " counted"
-"""The suffix of the journal entry that marks a usage report as charged, although it raised an error."""
 
 
 async def report_usage(
@@ -46,7 +44,7 @@ async def report_usage(
         runtime,
         journal_key,
         functools.partial(_report_once, runtime, budgets, amounts, journal_key),
-        is_bookkeeping=True,
+        role=Role.USAGE,
         call=journal.call(journal_key, is_optional=True),
     )
     if is_new and runtime.spending.is_paused and not reservations_around():
@@ -64,13 +62,13 @@ async def _report_once(
     If the report has already raised ``BudgetExceeded``, a retry or a fork checks the limits again but charges
     nothing.
     """
-    journal, note = runtime.journal, companion_key(journal_key, COUNTED, 0)
-    if note in journal.recorded:
+    journal, marker = runtime.journal, attachment_key(journal_key, Role.USAGE_CHARGED, 0)
+    if marker in journal.recorded:
         return await _report_spent(runtime, budgets, dict.fromkeys(amounts, 0), journal_key, is_again=False)
     try:
         return await _report_spent(runtime, budgets, amounts, journal_key, is_again=False)
     except errors.BudgetExceeded:
-        await journal.record_note(note)
+        await journal.record_marker(marker, Role.USAGE_CHARGED)
         raise
 
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from flowfabric.codec.schemas import payload_schema
-from flowfabric.contracts.journal import JournalKind
 from flowfabric.contracts.suspensions import CreatePendingWaitpointArgs
+from flowfabric.core.roles import Role
 from flowfabric.engine.ids import new_waitpoint_id
 from flowfabric.task.journal.signals import PublishedWaitpoint
 
@@ -21,7 +21,7 @@ async def create_waitpoint(
     journal = runtime.journal
     journal_key = journal.next_key(f"waitpoint {key}")
     async with journal.call(journal_key) as call:
-        if (entry := journal.find(journal_key, JournalKind.STEP)) is not None:
+        if (entry := journal.find(journal_key, Role.WAITPOINT)) is not None:
             call.ended_at(entry.recorded_at, is_wait=False)
             published: PublishedWaitpoint = journal.value_of(entry, PublishedWaitpoint)
             return published
@@ -53,6 +53,8 @@ async def close_waitpoint(runtime: Runtime, waitpoint: PublishedWaitpoint) -> No
     journal = runtime.journal
     journal_key = journal.next_key(f"close {waitpoint.waitpoint_key}")
     async with journal.call(journal_key):
-        if journal.find(journal_key, JournalKind.STEP) is None:
+        if journal.find(journal_key, Role.WAITPOINT_CLOSURE) is None:
             await runtime.begin()
-            await journal.record_note(journal_key, given_up=(waitpoint.waitpoint_id,))
+            await journal.record_marker(
+                journal_key, Role.WAITPOINT_CLOSURE, given_up=(waitpoint.waitpoint_id,)
+            )

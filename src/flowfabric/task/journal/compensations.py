@@ -7,9 +7,9 @@ import functools
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from flowfabric.contracts.journal import CompensationState
+from flowfabric.core.roles import JournalKey
 from flowfabric.reruns.awaits import Join
 from flowfabric.reruns.branches import CancelScope, Member, current_scopes
-from flowfabric.task.journal.entries import JournalKey
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 from flowfabric.codec import Undecodable
 from flowfabric.contracts.journal import (
     JournalEntry,
-    JournalKind,
     ReadJournalArgs,
     RecordSleepArgs,
     RecordStepArgs,
 )
+from flowfabric.contracts.limits import TEXT_CHARS_MAX
+from flowfabric.core.roles import KINDS, SUFFIXES, JournalKey, Role
 from flowfabric.reruns.branches import journal_name, recording
 from flowfabric.task.journal.step_values import coded_step_bytes, step_bytes, step_value
 from flowfabric.task.leases.lease import Stop
@@ -21,24 +22,6 @@ if TYPE_CHECKING:
 
     from flowfabric.task.leases.engine import LeasedEngine
 
-JournalKey = tuple[str, int]
-"""The key of a journal entry: a name, and an ordinal that counts the earlier uses of that name."""
-
-FAILED: Final = " failed"
-"""The suffix of the entry that stores a call's failure."""
-RETRIED: Final = " begun anew"
-"""The suffix of the journal entry that marks a failed call as retried.
-
-The marker's key has the same ordinal as the key of the entry that stores the failure.
-"""
-WAITS_AGAIN: Final = " waits again"
-"""The suffix of the journal entry that marks a wait's outcome as discarded, so that the wait restarts."""
-CLOSED: Final = " closed"
-"""The suffix of the journal entry that marks a failed call as cleaned up.
-
-The cleanup closes the call's waits and cancels its children.
-"""
-
 
 class Entries:
     """The journal entries of earlier runs, with methods that add entries under the run's lease.
@@ -46,6 +29,7 @@ class Entries:
     Attributes:
         recorded: the entries by key. An entry that this run writes is added only if the run needs to look
             that entry up again.
+        full_names: the names with their whole paths, by the digests that stand for them in this run's keys.
         work: the fields that identify this run in every command.
         now_ms: the latest reading of the store's clock.
         repeats_failures: whether a stored failure is raised again even if it was marked for a retry. A
@@ -55,6 +39,7 @@ class Entries:
     def __init__(self, leased: LeasedEngine, entries: Iterable[JournalEntry]) -> None:
         self.leased = leased
         self.recorded = {(entry.name, entry.ordinal): entry for entry in entries}
+        self.full_names: dict[str, str] = {}
         self.repeats_failures = False
         self._adopt_claim()
 
@@ -67,22 +52,28 @@ class Entries:
         }
         self.now_ms = claim.lease_expires_at - claim.lease_ttl_ms
 
-    def get(self, journal_key: JournalKey, kind: JournalKind) -> JournalEntry | None:
+    def get(self, journal_key: JournalKey, role: Role) -> JournalEntry | None:
         """Return the journal entry with this key, or None if there is none.
 
-        If the entry is not of the expected ``kind``, the execution is held back until its code changes.
+        If the entry has another role, the execution is held back until its code changes.
         """
         entry = self.recorded.get(journal_key)
-        if entry is not None and entry.kind is not kind:
-            self.leased.hold_back(f"{journal_key[0]!r} is a {kind}, and the journal has a {entry.kind} there")
+        if entry is not None and (entry.role != role if entry.role else entry.kind is not KINDS[role]):
+            recorded = entry.role or entry.kind
+            self.leased.hold_back(f"{journal_key[0]!r} is a {role}, and the journal has a {recorded} there")
         return entry
 
-    def count(self, journal_key: JournalKey, suffix: str) -> int:
-        """Return how many auxiliary entries with this suffix, such as retry markers, a call has."""
+    def count(self, journal_key: JournalKey, role: Role) -> int:
+        """Return how many attachments with this role, such as retry markers, a call has."""
         count = 0
-        while companion_key(journal_key, suffix, count) in self.recorded:
+        while attachment_key(journal_key, role, count) in self.recorded:
             count += 1
         return count
+
+    def full_name(self, journal_key: JournalKey) -> str:
+        """Return the ``full_name`` to store with an entry: empty, unless the entry's name is a digest."""
+        full_name = self.full_names.get(journal_key[0], "")
+        return full_name if len(full_name) <= TEXT_CHARS_MAX else ""
 
     def value_of(self, entry: JournalEntry, returns: Any) -> Any:
         """Decode a recorded value. If the value has the wrong type, the execution is held back."""
@@ -117,27 +108,43 @@ class Entries:
             self.now_ms = max(self.now_ms, entry.recorded_at)
 
     async def record_value(
-        self, journal_key: JournalKey, value: Any, returns: Any, **fields: Any
+        self, journal_key: JournalKey, role: Role, value: Any, returns: Any, **fields: Any
     ) -> JournalEntry:
         """Encode and record a value. ``fields`` are extra fields of ``RecordStepArgs``."""
-        return await self.record_bytes(journal_key, step_bytes(journal_key[0], value, returns), **fields)
+        return await self.record_bytes(
+            journal_key, role, step_bytes(journal_key[0], value, returns), **fields
+        )
 
     async def record_result(
-        self, journal_key: JournalKey, value: Any, returns: Any, **fields: Any
+        self, journal_key: JournalKey, role: Role, value: Any, returns: Any, **fields: Any
     ) -> JournalEntry:
         """Record a value through the app's codecs. The engine must not need to read it."""
         if not self.leased.has_codecs:
-            return await self.record_bytes(journal_key, step_bytes(journal_key[0], value, returns), **fields)
+            return await self.record_bytes(
+                journal_key, role, step_bytes(journal_key[0], value, returns), **fields
+            )
         with recording():
             packed = await coded_step_bytes(self.leased, journal_key[0], value, returns)
-        return await self.record_bytes(journal_key, packed, **fields)
+        return await self.record_bytes(journal_key, role, packed, **fields)
 
     async def record_bytes(
-        self, journal_key: JournalKey, value: bytes, *, is_finished_work: bool = False, **fields: Any
+        self,
+        journal_key: JournalKey,
+        role: Role,
+        value: bytes,
+        *,
+        is_finished_work: bool = False,
+        **fields: Any,
     ) -> JournalEntry:
         """Record a value that is already encoded. See ``Lease.require_write`` for ``is_finished_work``."""
         command = RecordStepArgs(
-            **self.work, name=journal_key[0], ordinal=journal_key[1], value=value, **fields
+            **self.work,
+            name=journal_key[0],
+            ordinal=journal_key[1],
+            value=value,
+            role=str(role),
+            full_name=self.full_name(journal_key) if self.full_names else "",
+            **fields,
         )
         with recording():
             recorded = await self.leased.execute(command, is_finished_work=is_finished_work)
@@ -145,18 +152,28 @@ class Entries:
             self.leased.lease.note_stop(Stop.ROLLBACK)
         return self._note(recorded.entry)
 
-    async def record_note(self, journal_key: JournalKey, value: Any = None, **fields: Any) -> None:
+    async def record_marker(
+        self, journal_key: JournalKey, role: Role, value: Any = None, **fields: Any
+    ) -> None:
         """Record a marker entry about another call, unless the marker already exists."""
         if journal_key not in self.recorded:
-            self.keep(await self.record_value(journal_key, value, Any, **fields))
+            self.keep(await self.record_value(journal_key, role, value, Any, **fields))
 
-    async def record_sleep(self, journal_key: JournalKey, wake_at: int, **fields: Any) -> JournalEntry:
+    async def record_sleep(
+        self, journal_key: JournalKey, role: Role, wake_at: int, **fields: Any
+    ) -> JournalEntry:
         """Record a sleep's wake-up time.
 
         If the sleep is already recorded, the original time stays in effect.
         """
         command = RecordSleepArgs(
-            **self.work, name=journal_key[0], ordinal=journal_key[1], wake_at=wake_at, **fields
+            **self.work,
+            name=journal_key[0],
+            ordinal=journal_key[1],
+            wake_at=wake_at,
+            role=str(role),
+            full_name=self.full_name(journal_key),
+            **fields,
         )
         return self.keep((await self.leased.execute(command)).entry)
 
@@ -169,6 +186,6 @@ def label_of(journal_key: JournalKey) -> str:
     return f"{journal_key[0]}[{journal_key[1]}]"
 
 
-def companion_key(journal_key: JournalKey, suffix: str, ordinal: int) -> JournalKey:
+def attachment_key(journal_key: JournalKey, role: Role, ordinal: int) -> JournalKey:
     """Return the key of a journal entry that holds extra data about a call, such as its failure."""
-    return journal_name(label_of(journal_key), suffix), ordinal
+    return journal_name(label_of(journal_key), SUFFIXES[role]), ordinal

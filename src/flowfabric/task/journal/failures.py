@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
+from flowfabric.core.roles import Role
 from flowfabric.errors import BudgetExceeded
 from flowfabric.handlers.exceptions import Retry
 from flowfabric.reruns.calls import next_tick
@@ -20,9 +21,9 @@ from flowfabric.reruns.calls import next_tick
 if TYPE_CHECKING:
     from collections.abc import Container, Iterable, Iterator, Sequence
 
+    from flowfabric.core.roles import JournalKey
     from flowfabric.reruns.branches import Branch
     from flowfabric.reruns.calls import Timer
-    from flowfabric.task.journal.entries import JournalKey
     from flowfabric.task.journal.exceptions import StepFailure
 
 Cleanup = Callable[[], Awaitable[None]]
@@ -34,12 +35,13 @@ class Failure:
 
     Attributes:
         journal_key: the call's journal key.
-        note: the journal key of the marker that records a retry of the call.
+        marker: the journal key of the entry that records a retry of the call.
+        marker_role: that entry's role.
         stored: the exception's stored form, or None if re-runs can reproduce the exception without storing
             it.
         stored_at: the journal key under which ``stored`` is written.
         recorded_at: the time at which the failure was recorded, or None if it is not recorded yet.
-        inner_notes: the keys of retry markers for nested calls, as stored by earlier releases.
+        inner_markers: the keys of retry markers for nested calls, as stored by earlier releases.
         on_handled: the cleanup function to run once the handler has caught the exception and continued.
         key: the call's key in the event order.
         position: the call's position in the event order. If the call is not stored in that order, this is the
@@ -49,11 +51,12 @@ class Failure:
     journal_key: JournalKey
     error: BaseException
     branch: Branch
-    note: JournalKey
+    marker: JournalKey
+    marker_role: Role = Role.RETRY
     stored: StepFailure | None = None
     stored_at: JournalKey | None = None
     recorded_at: int | None = None
-    inner_notes: Sequence[JournalKey] = ()
+    inner_markers: Sequence[JournalKey] = ()
     on_handled: Cleanup | None = None
     key: str = ""
     position: int = 0

@@ -7,9 +7,10 @@ import hashlib
 import logging
 from typing import TYPE_CHECKING, Final, NoReturn
 
-from flowfabric.core.order import ORDER, Event, Splice, decode_splice, encode_splice
+from flowfabric.core.order import Event, Splice, decode_splice, encode_splice
+from flowfabric.core.roles import ORDER_PREFIX, JournalKey, Role, attachment_role
 from flowfabric.reruns.order import Change, Order
-from flowfabric.task.journal.entries import RETRIED, Entries, JournalKey, companion_key
+from flowfabric.task.journal.entries import Entries, attachment_key
 from flowfabric.task.journal.exceptions import StepFailure
 from flowfabric.task.journal.failures import Cleanup, Failure, retried_failures, retried_timers
 
@@ -60,7 +61,7 @@ class GateLog:
         self.cleanups: list[Cleanup] = []
         self.is_frozen = not path and entries.leased.lease.claim.rollback is not None
         self._entries = entries
-        self._name = ORDER + (_digest(path) if path else "of the handler")
+        self._name = ORDER_PREFIX + (_digest(path) if path else "of the handler")
         self._writer = writer
         self._series = f"{series}/{path}"
         self._may_diverge = may_diverge
@@ -208,7 +209,9 @@ class GateLog:
                 failure.journal_key[0],
                 ", ".join(failure.stored.lost),
             )
-        entry = await self._entries.record_result(failure.stored_at, failure.stored, StepFailure)
+        entry = await self._entries.record_result(
+            failure.stored_at, Role.FAILURE, failure.stored, StepFailure
+        )
         failure.recorded_at = self._entries.keep(entry).recorded_at
 
     async def _store_change(self, change: Change, writer: str, given_up: Sequence[str] = ()) -> None:
@@ -223,17 +226,19 @@ class GateLog:
             replaced = removed if offset + EVENTS_PER_ENTRY >= len(events) else min(removed, count)
             value = encode_splice(Splice(writer, start, replaced, events[part]))
             journal_key, self._count = (self._name, self._count), self._count + 1
-            await self._entries.record_bytes(journal_key, value, given_up=tuple(given_up[part]))
+            await self._entries.record_bytes(journal_key, Role.ORDER, value, given_up=tuple(given_up[part]))
             start, removed = start + count, removed - replaced
 
     async def record_deadline(self, timer: Timer, now_ms: int) -> None:
         """Record a timer's deadline, so that the timer fires even if the handler is suspended meanwhile."""
         left_ms = round((timer.when() - self.gate.run.loop.time()) * 1_000)
         due_at = max(now_ms + left_ms, timer.not_before)
-        timer.due_at = (await self._entries.record_sleep(self._timer_key(timer.key), due_at)).wake_at
+        timer.due_at = (
+            await self._entries.record_sleep(self._timer_key(timer.key), Role.TIMER, due_at)
+        ).wake_at
 
     def _timer_key(self, key: str) -> JournalKey:
-        return f"{ORDER}timer {_digest(f'{self._series}/{key}')}", 0
+        return f"{ORDER_PREFIX}timer {_digest(f'{self._series}/{key}')}", 0
 
     async def end_attempt(self, reasons: Sequence[BaseException]) -> None:
         """Record which calls and timers must be started again by the next attempt, or the step's next try.
@@ -261,11 +266,16 @@ class GateLog:
             await self._store_change(change, "")
         # Each retry marker stores the time at which the handler began to react to the failure.
         # `versions._detours` reads that time.
-        notes = [(companion_key((timer.key, 0), RETRIED, self._count), 0) for timer in stored_timers]
+        markers = {
+            attachment_key((timer.key, 0), Role.RETRY, self._count): (Role.RETRY, 0)
+            for timer in stored_timers
+        }
         for failure in failures:
             if failure.recorded_at is not None:
-                notes += [(note, failure.recorded_at) for note in (*failure.inner_notes, failure.note)]
-        await asyncio.gather(*(self._entries.record_note(*note) for note in dict(notes).items()))
+                for inner in failure.inner_markers:
+                    markers[inner] = attachment_role(inner[0]) or Role.RETRY, failure.recorded_at
+                markers[failure.marker] = failure.marker_role, failure.recorded_at
+        await asyncio.gather(*(self._entries.record_marker(key, *marker) for key, marker in markers.items()))
 
 
 def _digest(text: str) -> str:

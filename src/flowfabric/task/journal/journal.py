@@ -19,16 +19,17 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Self
 
 from flowfabric import errors
-from flowfabric.contracts.journal import JournalKind
+from flowfabric.contracts.journal import FORMAT_4, JournalKind
 from flowfabric.core.order import Flag
+from flowfabric.core.roles import KINDS, JournalKey, Role, escape, is_digest, unescape
 from flowfabric.reruns.awaits import Join
-from flowfabric.reruns.branches import UNORDERED, Branch, Member, Try, active_branch, journal_name
+from flowfabric.reruns.branches import UNORDERED, Branch, Member, Try, active_branch
 from flowfabric.reruns.calls import Call, current_call, engine_code, next_tick, shortened
 from flowfabric.reruns.gate import Gate
 from flowfabric.reruns.interrupts import Interrupt
 from flowfabric.reruns.unwinding import note_interrupt
 from flowfabric.task.journal.compensations import Compensations, park
-from flowfabric.task.journal.entries import FAILED, RETRIED, Entries, JournalKey, companion_key, label_of
+from flowfabric.task.journal.entries import Entries, attachment_key, label_of
 from flowfabric.task.journal.exceptions import StepFailure, error_of, failure_of
 from flowfabric.task.journal.failures import Cleanup, Failure, leaves, reasons_of
 from flowfabric.task.journal.gate_log import GateLog
@@ -77,11 +78,6 @@ class Journal(Entries):
         claim = self.claim
         self.run, self.root = run, root
         self.tracing = code.tracing
-        self.own_names: dict[str, str] = {}
-        """A mapping from journal names, which may be digests, to the names that the handler passed.
-
-        It is filled only if tracing is enabled.
-        """
         self.claimed_at = self.now_ms if claim.rollback is None else claim.rollback.requested_at
         self.ordinals: dict[str, int] = {}
         self.guard = JournalGuard(self, entries, self.ordinals, version=code.version)
@@ -167,9 +163,13 @@ class Journal(Entries):
         is_in_order = branch.is_calling
         if alike and not is_in_order:
             name = f"{name} {alike}"
-        full_name = journal_name(branch.path, name)
-        ordinal = self.ordinals.get(full_name, 0)
-        is_ambiguous = ordinal and not alike and (not is_in_order or full_name in self._used_once)
+        own = escape(name) if self.claim.journal_format >= FORMAT_4 and isinstance(name, str) else name
+        # A name that is too long by itself is refused later, instead of being shortened.
+        stored = shortened(branch.path + own) if branch.path or own != name else name
+        if isinstance(stored, str) and is_digest(stored):
+            self.full_names[stored] = branch.path + own
+        ordinal = self.ordinals.get(stored, 0)
+        is_ambiguous = ordinal and not alike and (not is_in_order or stored in self._used_once)
         if is_ambiguous and self.leased.lease.is_open:  # Otherwise the lease refuses the call.
             raise errors.JournalMismatch(
                 f"{name!r} is used in several threads or callbacks, and the next run of the handler may "
@@ -177,14 +177,12 @@ class Journal(Entries):
                 name=name,
             )
         if not is_in_order:
-            self._used_once.add(full_name)
-        self.ordinals[full_name] = ordinal + 1
-        if self.tracing is not None:
-            self.own_names[full_name] = name
+            self._used_once.add(stored)
+        self.ordinals[stored] = ordinal + 1
         for scope in branch.scopes:
             if isinstance(scope, Try):
-                scope.names.add(full_name)
-        return full_name, ordinal
+                scope.names.add(stored)
+        return stored, ordinal
 
     def rewind(self, names: set[str]) -> None:
         """Reset the use counts of these names, so that a step's next try gets the same journal keys."""
@@ -192,16 +190,16 @@ class Journal(Entries):
             self.ordinals.pop(name, None)
             self._used_once.discard(name)
 
-    def find(self, journal_key: JournalKey, kind: JournalKind) -> JournalEntry | None:
+    def find(self, journal_key: JournalKey, role: Role) -> JournalEntry | None:
         """Return the current call's journal entry, or None if the call is new.
 
         For a new call, ``begin`` later checks that no recorded step was skipped.
         """
-        entry = self.get(journal_key, kind)
+        entry = self.get(journal_key, role)
         if isinstance(call := current_call.get(), JournalCall):
             if entry is None:
-                call.new_key = journal_key
-            elif kind is JournalKind.STEP and not call.is_optional:
+                call.new = journal_key, role
+            elif KINDS[role] is JournalKind.STEP and not call.is_optional:
                 for reservation in reservations_around():
                     reservation.note_result()
         return entry
@@ -281,13 +279,13 @@ class Journal(Entries):
 
     async def _require_fit(self, call: JournalCall, gate: Gate, *, is_wait: bool) -> None:
         """Hold the execution back if the code does not match the journal or needs a broken asyncio hook."""
-        journal_key, call.new_key = call.new_key, None
+        new, call.new = call.new, None
         # If the handler has run steps in its own threads, the check for skipped steps needs the stored event
         # order. Nothing else distinguishes those steps from the steps of ordinary branches.
         is_checked = call.branch.is_calling and not call.branch.is_in_step
         is_checked = is_checked and (not self._used_once or bool(gate.order.optional))
-        if journal_key is not None and self.guard.has_records and is_checked and not gate.has_history_ready:
-            await self.guard.verify(journal_key, call.branch, is_wait=is_wait)
+        if new is not None and self.guard.has_records and is_checked and not gate.has_history_ready:
+            await self.guard.verify(*new, call.branch, is_wait=is_wait)
         if not self._broken_hooks:
             return
         is_concurrent = gate.has_branches or gate.has_missed_timer or gate.order.delivered or gate.order.ahead
@@ -314,7 +312,7 @@ class Journal(Entries):
         for leaf in leaves(error):
             for raised in (leaf, leaf.__cause__):
                 if id(raised) in self._origins:
-                    return self._origins[id(raised)][1]
+                    return unescape(self._origins[id(raised)][1])
         return ""
 
     async def end_attempt(self, log: GateLog, error: BaseException) -> None:
@@ -347,14 +345,14 @@ class JournalCall(Call):
         log: the log that stores the call's event, or None for an unjournalled call that is not included in
             the event order.
         gated: the call that appears in the event order: this call, or the outer call that it is part of.
-        new_key: the call's journal key if the call has no entry yet. It is reset to None when ``begin``
+        new: the call's journal key and role, if the call has no entry yet. It is reset to None when ``begin``
             checks for skipped steps.
         failure: the call's failure, if a retry would execute the call again.
     """
 
     branch: Branch
     log: GateLog | None = None
-    new_key: JournalKey | None = None
+    new: tuple[JournalKey, Role] | None = None
     failure: Failure | None = None
     on_handled: Cleanup | None = None
     _stored_at: JournalKey | None = None
@@ -484,11 +482,11 @@ class JournalCall(Call):
         """
         journal, journal_key = self._journal, self._journal_key
         assert journal_key is not None
-        count = journal.count(journal_key, RETRIED) if journal.recorded else 0
-        self._stored_at = companion_key(journal_key, FAILED, count)
+        count = journal.count(journal_key, Role.RETRY) if journal.recorded else 0
+        self._stored_at = attachment_key(journal_key, Role.FAILURE, count)
         entry = journal.recorded.get(self._stored_at)
         if entry is None and journal.repeats_failures and function is not None:
-            entry = journal.recorded.get(companion_key(journal_key, FAILED, count - 1))
+            entry = journal.recorded.get(attachment_key(journal_key, Role.FAILURE, count - 1))
         if entry is None:
             return
         stored: StepFailure = journal.value_of(entry, StepFailure)
@@ -497,7 +495,9 @@ class JournalCall(Call):
             return
         error = error_of(stored, function, journal.leased.hold_back)
         self.ended_at(entry.recorded_at, math.inf, is_wait=False)
-        self.fails_again(error, companion_key(journal_key, RETRIED, count), entry.recorded_at, stored.inner)
+        self.fails_again(
+            error, attachment_key(journal_key, Role.RETRY, count), entry.recorded_at, stored.inner
+        )
         raise error
 
     async def expect_cancellation(self, after_ms: int) -> None:
@@ -520,18 +520,23 @@ class JournalCall(Call):
             journal_key=self._journal_key,
             error=error,
             branch=self.branch,
-            note=companion_key(self._journal_key, RETRIED, self._stored_at[1]),
+            marker=attachment_key(self._journal_key, Role.RETRY, self._stored_at[1]),
             stored=failure_of(error),
             stored_at=self._stored_at,
             on_handled=self.on_handled,
         )
 
     def fails_again(
-        self, error: BaseException, note: JournalKey, recorded_at: int, inner_notes: Sequence[JournalKey] = ()
+        self,
+        error: BaseException,
+        marker: JournalKey,
+        recorded_at: int,
+        inner_markers: Sequence[JournalKey] = (),
+        role: Role = Role.RETRY,
     ) -> None:
         """Fail the call with an exception that re-runs reproduce from the journal.
 
-        Re-runs keep raising the exception until a retry writes the marker entry whose key is ``note``.
+        Re-runs keep raising the exception until a retry writes the entry ``marker``, which has this role.
         """
         assert self._journal_key is not None
         self._stored_at = None
@@ -539,9 +544,10 @@ class JournalCall(Call):
             journal_key=self._journal_key,
             error=error,
             branch=self.branch,
-            note=note,
+            marker=marker,
+            marker_role=role,
             recorded_at=recorded_at,
-            inner_notes=inner_notes,
+            inner_markers=inner_markers,
             on_handled=self.on_handled,
         )
 

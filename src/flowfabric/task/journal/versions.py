@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import re
 import time
 from collections import defaultdict, deque
 from contextlib import suppress
@@ -21,11 +20,11 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Final
 
 from flowfabric.codec import Undecodable
-from flowfabric.contracts.journal import JournalKind
-from flowfabric.core.order import is_order_entry
+from flowfabric.core import roles
+from flowfabric.core.roles import Role, role_of
 from flowfabric.reruns.awaits import State
 from flowfabric.reruns.branches import Member
-from flowfabric.task.journal.entries import FAILED, RETRIED, WAITS_AGAIN, label_of
+from flowfabric.task.journal.entries import label_of
 from flowfabric.task.journal.signals import WAIT_ORDINAL_STRIDE
 from flowfabric.task.journal.step_values import step_value
 
@@ -33,9 +32,10 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from flowfabric.contracts.journal import JournalEntry
+    from flowfabric.core.roles import JournalKey
     from flowfabric.reruns.branches import Branch
     from flowfabric.reruns.gate import Gate
-    from flowfabric.task.journal.entries import Entries, JournalKey
+    from flowfabric.task.journal.entries import Entries
 
 log = logging.getLogger("flowfabric.worker")
 
@@ -46,28 +46,6 @@ The code that started that task may still be on its way to the recorded steps.
 """
 POLL_S: Final = 0.01
 UNREACHED_SHOWN: Final = 10
-
-NOT_REMEMBERED: Final = " not remembered"
-"""The suffix of an entry in old journals (store format 2) that marks a caught failure as not storable."""
-
-_NAME: Final = re.compile(r"(?P<path>(?:.*(?:\[\d+\]|/\d+) > )?)(?P<own>.*)")
-_MEMBER_PATH: Final = re.compile(r"(.*)\[(\d+)\]/\d+ > ")
-_TASK_PATH: Final = re.compile(r"(?:.* > )?[^ \]]+/\d+ > ")
-"""A pattern for the branch path of an asyncio task, which is named after the task's function."""
-_KEY_END: Final = re.compile(r"\[(\d+)\](?: |/\d+ > )")
-"""A pattern for the ``[ordinal]`` at the end of a journal key that is embedded in another entry's name.
-
-Such an entry holds extra data about the call with that key, or belongs to a call nested in that call.
-"""
-_NO_STEP: Final = re.compile(r"(?:note|set_tags) '.*|ff\.(?!submit).*|[0-9a-f]{64}|.*\[\d+\] [a-z ]+")
-"""A pattern for the journal names that the check for skipped steps ignores.
-
-It matches notes, tags, calls to other runs except submissions, and entries with extra data about a call. It
-also matches names that were shortened to a digest, because a digest does not reveal the entry's branch.
-"""
-_INSIDE_A_CALL: Final = re.compile(r"\[\d+\] > |(?:^| > )map\[\d+\]/")
-_COMPANION_NAME: Final = re.compile(r"\[\d+\] |^[0-9a-f]{64}$")
-_MAY_BE_ADDED: Final = ("note '", "set_tags '", "usage ", "on_rollback ")
 
 
 class JournalGuard:
@@ -95,7 +73,7 @@ class JournalGuard:
     ) -> None:
         self.has_records = bool(entries)
         self.has_read_run_state = False
-        self._leased = journal.leased
+        self._leased, self._full_names = journal.leased, journal.full_names
         self._entries = entries
         self._ordinals = ordinals
         self._version = version
@@ -131,25 +109,25 @@ class JournalGuard:
             return
         if (other := self._misdelivered.get(current, journal_key)) != journal_key:
             self._leased.hold_back(
-                f"{_shown(journal_key)} has the arguments that {_shown(other)} was recorded with, and the "
-                "latter now has different arguments. Make the calls in the same order in every run: sort "
-                "any set that you iterate over, and take the items from the handler's input or from a "
+                f"{self._shown(journal_key)} has the arguments that {self._shown(other)} was recorded with, "
+                "and the latter now has different arguments. Make the calls in the same order in every run: "
+                "sort any set that you iterate over, and take the items from the handler's input or from a "
                 "step's result"
             )
         if recorded:
             self._misdelivered[recorded] = journal_key
 
-    async def verify(self, journal_key: JournalKey, branch: Branch, *, is_wait: bool) -> None:
+    async def verify(self, journal_key: JournalKey, role: Role, branch: Branch, *, is_wait: bool) -> None:
         """Check that no recorded step was skipped before a new call starts.
 
         Raises:
             HeldBackInterrupt: a recorded step was skipped, and the handler has a version.
         """
-        if _split(journal_key[0])[1].startswith(_MAY_BE_ADDED) or self.may_diverge():
+        if role in roles.ADDABLE or self.may_diverge():
             return
         if self._version and _is_in_winner(branch, is_wait=is_wait):
             self._leased.hold_back(
-                f"{_shown(journal_key)} would begin in a branch that has already won its race"
+                f"{self._shown(journal_key)} would begin in a branch that has already won its race"
             )
         gate = branch.gate
         assert gate is not None
@@ -169,7 +147,8 @@ class JournalGuard:
             await asyncio.sleep(POLL_S)
         if (passed := self._skipped_step(journal_key, gate)) is None:
             return
-        reason = f"{_shown(journal_key)} would run, but {_shown(passed)} was recorded and was not asked for"
+        new, skipped = self._shown(journal_key), self._shown(passed)
+        reason = f"{new} would run, but {skipped} was recorded and was not asked for"
         if self._version:
             self._leased.hold_back(reason)
         self.has_records = False
@@ -194,8 +173,8 @@ class JournalGuard:
                     start <= entry.recorded_at <= end for start, end in detours
                 ):
                     self._leased.hold_back(
-                        f"the rollback needs {_shown(journal_key)}, a compensation that this version of the "
-                        "code does not reach"
+                        f"the rollback needs {self._shown(journal_key)}, a compensation that this version "
+                        "of the code does not reach"
                     )
 
     def has_unreached_since(self, instant: int) -> bool:
@@ -207,7 +186,9 @@ class JournalGuard:
             entry.recorded_at >= instant
             and entry.ordinal % WAIT_ORDINAL_STRIDE >= self._ordinals.get(entry.name, 0)
             for entry in self._entries
-            if not (is_order_entry(entry.name) or _COMPANION_NAME.search(entry.name))
+            if role_of(entry) in roles.CALLS
+            and (path := _path_of(entry)) is not None
+            and not roles.is_in_step(path)
         )
 
     def unreached_steps(self) -> str:
@@ -217,13 +198,12 @@ class JournalGuard:
         journal_keys = [
             (entry.name, entry.ordinal)
             for entry in self._entries
-            if entry.ordinal >= self._ordinals.get(entry.name, 0) and _is_step(entry)
-            if not (_INSIDE_A_CALL.search(entry.name) or _split(entry.name)[1].startswith(_MAY_BE_ADDED))
+            if entry.ordinal >= self._ordinals.get(entry.name, 0) and _is_own_work(entry)
         ]
         more = (
             f" and {len(journal_keys) - UNREACHED_SHOWN} more" if len(journal_keys) > UNREACHED_SHOWN else ""
         )
-        return ", ".join(map(_shown, journal_keys[:UNREACHED_SHOWN])) + more
+        return ", ".join(map(self._shown, journal_keys[:UNREACHED_SHOWN])) + more
 
     def _skipped_step(self, new: JournalKey, gate: Gate) -> JournalKey | None:
         """Return the first recorded step that would be skipped if the new call started, or None.
@@ -231,7 +211,7 @@ class JournalGuard:
         If the call is in a new group, such as a ``gather``, the branch that started the group is checked too.
         """
         path = ""
-        for path, journal_key in _with_groups(new):
+        for path, journal_key in _with_groups(new, roles.split(self._full_names.get(new[0], new[0]))[0]):
             if journal_key in self._begun:
                 return None
             if (passed := self._first_unreached(path, gate)) is not None:
@@ -244,7 +224,7 @@ class JournalGuard:
         A task's branch path contains its function's name. After a rename, the task at ``path`` has no journal
         entries, while a sibling task that has recorded steps has not started.
         """
-        if not _TASK_PATH.fullmatch(path) or path in self._paths:
+        if not roles.is_task_path(path) or path in self._paths:
             return None
         self._unbegun = [other for other in self._unbegun if not gate.has_line(other)]
         other = next((other for other in self._unbegun if _parent_of(other) == _parent_of(path)), None)
@@ -257,9 +237,10 @@ class JournalGuard:
         """
         recorded = self._recorded.get(path)
         while recorded:
-            name, ordinal = journal_key = recorded[0]
+            journal_key, role = recorded[0]
+            name, ordinal = journal_key
             is_unreached = ordinal >= self._ordinals.get(name, 0)
-            if is_unreached and (label_of(journal_key) not in gate.order.optional or _is_submission(name)):
+            if is_unreached and (label_of(journal_key) not in gate.order.optional or role is Role.SUBMISSION):
                 return journal_key
             recorded.popleft()
         return None
@@ -271,41 +252,60 @@ class JournalGuard:
         A call is known to have started if the journal has a nested entry or extra data for it, such as a
         failure.
         """
-        return {
-            (entry.name[: end.start()], int(end[1]))
-            for entry in self._entries
-            for end in _KEY_END.finditer(entry.name)
-        }
+        begun = {outer for path in self._paths for outer, _ in roles.enclosing_calls(path)}
+        for entry in self._entries:
+            owner = roles.owner_of(entry.name) if role_of(entry) in roles.SUFFIXES else None
+            while owner is not None:
+                begun.add(owner)
+                owner = roles.owner_of(owner[0])
+        return begun
 
     @cached_property
     def _paths(self) -> set[str]:
         """The branch paths under which earlier runs have recorded entries."""
-        return {entry.name[: end.end()] for entry in self._entries for end in re.finditer(" > ", entry.name)}
+        return {
+            outer for path in set(map(_path_of, self._entries)) for outer in roles.enclosing_paths(path or "")
+        }
 
     @cached_property
     def _unbegun(self) -> list[str]:
         """The paths of asyncio tasks that have recorded steps and that this run may not have started."""
-        return [path for path in self._recorded if _TASK_PATH.fullmatch(path)]
+        return [path for path in self._recorded if roles.is_task_path(path)]
 
     @cached_property
-    def _recorded(self) -> dict[str, deque[JournalKey]]:
-        """A queue of recorded steps for each branch path. Steps that this run has reached are dropped."""
-        recorded: dict[str, deque[JournalKey]] = defaultdict(deque)
+    def _recorded(self) -> dict[str, deque[tuple[JournalKey, Role]]]:
+        """A queue of required calls for each branch path. Calls that this run has reached are dropped."""
+        recorded: dict[str, deque[tuple[JournalKey, Role]]] = defaultdict(deque)
         detours = _detours(self._entries)
         for entry in self._entries:
-            if _is_step(entry) and not any(start <= entry.recorded_at <= end for start, end in detours):
-                for path, journal_key in _with_groups((entry.name, entry.ordinal)):
-                    recorded[path].append(journal_key)
+            role, own_path = role_of(entry), _path_of(entry)
+            is_detour = any(start <= entry.recorded_at <= end for start, end in detours)
+            if role in roles.REQUIRED and own_path is not None and not is_detour:
+                for path, journal_key in _with_groups((entry.name, entry.ordinal), own_path):
+                    recorded[path].append((journal_key, role if path == own_path else Role.STEP))
         return recorded
 
+    def _shown(self, journal_key: JournalKey) -> str:
+        name, ordinal = journal_key
+        stored = (entry.full_name for entry in self._entries if entry.name == name)
+        shown = roles.unescape(self._full_names.get(name) or next(stored, "") or name)
+        return f"{shown!r} (use {ordinal + 1})" if ordinal else repr(shown)
 
-def _is_step(entry: JournalEntry) -> bool:
-    is_other = entry.kind is not JournalKind.STEP or is_order_entry(entry.name)
-    return not (is_other or _NO_STEP.fullmatch(_split(entry.name)[1]))
+
+def _path_of(entry: JournalEntry) -> str | None:
+    """Return the path of an entry's branch, or None if an earlier release has stored only its digest."""
+    name = roles.full_name_of(entry)
+    return None if name is None else roles.split(name)[0]
 
 
-def _is_submission(name: str) -> bool:
-    return _split(name)[1].startswith("ff.submit")
+def _is_own_work(entry: JournalEntry) -> bool:
+    """Return whether an entry is a required call with an effect, outside steps and ``map``."""
+    role, path = role_of(entry), _path_of(entry)
+    if path is None or role not in roles.REQUIRED or role in roles.ADDABLE:
+        return False
+    return all(
+        is_group and roles.split(name)[1] != "map" for (name, _), is_group in roles.enclosing_calls(path)
+    )
 
 
 def _detours(entries: Sequence[JournalEntry]) -> list[tuple[int, float]]:
@@ -313,35 +313,35 @@ def _detours(entries: Sequence[JournalEntry]) -> list[tuple[int, float]]:
 
     Steps recorded in these spans are not expected in a re-run.
     """
-    at = {(entry.name, entry.ordinal): entry.recorded_at for entry in entries}
+    failed_at = {
+        (roles.owner_of(entry.name), entry.ordinal): entry.recorded_at
+        for entry in entries
+        if role_of(entry) is Role.FAILURE
+    }
     spans: list[tuple[int, float]] = []
     for entry in entries:
-        if entry.name.endswith((RETRIED, WAITS_AGAIN)):
+        if (role := role_of(entry)) in (Role.RETRY, Role.RESTART):
             since = None
             with suppress(Undecodable):
                 since = step_value(entry, int | None)
             if since is None:
-                since = at.get((entry.name.removesuffix(RETRIED) + FAILED, entry.ordinal), 0)
+                since = failed_at.get((roles.owner_of(entry.name), entry.ordinal), 0)
             spans.append((since, entry.recorded_at))
-        elif entry.name.endswith(NOT_REMEMBERED):
+        elif role is Role.UNSTORED_FAILURE:
             spans.append((entry.recorded_at, float("inf")))
     return spans
 
 
-def _with_groups(journal_key: JournalKey) -> list[tuple[str, JournalKey]]:
+def _with_groups(journal_key: JournalKey, path: str) -> list[tuple[str, JournalKey]]:
     """Return a journal key and the keys of its enclosing groups, each with its branch path."""
-    path = _split(journal_key[0])[0]
-    group = _MEMBER_PATH.fullmatch(path)
-    return [(path, journal_key), *(_with_groups((group[1], int(group[2]))) if group else ())]
+    group = roles.innermost_group(path)
+    if group is None or roles.is_digest(group[0]):  # A digest does not reveal the group's own path.
+        return [(path, journal_key)]
+    return [(path, journal_key), *_with_groups(group, roles.split(group[0])[0])]
 
 
 def _parent_of(path: str) -> str:
-    return path.removesuffix(" > ").rpartition(" > ")[0]
-
-
-def _split(name: str) -> tuple[str, str]:
-    parts = _NAME.fullmatch(name)
-    return ("", name) if parts is None else (parts["path"], parts["own"])
+    return roles.split(path.removesuffix(" > "))[0]
 
 
 def _is_in_winner(branch: Branch, *, is_wait: bool) -> bool:
@@ -354,8 +354,3 @@ def _is_in_winner(branch: Branch, *, is_wait: bool) -> bool:
     if is_wait:
         scopes = scopes[-1:] if branch.is_member else ()
     return any(isinstance(scope, Member) and scope.has_won for scope in scopes)
-
-
-def _shown(journal_key: JournalKey) -> str:
-    name, ordinal = journal_key
-    return f"{name!r} (use {ordinal + 1})" if ordinal else repr(name)

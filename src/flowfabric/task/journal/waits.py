@@ -32,6 +32,7 @@ from flowfabric.contracts.suspensions import (
     SuspendExecutionArgs,
     SuspensionReasonCode,
 )
+from flowfabric.core.roles import INTERRUPTION_NAME, Role
 from flowfabric.core.topics import children_topic, ended_topic, execution_topic
 from flowfabric.engine.ids import new_suspension_id
 from flowfabric.engine.notifications.topics import FOREIGN
@@ -46,7 +47,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
     from flowfabric.contracts.journal import JournalEntry
-    from flowfabric.task.journal.entries import JournalKey
+    from flowfabric.core.roles import JournalKey
     from flowfabric.task.journal.gate_log import GateLog
     from flowfabric.task.journal.journal import Journal
 
@@ -66,11 +67,6 @@ SLEEP_FACTOR: Final = 10
 """The factor that sets how long a handler sleeps after its suspension has interrupted a busy branch.
 
 The sleep lasts this many times as long as the handler had waited for the branch.
-"""
-LEFT_AT_WORK: Final = "left at work"
-"""The journal name of the sleep that is recorded when a suspension interrupts a busy branch.
-
-After each such sleep, the branch restarts with a longer time limit.
 """
 
 
@@ -385,7 +381,9 @@ class Waits:
         writes = []
         for wait in waits:
             if wait.deadline_key and wait.signals and wait.signals.timeout_at is not None:
-                writes.append(self._journal.record_sleep(wait.deadline_key, wait.signals.timeout_at))
+                writes.append(
+                    self._journal.record_sleep(wait.deadline_key, Role.DEADLINE, wait.signals.timeout_at)
+                )
                 wait.deadline_key = None
         if writes:
             await asyncio.gather(*writes)
@@ -443,7 +441,7 @@ class Waits:
     def _interruption_count(self) -> int:
         """Return the number of times that the handler has been suspended while branches were busy."""
         count = 0
-        while (LEFT_AT_WORK, count) in self._journal.recorded:
+        while (INTERRUPTION_NAME, count) in self._journal.recorded:
             count += 1
         return count
 
@@ -457,7 +455,9 @@ class Waits:
             ", ".join(interrupted),
         )
         wake_at = now + int(SLEEP_FACTOR * PATIENCE_S * 2**count * 1_000)
-        return (await self._journal.record_sleep((LEFT_AT_WORK, count), wake_at)).wake_at or wake_at
+        return (
+            await self._journal.record_sleep((INTERRUPTION_NAME, count), Role.INTERRUPTION, wake_at)
+        ).wake_at or wake_at
 
     def _end(self, ended: Iterable[tuple[Wait, Any]]) -> float:
         for wait, outcome in ended:

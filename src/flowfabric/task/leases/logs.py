@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 from flowfabric.contracts.limits import NAME_CHARS_MAX
 from flowfabric.contracts.logs import LOG_MESSAGE_BYTES_MAX, LOG_RECORDS_MAX, AppendLogsArgs, NewLogRecord
-from flowfabric.core.steps import branch_and_name
+from flowfabric.core.roles import shown_parts
 from flowfabric.engine.outages import may_pass
 from flowfabric.observability.logs import message_of
 from flowfabric.reruns.branches import Try
@@ -85,7 +85,7 @@ class LogBuffer:
             level=_name(record.levelname),
             logger=_name(record.name),
             message=message_of(record, LOG_MESSAGE_BYTES_MAX),
-            step=None if step is None else _name(branch_and_name(step)[1]),
+            step=None if step is None else _name(shown_parts(step)[1]),
         )
         gate = None if branch is None else branch.gate
         with self._lock:

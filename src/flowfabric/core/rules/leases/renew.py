@@ -28,11 +28,11 @@ from flowfabric.contracts.states import LifecyclePhase
 from flowfabric.contracts.steps import RunningStep
 from flowfabric.core.commands import EndReclaimGraceArgs, ExpireLeaseArgs, Settled
 from flowfabric.core.registry import rule
+from flowfabric.core.roles import shown_parts
 from flowfabric.core.rules.executions.read import find_execution
 from flowfabric.core.rules.shared.fencing import fenced
 from flowfabric.core.rules.shared.operator_log import log_action
 from flowfabric.core.rules.shared.transitions import extend_lease, mark_lease_lost, release_quota_slot
-from flowfabric.core.steps import branch_and_name
 from flowfabric.core.vocabulary import LeaseState
 
 if TYPE_CHECKING:
@@ -57,7 +57,7 @@ def renew_lease(work: Work, args: RenewLeaseArgs) -> RenewLeaseResult:
     if args.running_steps or lease.running_steps:
         steps = []
         for step in args.running_steps:
-            branch, name = branch_and_name(step.journal_name)
+            branch, name = shown_parts(step.journal_name)
             started_at = max(work.now - step.running_ms, lease.acquired_at)
             steps.append(RunningStep(name=name, started_at=started_at, branch=branch))
         execution.lease = replace(lease, running_steps=tuple(steps))

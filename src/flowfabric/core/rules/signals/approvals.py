@@ -17,7 +17,6 @@ import msgspec
 from msgspec.structs import replace
 
 from flowfabric import errors
-from flowfabric.contracts.journal import JournalKind
 from flowfabric.contracts.limits import SAFE_INTEGER_MAX
 from flowfabric.contracts.questions import ApprovalRequested, RequestApprovalArgs
 from flowfabric.contracts.signals import SignalEffect
@@ -41,6 +40,7 @@ from flowfabric.core.records import (
     key_for,
 )
 from flowfabric.core.registry import rule
+from flowfabric.core.roles import Role
 from flowfabric.core.rules.journal import journal_once, resume_signal
 from flowfabric.core.rules.shared.fencing import fenced
 from flowfabric.core.rules.shared.transitions import close_waitpoints
@@ -199,7 +199,7 @@ def record_decision(work: Work, execution: Execution, waitpoint: Waitpoint) -> N
     assert waitpoint.question is not None
     answers = [resume_signal(signal) for signal in _answers(work, waitpoint)]
     is_checked = bool(waitpoint.payload_schema)
-    journal_once(work, execution, waitpoint.question.place, answers, JournalKind.WAIT, is_checked=is_checked)
+    journal_once(work, execution, waitpoint.question.place, answers, Role.WAIT, is_checked=is_checked)
     if waitpoint.state == WaitpointState.ACTIVE:
         resume(work, execution, RESUMED, cause="signal", closer_signal_id=answers[-1].signal_id)
     close_waitpoints(work, execution, (waitpoint.waitpoint_id,), RESUMED)
