@@ -267,8 +267,8 @@ class BranchCoroutine(CoroutineWrapper):
         self._parent_path = None
         if gate is not None and is_concurrent:
             assert branch.begun_by is not None
-            self._parent_path, line = branch.begun_by.path, gate.line(branch.path)
-            gate.add_branch(branch.path, self._parent_path)
+            self._parent_path, line = branch.begun_by.path, gate.code.line(branch.path)
+            gate.code.add_branch(branch.path, self._parent_path)
             line.tasks += 1
             checksum = zlib.crc32(f"{branch.path}{line.tasks}".encode(errors="replace"))
             self.task_hash = checksum | branch.run.salt << 48
@@ -286,7 +286,7 @@ class BranchCoroutine(CoroutineWrapper):
             assert self._task is not None
             branch.run.add(self._task, branch)
             if self._gate is not None:
-                self._gate.tasks.add(self._task)
+                self._gate.code.tasks.add(self._task)
             branch.caller = branch.caller or self._task
             active_branch.set(branch)
         try:
@@ -303,9 +303,9 @@ class BranchCoroutine(CoroutineWrapper):
         if self._task is not None:
             self._branch.run.remove(self._task)
         if gate is not None:
-            gate.tasks.discard(self._task)
+            gate.code.tasks.discard(self._task)
             if self._parent_path is not None:
-                gate.remove_branch(self._branch.path, self._parent_path)
+                gate.code.remove_branch(self._branch.path, self._parent_path)
 
 
 class BranchingRun(HandlerRun):

@@ -108,7 +108,7 @@ class Call:
     listed: Event | None = None
     value: Any = None
     error: BaseException | None = None
-    turn: Join | None = None
+    delivery: Join | None = None
     on_cancel: Callable[[], None] | None = None
 
     def __init__(self, key: str, branch: Origin, *, is_journalled: bool, is_optional: bool) -> None:
@@ -144,8 +144,8 @@ class Call:
     def deliver(self) -> None:
         """Let the call return to its caller."""
         self.is_delivered = True
-        if self.turn is not None:
-            self.turn.wake()
+        if self.delivery is not None:
+            self.delivery.wake()
 
     def ended_at(self, instant: float, sequence: float = AFTER_SIGNALS, *, is_wait: bool = True) -> None:
         """Set the call's end time by the store's clock.

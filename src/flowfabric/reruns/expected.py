@@ -15,20 +15,10 @@ from flowfabric.reruns.permits import advance_permit
 if TYPE_CHECKING:
     import asyncio
     from collections.abc import Iterable, Mapping
-    from typing import Any, Protocol
+    from typing import Any
 
-    from flowfabric.reruns.activity import HandlerRun
-    from flowfabric.reruns.awaits import ThreadWatch
-    from flowfabric.reruns.order import Order, Store
-
-    class GatedCode(Protocol):
-        """The state of the handler code whose events a ``Gate`` orders."""
-
-        run: HandlerRun
-        order: Order
-        tasks: set[asyncio.Task[Any]]
-        threads: dict[int, ThreadWatch]
-        timers: dict[str, Timer]
+    from flowfabric.reruns.code import GatedCode
+    from flowfabric.reruns.order import Order, OrderLog
 
 
 OUTSIDE_S: Final = 30.0
@@ -44,18 +34,28 @@ class ExpectedEvents:
     """A helper that matches the events stored by earlier runs to the calls and timers of this run.
 
     Args:
-        code: the ``Gate``, which tracks the handler code's asyncio tasks, threads and timers.
-        store: the journal.
+        order: the event order.
+        code: the handler code whose events are ordered.
+        timers: the code's pending timers, by key.
         calls: the code's pending calls, by key.
+        log: the stored form of the order.
 
     Attributes:
         passed_anchors: the keys of the steps and waits that their branches have already moved past. No new
             timer or unjournalled call can get a key that is based on these keys.
     """
 
-    def __init__(self, code: GatedCode, store: Store, calls: Mapping[str, Call]) -> None:
+    def __init__(
+        self,
+        order: Order,
+        code: GatedCode,
+        timers: Mapping[str, Timer],
+        calls: Mapping[str, Call],
+        log: OrderLog,
+    ) -> None:
         self.passed_anchors: set[str] = set()
-        self._code, self._run, self._store, self._calls = code, code.run, store, calls
+        self._order, self._code, self._run = order, code, code.run
+        self._timers, self._calls, self._log = timers, calls, log
         self._not_awaited: set[object] = set()
         self._missing: tuple[Event, float] | None = None
 
@@ -67,15 +67,15 @@ class ExpectedEvents:
             cancelled: the stored event that follows ``event``, if that event belongs to a call whose asyncio
                 task was cancelled. Otherwise None.
         """
-        timer, parts = self._code.timers.get(event.key), anchor_and_kind(event.key)
+        timer, parts = self._timers.get(event.key), anchor_and_kind(event.key)
         call = None if cancelled is None else self._calls.get(cancelled.key)
-        if call is None or parts is None or self._store.is_strict or (timer and timer.has_duration_of(event)):
+        if call is None or parts is None or self._log.is_strict or (timer and timer.has_duration_of(event)):
             return timer
         around = [
             other
-            for other in self._code.timers.values()
+            for other in self._timers.values()
             if other.kind == parts[1] != SLEEP and other.has_duration_of(event)
-            if other.key not in self._code.order.listed and call.branch.path.startswith(other.branch.path)
+            if other.key not in self._order.listed and call.branch.path.startswith(other.branch.path)
         ]
         return around[-1] if around else timer
 
@@ -96,7 +96,7 @@ class ExpectedEvents:
 
         A timer that cancelled a call is never skipped.
         """
-        ahead, parts = self._code.order.ahead, anchor_and_kind(event.key)
+        ahead, parts = self._order.ahead, anchor_and_kind(event.key)
         if parts is None or (len(ahead) > 1 and ahead[1].flags & Flag.INTERRUPTED):
             return False
         is_library_timer = event.value is not None and parts[1] not in (*OWN_KINDS, *READINGS)
@@ -109,9 +109,7 @@ class ExpectedEvents:
         """
         for pending in ready:
             if isinstance(pending, Timer) and pending.kind not in OWN_KINDS:
-                pairs = itertools.pairwise(
-                    self._code.order.ahead if pending.key in self._code.order.listed else ()
-                )
+                pairs = itertools.pairwise(self._order.ahead if pending.key in self._order.listed else ())
                 if not any(
                     event.key == pending.key and following.flags & Flag.INTERRUPTED
                     for event, following in pairs
@@ -143,7 +141,7 @@ class ExpectedEvents:
         This is assumed if the call's branch is already making a different call.
         """
         if (
-            self._store.is_strict
+            self._log.is_strict
             or self._code.threads
             or event.key in self._calls
             or is_digest(event.key.partition("[")[0])
@@ -152,6 +150,10 @@ class ExpectedEvents:
         tasks = self._tasks_of(event)
         return bool(tasks) and {call.task for call in self._calls.values()}.issuperset(tasks)
 
+    def has_busy_steps(self) -> bool:
+        """Return whether a step is running, whose end may lead the code to a stored event."""
+        return self._run.has_busy_steps(members=False)
+
     def may_still_come(self, event: Event) -> bool:
         """Return whether a stored event may still occur, because handler code outside steps is still busy."""
         if anchor_and_kind(event.key) is None and self._was_removed(event):
@@ -159,7 +161,7 @@ class ExpectedEvents:
         code, run = self._code, self._run
         limits = {State.WORK: OUTSIDE_S}
         if not event.flags & Flag.HINT:
-            is_needed = self._store.is_strict and not event.flags & Flag.OPTIONAL
+            is_needed = self._log.is_strict and not event.flags & Flag.OPTIONAL
             limits |= {State.SLEEP: OUTSIDE_S, State.LOCK: OUTSIDE_S if is_needed else LOCK_S}
         if self._missing is None or self._missing[0] is not event:
             self._missing = event, time.monotonic()

@@ -276,7 +276,7 @@ def _counting(call_soon: Callable[..., Any]) -> Callable[..., Any]:
             if call is None:
                 branch.run.moves += 1
                 if branch.gate is not None:
-                    branch.gate.moves += 1
+                    branch.gate.code.moves += 1
         return call_soon(callback, *args, context=context)
 
     return counting
@@ -355,7 +355,7 @@ def _reschedule(self: Any, when: float | None) -> None:
     if when is not None and current is not None:
         self._timeout_handler.cancel()
         self._timeout_handler = current[0].run.loop.call_at(when, self._on_timeout)
-        current[1].has_missed_timer |= not isinstance(self._timeout_handler, Timer)
+        current[1].timers.has_missed_one |= not isinstance(self._timeout_handler, Timer)
 
 
 # as_completed
@@ -454,7 +454,7 @@ async def _has_tasks(root: Branch, gate: Gate) -> bool:
     waiting = asyncio.create_task(event.wait())
     joining = asyncio.create_task(asyncio.wait([waiting]))
     await asyncio.sleep(0)
-    seen = gate.has_branches, root.run.state_of(waiting), root.run.state_of(joining)
+    seen = gate.code.branches > 0, root.run.state_of(waiting), root.run.state_of(joining)
     event.set()
     await joining
     return seen == (True, State.LOCK, State.IDLE)
@@ -466,16 +466,16 @@ async def _has_callbacks(root: Branch, gate: Gate) -> bool:
     future.add_done_callback(id)
     future.set_result(None)
     await asyncio.sleep(0)
-    return gate.moves == 2  # noqa: PLR2004 - the future and the task each schedule one callback
+    return gate.code.moves == 2  # noqa: PLR2004 - the future and the task each schedule one callback
 
 
 async def _has_timers(root: Branch, gate: Gate) -> bool:
     loop = root.run.loop
     handles = [loop.call_later(60, int), loop.call_at(loop.time() + 60, int)]
-    count = len(gate.timers)
+    count = len(gate.timers.pending)
     sleeping = asyncio.sleep(60)
     sleeping.send(None)
-    kinds = {timer.kind for timer in gate.timers.values()}
+    kinds = {timer.kind for timer in gate.timers.pending.values()}
     sleeping.close()
     for handle in handles:
         handle.cancel()
@@ -484,7 +484,7 @@ async def _has_timers(root: Branch, gate: Gate) -> bool:
 
 async def _has_timeouts(root: Branch, gate: Gate) -> bool:
     async with asyncio.timeout(-1):  # noqa: ASYNC100 - the block ends before the timeout can fire
-        return bool(gate.timers)
+        return bool(gate.timers.pending)
 
 
 async def _has_as_completed(root: Branch, gate: Gate) -> bool:

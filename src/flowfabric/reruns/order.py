@@ -14,7 +14,7 @@ Change = tuple[int, int, list[Event]]
 """An edit to the stored event order: a position, a number of events to remove, and events to insert."""
 
 
-class Store(Protocol):
+class OrderLog(Protocol):
     """The journal operations that a ``Gate`` needs in order to reproduce the order of events."""
 
     @property

@@ -58,8 +58,8 @@ async def run_branch_in_thread(function: Callable[[], Any], *, is_concurrent: bo
     gate = branch.gate
     assert gate is not None
     if is_concurrent:
-        await gate.take_turn()
-        gate.add_branch(branch.path, branch.path)
+        await gate.until_quiescent()
+        gate.code.add_branch(branch.path, branch.path)
     run, caller, ended = branch.run, branch.caller, Join()
 
     def take_over() -> Any:
@@ -70,16 +70,16 @@ async def run_branch_in_thread(function: Callable[[], Any], *, is_concurrent: bo
         branch.caller = caller
         run.threads.discard(branch)
         # Remove only this thread's watch, since a new thread may already have reused the thread id.
-        if gate.threads.get(ident) is watch:
-            del gate.threads[ident]
+        if gate.code.threads.get(ident) is watch:
+            del gate.code.threads[ident]
         if is_concurrent:
-            gate.remove_branch(branch.path, branch.path)
+            gate.code.remove_branch(branch.path, branch.path)
         run.notify()
         ended.wake()
         gate.wake()
 
     finished, ident = _start_thread(take_over, name=f"flowfabric-branch {branch.path}")
-    watch = gate.threads[ident] = ThreadWatch(ident, reports_end=True)
+    watch = gate.code.threads[ident] = ThreadWatch(ident, reports_end=True)
     finished.add_done_callback(hand_back)
     run.threads.add(branch)
     try:
@@ -167,12 +167,12 @@ class CallingThread:
         assert gate is not None
         active_branch.set(branch)
         current_call.set(None)
-        watch = gate.threads.pop(self._ident, None)
+        watch = gate.code.threads.pop(self._ident, None)
         run.waiting[self._ident] += 1
         if branch.caller is UNORDERED and not branch.is_in_step:
             run.has_pool_threads = True
             if isinstance(run.caller, int) and not run.waiting[run.caller]:
-                gate.threads.setdefault(run.caller, ThreadWatch(run.caller, reports_end=False))
+                gate.code.threads.setdefault(run.caller, ThreadWatch(run.caller, reports_end=False))
 
         async def carry_out() -> Any:
             return await make(self)
@@ -181,7 +181,7 @@ class CallingThread:
             run.waiting.subtract(self._ident)
             for scope in branch.scopes:
                 del scope.tasks[task]
-            gate.threads[self._ident] = (
+            gate.code.threads[self._ident] = (
                 watch.again() if watch else ThreadWatch(self._ident, reports_end=False)
             )
             self._inbox.put(task)

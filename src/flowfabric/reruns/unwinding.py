@@ -72,7 +72,7 @@ async def end_tasks(run: BranchingRun, interrupted_at: int) -> None:
     gate = run.root.gate
     if run.loop.is_closed():
         return  # The garbage collector is closing the handler.
-    if not (run.own_branches() or (gate is not None and gate.has_branches)):
+    if not (run.own_branches() or (gate is not None and gate.code.branches)):
         return
     tasks: list[asyncio.Task[Any]] = []
 

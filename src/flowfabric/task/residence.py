@@ -39,7 +39,7 @@ class PausedRun:
         self._gate = self._journal.root_log.gate
         self._gate.pause()
         self._run.is_over = True
-        self._moves, self._blocked = self._gate.moves, self._waits.pending()
+        self._moves, self._blocked = self._gate.code.moves, self._waits.pending()
 
     @classmethod
     def of(cls, runtime: Runtime, *, may_hold_resources: bool) -> PausedRun | None:
@@ -76,7 +76,7 @@ class PausedRun:
     @property
     def is_unchanged(self) -> bool:
         """Whether none of the handler's code has been woken or cancelled since it was paused."""
-        is_still = self._gate.moves == self._moves and self._waits.pending() == self._blocked
+        is_still = self._gate.code.moves == self._moves and self._waits.pending() == self._blocked
         return is_still and not (self._gate.is_closed or self._run.task.cancelling())
 
     def resume(

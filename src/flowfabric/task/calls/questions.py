@@ -237,7 +237,7 @@ class Question:
             path = split(name)[0]
             ancestor = next(branch for branch in lineage if path.startswith(branch.path))
             below = path.removeprefix(ancestor.path)
-            is_concurrent = ancestor.gate is not None and ancestor.gate.has_line(path)
+            is_concurrent = ancestor.gate is not None and ancestor.gate.code.has_line(path)
             if not below or not (is_concurrent or is_in_step(below)):
                 return True
         return False

@@ -191,7 +191,7 @@ async def _replay(runtime: Runtime, handler: Callable[[], Any]) -> str:
         except BaseException as error:  # noqa: BLE001 - the handler's outcome does not affect the rollback
             ending = summary(error)
 
-    journal.repeats_failures, gate.fires_timeouts = True, False
+    journal.repeats_failures, gate.timers.fires_timeouts = True, False
     _ = begin_member(journal.root, replay, "", run_handler(), is_concurrent=False)
     with engine_code():
         try:

@@ -268,7 +268,7 @@ class Tries:
             return value
         finally:
             gate.close()
-            if gate.has_branches:
+            if gate.code.branches:
                 self._journal.run.leave_behind(gate, has_failed=has_failed)
             current_call.reset(in_call)
             active_branch.reset(in_branch)

@@ -88,7 +88,7 @@ class GateLog:
         self._order = Order(events)
         gate.open(self, self._order, has_history=bool(entries.recorded), is_nested=bool(path))
 
-    # The methods of the `Store` protocol, which `Gate` calls
+    # The methods of the `OrderLog` protocol, which `Gate` calls
 
     @property
     def is_strict(self) -> bool:
@@ -101,7 +101,7 @@ class GateLog:
     @property
     def is_ending(self) -> bool:
         """Whether the handler is being stopped."""
-        return self._entries.leased.lease.is_interrupted or self.gate.run.is_over
+        return self._entries.leased.lease.is_interrupted or self.gate.code.run.is_over
 
     @property
     def now_ms(self) -> int:
@@ -231,7 +231,7 @@ class GateLog:
 
     async def record_deadline(self, timer: Timer, now_ms: int) -> None:
         """Record a timer's deadline, so that the timer fires even if the handler is suspended meanwhile."""
-        left_ms = round((timer.when() - self.gate.run.loop.time()) * 1_000)
+        left_ms = round((timer.when() - self.gate.code.run.loop.time()) * 1_000)
         due_at = max(now_ms + left_ms, timer.not_before)
         timer.due_at = (
             await self._entries.record_sleep(self._timer_key(timer.key), Role.TIMER, due_at)
@@ -250,7 +250,7 @@ class GateLog:
         if self._saving is not None:
             await asyncio.shield(self._saving)
         failures = retried_failures(self._failures, reasons)
-        timers = retried_timers(self.gate.fired, failures, reasons, self.gate.called_at)
+        timers = retried_timers(self.gate.timers.fired, failures, reasons, self.gate.called_at)
         if (
             timers
             and self._entries.leased.lease.has_compensations

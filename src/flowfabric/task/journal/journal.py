@@ -123,8 +123,8 @@ class Journal(Entries):
         """
         gate = branch.gate
         assert gate is not None
-        if isinstance(gate.store, GateLog):
-            return gate.store
+        if isinstance(gate.log, GateLog):
+            return gate.log
         tries = [scope for scope in branch.scopes if isinstance(scope, Try)]
         self.logs[gate] = GateLog(
             self,
@@ -288,7 +288,9 @@ class Journal(Entries):
             await self.guard.verify(*new, call.branch, is_wait=is_wait)
         if not self._broken_hooks:
             return
-        is_concurrent = gate.has_branches or gate.has_missed_timer or gate.order.delivered or gate.order.ahead
+        is_concurrent = (
+            gate.code.branches or gate.timers.has_missed_one or gate.order.delivered or gate.order.ahead
+        )
         needed = [
             name
             for name in self._broken_hooks
@@ -388,16 +390,16 @@ class JournalCall(Call):
             logs.discard_repeats(gate, may_diverge=journal.guard.has_read_run_state)
         if self.is_journalled:
             branch.note_progress()
-        elif gate.store is None or not is_ordered or not gate.line(branch.path).count_call(self.key):
+        elif gate.log is None or not is_ordered or not gate.code.line(branch.path).count_call(self.key):
             return self
         else:
-            self.key = gate.line(branch.path).next_key(self.key)
+            self.key = gate.code.line(branch.path).next_key(self.key)
         self.log = journal.log_of(branch)
         if not is_ordered:
             # The call comes from a thread pool or a callback. Other code may run concurrently with the call,
             # and a re-run may omit it.
             self.is_optional = self._is_concurrent = True
-            gate.add_branch(branch.path, branch.path)
+            gate.code.add_branch(branch.path, branch.path)
         gate.enter(self)
         return self
 
@@ -425,7 +427,7 @@ class JournalCall(Call):
             if log is not None and is_gated:
                 log.gate.leave(self)
                 if self._is_concurrent:
-                    log.gate.remove_branch(self.branch.path, self.branch.path)
+                    log.gate.code.remove_branch(self.branch.path, self.branch.path)
         raised, self.error = self.error, None
         if raised is not None and self._journal_key is not None:
             journal.note_origin(raised, self._journal_key[0])

@@ -226,7 +226,7 @@ class JournalGuard:
         """
         if not roles.is_task_path(path) or path in self._paths:
             return None
-        self._unbegun = [other for other in self._unbegun if not gate.has_line(other)]
+        self._unbegun = [other for other in self._unbegun if not gate.code.has_line(other)]
         other = next((other for other in self._unbegun if _parent_of(other) == _parent_of(path)), None)
         return None if other is None else self._first_unreached(other, gate)
 

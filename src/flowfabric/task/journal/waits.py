@@ -393,7 +393,7 @@ class Waits:
         return [
             (gate_log, timer)
             for gate_log in self._journal.logs.values()
-            for timer in gate_log.gate.timers.values()
+            for timer in gate_log.gate.timers.pending.values()
             if timer.kind != SLEEP and not timer.is_dormant and gate_log.gate.is_ordering
         ]
 

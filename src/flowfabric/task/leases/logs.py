@@ -102,7 +102,7 @@ class LogBuffer:
 
     def _place_of(self, record: logging.LogRecord, path: str, gate: Gate) -> int:
         """Return a digest of a record's position that is the same in every run of the same code."""
-        anchor, site = gate.line(path).anchor, (record.name, record.lineno)
+        anchor, site = gate.code.line(path).anchor, (record.name, record.lineno)
         if path not in self._sites or self._sites[path][0] != anchor:
             self._sites[path] = anchor, Counter()
         counts = self._sites[path][1]

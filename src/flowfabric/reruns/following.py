@@ -1,0 +1,166 @@
+"""Following the stored event order in a re-run.
+
+- The next stored event is delivered as soon as its call has finished or its timer is set, and no other is.
+- If the code is idle and the event has not come, unlisted events that may lead to it are delivered.
+- If it cannot come any more, unchanged code is held back. For changed code, the event is skipped.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING
+
+from flowfabric.core.order import Event, Flag
+from flowfabric.reruns.calls import SLEEP, Call, Timer
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from flowfabric.reruns.arrivals import Arrivals
+    from flowfabric.reruns.expected import ExpectedEvents
+    from flowfabric.reruns.order import Order, OrderLog
+
+
+class Follower:
+    """Chooses the next event while the stored order has one.
+
+    Args:
+        order: the event order.
+        arrivals: the calls and timers that wait at the gate.
+        expected: the judge of whether a missing event may still come.
+        log: the stored form of the order.
+        look_again: a function that has ``advance`` called again soon, although no event may arrive.
+        is_nested: whether the order is that of a step, whose code may differ between tries.
+    """
+
+    def __init__(
+        self,
+        order: Order,
+        arrivals: Arrivals,
+        expected: ExpectedEvents,
+        log: OrderLog,
+        *,
+        look_again: Callable[[], None],
+        is_nested: bool,
+    ) -> None:
+        self._order, self._arrivals, self._expected, self._log = order, arrivals, expected, log
+        self._look_again, self._is_nested = look_again, is_nested
+
+    def advance(self) -> bool:
+        """Deliver or skip the next stored event, or take a step towards it. Return whether that was possible.
+
+        Raises:
+            HeldBackInterrupt: unchanged code does not repeat the stored order.
+        """
+        ahead = self._order.ahead
+        event = ahead[0]
+        cancelled = ahead[1] if len(ahead) > 1 and ahead[1].flags & Flag.INTERRUPTED else None
+        if (timer := self._expected.timer_of(event, cancelled)) is not None:
+            return self._follow_timer(event, timer, cancelled)
+        call = self._arrivals.calls.get(event.key)
+        is_cancelled = call is not None and (call.is_cancel_requested or call.branch.is_stopped)
+        if call is None or (event.flags & Flag.CANCELLED and not is_cancelled):
+            return self._pass_missing(event, call)
+        return self._follow_call(event, call)
+
+    def _follow_timer(self, event: Event, timer: Timer, cancelled: Event | None) -> bool:
+        """Fire the timer of a stored event. ``cancelled`` is the event of the call that it interrupted."""
+        if timer.kind != SLEEP and cancelled is not None and cancelled.key not in self._arrivals.calls:
+            # A timeout must not fire until this run has made the call that it cancelled in an earlier run.
+            if self._arrivals.looking or self._may_still_come(cancelled):
+                return False
+        elif self._expected.may_pass_key_on(timer, event) and self._may_still_come(event):
+            return False
+        self._deliver(timer, is_as_stored=timer.key == event.key)
+        return True
+
+    def _follow_call(self, event: Event, call: Call) -> bool:
+        """Deliver the outcome of a stored event's call, or let the call begin if it has none."""
+        was_cancelled = bool(event.flags & Flag.CANCELLED)
+        if not call.is_ready:
+            if call.is_waiting and not was_cancelled:
+                self._skip()
+                return True
+            return self._arrivals.release(only=call, cancel=was_cancelled)
+        if was_cancelled and not isinstance(call.error, asyncio.CancelledError):
+            call.error = asyncio.CancelledError()
+        is_as_stored = was_cancelled or not call.is_cancelled
+        if not is_as_stored:
+            self._require_tolerance(event, "finished in an earlier run, but was cancelled in this run")
+        self._deliver(call, is_as_stored=is_as_stored)
+        return True
+
+    def _pass_missing(self, event: Event, call: Call | None) -> bool:
+        """Handle a stored event that has not occurred, although the handler code is idle.
+
+        Either the code has not made the event's call, or it has not cancelled the call as it did in an
+        earlier run.
+        """
+        arrivals = self._arrivals
+        is_blocking = arrivals.ready or arrivals.parked or call
+        if not is_blocking or any(other.listed is None for other in arrivals.looking):
+            return False
+        earliest = arrivals.earliest()
+        is_on_the_way = event.flags & Flag.SEQUENTIAL and isinstance(earliest, Call)
+        if is_on_the_way or (isinstance(earliest, Timer) and earliest.kind == SLEEP):
+            return arrivals.append(earliest)
+        if limiter := self._expected.harmless_timer_among(arrivals.ready.values()):
+            return arrivals.append(limiter)
+        if self._expected.is_left_out(event):
+            self._skip()
+            return True
+        if call is None and not event.flags & Flag.HINT and self._expected.advance_permit(event):
+            return True
+        return not self._may_still_come(event) and self._give_up(event, call)
+
+    def _give_up(self, event: Event, call: Call | None) -> bool:
+        """Skip a stored event that will not occur in this run, or hold unchanged code back."""
+        arrivals = self._arrivals
+        if not (event.flags & Flag.HINT or self._is_nested):
+            if arrivals.append(arrivals.earliest()):
+                return True
+            self._require_tolerance(
+                event,
+                "was cancelled in an earlier run, but not in this run"
+                if call
+                else "came next in an earlier run, but this run does not ask for it",
+            )
+            # A deployment may have added calls before the missing event, so let those start first.
+            if arrivals.release(unlisted_only=True):
+                return True
+            if not (arrivals.ready or arrivals.parked or call):
+                return False
+            if self._expected.has_busy_steps():
+                self._look_again()
+                return False
+        self._skip()
+        return True
+
+    def _require_tolerance(self, event: Event, problem: str) -> None:
+        if self._log.is_strict and not event.flags & (Flag.OPTIONAL | Flag.HINT):
+            self._log.hold_back(
+                f"the handler does not behave as it did before: {event.key!r} {problem}. Use steps to read "
+                "clocks, generate random numbers, query other systems and take locks that are shared with "
+                "other work. Then deploy the corrected code or replay the execution"
+            )
+
+    def _may_still_come(self, event: Event) -> bool:
+        if may_come := self._expected.may_still_come(event):
+            self._look_again()
+        return may_come
+
+    def _deliver(self, pending: Call | Timer, *, is_as_stored: bool) -> None:
+        if is_as_stored:
+            self._order.follow()
+        else:
+            self._order.skip()
+            self._order.add(pending.event())
+        self._arrivals.deliver(pending)
+
+    def _skip(self) -> None:
+        """Remove the next stored event. Its call or timer is from now on treated like a new one."""
+        key = self._order.skip().key
+        if (call := self._arrivals.calls.get(key)) is not None:
+            call.listed = None
+        if (pending := self._arrivals.ready.get(key)) is not None:
+            self._arrivals.add(pending)
