@@ -344,7 +344,9 @@ async def test_the_timers_of_a_paused_handler_stand_still(simulating):
         run = await ff.submit(handler)
         await sim.settle()
         [(resident, _)] = cache_of(sim)._residents.values()
-        assert [timer.handle.cancelled() for timer in resident._paused._gate.timers.pending.values()] == [True]
+        assert [timer.handle.cancelled() for timer in resident._paused._gate.timers.pending.values()] == [
+            True
+        ]
         await sim.advance(HOUR - 60)
         await run.signal("say")
         assert (await run.result(), len(starts)) == ("signal", 1)

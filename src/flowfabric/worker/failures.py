@@ -83,10 +83,9 @@ def _is_named(error: BaseException, name: str, classes: tuple[type[Exception], .
     return any(kind is exported or kind.__name__ == name for kind in type(error).__mro__)
 
 
-def held_back_reason(error: BaseException | None) -> str | None:
+def held_back_reason(error: BaseException) -> str | None:
     """Return the reason given by a ``HeldBackInterrupt`` within the error, or None if there is none."""
-    leaves = () if error is None else _leaves(error)
-    return next((leaf.reason for leaf in leaves if isinstance(leaf, HeldBackInterrupt)), None)
+    return next((leaf.reason for leaf in _leaves(error) if isinstance(leaf, HeldBackInterrupt)), None)
 
 
 def describe(error: BaseException) -> str:

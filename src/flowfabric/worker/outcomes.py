@@ -115,7 +115,7 @@ def outcome_of(
         return Released()
     if lease.is_refused:
         return Released()
-    if (reason := held_back_reason(error)) is not None:
+    if error is not None and (reason := held_back_reason(error)) is not None:
         return HeldBack(reason, has_begun)
     if lease.stop_reason not in (None, Stop.HAND_OVER):
         return Expired(ExpireReason(lease.stop_reason))

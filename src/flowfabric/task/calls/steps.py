@@ -125,7 +125,10 @@ def require_recordable(runtime: Runtime, journal_key: JournalKey, returns: Any) 
         InvalidInput: the step's name is invalid.
     """
     require_result_type(returns, f"the result of step {journal_key[0]!r}")
-    check(RecordStepArgs(**runtime.journal.work, name=journal_key[0], ordinal=journal_key[1], value=b""))
+    journal, (name, ordinal) = runtime.journal, journal_key
+    if name not in journal.valid_names:
+        check(RecordStepArgs(**journal.work, name=name, ordinal=ordinal, value=b""))
+        journal.valid_names.add(name)
 
 
 def _close_inner_waits(call: JournalCall, journal_key: JournalKey) -> None:

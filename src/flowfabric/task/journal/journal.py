@@ -16,14 +16,16 @@ import asyncio
 import hashlib
 import math
 from contextlib import suppress
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Self
 
 from flowfabric import errors
 from flowfabric.contracts.journal import FORMAT_4, JournalKind
+from flowfabric.contracts.limits import NAME_CHARS_MAX
 from flowfabric.core.order import Flag
 from flowfabric.core.roles import KINDS, JournalKey, Role, escape, is_digest, unescape
 from flowfabric.reruns.awaits import Join
-from flowfabric.reruns.branches import UNORDERED, Branch, Member, Try, active_branch
+from flowfabric.reruns.branches import UNORDERED, Branch, Member, Try, active_branch, journal_name
 from flowfabric.reruns.calls import Call, current_call, engine_code, next_tick, shortened
 from flowfabric.reruns.gate import Gate
 from flowfabric.reruns.interrupts import Interrupt
@@ -61,6 +63,8 @@ class Journal(Entries):
     Attributes:
         claimed_at: the run's start time by the store's clock. In a rollback, the time of the rollback
             request.
+        ordinals: how often this run has used each name.
+        valid_names: the names that are known to be within the store's limits.
         release: an id of the code and the handler's version.
         root_log: the stored event order of the handler's code outside steps.
         logs: ``root_log``, and the stored event order of each running step that has made calls of its own.
@@ -80,6 +84,7 @@ class Journal(Entries):
         self.tracing = code.tracing
         self.claimed_at = self.now_ms if claim.rollback is None else claim.rollback.requested_at
         self.ordinals: dict[str, int] = {}
+        self.valid_names: set[str] = set()
         self.guard = JournalGuard(self, entries, self.ordinals, version=code.version)
         self.compensations = Compensations(entries, is_rollback=claim.rollback is not None)
         self.logs: dict[Gate, GateLog] = {}
@@ -163,11 +168,9 @@ class Journal(Entries):
         is_in_order = branch.is_calling
         if alike and not is_in_order:
             name = f"{name} {alike}"
-        own = escape(name) if self.claim.journal_format >= FORMAT_4 and isinstance(name, str) else name
-        # A name that is too long by itself is refused later, instead of being shortened.
-        stored = shortened(branch.path + own) if branch.path or own != name else name
-        if isinstance(stored, str) and is_digest(stored):
-            self.full_names[stored] = branch.path + own
+        stored, full_name = _stored_name(branch.path, name, self.claim.journal_format)
+        if full_name:
+            self.full_names[stored] = full_name
         ordinal = self.ordinals.get(stored, 0)
         is_ambiguous = ordinal and not alike and (not is_in_order or stored in self._used_once)
         if is_ambiguous and self.leased.lease.is_open:  # Otherwise the lease refuses the call.
@@ -557,3 +560,17 @@ class JournalCall(Call):
 def waits_label(journal_key: JournalKey) -> str:
     """Return the label that groups the waits inside a step, so that they are closed when the step ends."""
     return shortened(label_of(journal_key))
+
+
+@lru_cache(maxsize=4_096)
+def _stored_name(path: str, name: Any, journal_format: int) -> tuple[str, str]:
+    """Return the name of a call's entry and, if that has the form of a digest, its full name.
+
+    A name that is too long by itself, or is no text, is returned as it is, and refused later.
+    """
+    if not isinstance(name, str):
+        return journal_name(path, name), ""
+    own = escape(name) if journal_format >= FORMAT_4 else name
+    is_valid_and_escaped = own != name and len(name) <= NAME_CHARS_MAX
+    stored = shortened(path + own) if path or is_valid_and_escaped else name
+    return stored, path + own if is_digest(stored) else ""
