@@ -316,7 +316,7 @@ class Cluster:
         return replica
 
     @contextmanager
-    def held_back(self, primary: Server, key: str) -> Iterator[None]:
+    def unreplicated(self, primary: Server, key: str) -> Iterator[None]:
         """What is written inside the block is acknowledged by the primary and then lost in a failover.
 
         Its replica stands still meanwhile. What is on its way to the replica survives in the buffers of

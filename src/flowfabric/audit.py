@@ -42,6 +42,7 @@ from flowfabric.core.records import (
     FlowNode,
     FlowProgress,
     Key,
+    KeyReservation,
     Keyring,
     Lock,
     LockState,
@@ -53,7 +54,6 @@ from flowfabric.core.records import (
     QuotaPolicy,
     QuotaWindow,
     Record,
-    Reservation,
     Signal,
     StreamMeta,
     Suspension,
@@ -280,8 +280,8 @@ class _Auditor:
                 findings += checks.check_all(checks.INVARIANTS, await self._load_execution_data(record))
             case Flow(removing_since=None):
                 findings += checks.check_all(checks.FLOW_INVARIANTS, await self._load_flow_data(record))
-            case Reservation():
-                findings += checks.check_reservation(record, owner, await self.store.now())
+            case KeyReservation():
+                findings += checks.check_key_reservation(record, owner, await self.store.now())
             case Keyring():
                 findings += checks.check_keyring(record)
             case Budget():
@@ -361,7 +361,7 @@ class _Auditor:
     async def _owner(self, record: Record) -> Execution | None:
         if isinstance(record, Execution):
             return record
-        execution_id = record.execution_id if isinstance(record, Reservation) else checks.owner_id(record)
+        execution_id = record.execution_id if isinstance(record, KeyReservation) else checks.owner_id(record)
         return None if execution_id is None else await self._find(Execution, execution_id)
 
     def _is_in_scope(self, record: Record, owner: Execution | None) -> bool:

@@ -23,12 +23,12 @@ from flowfabric.core.records import (
     Execution,
     ExecutionResult,
     JournalRecord,
+    KeyReservation,
     Keyring,
     LockWaiter,
     MailboxPage,
     PastAttempt,
     Payload,
-    Reservation,
     Signal,
     StreamMeta,
     Suspension,
@@ -409,7 +409,7 @@ async def a_confirmed_key_without_its_execution(bed):
 async def a_key_in_the_wrong_place(bed):
     await bed.create(idempotency_key="once")
     [key] = [key for key in bed.store._records if key.startswith("reservation/")]
-    reservation = await bed.get(Reservation, key.partition("/")[2])
+    reservation = await bed.get(KeyReservation, key.partition("/")[2])
     put(bed, replace(reservation, partition_tag="{fp:9999}"))
 
 

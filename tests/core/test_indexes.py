@@ -26,9 +26,9 @@ from flowfabric.core.indexes import (
     claim_order,
     eligible_scope,
     index_rows,
+    index_scope,
     kind_scope,
     requirement_of,
-    scope_of,
 )
 from flowfabric.core.records import (
     RECORD_TYPES,
@@ -36,8 +36,8 @@ from flowfabric.core.records import (
     Dedup,
     Execution,
     JournalRecord,
+    KeyReservation,
     Payload,
-    Reservation,
     StreamMeta,
     handler_for,
 )
@@ -45,7 +45,7 @@ from flowfabric.core.vocabulary import BlockerKind
 from tests.core import requests
 from tests.core.harness import INSTANCE, LANE, NAMESPACE, START_MS, TTL_MS, Rulebook
 
-LANE_SCOPE = scope_of(NAMESPACE, LANE)
+LANE_SCOPE = index_scope(NAMESPACE, LANE)
 priorities = st.integers(0, PRIORITY_MAX)
 instants = st.integers(0, 2**41)
 
@@ -95,7 +95,7 @@ class TestExecution:
             ("kinds", kind_scope(NAMESPACE, "kind"), START_MS, execution_id),
             (
                 "eligible",
-                scope_of(NAMESPACE, LANE, handler_for("kind"), ""),
+                index_scope(NAMESPACE, LANE, handler_for("kind"), ""),
                 claim_order(3, START_MS),
                 execution_id,
             ),
@@ -113,7 +113,7 @@ class TestExecution:
         execution = book.execution(execution_id)
         execution.blockers = (Blocker(kind=kind, reason=BlockingReason.PAUSED_BY_POLICY),)
         book.put(execution)
-        assert ("blocked", scope_of(LANE_SCOPE, kind), START_MS, execution_id) in book.rows(execution_id)
+        assert ("blocked", index_scope(LANE_SCOPE, kind), START_MS, execution_id) in book.rows(execution_id)
 
     def test_one_that_runs(self, book):
         execution_id, _ = book.start()
@@ -123,7 +123,7 @@ class TestExecution:
             ("kinds", kind_scope(NAMESPACE, "kind"), START_MS, execution_id),
             ("active", LANE_SCOPE, expires_at, execution_id),
             ("due_execution", "", expires_at, execution_id),
-            ("worker_leases", scope_of(NAMESPACE, INSTANCE), expires_at, execution_id),
+            ("worker_leases", index_scope(NAMESPACE, INSTANCE), expires_at, execution_id),
         }
 
     def test_one_that_has_ended(self, book):
@@ -133,7 +133,7 @@ class TestExecution:
         assert book.rows(execution_id) == {
             ("created", NAMESPACE, START_MS, execution_id),
             ("kinds", kind_scope(NAMESPACE, "kind"), START_MS, execution_id),
-            ("terminal", scope_of(LANE_SCOPE, "cancelled"), START_MS + 3, execution_id),
+            ("terminal", index_scope(LANE_SCOPE, "cancelled"), START_MS + 3, execution_id),
             ("retention", "", START_MS + 3, execution_id),
         }
 
@@ -153,7 +153,7 @@ class TestExecution:
 
 class TestOthers:
     def test_a_reservation_is_due_by_its_window_or_while_open_by_its_age(self):
-        reservation = Reservation(
+        reservation = KeyReservation(
             partition_tag="{fp:1}",
             namespace="n",
             idempotency_key="k",
@@ -173,7 +173,7 @@ class TestOthers:
 
     def test_journals_of_the_generations_are_listed_apart(self):
         entry = JournalRecord(execution_id="e", generation=2, name="n", ordinal=1, kind="step", recorded_at=3)
-        assert index_rows(entry) == {("journal", scope_of("e", "2"), 3, entry.identity)}
+        assert index_rows(entry) == {("journal", index_scope("e", "2"), 3, entry.identity)}
 
     def test_a_stream_is_due_only_with_live_frames(self):
         stream = StreamMeta(execution_id="e", attempt_index=0, created_at=1)

@@ -8,8 +8,8 @@ from flowfabric.contracts.executions import CreateExecutionArgs, ReplayExecution
 from flowfabric.contracts.ids import budget_id_of, quota_policy_id_of
 from flowfabric.contracts.quotas import CheckAdmissionArgs, ReleaseAdmissionArgs
 from flowfabric.contracts.reads import ListExpiredLeasesArgs
-from flowfabric.core.records import Reservation
-from flowfabric.core.rules.submissions import reservation_identity
+from flowfabric.core.records import KeyReservation
+from flowfabric.core.rules.submissions import key_reservation_identity
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing import Bed
 from flowfabric.testing.conformance.budgets import NAME, budget_creation, reporting
@@ -54,7 +54,7 @@ async def test_a_request_id_of_another_command_is_another_request(bed):
 async def test_a_key_in_another_namespace_is_refused_before_it_is_bound(bed):
     creation: CreateExecutionArgs = bed.creation(namespace="other", idempotency_key="once")
     assert isinstance(await bed.refused(creation, namespace=NAMESPACE), errors.InvalidInput)
-    assert await bed.find(Reservation, reservation_identity("other", "once")) is None
+    assert await bed.find(KeyReservation, key_reservation_identity("other", "once")) is None
 
 
 async def test_a_page_of_lapsed_leases_is_filled_and_continued_without_those_of_others(bed):

@@ -412,7 +412,7 @@ async def fleet():
     async with AsyncExitStack() as stack:
         beds = [await stack.enter_async_context(Bed(Gate(store), clock=clock)) for _ in range(4)]
         for slot, bed in enumerate(beds):
-            bed._ids, bed.engine._requests, bed.engine.cache.escrow.slot = (
+            bed._ids, bed.engine._requests, bed.engine.cache.escrow.share_number = (
                 beds[0]._ids,
                 beds[0]._requests,
                 slot,
@@ -468,10 +468,10 @@ async def test_an_engine_leaves_a_slot_that_another_one_writes(fleet, monkeypatc
     await split_budget(fleet, 10**9)
     monkeypatch.setattr("flowfabric.engine.shares.random.randrange", lambda count: count - 1)
     one, other, *_ = fleet
-    other.engine.cache.escrow.slot = 0
+    other.engine.cache.escrow.share_number = 0
     for bed in (one, other, one):
         await spend(bed, BUDGET_ID, 1)
-    assert [bed.engine.cache.escrow.slot for bed in (one, other)] == [SHARES_MAX - 1, 0]
+    assert [bed.engine.cache.escrow.share_number for bed in (one, other)] == [SHARES_MAX - 1, 0]
 
 
 async def test_a_gather_succeeds_although_a_share_is_written_before_each_of_its_tries(fleet):

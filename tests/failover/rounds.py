@@ -254,7 +254,7 @@ def place_for(cluster: Cluster, place: str, *, apart: bool) -> str:
     raise AssertionError
 
 
-async def held_back(store: ValkeyStore, cluster: Cluster, count: int) -> Stale:
+async def unreplicated(store: ValkeyStore, cluster: Cluster, count: int) -> Stale:
     """Claims that a failover loses, claims anew with the same epochs, and calls of the first holders.
 
     Where the log is on another server than what is lost, it tells of both leases.
@@ -268,7 +268,7 @@ async def held_back(store: ValkeyStore, cluster: Cluster, count: int) -> Stale:
         await all_of(engine, [creation(one) for one in ids])
         owner = cluster.owner_of(keys.state)
         log_survives = cluster.owner_of(store._shards.home.state) is not owner
-        with cluster.held_back(owner, f"{keys.state}:filler"):
+        with cluster.unreplicated(owner, f"{keys.state}:filler"):
             first = await claims(engine, ids)
             await store.last_event()  # all of them are in the log
         await executions(store, ids)

@@ -32,7 +32,7 @@ async def test_a_conversation_continues_from_the_last_turn_that_was_replicated(c
         run = await ff.submit(chat)
         await say("a")
         state = store._shards.all[store.place_of(key_for(Execution, run.execution_id))].state
-        with cluster.held_back(cluster.owner_of(state), f"{state}:filler"):
+        with cluster.unreplicated(cluster.owner_of(state), f"{state}:filler"):
             await say("b")
             await say("c")
         assert heard == ["a0", "b1", "c2"]

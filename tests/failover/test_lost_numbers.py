@@ -78,7 +78,7 @@ async def test_events_after_a_failover_are_not_taken_for_those_that_it_lost(
     keys = away_from_home(cluster, store)
     await write(store, keys, 1)
     assert await logged_by(store) == [1]
-    with cluster.held_back(cluster.owner_of(keys.state), keys.state + ":filler"):
+    with cluster.unreplicated(cluster.owner_of(keys.state), keys.state + ":filler"):
         for number in range(2, 6):
             await write(store, keys, number)
         assert await logged_by(store) == [1, 2, 3, 4, 5]
@@ -96,7 +96,7 @@ async def test_a_reader_ahead_of_a_log_that_was_shortened_gets_what_comes_then(
     home = store._shards.home
     await write(store, home, 1)
     kept = await store.last_event()
-    with cluster.held_back(cluster.owner_of(home.state), home.state + ":filler"):
+    with cluster.unreplicated(cluster.owner_of(home.state), home.state + ":filler"):
         for number in range(2, 6):
             await write(store, home, number)
         place = await store.last_event()
@@ -117,7 +117,7 @@ async def test_a_version_that_was_lost_never_comes_to_stand_for_something_else(
     record = counter(1, tag=tagged(1))
     await store.commit(creation(record))
     kept = await version_of(store, record.key)
-    with cluster.held_back(cluster.owner_of(keys.state), keys.state + ":filler"):
+    with cluster.unreplicated(cluster.owner_of(keys.state), keys.state + ":filler"):
         record.frame_count = 1
         await store.commit(commit(changes=[Change(record.key, kept, record)]))
         lost = await version_of(store, record.key)
@@ -132,7 +132,7 @@ async def test_a_version_that_was_lost_never_comes_to_stand_for_something_else(
 async def test_nothing_repeats_even_if_everything_was_lost(cluster: Cluster, open_store: OpenStore) -> None:
     store = await open_store()
     keys = away_from_home(cluster, store)
-    with cluster.held_back(cluster.owner_of(keys.state), keys.state + ":filler"):
+    with cluster.unreplicated(cluster.owner_of(keys.state), keys.state + ":filler"):
         for number in range(1, 4):
             await write(store, keys, number)
         assert await logged_by(store) == [1, 2, 3]

@@ -110,7 +110,7 @@ async def contend(
     """One contestant's part in all rounds: whether it has won each."""
     won = []
     usual, forced = engine.cache.escrow, ForcedEscrow(shares=CONTESTANTS, rotates=False)
-    forced.slot = number
+    forced.share_number = number
     for name, found in course:
         kind = KINDS[name]
         engine.cache.escrow = forced if kind.splits else usual

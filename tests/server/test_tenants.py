@@ -13,8 +13,8 @@ import pytest
 from flowfabric.engine.engine import Engine
 from flowfabric.server import Role, ServerOptions, Service, entry_for
 from flowfabric.server.auth import Principal
+from flowfabric.server.permits import ConcurrencyLimit, Tenant
 from flowfabric.server.problems import Refused
-from flowfabric.server.slots import ConcurrencyLimit, Tenant
 from tests.server.live import Follower
 
 NOISY, QUIET, SECOND, FREE = "token-n", "token-q", "token-s", "token-f"
@@ -187,13 +187,13 @@ async def test_a_live_stream_waits(client: httpx.AsyncClient, service: Service) 
 
 @contextmanager
 def waits_taken(service: Service, namespace: str) -> Iterator[None]:
-    """All slots of a namespace among those that wait are taken."""
+    """Take all of a namespace's permits for waiting requests."""
     principal = Principal("other", namespace, frozenset())
     with ExitStack() as stack:
         for _ in range(SHARE):
-            slot = service.slot_for(principal)
-            slot.wait()
-            stack.callback(slot.release)
+            permit = service.permit_for(principal)
+            permit.wait()
+            stack.callback(permit.release)
         yield
 
 

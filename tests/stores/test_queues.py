@@ -24,7 +24,7 @@ STORES = {
 
 def reserve_for(monkeypatch, milliseconds):
     for module in ("sqlite.queues", "postgres.records", "valkey.queues"):
-        monkeypatch.setattr(f"flowfabric.stores.{module}.RESERVED_MS", milliseconds)
+        monkeypatch.setattr(f"flowfabric.stores.{module}.ROWS_RESERVED_MS", milliseconds)
 
 
 @pytest.fixture(params=STORES)

@@ -5,7 +5,7 @@ from typing import Any
 
 from flowfabric.contracts import BlockingReason
 from flowfabric.core import indexes
-from flowfabric.core.indexes import scope_of
+from flowfabric.core.indexes import index_scope
 from flowfabric.core.records import Blocker
 from flowfabric.core.vocabulary import BlockerKind
 from flowfabric.engine.duties.table import DUTIES
@@ -21,7 +21,7 @@ async def test_every_store_tells_its_gauges(store: Any) -> None:
     for number, (namespace, lane) in enumerate([("a", "x"), ("b", "x"), ("b", "y")]):
         await create(store, execution(number, namespace=namespace, lane_id=lane))
     rows = [
-        (indexes.SUSPENDED, scope_of("a", "x"), 1, execution_id(7)),
+        (indexes.SUSPENDED, index_scope("a", "x"), 1, execution_id(7)),
         (indexes.DUE_WORKER, "", now + 60_000, "a/live"),
         (indexes.DUE_WORKER, "", now - 60_000, "a/silent"),
     ]

@@ -8,7 +8,7 @@ import pytest
 from flowfabric import FlowFabric, SyncTask, Task
 from flowfabric.contracts import ReadJournalArgs
 from flowfabric.contracts.states import PublicState
-from flowfabric.core.indexes import JOURNAL, scope_of
+from flowfabric.core.indexes import JOURNAL, index_scope
 from flowfabric.core.records import JournalRecord, key_for
 from flowfabric.stores.memory import MemoryStore
 from tests.caches import EVERY_RUN
@@ -108,7 +108,7 @@ class Scene:
         """Remove one entry, as a failover does if the handler then goes on under the same lease."""
         identity = f"{self.run.execution_id}/0/{ordinal}/{name}"
         self.store._remove_record(key_for(JournalRecord, identity))
-        rows = self.store._indexes[JOURNAL, scope_of(self.run.execution_id, "0")]
+        rows = self.store._indexes[JOURNAL, index_scope(self.run.execution_id, "0")]
         rows[:] = [row for row in rows if row[1] != identity]
         self.ff.engine.cache.clear()
 

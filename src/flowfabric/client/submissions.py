@@ -450,10 +450,10 @@ async def _execute_in_order(
     if not any(command.lock and command.idempotency_key for command in commands):
         return await execute_many(commands)
     rounds: defaultdict[int, list[int]] = defaultdict(list)
-    turns: Counter[str | int] = Counter()
+    earlier: Counter[str | int] = Counter()
     for index, command in enumerate(commands):
-        rounds[turns[command.lock or index]].append(index)
-        turns[command.lock or index] += 1
+        rounds[earlier[command.lock or index]].append(index)
+        earlier[command.lock or index] += 1
     outcomes: dict[int, Any] = {}
     for indexes in rounds.values():
         outcomes.update(zip(indexes, await execute_many([commands[index] for index in indexes]), strict=True))

@@ -24,7 +24,7 @@ class RecursiveAlias:
     target: Any
 
 
-class Scope(dict[str, Any]):
+class VisibleNames(dict[str, Any]):
     """The namespace in which an annotation is evaluated: local names, then module globals, then builtins.
 
     Args:
@@ -56,7 +56,7 @@ class Scope(dict[str, Any]):
         return imported[name]
 
 
-def function_scope(function: Callable[..., Any], *, may_import: bool = True) -> Scope:
+def names_in_function(function: Callable[..., Any], *, may_import: bool = True) -> VisibleNames:
     """Return the names that are visible where a function was defined."""
     function = inspect.unwrap(function)
     names = {parameter.__name__: parameter for parameter in getattr(function, "__type_params__", ())}
@@ -67,7 +67,7 @@ def function_scope(function: Callable[..., Any], *, may_import: bool = True) -> 
                 if inspect.isclass(value := cell.cell_contents):
                     names[closed.__code__.co_freevars[index]] = value  # type: ignore[union-attr]
     module = getattr(function, "__globals__", None) or globals_of(getattr(function, "__module__", ""))
-    return Scope(module, names, may_import=may_import)
+    return VisibleNames(module, names, may_import=may_import)
 
 
 def annotations_of(owner: Any) -> Mapping[str, Any]:
@@ -97,7 +97,7 @@ def field_type(kind: type[Any], name: str) -> Any:
     """
     for owner in kind.__mro__:
         if name in (annotations := annotations_of(owner)):
-            hint = resolve(annotations[name], class_scope(owner))
+            hint = resolve(annotations[name], names_in_class(owner))
             for subclass in reversed(kind.__mro__[: kind.__mro__.index(owner)]):
                 for base in vars(subclass).get("__orig_bases__", ()):
                     hint = substitute(hint, type_arguments(base))
@@ -105,19 +105,19 @@ def field_type(kind: type[Any], name: str) -> Any:
     return Any
 
 
-def class_scope(kind: type[Any]) -> Scope:
+def names_in_class(kind: type[Any]) -> VisibleNames:
     """Return the names that are visible in the body of a class."""
     names = {name: value for name, value in vars(kind).items() if inspect.isclass(value)}
     names |= {value.__name__: value for value in (kind, *getattr(kind, "__type_params__", ()))}
-    return Scope(globals_of(kind.__module__), names)
+    return VisibleNames(globals_of(kind.__module__), names)
 
 
-def resolve(hint: Any, scope: Scope | None, aliases: Mapping[str, type[RecursiveAlias]] = {}) -> Any:
+def resolve(hint: Any, visible: VisibleNames | None, aliases: Mapping[str, type[RecursiveAlias]] = {}) -> Any:
     """Evaluate the strings and forward references in an annotation.
 
     Args:
         hint: the annotation.
-        scope: the namespace in which the annotation was written, or None for a type passed as a value.
+        visible: the namespace in which the annotation was written, or None for a type passed as a value.
         aliases: a placeholder for each forward reference that is still being resolved, so that a recursive
             alias can refer to itself.
 
@@ -127,21 +127,21 @@ def resolve(hint: Any, scope: Scope | None, aliases: Mapping[str, type[Recursive
     if hint is None:
         return NoneType
     if not isinstance(hint, (str, ForwardRef)):
-        return map_arguments(hint, lambda part: resolve(part, scope, aliases))
+        return map_arguments(hint, lambda part: resolve(part, visible, aliases))
     text = hint if isinstance(hint, str) else hint.__forward_arg__
     if text in aliases:
         return aliases[text]
     if module := getattr(hint, "__forward_module__", None):
-        scope = Scope(globals_of(module), scope)
+        visible = VisibleNames(globals_of(module), visible)
     try:
-        value = eval(text, {}, Scope({}) if scope is None else scope)  # noqa: S307 - typing.get_type_hints also uses eval
+        value = eval(text, {}, VisibleNames({}) if visible is None else visible)  # noqa: S307 - typing.get_type_hints also uses eval
     except NameError:
         if (value := _recursive_alias_named(text)) is None:
             raise
     except Exception as error:
         raise NameError(f"the annotation {text!r} cannot be evaluated: {error}") from error
     placeholder: type[RecursiveAlias] = type(text, (RecursiveAlias,), {})
-    placeholder.target = resolve(value, scope, {**aliases, text: placeholder})
+    placeholder.target = resolve(value, visible, {**aliases, text: placeholder})
     return placeholder.target
 
 

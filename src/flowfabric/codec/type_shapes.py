@@ -22,12 +22,12 @@ from flowfabric.codec.json_form import field_keys, has_serializers, is_pydantic
 from flowfabric.codec.json_scalars import is_scalar
 from flowfabric.codec.type_hints import (
     RecursiveAlias,
-    Scope,
+    VisibleNames,
     annotations_of,
-    class_scope,
     field_type,
     globals_of,
     name_of,
+    names_in_class,
     resolve,
     substitute,
     type_arguments,
@@ -192,7 +192,7 @@ class Shape:
         for name, key in keys.items():
             if is_pydantic(kind):
                 info = kind.model_fields[name]
-                hint = resolve(info.annotation, class_scope(kind))
+                hint = resolve(info.annotation, names_in_class(kind))
                 hint = Annotated[hint, *info.metadata] if info.metadata else hint
             else:
                 hint = substitute(field_type(kind, name), type_arguments(self.bare))
@@ -364,7 +364,7 @@ def _unwrapped(hint: Any) -> Any:
 
 
 def _in_module(hint: Any, owner: Any) -> Any:
-    return resolve(hint, Scope(globals_of(owner.__module__)))
+    return resolve(hint, VisibleNames(globals_of(owner.__module__)))
 
 
 def _is_alias(hint: Any) -> bool:

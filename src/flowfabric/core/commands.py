@@ -599,7 +599,7 @@ class SettleBudgetHeadroomArgs(Command[Settled]):
     """Record that a budget's waiting executions were unblocked, or that its executions were cancelled."""
 
     budget_identity: str
-    turn: int
+    wake_count: int
     woken: bool
     cancelled: bool
 
@@ -611,7 +611,7 @@ class RoomLeft(Outcome, tag="RoomLeft"):
     """
 
     room: int
-    turn: int
+    wake_count: int
     waiting: bool
     due: bool
     """Whether it is time to unblock the executions that are waiting for the quota."""
@@ -633,7 +633,7 @@ class SettleQuotaHeadroomArgs(Command[Settled]):
     """Record how many executions waiting for a quota were unblocked, and whether others still wait."""
 
     quota_identity: str
-    turn: int
+    wake_count: int
     unblocked: int
     more: bool
 

@@ -35,6 +35,7 @@ from flowfabric.core.records import (
     FlowMember,
     FlowProgress,
     JournalRecord,
+    KeyReservation,
     KindDeclarations,
     Lane,
     Lock,
@@ -44,7 +45,6 @@ from flowfabric.core.records import (
     Question,
     QuotaPolicy,
     Record,
-    Reservation,
     Schedule,
     StreamMeta,
     Suspension,
@@ -161,7 +161,7 @@ DUE_EXECUTION: Final = "due_execution"
 """The index of executions that have pending timers, sorted by the time when the first timer is due."""
 DUE_SUSPENSION: Final = "due_suspension"
 DUE_WAITPOINT: Final = "due_waitpoint"
-DUE_RESERVATION: Final = "due_reservation"
+DUE_KEY_RESERVATION: Final = "due_reservation"
 DUE_DEDUP: Final = "due_dedup"
 DUE_LIVE_FRAMES: Final = "due_live_frames"
 DUE_MESSAGE: Final = "due_message"
@@ -169,7 +169,7 @@ DUE_WAITERS: Final = "due_waiters"
 DUE_MEMBER_CANCEL: Final = "due_member_cancel"
 DUE_BUDGET_RESET: Final = "due_budget_reset"
 DUE_LEDGER: Final = "due_ledger"
-DUE_RESERVED: Final = "due_reserved"
+DUE_RESERVED_USAGE: Final = "due_reserved"
 DUE_HEADROOM: Final = "due_headroom"
 DUE_ADMISSION: Final = "due_admission"
 DUE_PENDING_RELEASE: Final = "due_given_back"
@@ -180,13 +180,17 @@ DUE_DELETION: Final = "due_deletion"
 RETENTION: Final = "retention"
 """The index of finished executions by end time, used to delete them after their retention period.
 
-Executions that must be stored until a specific time are listed separately, under ``OWN_SCOPE``.
+Executions that must be stored until a specific time are listed separately, under ``OWN_RETENTION_SCOPE``.
 """
 FLOW_RETENTION: Final = "flow_retention"
 
-OWN_SCOPE: Final = "own"
-FLOW_SCOPE: Final = "flow"
-RETENTION_SCOPES: Final = {"": RETENTION, OWN_SCOPE: RETENTION, FLOW_SCOPE: FLOW_RETENTION}
+OWN_RETENTION_SCOPE: Final = "own"
+FLOW_RETENTION_SCOPE: Final = "flow"
+RETENTION_SCOPES: Final = {
+    "": RETENTION,
+    OWN_RETENTION_SCOPE: RETENTION,
+    FLOW_RETENTION_SCOPE: FLOW_RETENTION,
+}
 
 DECLARATIONS: Final = "declarations"
 
@@ -228,7 +232,7 @@ NAMES: Final = PRIMARY | {
     WAITING,
     WANTED,
     SPENDERS,
-    DUE_RESERVED,
+    DUE_RESERVED_USAGE,
     QUOTA_QUEUE,
     QUOTA_KEYS,
     DUE_QUOTA_KEY,
@@ -249,7 +253,7 @@ NAMES: Final = PRIMARY | {
     DUE_EXECUTION,
     DUE_SUSPENSION,
     DUE_WAITPOINT,
-    DUE_RESERVATION,
+    DUE_KEY_RESERVATION,
     DUE_DEDUP,
     DUE_LIVE_FRAMES,
     DUE_MESSAGE,
@@ -273,7 +277,7 @@ NAMES: Final = PRIMARY | {
 """The names of all indexes."""
 
 
-def scope_of(*parts: str) -> str:
+def index_scope(*parts: str) -> str:
     """Join parts into an index scope."""
     return SEPARATOR.join(parts)
 
@@ -349,7 +353,7 @@ def eligible_row(execution: Execution) -> IndexRow:
     returns = (
         execution.continuation is Continuation.RESUME
         or execution.phase is LifecyclePhase.ACTIVE
-        or execution.held_back
+        or execution.lacks_headroom
     )
     order = claim_order(execution.priority, execution.last_transition_at, returns=returns)
     if execution.parent is not None:
@@ -375,13 +379,13 @@ def quota_queue_row(execution: Execution) -> IndexRow | None:
 @lru_cache(4_096)
 def locked_scope(namespace: str, lock: str, kind: str) -> str:
     """Return the scope of the ``locked`` index for one lock and kind."""
-    return scope_of(namespace, digest(lock, kind))
+    return index_scope(namespace, digest(lock, kind))
 
 
 @lru_cache(4_096)
 def kind_scope(namespace: str, kind: str) -> str:
     """Return the scope of the ``kinds`` index for one kind. It is short, as every execution has a row."""
-    return scope_of(namespace, digest(kind)[:16])
+    return index_scope(namespace, digest(kind)[:16])
 
 
 def lock_row(record: Record | None) -> IndexRow | None:
@@ -482,13 +486,13 @@ def _awaiting_rows(execution: Execution) -> set[IndexRow]:
     """
     member = execution.execution_id
     rows: set[IndexRow] = {
-        (WANTED, scope_of(wait.budget_id, wait.dimension), wait.amount, member)
+        (WANTED, index_scope(wait.budget_id, wait.dimension), wait.amount, member)
         if not wait.until_open
         else (WAITING, wait.budget_id, claim_order(execution.priority, execution.created_at), member)
         for wait in execution.awaited_headroom
     }
     return rows | {
-        (WAITERS, scope_of(execution.namespace, awaited), execution.created_at, member)
+        (WAITERS, index_scope(execution.namespace, awaited), execution.created_at, member)
         for awaited in execution.retained_executions
     }
 
@@ -501,12 +505,12 @@ def _search_rows(execution: Execution) -> set[IndexRow]:
     if execution.reason_id and execution.kind_indexed and execution.parent_id is not None:
         terms.append(failed_child_term(execution.parent_id))
     rows: set[IndexRow] = {
-        (TAGGED, scope_of(namespace, term), execution.created_at, member) for term in terms
+        (TAGGED, index_scope(namespace, term), execution.created_at, member) for term in terms
     }
     if execution.reason_id and execution.indexed:
         state, ended_at = PUBLIC_OF_OUTCOME[execution.outcome], execution.completed_at or 0
-        rows.add((FAILED, scope_of(namespace, state, digest(execution.execution_kind)), ended_at, member))
-        rows.add((REASONS, scope_of(namespace, state, execution.reason_id), ended_at, member))
+        rows.add((FAILED, index_scope(namespace, state, digest(execution.execution_kind)), ended_at, member))
+        rows.add((REASONS, index_scope(namespace, state, execution.reason_id), ended_at, member))
     return rows
 
 
@@ -516,7 +520,7 @@ def _retention_rows(execution: Execution) -> set[IndexRow]:
     if since is None or execution.flow_id is not None:
         return set()
     if until > (execution.completed_at or 0):
-        return {(RETENTION, OWN_SCOPE, max(since, until), execution.execution_id)}
+        return {(RETENTION, OWN_RETENTION_SCOPE, max(since, until), execution.execution_id)}
     return {(RETENTION, "", since, execution.execution_id)}
 
 
@@ -531,7 +535,7 @@ def _blocked_rows(execution: Execution, lane: str) -> set[IndexRow]:
     if blocker.kind is BlockerKind.TIME:
         rows.add((DELAYED, lane, blocker.until_ms or 0, member))
     else:
-        rows.add((BLOCKED, scope_of(lane, blocker.kind), execution.created_at, member))
+        rows.add((BLOCKED, index_scope(lane, blocker.kind), execution.created_at, member))
     for other in execution.blockers:
         if other.waits_for:
             order = claim_order(execution.priority, execution.created_at)
@@ -558,7 +562,7 @@ def _suspension_rows(suspension: Suspension) -> set[IndexRow]:
     if suspension.closed_at is not None:
         return set()
     member = suspension.execution_id
-    lane = scope_of(suspension.namespace, suspension.lane_id)
+    lane = index_scope(suspension.namespace, suspension.lane_id)
     rows: set[IndexRow] = {(SUSPENDED, lane, suspension.timeout_at or FOREVER, member)}
     if suspension.timeout_at is not None:
         rows.add((DUE_SUSPENSION, "", suspension.timeout_at, member))
@@ -574,7 +578,7 @@ def _waitpoint_rows(waitpoint: Waitpoint) -> set[IndexRow]:
         people = (ANYBODY,) if is_for_anybody(question) else people_missing(question, FOREVER)
         rows.add((QUESTIONS, question.namespace, order, waitpoint.identity))
         rows |= {
-            (ASKED, scope_of(question.namespace, person), order, waitpoint.identity) for person in people
+            (ASKED, index_scope(question.namespace, person), order, waitpoint.identity) for person in people
         }
     return rows
 
@@ -587,10 +591,12 @@ def question_order(question: Question) -> int:
     return FOREVER + question.asked_at if question.deadline is None else question.deadline
 
 
-def _reservation_rows(reservation: Reservation) -> set[IndexRow]:
+def _key_reservation_rows(reservation: KeyReservation) -> set[IndexRow]:
     waiting_since = reservation.created_at if reservation.closing_at is None else reservation.closing_at
     due = reservation.expires_at if reservation.confirmed else waiting_since
-    return {(DUE_RESERVATION, "confirmed" if reservation.confirmed else "open", due, reservation.identity)}
+    return {
+        (DUE_KEY_RESERVATION, "confirmed" if reservation.confirmed else "open", due, reservation.identity)
+    }
 
 
 def _dedup_rows(dedup: Dedup) -> set[IndexRow]:
@@ -598,7 +604,7 @@ def _dedup_rows(dedup: Dedup) -> set[IndexRow]:
 
 
 def _journal_rows(entry: JournalRecord) -> set[IndexRow]:
-    scope = scope_of(entry.execution_id, str(entry.generation))
+    scope = index_scope(entry.execution_id, str(entry.generation))
     return {(JOURNAL, scope, entry.recorded_at, entry.identity)}
 
 
@@ -618,7 +624,7 @@ def _flow_rows(flow: Flow) -> set[IndexRow]:
         return _deletion_rows(flow) if flow.is_deleted else set()
     partition = str(flow_partition(flow.flow_id))
     rows: set[IndexRow] = {
-        (FLOWS, scope_of(namespace, partition), 0, flow.identity)
+        (FLOWS, index_scope(namespace, partition), 0, flow.identity)
         for namespace in (flow.namespace, EVERYWHERE)
     }
     if flow.indexed:
@@ -661,12 +667,12 @@ def _budget_rows(budget: Budget) -> set[IndexRow]:
 
 def _ledger_rows(ledger: BudgetLedger) -> set[IndexRow]:
     rows: set[IndexRow] = {
-        (SPENDERS, scope_of(ledger.budget_id, str(ledger.period), dimension), amount, ledger.identity)
+        (SPENDERS, index_scope(ledger.budget_id, str(ledger.period), dimension), amount, ledger.identity)
         for dimension, amount in ledger.spent.items()
         if amount > 0 and ledger.is_ranked
     }
     if ledger.open_reservations:
-        rows.add((DUE_RESERVED, "", ledger.lease_expires_at, ledger.identity))
+        rows.add((DUE_RESERVED_USAGE, "", ledger.lease_expires_at, ledger.identity))
     return rows
 
 
@@ -701,7 +707,7 @@ def _pending_release_rows(pending_release: PendingRelease) -> set[IndexRow]:
 def _progress_rows(progress: FlowProgress) -> set[IndexRow]:
     if progress.retention_from is None:
         return set()
-    return {(FLOW_RETENTION, FLOW_SCOPE, progress.retention_from, progress.identity)}
+    return {(FLOW_RETENTION, FLOW_RETENTION_SCOPE, progress.retention_from, progress.identity)}
 
 
 def _declaration_rows(record: KindDeclarations) -> set[IndexRow]:
@@ -709,7 +715,7 @@ def _declaration_rows(record: KindDeclarations) -> set[IndexRow]:
 
 
 def _lane_rows(lane: Lane) -> set[IndexRow]:
-    return {(LANES, scope_of(lane.namespace, lane.lane_id, lane.state), lane.changed_at, lane.identity)}
+    return {(LANES, index_scope(lane.namespace, lane.lane_id, lane.state), lane.changed_at, lane.identity)}
 
 
 def _schedule_rows(schedule: Schedule) -> set[IndexRow]:
@@ -732,7 +738,7 @@ def _worker_rows(worker: WorkerRegistration) -> set[IndexRow]:
     }
     if not worker.draining:
         for lane_id in worker.lanes:
-            rows.add((WORKER_LANES, scope_of(worker.namespace, lane_id), worker.registered_at, member))
+            rows.add((WORKER_LANES, index_scope(worker.namespace, lane_id), worker.registered_at, member))
     return rows
 
 
@@ -744,7 +750,7 @@ _ROWS: Final[dict[type, Callable[..., set[IndexRow]]]] = {
     Execution: _execution_rows,
     Suspension: _suspension_rows,
     Waitpoint: _waitpoint_rows,
-    Reservation: _reservation_rows,
+    KeyReservation: _key_reservation_rows,
     Dedup: _dedup_rows,
     JournalRecord: _journal_rows,
     StreamMeta: _stream_rows,

@@ -35,6 +35,7 @@ from flowfabric.core.records import (
     FlowNode,
     FlowProgress,
     JournalRecord,
+    KeyReservation,
     KindDeclarations,
     Lane,
     Lock,
@@ -46,7 +47,6 @@ from flowfabric.core.records import (
     PendingRelease,
     QuotaPolicy,
     QuotaWindow,
-    Reservation,
     Schedule,
     Sharing,
     StreamMeta,
@@ -74,7 +74,7 @@ from flowfabric.core.rules.overlap import ALIASES
 from flowfabric.core.rules.replays import replay_cap
 from flowfabric.core.rules.rollback.compensations import CHILDREN_FIRST
 from flowfabric.core.rules.shared.mailbox_pages import summary_of
-from flowfabric.core.rules.submissions import reservation_identity
+from flowfabric.core.rules.submissions import key_reservation_identity
 from flowfabric.core.state import situation_of
 from flowfabric.core.vocabulary import BlockerKind, GrantKind, LeaseState, LockPhase
 
@@ -664,9 +664,11 @@ FLOW_INVARIANTS: Final[dict[str, Callable[[FlowRecords], Iterable[str]]]] = {
 # Other records
 
 
-def check_reservation(reservation: Reservation, execution: Execution | None, now: int) -> Iterator[Finding]:
+def check_key_reservation(
+    reservation: KeyReservation, execution: Execution | None, now: int
+) -> Iterator[Finding]:
     """Check that an idempotency key has the right identity and refers to an execution in its namespace."""
-    if reservation.identity != reservation_identity(reservation.namespace, reservation.idempotency_key):
+    if reservation.identity != key_reservation_identity(reservation.namespace, reservation.idempotency_key):
         yield "create_once", "the idempotency key is stored under the wrong identity"
     is_due = reservation.outlived or reservation.expires_at <= now
     if reservation.confirmed and execution is None and not is_due:
@@ -827,7 +829,7 @@ def check_split(sharing: Sharing | None, room: Mapping[str, int]) -> Iterator[Fi
 
 def check_share(share: EscrowShare, sharing: Sharing | None) -> Iterator[Finding]:
     """Check that a share belongs to a split record, and that it is within its allowance."""
-    if sharing is None or share.slot >= sharing.shares:
+    if sharing is None or share.number >= sharing.shares:
         yield "no_orphans", f"{share.owner} is missing or has no such share"
         return
     for name, amount in share.counts.items():
@@ -866,7 +868,7 @@ _OWNERS: Final[dict[str, type[Record]]] = {
     indexes.DUE_WAITPOINT: Waitpoint,
     indexes.QUESTIONS: Waitpoint,
     indexes.ASKED: Waitpoint,
-    indexes.DUE_RESERVATION: Reservation,
+    indexes.DUE_KEY_RESERVATION: KeyReservation,
     indexes.DUE_DEDUP: Dedup,
     indexes.JOURNAL: JournalRecord,
     indexes.DUE_LIVE_FRAMES: StreamMeta,
@@ -874,7 +876,7 @@ _OWNERS: Final[dict[str, type[Record]]] = {
     indexes.DUE_MEMBER_CANCEL: FlowMember,
     indexes.DUE_BUDGET_RESET: Budget,
     indexes.DUE_LEDGER: Budget,
-    indexes.DUE_RESERVED: BudgetLedger,
+    indexes.DUE_RESERVED_USAGE: BudgetLedger,
     indexes.SPENDERS: BudgetLedger,
     indexes.QUOTA_KEYS: QuotaPolicy,
     indexes.DUE_QUOTA_KEY: QuotaPolicy,
@@ -921,7 +923,7 @@ def owner_id(record: Record) -> str | None:
     if isinstance(record, Dedup):
         is_owned = record.scope.startswith("{fp:") and not record.scope.endswith(ALIASES)
         return record.scope.partition("/")[0] if is_owned else None
-    if isinstance(record, (Execution, Reservation)):
+    if isinstance(record, (Execution, KeyReservation)):
         return None
     if isinstance(record, Message) and record.about == "cancelled":
         return None

@@ -64,7 +64,7 @@ class Escrow:
     Attributes:
         contended: the keys of the records that should be split.
         shares: the number of shares into which a record is split.
-        slot: the number of the share that this engine writes.
+        share_number: the number of the share that this engine writes.
         commands_min: the number of commands that each share must have room for. With less room, gathering
             would cost more than the split saves.
     """
@@ -72,7 +72,7 @@ class Escrow:
     def __init__(self) -> None:
         self.contended: Container[Key] = ()
         self.shares = SHARES_MAX
-        self.slot = 0
+        self.share_number = 0
         self.commands_min = 4
 
 

@@ -152,7 +152,7 @@ class RecordCache:
         if len(self._shared) > RECORDS_MAX:
             self._shared = {key: until for key, until in self._shared.items() if until > now}
         for key in keys:
-            # A share stays cacheable, because an engine leaves a slot that another process writes.
+            # A share stays cacheable, because an engine leaves a share that another process writes.
             if self._drop(key) and kind_of(key) != EscrowShare.KIND:
                 self._shared[key] = now + SHARED_S
 

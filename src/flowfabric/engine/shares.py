@@ -1,7 +1,7 @@
 """The engine's part in shares: tracking conflicts, and loading a split record with its shares.
 
-The rules are in ``core/rules/shared/shares.py``. The state kept here only affects speed: any slot is correct,
-and so is splitting any record or none.
+The rules are in ``core/rules/shared/shares.py``. The state kept here only affects speed: any share is
+correct, and so is splitting any record or none.
 """
 
 from __future__ import annotations
@@ -32,21 +32,21 @@ class ConflictTracker(Escrow):
         super().__init__()
         self._contended: set[Key] = set()
         self.contended = self._contended
-        self._choose_slot()
+        self._choose_share()
 
-    def _choose_slot(self) -> None:
-        self.slot = random.randrange(self.shares)  # noqa: S311 - not cryptography
+    def _choose_share(self) -> None:
+        self.share_number = random.randrange(self.shares)  # noqa: S311 - not cryptography
 
     def note_conflict(self, keys: Collection[Key]) -> None:
-        """Remember the contended records, and choose a new slot if another process uses the same one."""
+        """Remember the contended records, and choose a new share if another process uses the same one."""
         if len(self._contended) >= CONTENDED_MAX:
             self._contended.clear()
         owners = [key for key in keys if kind_of(key) in _OWNER_KINDS]
         self._contended.update(owners)
         # If an owner has changed too, its shares were probably gathered, which is no collision.
-        own = f"/{self.slot}"
+        own = f"/{self.share_number}"
         if not owners and any(kind_of(key) == EscrowShare.KIND and key.endswith(own) for key in keys):
-            self._choose_slot()
+            self._choose_share()
 
     def note_commit(self, commit: Commit) -> None:
         """Forget the conflicts on the records that a commit wrote, since it had the chance to split them."""

@@ -6,7 +6,7 @@ import inspect
 from collections.abc import Callable, Iterable
 from typing import Any, Literal, TypeAlias
 
-from flowfabric.codec.type_hints import function_scope, resolve, signature_of
+from flowfabric.codec.type_hints import names_in_function, resolve, signature_of
 from flowfabric.handlers.signatures import task_class_of, type_of, underlying_function
 from flowfabric.util.arguments import refusal
 
@@ -134,9 +134,11 @@ def _metadata(function: Callable[..., Any], parameter: inspect.Parameter) -> tup
     """
     annotation = parameter.annotation
     if isinstance(annotation, str):
-        scope = function_scope(underlying_function(function), may_import=parameter.default is parameter.empty)
+        visible = names_in_function(
+            underlying_function(function), may_import=parameter.default is parameter.empty
+        )
         try:
-            annotation = resolve(annotation, scope)
+            annotation = resolve(annotation, visible)
         except NameError:
             return ()
     return getattr(annotation, "__metadata__", ())

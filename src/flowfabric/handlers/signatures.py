@@ -6,7 +6,7 @@ import functools
 import inspect
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 
-from flowfabric.codec.type_hints import annotations_of, function_scope, resolve, without_metadata
+from flowfabric.codec.type_hints import annotations_of, names_in_function, resolve, without_metadata
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -49,7 +49,7 @@ def type_of(function: Callable[..., Any], name: str, default: Any = Any) -> Any:
     if name not in annotations:
         return default
     try:
-        return without_metadata(resolve(annotations[name], function_scope(written)))
+        return without_metadata(resolve(annotations[name], names_in_function(written)))
     except NameError as error:
         raise TypeError(
             f"the type annotations of {getattr(function, '__name__', function)!r} cannot be resolved "

@@ -28,9 +28,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Container, Coroutine, Iterable, Iterator
 
 
-STILL_TURNS: Final = 2
+STILL_ITERATIONS: Final = 2
 """The number of event loop iterations without a new callback after which a handler counts as idle."""
-TURNS_MAX: Final = 1_000
+ITERATIONS_MAX: Final = 1_000
 """The maximum number of event loop iterations to wait for a branch that keeps yielding to the loop."""
 
 THREADS_S: Final = 0.05
@@ -87,7 +87,7 @@ class Participant(Protocol):
         """The ``Gate`` that orders the branch's events. All branches inside one step share a gate."""
 
     @property
-    def scopes(self) -> tuple[object, ...]:
+    def cancel_scopes(self) -> tuple[object, ...]:
         """The cancel scopes that enclose this branch.
 
         Each scope is either a try of a step, or a member of a group such as a ``race``.
@@ -266,11 +266,11 @@ class HandlerRun(ABC):
         if self.has_pool_threads:
             await asyncio.sleep(THREADS_S)
         still = 0
-        for _ in range(TURNS_MAX if self._branches else 0):
+        for _ in range(ITERATIONS_MAX if self._branches else 0):
             moves = self.moves
             await asyncio.sleep(0)
             still = still + 1 if moves == self.moves else 0
-            if still == STILL_TURNS:
+            if still == STILL_ITERATIONS:
                 return
 
     def is_branch(self, caller: object) -> bool:
@@ -454,10 +454,10 @@ class HandlerRun(ABC):
             return True
         for task, branch in self.own_branches().items():
             counts = self._steps[task] or branch.is_in_step or (members and branch.is_member)
-            if counts and (within is None or within in branch.scopes) and self._is_busy(task):
+            if counts and (within is None or within in branch.cancel_scopes) and self._is_busy(task):
                 return True
         return any(
-            within in thread.scopes and thread.is_in_step and not self.waiting[thread.caller]
+            within in thread.cancel_scopes and thread.is_in_step and not self.waiting[thread.caller]
             for thread in self.threads
         )
 

@@ -118,13 +118,13 @@ class Branch:
         run: the handler run that the branch belongs to.
         path: the prefix of the branch's journal names.
         caller: the asyncio task or thread id that makes the branch's calls. None until the branch starts.
-        begun_by: the parent branch, from which this branch inherits ``gate`` and ``scopes``. None for the
-            root branch.
+        begun_by: the parent branch, from which this branch inherits ``gate`` and ``cancel_scopes``. None
+            for the root branch.
 
     Attributes:
         gate: the ``Gate`` that delivers the branch's events in a reproducible order. None if the handler has
             no ``task`` parameter.
-        scopes: the group members and step tries that enclose the branch, outermost first.
+        cancel_scopes: the group members and step tries that enclose the branch, outermost first.
         framework: a predicate for the modules of the framework that the branch runs in, if any.
         is_shared: whether an installed library runs the branch for itself, as a connection pool does.
         is_unwinding: whether the branch has got, or is about to get, an interrupt from a call.
@@ -138,6 +138,7 @@ class Branch:
         "begun_at",
         "begun_by",
         "caller",
+        "cancel_scopes",
         "continued_at",
         "framework",
         "gate",
@@ -147,7 +148,6 @@ class Branch:
         "is_unwinding",
         "path",
         "run",
-        "scopes",
     )
 
     def __init__(self, run: BranchingRun, path: str, caller: object, begun_by: Branch | None = None) -> None:
@@ -160,7 +160,7 @@ class Branch:
         self.is_member = self.is_unwinding = False
         self.is_shared: bool = begun_by is not None and begun_by.is_shared
         self.framework: Framework | None = None if begun_by is None else begun_by.framework
-        self.scopes: tuple[CancelScope, ...] = () if begun_by is None else begun_by.scopes
+        self.cancel_scopes: tuple[CancelScope, ...] = () if begun_by is None else begun_by.cancel_scopes
         self.begun_at = next_tick()
         self.continued_at = 0
         self.begun: dict[str, int] = begun_by.begun if begun_by and begun_by.path == path else {}
@@ -187,7 +187,7 @@ class Branch:
     @property
     def is_stopped(self) -> bool:
         """Whether the branch has lost a race, or belongs to a try of a step that was abandoned."""
-        return any(scope.is_stopped for scope in self.scopes)
+        return any(scope.is_stopped for scope in self.cancel_scopes)
 
     def path_below(self, label: str) -> str:
         """Return the path for the next child branch with this label."""
@@ -360,7 +360,7 @@ def begin_member(
     """
     branch = Branch(parent.run, path, None, parent)
     branch.is_member = True
-    branch.scopes += (member,)
+    branch.cancel_scopes += (member,)
     wrapped = BranchCoroutine(coroutine, branch, is_concurrent=is_concurrent)
     task: asyncio.Task[None] = asyncio.create_task(wrapped, name=member.label)
     if not task.done():
@@ -375,7 +375,7 @@ def recording() -> Iterator[None]:
 
     A race or other group that is decided meanwhile does not cancel the writing branch until the block ends.
     """
-    scopes = current_scopes()
+    scopes = current_cancel_scopes()
     for scope in scopes:
         scope.recording += 1
     try:
@@ -385,20 +385,20 @@ def recording() -> Iterator[None]:
             scope.recording -= 1
 
 
-def current_scopes() -> tuple[CancelScope, ...]:
+def current_cancel_scopes() -> tuple[CancelScope, ...]:
     """Return the cancel scopes that enclose the current code."""
     branch = active_branch.get()
-    return () if branch is None else branch.scopes
+    return () if branch is None else branch.cancel_scopes
 
 
 def current_members() -> tuple[Member, ...]:
     """Return the members of groups, such as races, that enclose the current code, outermost first."""
-    return tuple(scope for scope in current_scopes() if isinstance(scope, Member))
+    return tuple(scope for scope in current_cancel_scopes() if isinstance(scope, Member))
 
 
 def current_tries() -> tuple[Try, ...]:
     """Return the current try of each step that encloses the current code, outermost first."""
-    return tuple(scope for scope in current_scopes() if isinstance(scope, Try))
+    return tuple(scope for scope in current_cancel_scopes() if isinstance(scope, Try))
 
 
 def current_lineage() -> tuple[str, ...]:

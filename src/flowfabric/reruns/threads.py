@@ -179,7 +179,7 @@ class CallingThread:
 
         def hand_back(task: asyncio.Task[Any]) -> None:
             run.waiting.subtract(self._ident)
-            for scope in branch.scopes:
+            for scope in branch.cancel_scopes:
                 del scope.tasks[task]
             gate.code.threads[self._ident] = (
                 watch.again() if watch else ThreadWatch(self._ident, reports_end=False)
@@ -192,7 +192,7 @@ class CallingThread:
             BranchCoroutine(carry_out(), branch, is_concurrent=False)
         )
         task.add_done_callback(hand_back)
-        for scope in branch.scopes:
+        for scope in branch.cancel_scopes:
             scope.tasks[task] = None
         gate.wake()
 

@@ -24,7 +24,7 @@ from flowfabric.contracts.schema import Form
 from flowfabric.errors import Unauthorized
 from flowfabric.server.auth import ANYONE, NOBODY, Grant, wall_clock_ms
 from flowfabric.server.problems import Problem, Refused, problem_of
-from flowfabric.server.request import GRANT, SLOT, ApiRequest
+from flowfabric.server.request import GRANT, PERMIT, ApiRequest
 from flowfabric.server.routes import ROUTES
 from flowfabric.server.service import Service
 from flowfabric.server.telemetry import TEMPLATE, TelemetryMiddleware
@@ -116,7 +116,7 @@ class ApiRoute(Route):
 class AccessMiddleware:
     """Middleware that authenticates each request and dispatches it to its route.
 
-    An authenticated request holds one of its tenant's concurrency slots until it completes.
+    An authenticated request holds one of its tenant's concurrency permits until it completes.
 
     FlowFabric's own routes are called directly, because Starlette's router would try every route in turn and
     wrap the matching route in two more layers. That router only handles unknown paths and routes added by
@@ -138,8 +138,8 @@ class AccessMiddleware:
                 target = await target.respond(Request(scope, receive))
             await target(scope, receive, send)
         finally:
-            if SLOT in scope:
-                scope[SLOT].release()
+            if PERMIT in scope:
+                scope[PERMIT].release()
 
     def _admit(self, scope: Scope) -> ASGIApp:
         """Check a request's access, and return the ASGI app that should handle the request.
@@ -176,10 +176,10 @@ class AccessMiddleware:
         """Authenticate a request, and store the caller's principal in the ASGI scope.
 
         If the route requires a token (``is_open`` is false), also store the request's ``Grant`` and a newly
-        acquired concurrency slot in the scope.
+        acquired concurrency permit in the scope.
 
         Raises:
-            Refused: there is no valid token, or the token's tenant has no free slot.
+            Refused: there is no valid token, or the token's tenant has no free permit.
         """
         tokens, entry = self._service.tokens, None
         scope["principal"] = ANYONE
@@ -192,7 +192,7 @@ class AccessMiddleware:
         if scope["principal"] is None:
             raise Refused(Problem(401, {"error": "missing or invalid Authorization header"}))
         scope[GRANT] = None if entry is None else Grant(entry)
-        scope[SLOT] = self._service.slot_for(scope["principal"])
+        scope[PERMIT] = self._service.permit_for(scope["principal"])
 
 
 def _routes_at(routes: list[BaseRoute], path: str) -> dict[str, tuple[Route, dict[str, str]]]:

@@ -44,9 +44,9 @@ if TYPE_CHECKING:
     from flowfabric.contracts.base import Command
     from flowfabric.engine.engine import Engine
     from flowfabric.server.auth import Grant, Principal
+    from flowfabric.server.permits import Permit
     from flowfabric.server.routing import Route
     from flowfabric.server.service import Service
-    from flowfabric.server.slots import Slot
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -72,8 +72,8 @@ SUBMITTER_READS: Final = (
 
 A handler may return or stream an answer link for its submitter to forward.
 """
-SLOT: Final = "flowfabric.slot"
-"""The ASGI scope key under which the access middleware stores the request's concurrency slot."""
+PERMIT: Final = "flowfabric.permit"
+"""The ASGI scope key under which the access middleware stores the request's concurrency permit."""
 GRANT: Final = "flowfabric.grant"
 """The ASGI scope key under which the access middleware stores the request's ``Grant``."""
 BODY_ARRIVED: Final = "flowfabric.body_arrived"
@@ -142,13 +142,13 @@ class ApiRequest:
         return self.namespace or DEFAULT_NAMESPACE
 
     @property
-    def slot(self) -> Slot:
-        """The concurrency slot that this request holds.
+    def permit(self) -> Permit:
+        """The concurrency permit that this request holds.
 
-        A request to a route that needs no token has no slot.
+        A request to a route that needs no token has no permit.
         """
-        slot: Slot = self.http.scope[SLOT]
-        return slot
+        permit: Permit = self.http.scope[PERMIT]
+        return permit
 
     @property
     def grant(self) -> Grant | None:
@@ -174,7 +174,7 @@ class ApiRequest:
                 longer valid.
         """
         try:
-            self.slot.wait()
+            self.permit.wait()
         except Refused:
             work.close()
             raise

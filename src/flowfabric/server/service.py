@@ -11,10 +11,10 @@ from flowfabric.core.topics import EVENTS
 from flowfabric.server.auth import Grant, Tokens
 from flowfabric.server.notices import RemoteWorkers, TopicHistory
 from flowfabric.server.options import ServerOptions
+from flowfabric.server.permits import ConcurrencyLimit, Permit, Tenant
 from flowfabric.server.problems import access_ended, refused
 from flowfabric.server.readiness import CommitCheck
 from flowfabric.server.sites import Site
-from flowfabric.server.slots import ConcurrencyLimit, Slot, Tenant
 
 if TYPE_CHECKING:
     from collections.abc import Coroutine, Iterator
@@ -131,20 +131,20 @@ class Service:
         """The number of open live streams."""
         return self.live_streams.taken
 
-    def slot_for(self, principal: Principal) -> Slot:
-        """Acquire a request slot for a principal. The caller must release it.
+    def permit_for(self, principal: Principal) -> Permit:
+        """Acquire a request permit for a principal. The caller must release it.
 
         Raises:
             Refused: the principal's tenant has reached its limit of concurrent requests.
         """
-        return Slot(Tenant.of(principal), self._requests, self._waits)
+        return Permit(Tenant.of(principal), self._requests, self._waits)
 
     @contextmanager
     def stream_permit(self, tenant: Tenant) -> Iterator[None]:
-        """Hold one of the slots for reading or tailing an attempt's stream.
+        """Hold one of the permits for reading or tailing an attempt's stream.
 
         Raises:
-            Refused: the server or the tenant has no free slot, or the server is shutting down.
+            Refused: the server or the tenant has no free permit, or the server is shutting down.
         """
         self.require_open()
         self._streams.require(tenant)

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 SMALL_BYTES_MAX: Final = 8_192
 """The maximum size of a payload that may be prefetched or cached."""
-RESERVED_MS: Final = 250
+ROWS_RESERVED_MS: Final = 250
 BEFORE_ALL_ROWS: Final = (-(2**63), "")
 
 
@@ -129,7 +129,7 @@ class Take(NamedTuple):
 
     The request can also reserve the rows, so that other processes do not try to claim the same executions. A
     reservation is only a hint: it grants no rights, and may be lost or ignored at any time. It lasts
-    ``RESERVED_MS`` and replaces the same reader's previous reservation.
+    ``ROWS_RESERVED_MS`` and replaces the same reader's previous reservation.
     """
 
     scope: str

@@ -166,7 +166,7 @@ class Runtime:
     @property
     def step_key(self) -> str:
         """The idempotency key of the running step; see ``Task.step_key``."""
-        tries = [scope for scope in self.journal.branch().scopes if isinstance(scope, Try)]
+        tries = [scope for scope in self.journal.branch().cancel_scopes if isinstance(scope, Try)]
         if not tries:
             raise errors.InvalidInput(
                 "task.step_key was read outside of a step. Read it inside the step's function, "

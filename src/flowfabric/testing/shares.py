@@ -23,16 +23,16 @@ class ForcedEscrow(ConflictTracker):
 
     Args:
         shares: the number of shares of a split record. With few shares, small limits still give an allowance.
-        rotates: whether every commit moves on to the next slot, as if it came from another process.
+        rotates: whether every commit moves on to the next share, as if it came from another process.
     """
 
     def __init__(self, *, shares: int = 2, rotates: bool = True) -> None:
         super().__init__()
         self.contended, self.shares, self.commands_min = _AllKeys(), shares, 0
-        self.slot, self._rotates = 0, rotates
+        self.share_number, self._rotates = 0, rotates
 
     def note_conflict(self, keys: Collection[Key]) -> None:
-        """Ignore the conflict, so that the slot never depends on a random choice."""
+        """Ignore the conflict, so that the share never depends on a random choice."""
 
     def note_commit(self, commit: Commit) -> None:
-        self.slot += self._rotates
+        self.share_number += self._rotates

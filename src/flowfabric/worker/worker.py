@@ -26,7 +26,7 @@ from flowfabric.contracts.workers import RegisterWorkerArgs
 from flowfabric.core.coded_payloads import CODED
 from flowfabric.core.journal_formats import ALL_FORMATS
 from flowfabric.core.payload_marks import ARGUMENTS
-from flowfabric.engine.claims.scopes import QueueMatcher
+from flowfabric.engine.claims.queue_names import QueueMatcher
 from flowfabric.engine.event_loop import running_loop
 from flowfabric.engine.ids import new_uuid4
 from flowfabric.engine.notifications.topics import claimable_topic

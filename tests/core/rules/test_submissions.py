@@ -17,8 +17,12 @@ from flowfabric.core.commands import (
     ReserveIdempotencyKeyArgs,
     SettleReservationArgs,
 )
-from flowfabric.core.records import Execution, Payload, Reservation, key_for
-from flowfabric.core.rules.submissions import RESERVATION_GRACE_MS, request_digest, reservation_identity
+from flowfabric.core.records import Execution, KeyReservation, Payload, key_for
+from flowfabric.core.rules.submissions import (
+    KEY_RESERVATION_GRACE_MS,
+    key_reservation_identity,
+    request_digest,
+)
 from tests.core.harness import LANE, NAMESPACE, START_MS, new_execution_id
 
 WINDOW_MS = 90_000
@@ -154,7 +158,7 @@ class TestReservation:
     def test_a_free_key_is_bound(self, book):
         command = reserve("key")
         assert book.run(command).execution_id == command.execution_id
-        bound = book.get(Reservation, reservation_identity(NAMESPACE, "key"))
+        bound = book.get(KeyReservation, key_reservation_identity(NAMESPACE, "key"))
         assert (bound.expires_at, bound.confirmed) == (START_MS + WINDOW_MS, False)
 
     def test_the_same_content_gets_the_bound_execution(self, book):
@@ -178,7 +182,7 @@ class TestReservation:
 
     def test_names_that_hold_the_separator_do_not_meet(self):
         identities = {
-            reservation_identity(namespace, key).partition("/")[2]
+            key_reservation_identity(namespace, key).partition("/")[2]
             for namespace, key in [("a", "b/c"), ("a/b", "c"), ("a/3", "b/c"), ("a/3/b", "c")]
         }
         assert len(identities) == 4
@@ -199,7 +203,9 @@ class TestReservation:
         assert book.run(command).execution_id == command.execution_id
 
     def settle(self, book):
-        return book.run(SettleReservationArgs(reservation_id=reservation_identity(NAMESPACE, "key"))).action
+        return book.run(
+            SettleReservationArgs(reservation_id=key_reservation_identity(NAMESPACE, "key"))
+        ).action
 
     def test_a_reservation_whose_execution_exists_is_confirmed(self, book):
         book.run(reserve("key", execution_id=book.create()))
@@ -211,15 +217,15 @@ class TestReservation:
         foreign = create(new_execution_id(), namespace="other")
         book.run(foreign, namespace="other")
         book.run(reserve("key", execution_id=foreign.execution_id))
-        book.advance(RESERVATION_GRACE_MS)
+        book.advance(KEY_RESERVATION_GRACE_MS)
         assert self.settle(book) == "closed"
-        book.advance(RESERVATION_GRACE_MS)
+        book.advance(KEY_RESERVATION_GRACE_MS)
         assert self.settle(book) == "freed"
 
     def test_a_key_that_is_about_to_be_freed_creates_nothing_until_it_is_bound_again(self, book):
         reserving = reserve("key")
         book.run(reserving)
-        book.advance(RESERVATION_GRACE_MS)
+        book.advance(KEY_RESERVATION_GRACE_MS)
         assert self.settle(book) == "closed"
         with book.refuses(errors.Contention):
             book.run(create(reserving.execution_id, idempotency_key="key"))
@@ -231,20 +237,20 @@ class TestReservation:
         """The execution was on its way when its key was closed."""
         execution_id = new_execution_id()
         book.run(reserve("key", execution_id=execution_id))
-        book.advance(RESERVATION_GRACE_MS)
+        book.advance(KEY_RESERVATION_GRACE_MS)
         assert self.settle(book) == "closed"
         book.run(create(execution_id))
         assert self.settle(book) == "confirmed"
-        assert book.get(Reservation, reservation_identity(NAMESPACE, "key")).closing_at is None
+        assert book.get(KeyReservation, key_reservation_identity(NAMESPACE, "key")).closing_at is None
 
     def test_a_reservation_that_was_left_alone_is_freed_after_its_grace(self, book):
         book.run(reserve("key"))
-        book.advance(RESERVATION_GRACE_MS - 1)
+        book.advance(KEY_RESERVATION_GRACE_MS - 1)
         with book.unchanged():
             assert self.settle(book) == "kept"
         book.advance(1)
         assert self.settle(book) == "closed"
-        book.advance(RESERVATION_GRACE_MS - 1)
+        book.advance(KEY_RESERVATION_GRACE_MS - 1)
         with book.unchanged():
             assert self.settle(book) == "kept"
         book.advance(1)

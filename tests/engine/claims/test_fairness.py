@@ -129,13 +129,13 @@ async def test_a_batch_is_shared_as_single_claims_are(everywhere):
 
 async def test_more_queues_than_one_claim_looks_at_are_all_served(everywhere):
     bed = everywhere
-    queues = 3 * planner.SCOPES_MAX + 5
+    queues = 3 * planner.QUEUES_MAX + 5
     made = {await bed.create(namespace=f"tenant-{number:04}") for number in range(queues)}
     claimed: set[str] = set()
     for _ in range(queues):
         bed.store.index_reads = 0
         claimed.update(await claim(bed, 8))
-        assert bed.store.index_reads <= 2 * (planner.SCOPES_MAX + planner.SCOPES_PER_READ)
+        assert bed.store.index_reads <= 2 * (planner.QUEUES_MAX + planner.QUEUES_PER_READ)
     assert claimed == made
 
 

@@ -89,7 +89,7 @@ async def test_no_more_is_claimed_than_was_asked_for(bed):
 
 
 async def test_work_is_found_behind_more_scopes_than_one_page_has(bed, monkeypatch):
-    monkeypatch.setattr(planner, "SCOPES_PER_READ", 2)
+    monkeypatch.setattr(planner, "QUEUES_PER_READ", 2)
     for number in range(5):
         needs = RoutingRequirements(required_capabilities=(f"can-{number}",))
         await bed.create(policy=ExecutionPolicy(routing_requirements=needs))
@@ -168,13 +168,13 @@ async def test_work_of_another_engine_is_found_although_the_queue_was_just_seen_
 
 async def test_a_claim_is_filled_from_more_queues_than_one_read_looks_at(bed):
     """A worker that gets less than it has asked for goes to sleep."""
-    for number in range(planner.SCOPES_MAX + 1):
+    for number in range(planner.QUEUES_MAX + 1):
         await bed.create(execution_kind=f"kind-{number}")
     assert [len(await claim_batch(bed, 4)) for _ in range(3)] == [4, 4, 4]
 
 
 async def test_the_queues_of_a_paused_lane_hide_no_others(bed):
-    for number in range(planner.SCOPES_MAX):
+    for number in range(planner.QUEUES_MAX):
         await bed.create(lane_id="a", execution_kind=f"kind-{number}")
     await bed.execute(SetLaneStateArgs(namespace=NAMESPACE, lane_id="a", state=LaneState.PAUSED))
     waiting = await bed.create(lane_id="b")

@@ -8,7 +8,7 @@ import pytest
 
 from flowfabric.contracts.workers import RegisterWorkerArgs
 from flowfabric.core import indexes
-from flowfabric.core.indexes import scope_of
+from flowfabric.core.indexes import index_scope
 from flowfabric.core.records import Execution, key_for
 from flowfabric.engine.claims import roster
 from flowfabric.engine.claims.roster import TURN_MS, Roster
@@ -84,7 +84,7 @@ async def test_only_the_first_worker_reads_the_store_for_a_new_job(fleet, monkey
     for ff in apps:
         await knows(ff, len(apps))
     rank(monkeypatch, *(ff.hired.instance_id for ff in apps))
-    scope = scope_of(client.namespace, "default", " job", "")
+    scope = index_scope(client.namespace, "default", " job", "")
     await until(lambda: all(is_idle(fleet, ff) for ff in apps))
     reads = []
     for ff in apps[1:]:
@@ -114,7 +114,7 @@ async def test_a_job_passes_from_a_full_and_a_dead_worker_to_an_idle_worker(flee
     rank(monkeypatch, full.hired.instance_id, "dead", idle.hired.instance_id)
     await (await client.submit("job", 1)).result(PATIENCE_S)
     assert fleet.ran[1:] == [(1, idle)]
-    scope = scope_of(client.namespace, "default", " job", "")
+    scope = index_scope(client.namespace, "default", " job", "")
     rankings = [await ff.engine.turns.roster.rank_for_execution("next", scope) for ff in (client, idle)]
     assert rankings[0] == rankings[1] == [full.hired.instance_id, "dead", idle.hired.instance_id]
 
@@ -214,7 +214,7 @@ async def test_processes_agree_on_the_order_of_the_live_workers_that_serve_a_que
         }.items():
             await bed.execute(registration(name, **fields))
         bed.clock.advance(30_000)
-        one, other, scope = Roster(bed.store), Roster(bed.store), scope_of(NAMESPACE, LANE, " job", "")
+        one, other, scope = Roster(bed.store), Roster(bed.store), index_scope(NAMESPACE, LANE, " job", "")
         orders = [await one.rank_for_execution(str(number), scope) for number in range(400)]
         assert orders == [await other.rank_for_execution(str(number), scope) for number in range(400)]
         assert {tuple(sorted(order)) for order in orders} == {tuple("abcd")}

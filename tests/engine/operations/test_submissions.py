@@ -11,8 +11,12 @@ from flowfabric.contracts.policy import ExecutionPolicy
 from flowfabric.contracts.states import PublicState
 from flowfabric.core.commands import ReserveIdempotencyKeyArgs
 from flowfabric.core.policies import idempotency_window_ms
-from flowfabric.core.records import Reservation
-from flowfabric.core.rules.submissions import RESERVATION_GRACE_MS, request_digest, reservation_identity
+from flowfabric.core.records import KeyReservation
+from flowfabric.core.rules.submissions import (
+    KEY_RESERVATION_GRACE_MS,
+    key_reservation_identity,
+    request_digest,
+)
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing import Bed, FaultyStore
 from flowfabric.testing.harness import NAMESPACE
@@ -41,7 +45,7 @@ async def reserved(bed):
 
 
 async def reservation(bed):
-    return await bed.find(Reservation, reservation_identity(NAMESPACE, "once"))
+    return await bed.find(KeyReservation, key_reservation_identity(NAMESPACE, "once"))
 
 
 async def test_the_same_request_again_is_a_duplicate_of_the_first(bed):
@@ -80,20 +84,20 @@ async def test_a_lost_reply_of_the_reservation_is_harmless(bed):
 async def test_a_reservation_whose_execution_exists_is_confirmed(bed):
     await bed.create(idempotency_key="once")
     assert not (await reservation(bed)).confirmed
-    await bed.advance(RESERVATION_GRACE_MS)
+    await bed.advance(KEY_RESERVATION_GRACE_MS)
     assert (await reservation(bed)).confirmed
 
 
 async def test_a_reservation_left_alone_is_freed_after_its_grace(bed):
     await reserved(bed)
-    await bed.advance(2 * RESERVATION_GRACE_MS - 1)
+    await bed.advance(2 * KEY_RESERVATION_GRACE_MS - 1)
     assert await reservation(bed) is not None
     await bed.advance(1)
     assert await reservation(bed) is None
 
 
 async def test_the_window_of_a_key_begins_when_its_work_has_ended(bed):
-    for window_ms in (None, RESERVATION_GRACE_MS + 1):
+    for window_ms in (None, KEY_RESERVATION_GRACE_MS + 1):
         policy = None if window_ms is None else ExecutionPolicy(dedup_window_ms=window_ms)
         asked = {"idempotency_key": f"once {window_ms}", "policy": policy}
         first = await bed.create(**asked)
@@ -126,7 +130,7 @@ async def test_work_that_runs_again_has_its_key_again(bed):
 
 async def test_settling_twice_changes_nothing_more(bed):
     await bed.create(idempotency_key="once")
-    await bed.advance(RESERVATION_GRACE_MS)
+    await bed.advance(KEY_RESERVATION_GRACE_MS)
     before = await bed.dump()
     await bed.settle()
     assert await bed.dump() == before

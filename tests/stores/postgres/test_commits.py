@@ -248,7 +248,7 @@ class TestConnections:
         store = await open_store(connections_max=1, listen=False)
         ((_, before),) = store._connections._idle
         sleeping = asyncio.ensure_future(store._connections.fetch("SELECT pg_sleep(60)"))
-        while not store._connections._slots.locked():  # type: ignore[union-attr]
+        while not store._connections._permits.locked():  # type: ignore[union-attr]
             await asyncio.sleep(0)
         await asyncio.sleep(0.02)
         sleeping.cancel()

@@ -15,8 +15,8 @@ from flowfabric import errors
 from flowfabric.audit import audit
 from flowfabric.contracts.executions import CreateExecutionArgs
 from flowfabric.core.commands import SettleReservationArgs
-from flowfabric.core.records import Keyring, PastAttempt, Reservation, key_for
-from flowfabric.core.rules.submissions import RESERVATION_GRACE_MS, reservation_identity
+from flowfabric.core.records import KeyReservation, Keyring, PastAttempt, key_for
+from flowfabric.core.rules.submissions import KEY_RESERVATION_GRACE_MS, key_reservation_identity
 from flowfabric.engine.engine import Engine
 from flowfabric.stores.base import Change, Commit, Conflict
 from flowfabric.stores.valkey import ValkeyStore, event_relay
@@ -531,7 +531,7 @@ class TestKeys:
         async with one as bed, two as scanner:
             store = cast("ValkeyStore", bed.store)
             args = bed.creation(execution_id=execution_id(1, tagged(0)), idempotency_key="once")
-            place = reservation_identity(args.namespace, "once")
+            place = key_reservation_identity(args.namespace, "once")
             assert store._shards.of(place) is not store._shards.of(args.execution_id)
             compare = store._compare_elsewhere
 
@@ -539,7 +539,7 @@ class TestKeys:
                 left = await compare(shard, changes)
                 if any(key.startswith("reservation/") for key, _ in changes.relied_on):
                     monkeypatch.setattr(store, "_compare_elsewhere", compare)
-                    clock.advance(RESERVATION_GRACE_MS)
+                    clock.advance(KEY_RESERVATION_GRACE_MS)
                     settled = await scanner.execute(SettleReservationArgs(reservation_id=place))
                     assert settled.action == "closed"
                 return left
@@ -548,8 +548,8 @@ class TestKeys:
             await bed.execute(args)
             again = msgspec.structs.replace(args, execution_id=execution_id(2, tagged(0)))
             assert (await bed.execute(again)).execution_id == args.execution_id
-            await bed.advance(RESERVATION_GRACE_MS)
-            assert (await bed.get(Reservation, place)).confirmed
+            await bed.advance(KEY_RESERVATION_GRACE_MS)
+            assert (await bed.get(KeyReservation, place)).confirmed
 
 
 async def test_the_time_is_never_before_what_was_read_of_a_shard_whose_clock_is_ahead(open_store):

@@ -29,7 +29,7 @@ def test_all_keys_of_a_shard_share_one_slot_whatever_they_are_named_after(name: 
         keys.index(name),
         keys.log,
         keys.topics,
-        keys.reservations(name),
+        keys.row_reservations(name),
         keys.frames(name),
     ]
     assert {key_slot(key.encode()) for key in made} == {keys.slot}

@@ -44,11 +44,11 @@ def check(arguments: Namespace) -> int:
 async def _check_all(app: FlowFabric, arguments: Namespace) -> int:
     checked = held_back = unchecked = 0
     other_kinds: Counter[str] = Counter()
-    slots = asyncio.Semaphore(CONCURRENCY)
+    permits = asyncio.Semaphore(CONCURRENCY)
 
     async def check_one(engine: AnyEngine, row: ExecutionSummary) -> Finding | None:
         try:
-            async with slots:
+            async with permits:
                 return await dry_run(
                     engine,
                     app.handlers,

@@ -66,7 +66,7 @@ class Budget(Record):
 
     If the budget has room for all these amounts, no execution needs to keep waiting.
     """
-    turn: int = 0
+    wake_count: int = msgspec.field(default=0, name="turn")
     """A counter incremented whenever the budget's waiting executions need to be processed again."""
     settings: Settings | None = None
     """The budget's declared values and operator overrides.

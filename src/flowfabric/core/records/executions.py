@@ -432,7 +432,7 @@ class Execution(Record, rename=SHORT_NAMES):
 
     That handler may still occupy the quota slot, so later claims cannot reuse the admission.
     """
-    held_back: bool = False
+    lacks_headroom: bool = msgspec.field(default=False, name="held_back")
     """Whether the execution reached the front of its queue but its budget or quota had no headroom.
 
     The next claim clears this flag.
@@ -586,7 +586,7 @@ class Execution(Record, rename=SHORT_NAMES):
     @property
     def ticket(self) -> str:
         """The ticket of the execution's latest request for its lock, or an empty string."""
-        return "" if self.lock is None else f"{self.execution_id}~{self.lock.turn}"
+        return "" if self.lock is None else f"{self.execution_id}~{self.lock.request_number}"
 
     @property
     def counts_in_window(self) -> bool:
@@ -694,7 +694,7 @@ class ExecutionResult(Record):
         return f"{self.execution_id}/{self.generation}"
 
 
-class Reservation(Record):
+class KeyReservation(Record):
     """An idempotency key that is bound to one execution and to the digest of the request that created it."""
 
     KIND = "reservation"
@@ -725,10 +725,10 @@ class Reservation(Record):
 
     @property
     def identity(self) -> str:
-        return reservation_identity(self.partition_tag, self.namespace, self.idempotency_key)
+        return key_reservation_identity(self.partition_tag, self.namespace, self.idempotency_key)
 
 
-def reservation_identity(partition_tag: str, namespace: str, idempotency_key: str) -> str:
+def key_reservation_identity(partition_tag: str, namespace: str, idempotency_key: str) -> str:
     """Return the identity of an idempotency key's reservation.
 
     The identity has a length prefix because names may contain ``/``.

@@ -31,7 +31,7 @@ class LockUse(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=
     """The part of an execution's record that describes its request for a lock."""
 
     name: str
-    turn: int
+    request_number: int = msgspec.field(name="turn")
     """A number that differs for each request of this execution, and of others that had the same id."""
     phase: LockPhase = LockPhase.NEW
     is_handler_lock: bool = False

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import msgspec
+
 from flowfabric.contracts.ids import flow_partition
 from flowfabric.contracts.overrides import Override
 from flowfabric.contracts.partitions import (
@@ -58,7 +60,7 @@ class QuotaPolicy(Record):
     """Whether executions may be waiting for this quota. It is set before the first execution is blocked."""
     waking_at: int | None = None
     """The time at which to unblock the executions that are waiting for this quota."""
-    turn: int = 0
+    wake_count: int = msgspec.field(default=0, name="turn")
     """A counter incremented whenever the quota's waiting executions need to be processed again."""
     settings: Settings | None = None
     """The quota policy's declared values and operator overrides.

@@ -25,7 +25,7 @@ class Sharing(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=
 
 
 class EscrowShare(Record):
-    """The changes to a split record's counters that were made through one slot.
+    """One of the numbered records in which processes change a split record's counters.
 
     A share is in the partition of its owner, the split record, and exists only while the owner is split.
     """
@@ -33,7 +33,7 @@ class EscrowShare(Record):
     KIND = "share"
 
     owner: Key
-    slot: int
+    number: int = msgspec.field(name="slot")
     counts: dict[str, int] = {}
     """The net change of each counter. It is negative if the share gave back more than it took."""
     revision: int = 0
@@ -47,15 +47,15 @@ class EscrowShare(Record):
 
     @property
     def identity(self) -> str:
-        return share_identity(self.owner, self.slot)
+        return share_identity(self.owner, self.number)
 
 
-def share_identity(owner: Key, slot: int) -> str:
+def share_identity(owner: Key, number: int) -> str:
     """Return a share's identity. It starts with its owner's identity, so it has the same partition tag."""
     kind, _, identity = owner.partition("/")
-    return f"{identity}/{kind}/{slot}"
+    return f"{identity}/{kind}/{number}"
 
 
 def share_keys(owner: Key) -> list[Key]:
     """Return the keys of all the shares that a record can have."""
-    return [f"{EscrowShare.KIND}/{share_identity(owner, slot)}" for slot in range(SHARES_MAX)]
+    return [f"{EscrowShare.KIND}/{share_identity(owner, number)}" for number in range(SHARES_MAX)]

@@ -250,7 +250,7 @@ def block_for_headroom(work: Work, args: BlockForHeadroomArgs) -> BlockedForHead
         subject = key_for(QuotaPolicy, quota_identity(waits_for))
     detail = _blocker_detail(refusal, label, waits_for)
     add_blocker(held, Blocker(kind=kind, reason=reason, detail=detail, waits_for=waits_for))
-    held.held_back = True
+    held.lacks_headroom = True
     mark_transition(work, held)
     return BlockedForHeadroom(action="blocked", subject=subject)
 
@@ -348,7 +348,7 @@ def settle_budget_headroom(work: Work, args: SettleBudgetHeadroomArgs) -> Settle
     Do nothing if more executions have become due to be woken or cancelled since the duty began its pass.
     """
     budget = work.read(Budget, args.budget_identity)
-    if budget is None or budget.turn != args.turn:
+    if budget is None or budget.wake_count != args.wake_count:
         return Settled(action="busy")
     budget = work.edit(budget)
     if args.woken:
@@ -368,7 +368,7 @@ def read_room(work: Work, args: ReadRoomArgs) -> RoomLeft:
     """Return how many more executions a quota would admit now, up to the page size."""
     quota = work.read(QuotaPolicy, args.quota_identity)
     if quota is None:
-        return RoomLeft(room=0, turn=0, waiting=False, due=False)
+        return RoomLeft(room=0, wake_count=0, waiting=False, due=False)
     quota, capacity = gather_quota(work, quota), args.page
     if quota.concurrent_max:
         capacity = min(capacity, max(0, quota.concurrent_max - quota.active))
@@ -381,7 +381,7 @@ def read_room(work: Work, args: ReadRoomArgs) -> RoomLeft:
     return RoomLeft(
         room=room,
         room_to_resume=room_to_resume,
-        turn=quota.turn,
+        wake_count=quota.wake_count,
         waiting=quota.waiting,
         due=quota.waking_at is not None and quota.waking_at <= work.now,
     )
@@ -399,7 +399,7 @@ def settle_quota_headroom(work: Work, args: SettleQuotaHeadroomArgs) -> Settled:
     can be blocked on the quota only while the flag is set, so the final pass cannot miss any.
     """
     quota = work.read(QuotaPolicy, args.quota_identity)
-    if quota is None or quota.turn != args.turn:
+    if quota is None or quota.wake_count != args.wake_count:
         return Settled(action="busy")
     quota = work.edit(gather_quota(work, quota))
     if args.more:

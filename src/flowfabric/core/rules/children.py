@@ -163,7 +163,7 @@ def submit_children(work: Work, args: SubmitChildrenArgs) -> SubmitChildrenResul
         if _has_ended(child):
             _count(work, group, child)
         else:
-            _wait_for_turn(group, child)
+            _wait_for_siblings(group, child)
     _start_next(work, group)
     return ChildrenSubmitted(entry=entry, submit_from=_submit_from(parent, group, resumes=args.resumes))
 
@@ -268,10 +268,10 @@ def _replay(
         replay_execution(work, args)
 
 
-def _wait_for_turn(group: ChildGroup, child: Execution) -> None:
+def _wait_for_siblings(group: ChildGroup, child: Execution) -> None:
     """Block a child until its group's concurrency limit lets it start.
 
-    A child that is rolling back is not blocked, because its turn may never come.
+    A child that is rolling back is not blocked, because its siblings may never make room.
     """
     if group.concurrency and child.phase is LifecyclePhase.RUNNABLE and child.rollback is None:
         detail = f"{group.concurrency} of these {group.size} children run at a time"
@@ -341,7 +341,7 @@ def follow_child(work: Work, child: Execution) -> None:
         child.parent = replace(link, is_wanted_again=False)
         _replay(work, group, child)
         if link.position >= group.started:
-            _wait_for_turn(group, child)
+            _wait_for_siblings(group, child)
     if _only_ends(group, child) and (share := count_in_share(work, group, {ENDED: 1})):
         share.ended = with_bit(share.ended, link.position, is_set=True)
         return

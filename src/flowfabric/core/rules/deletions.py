@@ -14,11 +14,11 @@ from flowfabric import errors
 from flowfabric.core.commands import BeginDeletionArgs, BeginFlowDeletionArgs, FreeKeyArgs
 from flowfabric.core.events import Event, Family
 from flowfabric.core.filters import digest
-from flowfabric.core.records import Execution, Flow, FlowProgress, Reservation, flow_identity, key_for
+from flowfabric.core.records import Execution, Flow, FlowProgress, KeyReservation, flow_identity, key_for
 from flowfabric.core.registry import execution_subject, no_subject, rule
 from flowfabric.core.rules.failure_hooks import has_open_hook
 from flowfabric.core.rules.shared.operator_log import log_action
-from flowfabric.core.rules.submissions import reservation_identity
+from flowfabric.core.rules.submissions import key_reservation_identity
 from flowfabric.core.state import is_terminal, public_state
 
 if TYPE_CHECKING:
@@ -94,12 +94,14 @@ def begin_flow_deletion(work: Work, args: BeginFlowDeletionArgs) -> bool:
 @rule(
     FreeKeyArgs,
     subject=no_subject,
-    reads=lambda args: (key_for(Reservation, reservation_identity(args.namespace, args.idempotency_key)),),
+    reads=lambda args: (
+        key_for(KeyReservation, key_reservation_identity(args.namespace, args.idempotency_key)),
+    ),
 )
 def free_key(work: Work, args: FreeKeyArgs) -> bool:
     """Free an idempotency key if it is bound to the given execution, and return whether it was."""
     work.require_namespace(args.namespace)
-    bound = work.read(Reservation, reservation_identity(args.namespace, args.idempotency_key))
+    bound = work.read(KeyReservation, key_reservation_identity(args.namespace, args.idempotency_key))
     if bound is None or bound.execution_id != args.execution_id:
         return False
     work.remove(bound)

@@ -77,11 +77,11 @@ def request_lock(work: Work, args: RequestLockArgs) -> LockRequested:
     forked, execution.forked_lock = execution.forked_lock, None
     revision = forked.revision if forked is not None and forked.name == args.lock else None
     execution.lock = LockUse(
-        name=args.lock, turn=work.now, is_handler_lock=True, due_since=due_since, revision=revision
+        name=args.lock, request_number=work.now, is_handler_lock=True, due_since=due_since, revision=revision
     )
     if forked is not None:
         # After a replaced input, the earlier ticket may not be released yet, and must not be used again.
-        execution.lock = replace(execution.lock, turn=max(work.now, forked.turn + 1))
+        execution.lock = replace(execution.lock, request_number=max(work.now, forked.request_number + 1))
     yield_lease(work, execution, LOCK)
     outcome = LockRequested(execution_id=args.execution_id)
     store_release_result(execution, lease, attempt, args, outcome)

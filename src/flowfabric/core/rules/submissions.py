@@ -41,10 +41,10 @@ from flowfabric.core.policies import idempotency_window_ms, resolve_names
 from flowfabric.core.records import (
     Execution,
     Key,
+    KeyReservation,
     Lock,
     LockUse,
     Payload,
-    Reservation,
     handler_for,
     key_for,
     lock_identity,
@@ -60,7 +60,7 @@ from flowfabric.core.state import is_terminal, public_state
 if TYPE_CHECKING:
     from flowfabric.core.work import Work
 
-RESERVATION_GRACE_MS: Final = 30_000
+KEY_RESERVATION_GRACE_MS: Final = 30_000
 """The length of each of the two grace periods before an unused idempotency key reservation is freed.
 
 If the key's execution has not been created after the first period, the reservation is closed. If the
@@ -77,7 +77,7 @@ _encode_sorted = msgspec.msgpack.Encoder(order="deterministic").encode
 def _reservation_keys(args: CreateExecutionArgs) -> tuple[Key, ...]:
     if not args.idempotency_key:
         return ()
-    return (key_for(Reservation, reservation_identity(args.namespace, args.idempotency_key)),)
+    return (key_for(KeyReservation, key_reservation_identity(args.namespace, args.idempotency_key)),)
 
 
 def _first_reads(args: CreateExecutionArgs) -> tuple[Key, ...]:
@@ -171,7 +171,9 @@ def add_execution(work: Work, args: CreateExecutionArgs) -> Execution:
     if delay_until is not None and delay_until > work.now:
         add_blocker(execution, time_blocker(delay_until, BlockingReason.WAITING_FOR_DELAY))
     if args.lock is not None:
-        execution.lock = LockUse(name=args.lock, turn=work.now, is_handler_lock=args.is_handler_lock)
+        execution.lock = LockUse(
+            name=args.lock, request_number=work.now, is_handler_lock=args.is_handler_lock
+        )
         execution.blockers += tuple(filter(None, [lock_blocker(execution)]))
     work.add(execution)
     work.add(Payload(execution_id=args.execution_id, data=args.input_payload))
@@ -217,7 +219,7 @@ def require_reserved(work: Work, args: CreateExecutionArgs) -> None:
     """
     for key in _reservation_keys(args):
         bound = work.peek(key)
-        if not isinstance(bound, Reservation) or bound.execution_id != args.execution_id:
+        if not isinstance(bound, KeyReservation) or bound.execution_id != args.execution_id:
             raise errors.Contention(idempotency_key=args.idempotency_key)
         if bound.closing_at is not None:
             raise errors.Contention(idempotency_key=args.idempotency_key)
@@ -307,20 +309,20 @@ def _own_tags(args: CreateExecutionArgs) -> dict[str, str]:
     return {key: value for key, value in args.tags.items() if key not in left_out}
 
 
-def reservation_identity(namespace: str, idempotency_key: str) -> str:
+def key_reservation_identity(namespace: str, idempotency_key: str) -> str:
     """Return the identity of an idempotency key's reservation, in a partition chosen by hashing the key."""
     index = partition_index(f"{namespace}\x1f{idempotency_key}".encode(), FLOW_PARTITIONS)
-    return records.reservation_identity(f"{{fp:{index}}}", namespace, idempotency_key)
+    return records.key_reservation_identity(f"{{fp:{index}}}", namespace, idempotency_key)
 
 
-def _reservation_subject(args: ReserveIdempotencyKeyArgs | RebindIdempotencyKeyArgs | FindRunArgs) -> str:
-    return key_for(Reservation, reservation_identity(args.namespace, args.idempotency_key))
+def _key_reservation_subject(args: ReserveIdempotencyKeyArgs | RebindIdempotencyKeyArgs | FindRunArgs) -> str:
+    return key_for(KeyReservation, key_reservation_identity(args.namespace, args.idempotency_key))
 
 
 def _reserving_keys(args: ReserveIdempotencyKeyArgs) -> tuple[Key, ...]:
     if args.by_name is None:
-        return (_reservation_subject(args),)
-    return _reservation_subject(args), declarations_key(args.namespace, args.by_name.execution_kind)
+        return (_key_reservation_subject(args),)
+    return _key_reservation_subject(args), declarations_key(args.namespace, args.by_name.execution_kind)
 
 
 @rule(ReserveIdempotencyKeyArgs, subject=no_subject, reads=_reserving_keys)
@@ -332,8 +334,8 @@ def reserve_idempotency_key(work: Work, args: ReserveIdempotencyKeyArgs) -> KeyR
     changed the declaration, or if one caller submits by name and another has the handler's code.
     """
     work.require_namespace(args.namespace)
-    identity = reservation_identity(args.namespace, args.idempotency_key)
-    bound = work.read(Reservation, identity)
+    identity = key_reservation_identity(args.namespace, args.idempotency_key)
+    bound = work.read(KeyReservation, identity)
     if bound is not None and _bound_until(work, bound) > work.now:
         known = bound.digest, bound.declared_digest
         if args.digest not in known and _declared_digest(work, args, checks_input=False) not in known:
@@ -346,7 +348,7 @@ def reserve_idempotency_key(work: Work, args: ReserveIdempotencyKeyArgs) -> KeyR
         return KeyReserved(execution_id=bound.execution_id)
     declared_digest = _declared_digest(work, args, checks_input=True)
     work.add(
-        Reservation(
+        KeyReservation(
             partition_tag=identity.partition("/")[0],
             namespace=args.namespace,
             idempotency_key=args.idempotency_key,
@@ -355,7 +357,7 @@ def reserve_idempotency_key(work: Work, args: ReserveIdempotencyKeyArgs) -> KeyR
             declared_digest=b"" if declared_digest == args.digest else declared_digest,
             created_at=work.now,
             # A key stays bound while its execution is being created, even if its lifetime is very short.
-            expires_at=min(work.now + max(args.window_ms, RESERVATION_GRACE_MS), SAFE_INTEGER_MAX),
+            expires_at=min(work.now + max(args.window_ms, KEY_RESERVATION_GRACE_MS), SAFE_INTEGER_MAX),
         )
     )
     return KeyReserved(execution_id=args.execution_id)
@@ -369,10 +371,10 @@ def _declared_digest(work: Work, args: ReserveIdempotencyKeyArgs, *, checks_inpu
     return args.digest if declared is submission else request_digest(declared)
 
 
-@rule(RebindIdempotencyKeyArgs, subject=no_subject, reads=lambda args: (_reservation_subject(args),))
+@rule(RebindIdempotencyKeyArgs, subject=no_subject, reads=lambda args: (_key_reservation_subject(args),))
 def rebind_idempotency_key(work: Work, args: RebindIdempotencyKeyArgs) -> Settled:
     """Bind an idempotency key to another execution, if it is still bound to the reserved id."""
-    bound = work.read(Reservation, reservation_identity(args.namespace, args.idempotency_key))
+    bound = work.read(KeyReservation, key_reservation_identity(args.namespace, args.idempotency_key))
     if bound is None or bound.execution_id != args.reserved_id:
         return Settled(action="gone")
     bound = work.edit(bound)
@@ -380,7 +382,7 @@ def rebind_idempotency_key(work: Work, args: RebindIdempotencyKeyArgs) -> Settle
     return Settled(action="rebound")
 
 
-@rule(FindRunArgs, subject=no_subject, reads=lambda args: (_reservation_subject(args),), query=True)
+@rule(FindRunArgs, subject=no_subject, reads=lambda args: (_key_reservation_subject(args),), query=True)
 def find_run(work: Work, args: FindRunArgs) -> str:
     """Return the id of the execution that an idempotency key is bound to.
 
@@ -388,13 +390,13 @@ def find_run(work: Work, args: FindRunArgs) -> str:
         ExecutionNotFound: nothing was submitted with the key, or the key's window has ended.
     """
     work.require_namespace(args.namespace)
-    bound = work.read(Reservation, reservation_identity(args.namespace, args.idempotency_key))
+    bound = work.read(KeyReservation, key_reservation_identity(args.namespace, args.idempotency_key))
     if bound is None or _bound_until(work, bound) <= work.now:
         raise errors.ExecutionNotFound(idempotency_key=args.idempotency_key)
     return work.execution(bound.execution_id).execution_id
 
 
-def _bound_until(work: Work, bound: Reservation) -> int:
+def _bound_until(work: Work, bound: KeyReservation) -> int:
     """Return when an idempotency key expires. Its lifetime is counted from the end of its execution."""
     execution = work.read(Execution, bound.execution_id)
     if execution is None or execution.namespace != bound.namespace or execution.removing_since is not None:
@@ -407,14 +409,14 @@ def _bound_until(work: Work, bound: Reservation) -> int:
 @rule(
     SettleReservationArgs,
     subject=no_subject,
-    reads=lambda args: (key_for(Reservation, args.reservation_id),),
+    reads=lambda args: (key_for(KeyReservation, args.reservation_id),),
 )
-def settle_reservation(work: Work, args: SettleReservationArgs) -> Settled:
+def settle_key_reservation(work: Work, args: SettleReservationArgs) -> Settled:
     """Confirm an idempotency key's reservation, or free the key if it is unused or has expired.
 
     A background duty sends this command.
     """
-    reservation = work.read(Reservation, args.reservation_id)
+    reservation = work.read(KeyReservation, args.reservation_id)
     if reservation is None:
         return Settled(action="gone")
     if reservation.expires_at <= work.now:
@@ -438,7 +440,7 @@ def settle_reservation(work: Work, args: SettleReservationArgs) -> Settled:
         settled.confirmed, settled.closing_at = True, None
         return Settled(action="confirmed")
     waiting_since = reservation.created_at if reservation.closing_at is None else reservation.closing_at
-    if waiting_since + RESERVATION_GRACE_MS > work.now:
+    if waiting_since + KEY_RESERVATION_GRACE_MS > work.now:
         return Settled(action="kept")
     if reservation.closing_at is None:
         work.edit(reservation).closing_at = work.now

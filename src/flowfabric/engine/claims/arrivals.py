@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from flowfabric.core.indexes import IndexRow
     from flowfabric.core.work import WorkingSet
     from flowfabric.engine.cache import RecordCache
-    from flowfabric.engine.claims.scopes import QueueMatcher
+    from flowfabric.engine.claims.queue_names import QueueMatcher
     from flowfabric.stores.base import Store
     from flowfabric.stores.notifications import Arrival
 

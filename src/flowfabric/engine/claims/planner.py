@@ -30,8 +30,8 @@ from flowfabric.core.indexes import ELIGIBLE, LANES, SEPARATOR
 from flowfabric.core.records import Lane, key_for, lane_identity
 from flowfabric.core.rules.lanes import GIVES_NO_WORK
 from flowfabric.engine.claims.arrivals import WAITING_MAX, Arrivals, Backlog, Candidate
-from flowfabric.engine.claims.scopes import QueueMatcher, Requirements
-from flowfabric.stores.base import RESERVED_MS, Take, Taken, take_by_reading
+from flowfabric.engine.claims.queue_names import QueueMatcher, Requirements
+from flowfabric.stores.base import ROWS_RESERVED_MS, Take, Taken, take_by_reading
 
 if TYPE_CHECKING:
     from collections.abc import Hashable, Iterable, Mapping
@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from flowfabric.stores.notifications import Arrival
 
 READ_AHEAD_MAX: Final = 128
-READ_AHEAD_S: Final = RESERVED_MS / 1_000
+READ_AHEAD_S: Final = ROWS_RESERVED_MS / 1_000
 """How long candidates that were read ahead are used before the queues are read again.
 
 More urgent work that another process submits can go unnoticed for this long.
@@ -60,12 +60,12 @@ GIVE_WAY_S: Final = 0.01
 BACK_OFF_MS_MAX: Final = 100
 ROWS_MAX: Final = 512
 """The maximum number of rows in one read of a queue. Concurrent claims share that read."""
-SCOPES_PER_READ: Final = 32
-SCOPES_MAX: Final = 64
+QUEUES_PER_READ: Final = 32
+QUEUES_MAX: Final = 64
 """The approximate limit on the queues that one claim examines. The next claim examines the rest."""
-SCOPE_READS_MAX: Final = 64
+QUEUE_READS_MAX: Final = 64
 """The maximum number of index reads that one claim makes to list its queues. One read is usually enough."""
-GUESSED_SCOPES_MAX: Final = 4
+GUESSED_QUEUES_MAX: Final = 4
 REMEMBERED_MAX: Final = 4_096
 """The maximum number of entries in each of the planner's caches. The oldest entry is evicted first."""
 
@@ -107,7 +107,7 @@ class Snapshot:
         return min(2 * self.used if late_s < 0 else self.used // 2 * (late_s < READ_AHEAD_S), READ_AHEAD_MAX)
 
 
-class ScopePage:
+class QueuePage:
     """One page of the list of queues, shared by all claims that began before the page was read."""
 
     def __init__(self) -> None:
@@ -144,7 +144,7 @@ class Plan:
 
         The next claim continues after that row.
         """
-        self.by_turn = False
+        self.rotates = False
         """Whether the next claim picks the least recently served lane instead of the most urgent lane."""
 
 
@@ -174,7 +174,7 @@ class ClaimPlanner:
         """The read-ahead snapshots that are kept up to date with this engine's commits."""
         self._reading: set[Snapshot] = set()
         self._running_low: Snapshot | None = None
-        self._pages: dict[tuple[str, str | None], ScopePage] = {}
+        self._pages: dict[tuple[str, str | None], QueuePage] = {}
         self._contended_until = 0.0
         self.is_shared = False
 
@@ -352,13 +352,13 @@ class ClaimPlanner:
         if len(heads) == 1:
             return next(iter(heads))
         for lane in sorted(heads.keys() - self._served.keys(), key=heads.__getitem__):
-            # Treat a new lane as if it had just been served, so that it waits for its turn.
+            # Treat a new lane as if it had just been served, so that the other lanes come first.
             _remember(self._served, lane, next(self._numbers))
-        if plan.by_turn:
+        if plan.rotates:
             chosen = min(heads, key=lambda lane: self._served.get(lane, 0))
         else:
             chosen = min(heads, key=heads.__getitem__)
-        plan.by_turn = not plan.by_turn
+        plan.rotates = not plan.rotates
         _remember(self._served, chosen, next(self._numbers))
         return chosen
 
@@ -374,13 +374,13 @@ class ClaimPlanner:
         self._snapshots[snapshot] = plan.matcher
         self._reading.add(snapshot)
         try:
-            if guesses and 0 < len(plan.scopes) <= GUESSED_SCOPES_MAX:
+            if guesses and 0 < len(plan.scopes) <= GUESSED_QUEUES_MAX:
                 scopes, taken = await asyncio.gather(
                     self._scopes(plan, snapshot, request_number), self._take(plan.scopes, rows, after)
                 )
             else:
                 scopes, taken = await self._scopes(plan, snapshot, request_number), {}
-            plan.scopes = list(dict.fromkeys(scopes + plan.scopes))[: max(len(scopes), GUESSED_SCOPES_MAX)]
+            plan.scopes = list(dict.fromkeys(scopes + plan.scopes))[: max(len(scopes), GUESSED_QUEUES_MAX)]
             taken |= await self._take([scope for scope in scopes if scope not in taken], rows, after)
             if reserved := [scope for scope in scopes if taken[scope].contended]:
                 self._contended_until = time.monotonic() + CONTENDED_S
@@ -468,14 +468,14 @@ class ClaimPlanner:
     ) -> list[str]:
         matcher = plan.matcher
         scopes: list[str] = []
-        for _ in range(SCOPE_READS_MAX):
-            shared = self._pages.get((matcher.prefix, position)) or ScopePage()
+        for _ in range(QUEUE_READS_MAX):
+            shared = self._pages.get((matcher.prefix, position)) or QueuePage()
             _remember(self._pages, (matcher.prefix, position), shared)
             async with shared.lock:
                 if shared.number < request_number:
                     number = next(self._numbers)
                     page = await self._store.index_scopes(
-                        ELIGIBLE, matcher.prefix, after=position, limit=SCOPES_PER_READ
+                        ELIGIBLE, matcher.prefix, after=position, limit=QUEUES_PER_READ
                     )
                     await self._requirements.learn(page)
                     shared.number, shared.scopes = number, page
@@ -487,8 +487,8 @@ class ClaimPlanner:
             ]
             scopes += (of_open_lanes := await self._of_open_lanes(served))
             snapshot.has_gaps |= of_open_lanes != served
-            position = matcher.skip_after(page[-1]) if len(page) == SCOPES_PER_READ else None
-            if position is None or len(scopes) >= SCOPES_MAX:
+            position = matcher.skip_after(page[-1]) if len(page) == QUEUES_PER_READ else None
+            if position is None or len(scopes) >= QUEUES_MAX:
                 break
         plan.walk_from = position
         return scopes

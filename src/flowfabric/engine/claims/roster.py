@@ -15,7 +15,7 @@ from flowfabric import errors
 from flowfabric.core.indexes import SEPARATOR, WORKERS
 from flowfabric.core.journal_formats import registered_formats
 from flowfabric.core.records import WorkerRegistration, key_for
-from flowfabric.engine.claims.scopes import QueueMatcher
+from flowfabric.engine.claims.queue_names import QueueMatcher
 from flowfabric.stores.notifications import worker_digest
 
 if TYPE_CHECKING:
@@ -28,7 +28,7 @@ TURN_MS: Final = 40
 LAST_TURN: Final = 3
 """The turn, counted from 0, that all remaining workers share.
 
-It starts well within ``RESERVED_MS``, the time to which the order of claims holds between processes.
+It starts well within ``ROWS_RESERVED_MS``, the time to which the order of claims holds between processes.
 """
 TRUSTED_S: Final = 30.0
 """How long a copy of the registry is used, unless a notice reports a change."""

@@ -19,7 +19,7 @@ from flowfabric.core.records import Execution, key_for
 from flowfabric.core.topics import REGISTRY
 from flowfabric.engine.claims.roster import REMEMBERED_MAX, Roster, delay_ms
 from flowfabric.engine.notifications.topics import CLAIMABLE, REMOTE_WORKERS
-from flowfabric.stores.base import RESERVED_MS
+from flowfabric.stores.base import ROWS_RESERVED_MS
 from flowfabric.stores.notifications import NO_CHANGE, Notice, notice_of, queue_digest, row_digest, taken_by
 from flowfabric.stores.topics import topic_digest
 
@@ -173,7 +173,7 @@ class Turns:
         urgent_before: dict[Subscription | None, int] = {}
         for turn in turns:
             if turn.at <= now:
-                limit = turn.arrival.order - RESERVED_MS
+                limit = turn.arrival.order - ROWS_RESERVED_MS
                 urgent_before[turn.remote] = max(limit, urgent_before.get(turn.remote, limit))
 
         def starts(turn: Turn) -> bool:

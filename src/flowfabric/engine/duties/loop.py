@@ -15,7 +15,7 @@ from flowfabric.core.records import Execution, key_for
 from flowfabric.engine.claims.roster import LAST_TURN, delay_ms
 from flowfabric.engine.duties.table import DUTIES, Duty
 from flowfabric.engine.notifications.topics import due_topic
-from flowfabric.engine.operations.lists import LAST, index_pages, scopes_in
+from flowfabric.engine.operations.lists import LAST, index_pages, index_scopes_in
 from flowfabric.engine.outages import LOCKED_RETRY_S, is_locked
 
 if TYPE_CHECKING:
@@ -169,7 +169,8 @@ async def _sweep(engine: Engine, duty: Duty, upto: int, locked: set[str]) -> Cou
             # running executions, whose number is limited by the workers' slots, and the entries that became
             # due during this sweep.
             sources = [
-                index_pages(store, ACTIVE, lane, duty.page) for lane in await scopes_in(engine, ACTIVE, None)
+                index_pages(store, ACTIVE, lane, duty.page)
+                for lane in await index_scopes_in(engine, ACTIVE, None)
             ]
             sources.append(
                 index_pages(store, duty.index, "", duty.page, after=(overtaken_upto, LAST), upto=now)

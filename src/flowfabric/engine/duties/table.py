@@ -15,7 +15,7 @@ from flowfabric.contracts.executions import ExpireExecutionArgs, ExpireReason, P
 from flowfabric.contracts.limits import RETENTION_MS
 from flowfabric.contracts.suspensions import ExpireSuspensionArgs
 from flowfabric.core import commands, indexes
-from flowfabric.core.rules.submissions import RESERVATION_GRACE_MS
+from flowfabric.core.rules.submissions import KEY_RESERVATION_GRACE_MS
 from flowfabric.engine.operations.outbox import (
     apply_pending_release,
     cancel_member,
@@ -91,15 +91,15 @@ _ALWAYS: Final = (
     Duty("pending_wp_expiry", indexes.DUE_WAITPOINT, 5_000, _each(commands.ExpireWaitpointArgs)),
     Duty(
         "reservation_settler",
-        indexes.DUE_RESERVATION,
+        indexes.DUE_KEY_RESERVATION,
         15_000,
         _each(commands.SettleReservationArgs),
         scope="open",
-        grace_ms=RESERVATION_GRACE_MS,
+        grace_ms=KEY_RESERVATION_GRACE_MS,
     ),
     Duty(
         "reservation_expiry",
-        indexes.DUE_RESERVATION,
+        indexes.DUE_KEY_RESERVATION,
         60_000,
         _each(commands.SettleReservationArgs),
         scope="confirmed",
@@ -125,7 +125,7 @@ _ALWAYS: Final = (
     Duty("waiter_wakeup", indexes.DUE_WAITERS, 15_000, _each(commands.WakeWaitersArgs)),
     Duty("flow_cancellation", indexes.DUE_MEMBER_CANCEL, 15_000, cancel_member),
     Duty("budget_reset", indexes.DUE_BUDGET_RESET, 15_000, _each(commands.RollBudgetArgs)),
-    Duty("reserved_usage", indexes.DUE_RESERVED, 15_000, _each(commands.LapseReservationsArgs)),
+    Duty("reserved_usage", indexes.DUE_RESERVED_USAGE, 15_000, _each(commands.LapseReservationsArgs)),
     Duty("ledger_pruner", indexes.DUE_LEDGER, 15_000, _each(commands.PruneLedgersArgs)),
     Duty(
         "unblock", indexes.DUE_HEADROOM, 5_000, _each(commands.ReleaseBlockedWorkArgs, pages=HEADROOM_PAGES)
@@ -201,8 +201,8 @@ def retention_duties(retention_ms: int, failed_retention_ms: int | None = None) 
     of_flows = Duty("retention_trimmer_flows", indexes.FLOW_RETENTION, 60_000, trim(commands.TrimFlowArgs))
     return (
         replace(of_executions, grace_ms=retention_ms),
-        replace(of_executions, name="retention_trimmer_own_date", scope=indexes.OWN_SCOPE),
-        replace(of_flows, scope=indexes.FLOW_SCOPE, grace_ms=retention_ms, page=PIECE_MIN),
+        replace(of_executions, name="retention_trimmer_own_date", scope=indexes.OWN_RETENTION_SCOPE),
+        replace(of_flows, scope=indexes.FLOW_RETENTION_SCOPE, grace_ms=retention_ms, page=PIECE_MIN),
         Duty("event_log_trimmer", "", 60_000, whole=partial(trim_log, retention_ms=retention_ms)),
     )
 

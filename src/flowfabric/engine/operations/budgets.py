@@ -14,7 +14,7 @@ from flowfabric.contracts.spending import (
     Spender,
     TopSpenders,
 )
-from flowfabric.core.indexes import DUE_LEDGER, SPENDERS, WAITING, WANTED, scope_of
+from flowfabric.core.indexes import DUE_LEDGER, SPENDERS, WAITING, WANTED, index_scope
 from flowfabric.core.projection import project
 from flowfabric.core.records import (
     ADMIN,
@@ -75,7 +75,7 @@ async def list_budgets(engine: Context, args: ListBudgetsArgs, envelope: Envelop
 
 
 async def _count_waiting(engine: Context, budget: Budget) -> int:
-    scopes = [(WANTED, scope_of(budget.budget_id, dimension)) for dimension in budget.largest_wanted]
+    scopes = [(WANTED, index_scope(budget.budget_id, dimension)) for dimension in budget.largest_wanted]
     if budget.closed_at is not None:
         scopes.append((WAITING, budget.budget_id))
     counts = [await engine.store.count_index(*scope, limit=WAITING_COUNTED) for scope in scopes]
@@ -90,7 +90,7 @@ async def list_top_spenders(engine: Context, args: ListTopSpendersArgs, envelope
     dimension = args.dimension or max(
         sorted(used), key=lambda name: used[name] / (budget.hard_limits.get(name) or math.inf), default=""
     )
-    scope = scope_of(budget.budget_id, str(budget.period), dimension)
+    scope = index_scope(budget.budget_id, str(budget.period), dimension)
     rows = await engine.store.read_index(SPENDERS, scope, limit=args.limit, descending=True)
     ledgers = await load_all(engine.store, BudgetLedger, members(rows))
     ids = [ledger.spender for ledger in ledgers if ledger.spender not in (ADMIN, FORGOTTEN)]

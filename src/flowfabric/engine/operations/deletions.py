@@ -21,7 +21,7 @@ from flowfabric.core.commands import (
     RemoveFlowArgs,
 )
 from flowfabric.core.events import Family
-from flowfabric.core.indexes import CHILDREN, WAITERS, scope_of
+from flowfabric.core.indexes import CHILDREN, WAITERS, index_scope
 from flowfabric.core.records import Execution, Flow, flow_identity
 from flowfabric.core.rules.deletions import DELETED, FLOW_DELETED, erased, not_ended, request_mark
 from flowfabric.core.rules.retention import KEPT
@@ -36,7 +36,7 @@ from flowfabric.engine.operations.lists import (
     members,
 )
 from flowfabric.engine.operations.registry import decide_one, operation, unwrap
-from flowfabric.engine.operations.reindex import reservation_pages
+from flowfabric.engine.operations.reindex import key_reservation_pages
 from flowfabric.engine.operations.retention import remove_all
 
 if TYPE_CHECKING:
@@ -165,7 +165,7 @@ async def _require_ended(engine: Context, executions: Sequence[Execution], role:
         own_id = execution.execution_id
         if not is_terminal(execution):
             raise not_ended(execution, role)
-        waiters = scope_of(execution.namespace, own_id)
+        waiters = index_scope(execution.namespace, own_id)
         rows = await engine.store.read_index(WAITERS, waiters, limit=1) if execution.is_awaited else []
         for reader in await load_executions(engine, [*members(rows), *execution.fork_ids], None):
             if not is_terminal(reader):
@@ -284,7 +284,7 @@ async def _free_keys(engine: Context, executions: Sequence[Execution], envelope:
         if one.lock or one.forked_lock or (one.keyed_until is not None and not one.idempotency_key)
     }
     if doubtful:
-        async for page in reservation_pages(engine.store):
+        async for page in key_reservation_pages(engine.store):
             bound = (one for one in page if one.execution_id in doubtful)
             keys.update((one.namespace, one.idempotency_key, one.execution_id) for one in bound)
     freeing = [

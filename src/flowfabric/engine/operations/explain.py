@@ -15,7 +15,7 @@ from flowfabric.contracts.quotas import QuotaPolicyLimits, ReadQuotaPolicyLimits
 from flowfabric.contracts.states import LifecyclePhase, TerminalOutcome
 from flowfabric.core import indexes
 from flowfabric.core.explain import Facts, explain
-from flowfabric.core.indexes import eligible_scope, index_rows, scope_of
+from flowfabric.core.indexes import eligible_scope, index_rows, index_scope
 from flowfabric.core.journal_formats import registered_formats
 from flowfabric.core.records import (
     ChildGroup,
@@ -39,7 +39,7 @@ from flowfabric.core.rules.lanes import under_lane
 from flowfabric.core.rules.rollback.compensations import CHILDREN_FIRST
 from flowfabric.core.rules.shared.mailbox import mailbox_identity
 from flowfabric.core.vocabulary import BlockerKind, Continuation
-from flowfabric.engine.claims.scopes import QueueMatcher
+from flowfabric.engine.claims.queue_names import QueueMatcher
 from flowfabric.engine.operations.lists import load_all, load_executions, load_one, members
 from flowfabric.engine.operations.locks import find_deadlock
 from flowfabric.engine.operations.registry import operation
@@ -154,7 +154,7 @@ async def _next_try(
         instants.append(suspension.timeout_at)
     if execution.continuation is not Continuation.RESUME or not any(instants):
         return None
-    scope = scope_of(execution.execution_id, str(execution.journal_generation))
+    scope = index_scope(execution.execution_id, str(execution.journal_generation))
     rows = await engine.store.read_index(indexes.JOURNAL, scope, limit=ENTRIES_MAX, descending=True)
     tries = await load_all(
         engine.store,
@@ -187,7 +187,7 @@ async def live_workers(engine: Context, execution: Execution, now: int) -> tuple
     """Return the live workers that claim from the execution's lane."""
     if execution.phase not in (LifecyclePhase.RUNNABLE, LifecyclePhase.ACTIVE):
         return ()
-    scope = scope_of(execution.namespace, execution.lane_id)
+    scope = index_scope(execution.namespace, execution.lane_id)
     rows = await engine.store.read_index(indexes.WORKER_LANES, scope, limit=WORKERS_MAX, descending=True)
     workers = await load_all(engine.store, WorkerRegistration, members(rows))
     return tuple(worker for worker in workers if worker.expires_at > now)
@@ -203,7 +203,7 @@ async def _ahead(
     own_row = next((row[2:] for row in index_rows(execution) if row[0] == indexes.ELIGIBLE), None)
     if own_row is None:
         return 0, True
-    prefix = scope_of(execution.namespace, execution.lane_id, "")
+    prefix = index_scope(execution.namespace, execution.lane_id, "")
     scopes = await engine.store.index_scopes(indexes.ELIGIBLE, prefix, limit=SCOPES_MAX)
     offers = {
         (

@@ -36,7 +36,7 @@ from flowfabric.contracts.limits import PAGE_ROWS_MAX
 from flowfabric.contracts.states import PublicState
 from flowfabric.core.commands import CancelFlowMemberArgs
 from flowfabric.core.filters import FAILURES
-from flowfabric.core.indexes import EVERYWHERE, FLOWS, FLOWS_CREATED, scope_of
+from flowfabric.core.indexes import EVERYWHERE, FLOWS, FLOWS_CREATED, index_scope
 from flowfabric.core.records import Flow, FlowMember, FlowNode, FlowProgress, flow_identity, key_for
 from flowfabric.core.rules.flows.graph import CANCELLED, COMPLETED, FAILED, flow_state
 from flowfabric.core.rules.flows.members import CANCELLING, MEMBERS_SHOWN_MAX
@@ -233,7 +233,7 @@ async def list_flows(engine: Context, args: ListFlowsArgs, envelope: Envelope) -
     """Return a page of flows, from one partition or from all."""
     if args.partition is None:
         return await _list_all_partitions(engine, args, envelope)
-    scope = scope_of(envelope.namespace or EVERYWHERE, str(args.partition))
+    scope = index_scope(envelope.namespace or EVERYWHERE, str(args.partition))
     after = None if args.cursor is None else (0, f"{{fp:{args.partition}}}:{args.cursor}")
     rows = await engine.store.read_index(FLOWS, scope, after=after, limit=args.limit + 1)
     shown = [identity for _, identity in rows[: args.limit]]

@@ -11,7 +11,7 @@ from flowfabric.contracts.limits import SUBMIT_BYTES_MAX
 from flowfabric.core import roles
 from flowfabric.core.commands import CopyJournalArgs
 from flowfabric.core.filters import failure_step_of
-from flowfabric.core.indexes import JOURNAL, scope_of
+from flowfabric.core.indexes import JOURNAL, index_scope
 from flowfabric.core.order import Flag, decode_splice
 from flowfabric.core.records import Execution, JournalRecord, key_for
 from flowfabric.core.roles import Role
@@ -71,7 +71,7 @@ async def _journal_in_order(engine: Context, execution: Execution) -> list[Journ
 
     Each entry is written only once, so its record version reflects that order.
     """
-    scope = scope_of(execution.execution_id, str(execution.journal_generation))
+    scope = index_scope(execution.execution_id, str(execution.journal_generation))
     entries: list[tuple[int, JournalRecord]] = []
     async for rows in index_pages(engine.store, JOURNAL, scope, ENTRIES_PER_COMMIT):
         loaded = await engine.store.load([key_for(JournalRecord, identity) for _, identity in rows])

@@ -17,7 +17,7 @@ from flowfabric.contracts.journal import (
     StepsPage,
 )
 from flowfabric.contracts.leases import ClaimedWork
-from flowfabric.core.indexes import JOURNAL, scope_of
+from flowfabric.core.indexes import JOURNAL, index_scope
 from flowfabric.core.records import Execution, JournalRecord, key_for
 from flowfabric.core.roles import is_order_name, unescape
 from flowfabric.core.rules.journal import journal_entry
@@ -55,7 +55,7 @@ async def read_journal(engine: Context, args: ReadJournalArgs, envelope: Envelop
     """
     # The journal generation is known only once the execution is loaded. It is nearly always 0, so read the
     # journal of generation 0 concurrently with that load.
-    first, start = scope_of(args.execution_id, "0"), (args.since, "") if args.since else None
+    first, start = index_scope(args.execution_id, "0"), (args.since, "") if args.since else None
     loaded, rows = await asyncio.gather(
         engine.store.load([key_for(Execution, args.execution_id)]),
         engine.store.read_index(JOURNAL, first, after=start, limit=PAGE_ENTRIES),
@@ -63,7 +63,7 @@ async def read_journal(engine: Context, args: ReadJournalArgs, envelope: Envelop
     execution = loaded.rows[0][2]
     if not isinstance(execution, Execution) or envelope.namespace not in (None, execution.namespace):
         raise errors.ExecutionNotFound(execution_id=args.execution_id)
-    scope = scope_of(execution.execution_id, str(execution.journal_generation))
+    scope = index_scope(execution.execution_id, str(execution.journal_generation))
     if scope != first:
         rows = await engine.store.read_index(JOURNAL, scope, after=start, limit=PAGE_ENTRIES)
     entries: list[JournalEntry] = []
@@ -92,7 +92,7 @@ async def list_steps(engine: Context, args: ListStepsArgs, envelope: Envelope) -
     executions = await load_executions(engine, [args.execution_id], envelope.namespace)
     if not executions:
         raise errors.ExecutionNotFound(execution_id=args.execution_id)
-    scope = scope_of(args.execution_id, str(executions[0].journal_generation))
+    scope = index_scope(args.execution_id, str(executions[0].journal_generation))
     after = parse_cursor(args.cursor) or (args.since, args.execution_id)
     rows = await engine.store.read_index(JOURNAL, scope, after=after, limit=PAGE_ENTRIES)
     steps = []
@@ -149,7 +149,7 @@ async def _short_journal(engine: Context, execution: Execution) -> tuple[Journal
     latest = key_for(JournalRecord, "/".join((*owner, execution.resumed_entry)))
     try:
         rows, loaded = await asyncio.gather(
-            engine.store.read_index(JOURNAL, scope_of(*owner), limit=READ_AHEAD_ENTRIES + 1),
+            engine.store.read_index(JOURNAL, index_scope(*owner), limit=READ_AHEAD_ENTRIES + 1),
             engine.store.load([latest] if execution.resumed_entry else []),
         )
         known = {key: record for key, _, record in loaded.rows}

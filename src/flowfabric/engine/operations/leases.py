@@ -42,7 +42,7 @@ from flowfabric.core.records import Execution, key_for
 from flowfabric.core.rules.leases.claim import HEAD_START_MS
 from flowfabric.engine.claims.arrivals import Candidate
 from flowfabric.engine.claims.planner import Plan, Row
-from flowfabric.engine.claims.scopes import kind_in
+from flowfabric.engine.claims.queue_names import kind_in
 from flowfabric.engine.ids import new_attempt_id, new_lease_id
 from flowfabric.engine.notifications.topics import REMOTE_WORKERS, claimable_topic
 from flowfabric.engine.operations.admission import (
@@ -54,7 +54,7 @@ from flowfabric.engine.operations.admission import (
 from flowfabric.engine.operations.journal import read_ahead, with_journal
 from flowfabric.engine.operations.registry import operation
 from flowfabric.engine.outages import LOCKED_RETRY_S, is_locked
-from flowfabric.stores.base import RESERVED_MS
+from flowfabric.stores.base import ROWS_RESERVED_MS
 
 if TYPE_CHECKING:
     from flowfabric.core.work import Envelope
@@ -144,7 +144,7 @@ async def claim_batch(engine: Context, args: ClaimBatchArgs, envelope: Envelope)
             # Discard the backlog: a candidate that was removed from it may still be claimable.
             plan.backlog.forget()
         while plan.left_to_others:
-            engine.notifier.publish_later(claimable_topic(*plan.left_to_others.pop()), RESERVED_MS)
+            engine.notifier.publish_later(claimable_topic(*plan.left_to_others.pop()), ROWS_RESERVED_MS)
     if faults and not claims:
         raise faults[0]
     if faults:

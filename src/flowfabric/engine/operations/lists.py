@@ -30,7 +30,7 @@ from flowfabric.contracts.reads import (
 )
 from flowfabric.contracts.states import LifecyclePhase, PublicState
 from flowfabric.core import indexes
-from flowfabric.core.indexes import SEPARATOR, scope_of
+from flowfabric.core.indexes import SEPARATOR, index_scope
 from flowfabric.core.projection import project
 from flowfabric.core.records import Execution, Flow, FlowMember, Lane, Suspension, key_for, lane_identity
 from flowfabric.core.rules.lanes import GIVES_NO_WORK, lane_info
@@ -194,7 +194,7 @@ async def list_suspended(engine: Context, args: ListSuspendedArgs, envelope: Env
         InvalidInput: the cursor's execution has no suspension that is visible to the caller.
     """
     after = None if args.cursor is None else await _suspended_row(engine, args.cursor, envelope.namespace)
-    scopes = await scopes_in(engine, indexes.SUSPENDED, envelope.namespace)
+    scopes = await index_scopes_in(engine, indexes.SUSPENDED, envelope.namespace)
     tag = "" if args.partition is None else f"{{fp:{args.partition}}}:"
 
     async def keep(rows: list[Row]) -> list[Row]:
@@ -246,12 +246,12 @@ async def list_lanes(engine: Context, args: ListLanesArgs, envelope: Envelope) -
     store, all_groups = engine.store, set[Group]()
     namespaces = set(await namespaces_in(engine, indexes.CREATED, envelope.namespace))
     if envelope.namespace is None:
-        namespaces.update(_group_of(scope)[0] for scope in await scopes_in(engine, indexes.LANES, None))
+        namespaces.update(_group_of(scope)[0] for scope in await index_scopes_in(engine, indexes.LANES, None))
     for namespace, index in product(sorted(namespaces), LANE_INDEXES):
         in_index, lane = set[Group](), args.cursor
         while len(in_index) <= args.limit:
             # Skip all remaining scopes of this lane.
-            after = None if lane is None else scope_of(namespace, lane, LAST)
+            after = None if lane is None else index_scope(namespace, lane, LAST)
             scopes = await store.index_scopes(
                 index, namespace + SEPARATOR, after=after, limit=SCOPES_PER_READ
             )
@@ -283,7 +283,7 @@ async def _load_lanes(engine: Context, groups: Iterable[Group]) -> dict[Group, L
 
 async def lanes_set(engine: Context, namespace: str | None, lane_id: str | None = None) -> dict[Group, Lane]:
     """Load the lanes whose state an operator has set, in one namespace or in all."""
-    scopes = await scopes_in(engine, indexes.LANES, namespace, lane_id)
+    scopes = await index_scopes_in(engine, indexes.LANES, namespace, lane_id)
     return await _load_lanes(engine, [_group_of(scope) for scope in scopes])
 
 
@@ -299,7 +299,7 @@ async def scan_eligible(engine: Context, args: ScanEligibleArgs, envelope: Envel
     Executions whose lease has expired and that are waiting to be reclaimed are not included.
     """
     closed = closed_lanes(await lanes_set(engine, envelope.namespace, args.lane_id))
-    all_scopes = await scopes_in(engine, indexes.ELIGIBLE, envelope.namespace, args.lane_id)
+    all_scopes = await index_scopes_in(engine, indexes.ELIGIBLE, envelope.namespace, args.lane_id)
     scopes = [scope for scope in all_scopes if _group_of(scope) not in closed]
     tag = "" if args.partition is None else f"{args.partition.key}:"
 
@@ -321,7 +321,9 @@ async def list_expired_leases(
 ) -> ListExpiredLeasesPage:
     """Return a page of expired leases, oldest first, including any that are not yet marked as expired."""
     now = await engine.store.now()
-    lanes = [(indexes.ACTIVE, scope) for scope in await scopes_in(engine, indexes.ACTIVE, envelope.namespace)]
+    lanes = [
+        (indexes.ACTIVE, scope) for scope in await index_scopes_in(engine, indexes.ACTIVE, envelope.namespace)
+    ]
 
     async def read(after: Row | None, limit: int) -> list[Row]:
         unmarked = await merged(engine, lanes, upto=now)(after, limit)
@@ -435,7 +437,7 @@ async def newest_records(
     return await load_all(engine.store, record_type, members(rows[:limit])), next_cursor
 
 
-async def scopes_in(
+async def index_scopes_in(
     engine: Context, index: str, namespace: str | None, lane_id: str | None = None
 ) -> list[str]:
     """Return all scopes of an index, optionally restricted to one namespace and one lane."""
@@ -452,4 +454,4 @@ async def scopes_in(
 
 async def namespaces_in(engine: Context, index: str, namespace: str | None) -> list[str]:
     """Return the caller's namespace or, for an unrestricted caller, all namespaces in the index."""
-    return await scopes_in(engine, index, None) if namespace is None else [namespace]
+    return await index_scopes_in(engine, index, None) if namespace is None else [namespace]

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 from flowfabric.contracts.questions import AnswerInfo, ListQuestionsArgs, QuestionInfo, QuestionsPage
 from flowfabric.core.filters import text_prefix
-from flowfabric.core.indexes import ANYBODY, ASKED, QUESTIONS, question_order, scope_of
+from flowfabric.core.indexes import ANYBODY, ASKED, QUESTIONS, index_scope, question_order
 from flowfabric.core.projection import project
 from flowfabric.core.questions import is_overdue, open_question, people_asked, people_missing, waits_for
 from flowfabric.core.records import Execution, Payload, Signal, Waitpoint, key_for
@@ -53,7 +53,7 @@ async def list_questions(engine: Context, args: ListQuestionsArgs, envelope: Env
         ]
         if args.of is not None:
             scopes = [
-                (ASKED, scope_of(namespace, person))
+                (ASKED, index_scope(namespace, person))
                 for _, namespace in scopes
                 for person in (args.of, ANYBODY)
             ]

@@ -12,9 +12,16 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from flowfabric.core.commands import IndexExecutionArgs, IndexKeyArgs
-from flowfabric.core.indexes import CREATED, DUE_RESERVATION
-from flowfabric.core.records import Reservation
-from flowfabric.engine.operations.lists import Row, index_pages, load_all, load_executions, members, scopes_in
+from flowfabric.core.indexes import CREATED, DUE_KEY_RESERVATION
+from flowfabric.core.records import KeyReservation
+from flowfabric.engine.operations.lists import (
+    Row,
+    index_pages,
+    index_scopes_in,
+    load_all,
+    load_executions,
+    members,
+)
 from flowfabric.engine.operations.registry import execute_all, unwrap
 from flowfabric.errors import StoreCorrupt
 
@@ -51,7 +58,7 @@ async def coverage_of(engine: Context, namespace: str) -> Coverage:
 
 async def backfill_indexes(engine: Context) -> int:
     """Index every execution that is not indexed yet, and return how many there were."""
-    count, namespaces = 0, await scopes_in(engine, CREATED, None)
+    count, namespaces = 0, await index_scopes_in(engine, CREATED, None)
     incomplete = [namespace for namespace in namespaces if not (await coverage_of(engine, namespace)).kinds]
     if incomplete:
         await _copy_keys(engine)
@@ -86,7 +93,7 @@ async def backfill_indexes(engine: Context) -> int:
 
 async def _copy_keys(engine: Context) -> None:
     """Copy idempotency keys from their reservations, the only place where earlier releases stored them."""
-    async for reservations in reservation_pages(engine.store):
+    async for reservations in key_reservation_pages(engine.store):
         copies = [
             IndexKeyArgs(execution_id=reservation.execution_id, idempotency_key=reservation.idempotency_key)
             for reservation in reservations
@@ -96,16 +103,16 @@ async def _copy_keys(engine: Context) -> None:
                 unwrap(result)
 
 
-async def reservation_pages(store: Store) -> AsyncIterator[list[Reservation]]:
+async def key_reservation_pages(store: Store) -> AsyncIterator[list[KeyReservation]]:
     """Yield the readable reservations of all idempotency keys."""
     # Reservations only move from the first scope to the second, so this order misses none.
     for scope in ("open", "confirmed"):
-        async for rows in index_pages(store, DUE_RESERVATION, scope, PAGE):
+        async for rows in index_pages(store, DUE_KEY_RESERVATION, scope, PAGE):
             try:
-                page = await load_all(store, Reservation, members(rows))
+                page = await load_all(store, KeyReservation, members(rows))
             except StoreCorrupt:
                 page = []
                 for identity in members(rows):
                     with suppress(StoreCorrupt):
-                        page += await load_all(store, Reservation, [identity])
+                        page += await load_all(store, KeyReservation, [identity])
             yield page

@@ -26,7 +26,7 @@ from flowfabric.core.commands import (
     TrimFlowArgs,
 )
 from flowfabric.core.events import UNTRIMMED_FAMILIES, Family, StoredEvent
-from flowfabric.core.indexes import FLOW_SCOPE, OWN_SCOPE, RETENTION_SCOPES
+from flowfabric.core.indexes import FLOW_RETENTION_SCOPE, OWN_RETENTION_SCOPE, RETENTION_SCOPES
 from flowfabric.core.records import (
     RECORD_TYPES,
     Execution,
@@ -323,13 +323,13 @@ async def trim_retention(engine: Context, args: TrimRetentionArgs, envelope: Env
     }
     left, executions, flows = args.limit, 0, 0
     for scope, index in RETENTION_SCOPES.items():
-        upto = await engine.store.now() - (0 if scope == OWN_SCOPE else args.retention_ms)
-        size = PIECE_MIN if scope == FLOW_SCOPE else PAGE
+        upto = await engine.store.now() - (0 if scope == OWN_RETENTION_SCOPE else args.retention_ms)
+        size = PIECE_MIN if scope == FLOW_RETENTION_SCOPE else PAGE
         async for page in index_pages(engine.store, index, scope, size, upto=upto):
             if not (due := members(page[:left])):
                 break
             left -= len(due)
-            if scope == FLOW_SCOPE:
+            if scope == FLOW_RETENTION_SCOPE:
                 trims = [TrimFlowArgs(flow_identity=identity, **kept) for identity in due]
                 results = await engine.execute_unrestricted(trims)
             else:

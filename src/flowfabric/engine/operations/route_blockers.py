@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from flowfabric.contracts.policy import capabilities_match
 from flowfabric.core import indexes
 from flowfabric.core.commands import RetryHeldBackArgs, Settled, UnblockRouteArgs
-from flowfabric.core.indexes import scope_of
+from flowfabric.core.indexes import index_scope
 from flowfabric.core.journal_formats import can_read, registered_formats
 from flowfabric.core.records import Execution, WorkerRegistration
 from flowfabric.core.rules.executions.block import route_blocker
@@ -43,7 +43,7 @@ async def unblock_for_worker(engine: Context, worker: RegisterWorkerArgs, *, is_
     """
     for lane_id in worker.lanes:
         retries_left = HELD_BACK_MAX if is_new and worker.release else 0
-        scope = scope_of(worker.namespace, lane_id, BlockerKind.ROUTE)
+        scope = index_scope(worker.namespace, lane_id, BlockerKind.ROUTE)
         async for page in index_pages(engine.store, indexes.BLOCKED, scope, PAGE):
             commands: list[Command[Any]] = []
             for execution in await load_executions(engine, members(page), worker.namespace):
@@ -73,7 +73,7 @@ async def unblock_route(engine: Context, args: UnblockRouteArgs, envelope: Envel
 
 
 async def _has_capable_worker(engine: Context, execution: Execution) -> bool:
-    now, scope = await engine.store.now(), scope_of(execution.namespace, execution.lane_id)
+    now, scope = await engine.store.now(), index_scope(execution.namespace, execution.lane_id)
     async for page in index_pages(engine.store, indexes.WORKER_LANES, scope, PAGE):
         workers = await load_all(engine.store, WorkerRegistration, members(page))
         if any(worker.expires_at > now and _can_run(worker, execution) for worker in workers):

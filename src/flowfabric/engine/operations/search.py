@@ -14,11 +14,11 @@ from msgspec.structs import replace
 from flowfabric.contracts.reads import ExecutionSummary, ListExecutionsResult, ListExecutionSummariesArgs
 from flowfabric.contracts.states import PublicState
 from flowfabric.core import filters, indexes
-from flowfabric.core.indexes import SEPARATOR, scope_of
+from flowfabric.core.indexes import SEPARATOR, index_scope
 from flowfabric.core.projection import project
-from flowfabric.core.records import Execution, Flow, Lane, Payload, Reservation, flow_identity
+from flowfabric.core.records import Execution, Flow, KeyReservation, Lane, Payload, flow_identity
 from flowfabric.core.rules.lanes import under_lane
-from flowfabric.core.rules.submissions import reservation_identity
+from flowfabric.core.rules.submissions import key_reservation_identity
 from flowfabric.core.state import blocking_detail, public_state
 from flowfabric.core.vocabulary import LeaseState
 from flowfabric.engine.operations import lists
@@ -338,7 +338,7 @@ class Search:
                 else state_indexes
             ):
                 if index not in self._scopes:
-                    self._scopes[index] = await lists.scopes_in(self.engine, index, self.namespace)
+                    self._scopes[index] = await lists.index_scopes_in(self.engine, index, self.namespace)
                 scopes.update(
                     (index, scope)
                     for scope in self._scopes[index]
@@ -349,7 +349,7 @@ class Search:
 
     def everywhere(self, index: str, *parts: str) -> list[Scope]:
         """Return the given scope of an index for each namespace that is being searched."""
-        return [(index, scope_of(namespace, *parts)) for namespace in self.namespaces]
+        return [(index, index_scope(namespace, *parts)) for namespace in self.namespaces]
 
     async def is_indexed(self) -> bool:
         """Return whether the failure and tag indexes cover all executions; see ``reindex``."""
@@ -400,8 +400,8 @@ class Search:
 
         That execution may lack the key: an overlap policy can bind several keys to one execution.
         """
-        identities = [reservation_identity(namespace, idempotency_key) for namespace in self.namespaces]
-        ids = [bound.execution_id for bound in await load_all(self.engine.store, Reservation, identities)]
+        identities = [key_reservation_identity(namespace, idempotency_key) for namespace in self.namespaces]
+        ids = [bound.execution_id for bound in await load_all(self.engine.store, KeyReservation, identities)]
         executions = await load_executions(self.engine, ids, self.namespace)
         bound_rows = [(execution.created_at, execution.execution_id) for execution in executions]
 

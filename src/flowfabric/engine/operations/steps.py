@@ -8,7 +8,7 @@ import msgspec
 
 from flowfabric.contracts.journal import FORMAT_3
 from flowfabric.contracts.steps import ReadStepsArgs, RecordedStep, RecordedSteps, StepOrder
-from flowfabric.core.indexes import JOURNAL, scope_of
+from flowfabric.core.indexes import JOURNAL, index_scope
 from flowfabric.core.records import JournalRecord, key_for
 from flowfabric.core.roles import is_listed_step, shown_parts
 from flowfabric.engine.operations.journal import PAGE_ENTRIES
@@ -71,7 +71,7 @@ async def read_steps(engine: Context, args: ReadStepsArgs, envelope: Envelope) -
 
 async def _scan(engine: Context, execution: Execution, wanted: int | None) -> list[_Step]:
     """Return the steps in their order: all of them, or at least one more than the first ``wanted``."""
-    scope = scope_of(execution.execution_id, str(execution.journal_generation))
+    scope = index_scope(execution.execution_id, str(execution.journal_generation))
     has_start_times = execution.journal_format >= FORMAT_3
     steps: list[_Step] = []
     async for rows in index_pages(engine.store, JOURNAL, scope, PAGE_ENTRIES):

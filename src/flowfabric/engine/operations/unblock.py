@@ -30,7 +30,7 @@ from flowfabric.core.commands import (
     SettleQuotaHeadroomArgs,
     UnblockWaiterArgs,
 )
-from flowfabric.core.indexes import ATTACHED, RESUMING, WAITING, WANTED, scope_of
+from flowfabric.core.indexes import ATTACHED, RESUMING, WAITING, WANTED, index_scope
 from flowfabric.core.records import (
     ADMIN,
     FORGOTTEN,
@@ -113,7 +113,7 @@ async def _release_for_budget(engine: OutboxContext, identity: str) -> bool:
         woken = await _unblock(engine, await _waiters_to_wake(engine, budget), budget_id)
     settling = SettleBudgetHeadroomArgs(
         budget_identity=identity,
-        turn=budget.turn,
+        wake_count=budget.wake_count,
         woken=budget.waking_at is not None and len(woken) < PAGE and not _any_failed(woken),
         cancelled=budget.cancelling_at is not None and len(cancelled) < PAGE and not _any_failed(cancelled),
     )
@@ -136,7 +136,7 @@ async def _waiters_to_wake(engine: OutboxContext, budget: Budget) -> list[Row]:
     if usage is None:
         return rows
     for dimension in budget.largest_wanted:
-        scope, limit = scope_of(budget.budget_id, dimension), budget.hard_limits.get(dimension)
+        scope, limit = index_scope(budget.budget_id, dimension), budget.hard_limits.get(dimension)
         # Check the mode, because a new declared value may have changed it since these executions were
         # blocked.
         is_enforced = budget.enforcement_mode is EnforcementMode.STRICT
@@ -164,7 +164,10 @@ async def _release_for_quota(engine: OutboxContext, identity: str) -> bool:
         room = min(room, capacity.room_to_resume - resumed)
     begun, more = await _fill_room(engine, quota_id, room)
     settling = SettleQuotaHeadroomArgs(
-        quota_identity=identity, turn=capacity.turn, unblocked=resumed + begun, more=others or more
+        quota_identity=identity,
+        wake_count=capacity.wake_count,
+        unblocked=resumed + begun,
+        more=others or more,
     )
     settled = await _run(engine, settling)
     return isinstance(settled, Settled) and settled.action != "done"

@@ -12,7 +12,7 @@ from flowfabric.core.commands import (
     WakeWaiterArgs,
     WakeWaitersArgs,
 )
-from flowfabric.core.indexes import WAITERS, scope_of
+from flowfabric.core.indexes import WAITERS, index_scope
 from flowfabric.core.records import Execution
 from flowfabric.core.rules.branches import NotFlagged
 from flowfabric.engine.operations.lists import index_pages, load_one, members
@@ -54,7 +54,7 @@ async def wake_waiters(engine: OutboxContext, args: WakeWaitersArgs, _envelope: 
     if ended is None or ended.waiters_due_at is None:
         return Settled(action="gone")
     results: list[Settled | Exception] = []
-    async for rows in index_pages(engine.store, WAITERS, scope_of(ended.namespace, args.ended_id), PAGE):
+    async for rows in index_pages(engine.store, WAITERS, index_scope(ended.namespace, args.ended_id), PAGE):
         waking = [
             WakeWaiterArgs(execution_id=waiter_id, ended_id=args.ended_id) for waiter_id in members(rows)
         ]
@@ -80,5 +80,5 @@ async def has_waiters(store: Store, execution: Execution) -> bool:
 
     That includes a waiting execution that has been woken but may not have read the result yet.
     """
-    scope = scope_of(execution.namespace, execution.execution_id)
+    scope = index_scope(execution.namespace, execution.execution_id)
     return execution.is_awaited and bool(await store.read_index(WAITERS, scope, limit=1))

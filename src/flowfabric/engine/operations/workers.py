@@ -28,7 +28,7 @@ from flowfabric.core.commands import (
     SettleWorkerDeathArgs,
     WorkerDeathSettled,
 )
-from flowfabric.core.indexes import scope_of
+from flowfabric.core.indexes import index_scope
 from flowfabric.core.projection import project
 from flowfabric.core.records import WorkerDeath, WorkerRegistration, worker_identity
 from flowfabric.engine.operations.cursors import format_cursor, parse_cursor
@@ -36,12 +36,12 @@ from flowfabric.engine.operations.lists import (
     Row,
     fill_page,
     index_pages,
+    index_scopes_in,
     load_all,
     load_one,
     members,
     merged,
     namespaces_in,
-    scopes_in,
 )
 from flowfabric.engine.operations.registry import decide_one, operation
 from flowfabric.engine.operations.route_blockers import unblock_for_worker
@@ -90,7 +90,7 @@ async def settle_worker_death(
     """Revoke a dead worker's leases, and then delete the record of the worker's death."""
     results = []
     if death := await load_one(engine.store, WorkerDeath, args.death_id):
-        scope = scope_of(death.namespace, death.worker_instance_id)
+        scope = index_scope(death.namespace, death.worker_instance_id)
         async for page in index_pages(engine.store, indexes.WORKER_LEASES, scope, PAGE):
             revoking = [
                 project(RevokeDeadWorkersLeaseArgs, death, execution_id=member) for member in members(page)
@@ -115,7 +115,7 @@ async def list_workers(engine: Context, args: ListWorkersArgs, envelope: Envelop
         scopes = await namespaces_in(engine, index, namespace)
     else:
         index = indexes.WORKER_LANES
-        scopes = await scopes_in(engine, index, namespace, args.lane_id)
+        scopes = await index_scopes_in(engine, index, namespace, args.lane_id)
 
     async def keep(rows: list[Row]) -> list[tuple[Row, WorkerRegistration]]:
         registrations = {
@@ -128,7 +128,7 @@ async def list_workers(engine: Context, args: ListWorkersArgs, envelope: Envelop
     )
     now, workers = await store.now(), []
     for _, worker in page:
-        scope = scope_of(worker.namespace, worker.worker_instance_id)
+        scope = index_scope(worker.namespace, worker.worker_instance_id)
         held = await store.count_index(indexes.WORKER_LEASES, scope) if args.count_leases else None
         info = project(
             WorkerInfo,

@@ -68,7 +68,7 @@ class LiveResponse(Response):
         self._first = first
         self._error_fields = {"type": "error"} if is_typed else {}
         self._service = request.service
-        self._tenant = request.slot.tenant
+        self._tenant = request.permit.tenant
         self._grant = request.grant
         self._sent_cursor = ""
         """The cursor after the last message that was sent to the client. The source may have read further."""

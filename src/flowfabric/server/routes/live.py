@@ -139,6 +139,6 @@ async def live_response(
     source = source_from(cursor)
     first = await source.poll(0)
     request.service.require_open()
-    request.service.live_streams.require(request.slot.tenant)
-    request.slot.wait()
+    request.service.live_streams.require(request.permit.tenant)
+    request.permit.wait()
     return LiveResponse(source, first, request, is_typed=is_typed)

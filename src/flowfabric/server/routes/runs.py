@@ -113,8 +113,7 @@ class GraphDocument(FlowDocument, forbid_unknown_fields=True, kw_only=True):
 async def submit_run(request: ApiRequest) -> Response:
     """Submit a run, and optionally wait for it to end."""
     command = await _creation(request, await request.document(RunDocument))
-    # Reserve a slot for a waiting request before submitting the run, so that nothing is submitted if no such
-    # slot is free.
+    # Take a waiting request's permit first, so that nothing is submitted if no such permit is free.
     _prepare_wait(request)
     outcome = await request.execute(command)
     duplicate = isinstance(outcome, ExecutionDuplicate)
@@ -274,12 +273,12 @@ async def wait_for_run(request: ApiRequest, execution_id: str, *, with_input: bo
 
 
 def _prepare_wait(request: ApiRequest) -> int:
-    """Return the ``wait_ms`` query parameter. Unless it is zero, reserve a slot for a waiting request.
+    """Return the ``wait_ms`` query parameter. Unless it is zero, take a permit for a waiting request.
 
     Raises:
         Refused: ``wait_ms`` is invalid, or the limit on waiting requests has been reached.
     """
     wait_ms = request.query_number("wait_ms", 0, WAIT_MS_MAX)
     if wait_ms:
-        request.slot.wait()
+        request.permit.wait()
     return wait_ms

@@ -79,7 +79,7 @@ async def read_stream(request: ApiRequest) -> Response:
         to_id=cursor_of(request, "to", "end"),
         count_limit=limit_of(request, 100),
     )
-    with request.service.stream_permit(request.slot.tenant):
+    with request.service.stream_permit(request.permit.tenant):
         return _frames_response(request, await request.execute(command))
 
 
@@ -106,7 +106,7 @@ async def tail_stream(request: ApiRequest) -> Response:
         block_ms=block_ms,
         count_limit=limit_of(request, 50),
     )
-    with request.service.stream_permit(request.slot.tenant):
+    with request.service.stream_permit(request.permit.tenant):
         return _frames_response(request, await request.wait_for(request.execute(command)))
 
 

@@ -17,7 +17,7 @@ from starlette.routing import Router
 from flowfabric.contracts.reads import ServerTimeArgs
 from flowfabric.server.auth import ANYONE, NOBODY
 from flowfabric.server.problems import refused
-from flowfabric.server.request import GRANT, NO_STORE, SLOT
+from flowfabric.server.request import GRANT, NO_STORE, PERMIT
 from flowfabric.server.telemetry import TEMPLATE
 from flowfabric.server.ui.assets import serve_asset
 from flowfabric.server.ui.request import PageRequest
@@ -93,7 +93,7 @@ async def _admit(request: PageRequest) -> Response:
         if request.route.path == "/ui/" and not principal.may(roles):
             return RedirectResponse(request.url("inbox"), 303)
         principal.require(roles)
-        http.scope[SLOT] = request.service.slot_for(principal)
+        http.scope[PERMIT] = request.service.permit_for(principal)
         request.now = (await request.engine.execute(ServerTimeArgs())).now_ms
     if http.method == "POST":
         await request.read_form()

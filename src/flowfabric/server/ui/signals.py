@@ -9,7 +9,7 @@ from flowfabric.contracts.runs import ReadRunArgs
 from flowfabric.contracts.signals import SendSignalArgs
 from flowfabric.core.records import Dedup, Execution, Waitpoint
 from flowfabric.core.rules.shared.mailbox import mailbox_identity
-from flowfabric.core.rules.suspensions.payloads import sender_key_scope
+from flowfabric.core.rules.suspensions.payloads import sender_dedup_scope
 from flowfabric.core.state import is_terminal
 from flowfabric.engine.ids import new_signal_id
 from flowfabric.engine.operations.lists import load_all, load_one
@@ -62,7 +62,7 @@ async def signal(request: PageRequest) -> Dialog:
     async def act(_: str) -> Response:
         # A form that is sent again may no longer fit, because its first copy has ended the wait that had the
         # schema. So its key is looked up before its fields are read.
-        scope = sender_key_scope(mailbox_identity(execution.execution_id, execution.journal_generation))
+        scope = sender_dedup_scope(mailbox_identity(execution.execution_id, execution.journal_generation))
         if request.form_key and await load_one(request.engine.store, Dedup, f"{scope}/{request.form_key}"):
             return request.go_back(FlashMessage(f"This form has already sent the signal {name}."), address)
         if is_terminal(execution):

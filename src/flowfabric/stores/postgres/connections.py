@@ -59,7 +59,7 @@ class Connections:
         self._size = 0
         """The number of connections in the pool, including connections still being opened."""
         self._returned = asyncio.Event()
-        self._slots: asyncio.Semaphore | None = None
+        self._permits: asyncio.Semaphore | None = None
         self._dropping: set[asyncio.Task[None]] = set()
         self._login_error: BaseException | None = None
         """The error of the last failed login.
@@ -74,14 +74,14 @@ class Connections:
         Raises:
             StoreError: the server is unreachable or rejects the connection.
         """
-        self._slots = asyncio.Semaphore(self.settings.connections_max)
+        self._permits = asyncio.Semaphore(self.settings.connections_max)
         self._returned, self._login_error = asyncio.Event(), None
         async with self.use():
             pass
 
     async def close(self) -> None:
         """Close the idle connections now. Connections that are in use are closed when they are returned."""
-        self._slots = None
+        self._permits = None
         self._drop_idle()
         await asyncio.gather(*self._dropping)
 
@@ -95,23 +95,23 @@ class Connections:
     @asynccontextmanager
     async def use(self) -> AsyncIterator[Any]:
         """Provide a connection for an ``async with`` block, translating driver errors to ``StoreError``."""
-        slots = self._slots
-        if slots is None:
+        permits = self._permits
+        if permits is None:
             raise errors.StoreUnreachable(
                 f"the store {self.settings.label} is not open. Open it before using it."
             )
         try:
-            await self._wait_for(slots)
+            await self._wait_for(permits)
             try:
-                async with self._acquired(slots) as connection:
+                async with self._acquired(permits) as connection:
                     yield connection
             finally:
-                slots.release()
+                permits.release()
         except DRIVER_ERRORS as error:
             raise store_error(error, self.settings.label) from error
 
     @asynccontextmanager
-    async def _acquired(self, slots: asyncio.Semaphore) -> AsyncIterator[Any]:
+    async def _acquired(self, permits: asyncio.Semaphore) -> AsyncIterator[Any]:
         connection = await self._acquire()
         reusable = False
         try:
@@ -126,7 +126,7 @@ class Connections:
             reusable = True
             raise
         finally:
-            self._release(connection, keep=reusable and slots is self._slots)
+            self._release(connection, keep=reusable and permits is self._permits)
             self._returned.set()
 
     async def fetch(self, sql: str, *values: Any) -> list[Any]:
@@ -135,12 +135,12 @@ class Connections:
             rows: list[Any] = await connection.fetch(sql, *values)
         return rows
 
-    async def _wait_for(self, slots: asyncio.Semaphore) -> None:
-        if not slots.locked():
-            await slots.acquire()
+    async def _wait_for(self, permits: asyncio.Semaphore) -> None:
+        if not permits.locked():
+            await permits.acquire()
             return
         async with asyncio.timeout(self.settings.timeout_ms / 1_000):
-            await slots.acquire()
+            await permits.acquire()
 
     async def _acquire(self) -> Any:
         """Return the most recently used idle connection.

@@ -15,7 +15,7 @@ from flowfabric.core.records import (
 )
 from flowfabric.stores.base import (
     BEFORE_ALL_ROWS,
-    RESERVED_MS,
+    ROWS_RESERVED_MS,
     SMALL_BYTES_MAX,
     Commit,
     Loaded,
@@ -295,7 +295,7 @@ def listed_keys(prefix: Key, rows: Sequence[Any]) -> list[Key]:
 def take_values(takes: list[Take]) -> list[Any]:
     """Return the parameter values for the ``take`` statement, which reads the first rows of queues."""
     requests = [
-        (scope, *(after or BEFORE_ALL_ROWS), limit, records, taker, reserves * RESERVED_MS)
+        (scope, *(after or BEFORE_ALL_ROWS), limit, records, taker, reserves * ROWS_RESERVED_MS)
         for scope, after, limit, records, taker, reserves in takes
     ]
     return [values_as_text(requests), SMALL_BYTES_MAX]

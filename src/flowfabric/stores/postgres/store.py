@@ -126,7 +126,7 @@ class PostgresStore(PackedLog):
         self._connections = Connections(self.settings)
         self._merged_reads: MergedReads | None = None
         self._changes: ChangeListener | None = None
-        self._commit_slots = asyncio.Semaphore(COMMITS_AT_ONCE)
+        self._commit_permits = asyncio.Semaphore(COMMITS_AT_ONCE)
         self._pending = PendingCommits(self._connections, self._statements)
         self._suspects = Suspects()
         self._opening = False
@@ -157,7 +157,7 @@ class PostgresStore(PackedLog):
         self._statements = Statements(quoted(self.settings.schema), is_format_3=self._is_format_3)
         await self._require_no_clock_offset()
         # Locks and semaphores are bound to one event loop, and the store may be reopened on another.
-        self._commit_slots = asyncio.Semaphore(COMMITS_AT_ONCE)
+        self._commit_permits = asyncio.Semaphore(COMMITS_AT_ONCE)
         self._pending = PendingCommits(self._connections, self._statements)
         changes = ChangeListener(self._connections, self._last_commit)
         await changes.open()
@@ -362,7 +362,7 @@ class PostgresStore(PackedLog):
         values = records.commit_values(
             commit, self.clock, timeout_ms, notify, suspects=self._suspects.current()
         )
-        async with self._commit_slots:
+        async with self._commit_permits:
             (row,) = await self._commit_with_retry(values)
         conflicts, held, mark_ms, offset_ms, clock_ms, version, has_notified = row
         if notify is not None and not has_notified:

@@ -7,7 +7,14 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from flowfabric.core.records import Execution, Payload
-from flowfabric.stores.base import BEFORE_ALL_ROWS, RESERVED_MS, SMALL_BYTES_MAX, Take, Taken, readable_rows
+from flowfabric.stores.base import (
+    BEFORE_ALL_ROWS,
+    ROWS_RESERVED_MS,
+    SMALL_BYTES_MAX,
+    Take,
+    Taken,
+    readable_rows,
+)
 from flowfabric.stores.clock import host_clock_ms
 from flowfabric.stores.keys import SEPARATOR, stored_name
 
@@ -34,11 +41,11 @@ def read_rows(connection: Connection, take: Take) -> Taken:
     rows = connection.rows(_ROWS, (*parameters, *(take.after or BEFORE_ALL_ROWS), take.limit))
     if take.reserves and len(rows) == take.limit:
         connection.run(
-            "DELETE FROM ff_reservation WHERE ends_at NOT BETWEEN ? AND ?", (now, now + RESERVED_MS)
+            "DELETE FROM ff_reservation WHERE ends_at NOT BETWEEN ? AND ?", (now, now + ROWS_RESERVED_MS)
         )
         connection.run(
             "REPLACE INTO ff_reservation VALUES (?, ?, ?, ?, ?, ?, ?)",
-            (take.scope, take.taker, now + RESERVED_MS, *rows[0], *rows[-1]),
+            (take.scope, take.taker, now + ROWS_RESERVED_MS, *rows[0], *rows[-1]),
         )
     return Taken(rows, [], len(connection.rows(_OF_OTHERS, parameters)))
 

@@ -85,7 +85,7 @@ class Keys:
         """Return the key of the sorted set that holds all rows of an index."""
         return self._index + index
 
-    def reservations(self, scope: str) -> str:
+    def row_reservations(self, scope: str) -> str:
         """Return the key under which a queue's reservations are stored, as a string that expires."""
         return f"{self.tag}reserved:{scope}"
 

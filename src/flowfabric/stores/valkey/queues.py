@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from flowfabric import errors
 from flowfabric.core.indexes import ELIGIBLE
 from flowfabric.core.records import Execution, Key, Payload, Record, key_for
-from flowfabric.stores.base import RESERVED_MS, SMALL_BYTES_MAX, RecordStore, Take, Taken
+from flowfabric.stores.base import ROWS_RESERVED_MS, SMALL_BYTES_MAX, RecordStore, Take, Taken
 from flowfabric.stores.valkey.keys import row_member, row_of, row_range
 from flowfabric.stores.valkey.library import library
 from flowfabric.stores.valkey.records import loaded_row
@@ -100,8 +100,8 @@ def take_call(shard: Keys, take: Take) -> Command:
     rows = row_range(take.scope, take.after, None, descending=False)
     verb, function = ("FCALL", "take_and_reserve") if take.reserves else ("FCALL_RO", "take")
     return (
-        *(verb, library().function(function), 2, shard.index(ELIGIBLE), shard.reservations(take.scope)),
-        *(rows.start, rows.end, take.limit, take.taker, RESERVED_MS if take.reserves else 0),
+        *(verb, library().function(function), 2, shard.index(ELIGIBLE), shard.row_reservations(take.scope)),
+        *(rows.start, rows.end, take.limit, take.taker, ROWS_RESERVED_MS if take.reserves else 0),
         *(take.records, len(row_member(take.scope, 0, "")) + 1),
         *(shard.record(key_for(Execution, "")), shard.record(key_for(Payload, "")), SMALL_BYTES_MAX),
     )

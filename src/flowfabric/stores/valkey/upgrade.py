@@ -12,7 +12,7 @@ import logging
 from typing import TYPE_CHECKING, Final
 
 from flowfabric.core.events import Family
-from flowfabric.core.indexes import DUE_EXECUTION, FLOW_RETENTION, FLOW_SCOPE, RETENTION
+from flowfabric.core.indexes import DUE_EXECUTION, FLOW_RETENTION, FLOW_RETENTION_SCOPE, RETENTION
 from flowfabric.stores.log import topics_of, unpack
 from flowfabric.stores.valkey.keys import FORMAT_3_STATE, row_member, scope_range
 from flowfabric.stores.valkey.records import Argument, encode, entry_number
@@ -90,7 +90,7 @@ async def _move_rows(client: Client, shard: Keys) -> None:
     retention rows of flows move to an index of their own.
     """
     moves = [(index, "", DUE_EXECUTION) for index in FORMAT_1_TIMERS] + [
-        (RETENTION, FLOW_SCOPE, FLOW_RETENTION)
+        (RETENTION, FLOW_RETENTION_SCOPE, FLOW_RETENTION)
     ]
     moved = f"{shard.tag}moved"
     for source, scope, target in moves:

@@ -55,7 +55,7 @@ class DatabaseStep:
         Raises:
             InvalidInput: the code is not in a step, or the step has used its key already.
         """
-        tries = [scope for scope in self._runtime.journal.branch().scopes if isinstance(scope, Try)]
+        tries = [scope for scope in self._runtime.journal.branch().cancel_scopes if isinstance(scope, Try)]
         if not tries:
             raise InvalidInput(
                 'A function of once(...) must run as a step: task.step("name", once(...), arguments).',

@@ -121,7 +121,7 @@ async def roll_back(runtime: Runtime, handler: Callable[[], Any], *, is_async: b
     journal.guard.require_compensations(unreached if compensations.unstored else missing)
     if compensations.unstored and not unreached:
         await _register(runtime, journal.root_log)
-    journal.root.scopes += (compensations.undoing,)
+    journal.root.cancel_scopes += (compensations.undoing,)
     failed: list[tuple[str, Exception]] = []
     for journal_key, (name, _, options, call) in sorted(
         compensations.found.items(), key=lambda item: -item[1].number

@@ -78,7 +78,7 @@ async def run_step(
     returns = Any if is_compensation else return_type(function)
     fingerprint, is_mutable = fingerprint_of(journal_key[0], function)
 
-    # Leaving this block waits for the step's turn in the event order, and then delivers the result or
+    # Leaving this block waits for the step's place in the event order, and then delivers the result or
     # exception to the handler. If `call` was passed in, `as call` rebinds it to the same object.
     async with call or journal.call(journal_key) as call:  # noqa: PLR1704
         # Look up
@@ -259,7 +259,7 @@ class Tries:
         """
         branch = Branch(self._journal.run, step_path(*self._journal_key), self._call.task, self._call.branch)
         branch.gate, branch.is_in_step = gate, True
-        branch.scopes += (self._try,)
+        branch.cancel_scopes += (self._try,)
         in_branch, in_call = active_branch.set(branch), current_call.set(None)
         if invoke is not None and self._journal.tracing is not None:
             function = self._journal.tracing.for_thread(function)

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from flowfabric.contracts.journal import CompensationState
 from flowfabric.core.roles import JournalKey
 from flowfabric.reruns.awaits import Join
-from flowfabric.reruns.branches import CancelScope, Member, current_scopes
+from flowfabric.reruns.branches import CancelScope, Member, current_cancel_scopes
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable
@@ -64,7 +64,7 @@ class Compensations:
 
         Return None if the current code is not part of such a re-run. The re-run may not start any new call.
         """
-        return None if self.replay is None or self.undoing in current_scopes() else self.replay
+        return None if self.replay is None or self.undoing in current_cancel_scopes() else self.replay
 
 
 async def park(replay: Member) -> None:

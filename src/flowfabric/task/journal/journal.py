@@ -130,7 +130,7 @@ class Journal(Entries):
         assert gate is not None
         if isinstance(gate.log, GateLog):
             return gate.log
-        tries = [scope for scope in branch.scopes if isinstance(scope, Try)]
+        tries = [scope for scope in branch.cancel_scopes if isinstance(scope, Try)]
         self.logs[gate] = GateLog(
             self,
             gate,
@@ -158,7 +158,7 @@ class Journal(Entries):
         """
         branch = self.branch()
         if branch.is_in_step and any(
-            isinstance(scope, Try) and scope.in_transaction for scope in branch.scopes
+            isinstance(scope, Try) and scope.in_transaction for scope in branch.cancel_scopes
         ):
             raise errors.InvalidInput(
                 f"{name!r} was called inside the transaction of once(...), which may still roll back and "
@@ -182,7 +182,7 @@ class Journal(Entries):
         if not is_in_order:
             self._used_once.add(stored)
         self.ordinals[stored] = ordinal + 1
-        for scope in branch.scopes:
+        for scope in branch.cancel_scopes:
             if isinstance(scope, Try):
                 scope.names.add(stored)
         return stored, ordinal
@@ -242,7 +242,8 @@ class Journal(Entries):
             await log.gate.begin(call.gated, is_wait=is_wait)
         replay = self.compensations.replaying()
         if replay or (
-            branch.scopes and any(isinstance(scope, Member) and scope.has_lost for scope in branch.scopes)
+            branch.cancel_scopes
+            and any(isinstance(scope, Member) and scope.has_lost for scope in branch.cancel_scopes)
         ):
             if log is not None:
                 log.gate.stop_looking(call.gated)
@@ -266,7 +267,7 @@ class Journal(Entries):
     def require_unstopped(self, branch: Branch) -> None:
         """Raise if the lease is gone or the branch was stopped, for example because it lost a race."""
         self.leased.lease.require_write()
-        if branch.scopes and branch.is_stopped:
+        if branch.cancel_scopes and branch.is_stopped:
             raise asyncio.CancelledError
 
     async def save(self, log: GateLog | None) -> None:

@@ -14,11 +14,11 @@ import msgspec
 
 from flowfabric.codec import Undecodable, Unencodable, decode_result, encode_result, require_size
 from flowfabric.codec.type_hints import (
-    Scope,
+    VisibleNames,
     annotations_of,
-    function_scope,
     globals_of,
     model_variables,
+    names_in_function,
     parts_of,
     resolve,
     signature_of,
@@ -150,7 +150,7 @@ def _resolved(annotation: Any, function: Any) -> tuple[Any, bool]:
         cached = None if getattr(written, "__type_params__", None) else _in_module(annotation, module)
     except TypeError:  # an annotation may be unhashable
         cached = None
-    return cached or _result_type(annotation, function_scope(function, may_import=False))
+    return cached or _result_type(annotation, names_in_function(function, may_import=False))
 
 
 @functools.lru_cache(1_024)
@@ -160,13 +160,13 @@ def _in_module(annotation: Any, module: str) -> tuple[Any, bool] | None:
     The result is cached, because steps run often and resolving is slow.
     """
     try:
-        return _result_type(annotation, Scope(globals_of(module)))
+        return _result_type(annotation, VisibleNames(globals_of(module)))
     except NameError:
         return None
 
 
-def _result_type(annotation: Any, scope: Scope) -> tuple[Any, bool]:
-    hint = _awaited(without_metadata(resolve(annotation, scope)))
+def _result_type(annotation: Any, visible: VisibleNames) -> tuple[Any, bool]:
+    hint = _awaited(without_metadata(resolve(annotation, visible)))
     parts = parts_of(hint)
     return hint, any(
         isinstance(part, TypeVar) or part is typing.Self or model_variables(part) for part in parts

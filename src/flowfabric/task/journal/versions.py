@@ -350,7 +350,7 @@ def _is_in_winner(branch: Branch, *, is_wait: bool) -> bool:
     An asyncio task that the winner leaves running may make new calls. Its steps start after the winner has
     returned, but its waits can start earlier, so only the winner's own waits count.
     """
-    scopes = branch.scopes
+    scopes = branch.cancel_scopes
     if is_wait:
         scopes = scopes[-1:] if branch.is_member else ()
     return any(isinstance(scope, Member) and scope.has_won for scope in scopes)

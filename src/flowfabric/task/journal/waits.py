@@ -37,7 +37,7 @@ from flowfabric.core.topics import children_topic, ended_topic, execution_topic
 from flowfabric.engine.ids import new_suspension_id
 from flowfabric.engine.notifications.topics import FOREIGN
 from flowfabric.reruns.awaits import Join, State
-from flowfabric.reruns.branches import Member, Try, current_scopes
+from flowfabric.reruns.branches import Member, Try, current_cancel_scopes
 from flowfabric.reruns.calls import ENGINE, SLEEP, Timer, current_call
 from flowfabric.reruns.interrupts import ExecutionSuspendedInterrupt, Interrupt
 from flowfabric.task.journal.journal import JournalCall, waits_label
@@ -145,7 +145,7 @@ def enclosing_groups() -> tuple[str, ...]:
     """Return the labels of the enclosing groups and steps. A waitpoint closes when any of them ends."""
     return tuple(
         scope.group if isinstance(scope, Member) else waits_label(scope.journal_key)
-        for scope in current_scopes()
+        for scope in current_cancel_scopes()
         if isinstance(scope, (Member, Try))
     )[-BRANCH_WAITS_MAX + 1 :]
 

@@ -12,7 +12,7 @@ The state is a ``Phase`` and a ``Stop`` reason, and only the methods of ``Lease`
 | ``SUSPENDED``, ``LOST``, ``ENDED`` | no | no | nothing |
 
 ``require_call`` answers the first question, and ``require_write`` the second. The lease is the only authority
-that refuses a call for good. An admitted call may still wait: for its turn at the gate, for a budget, for
+that refuses a call for good. An admitted call may still wait: for the gate, for a budget, for
 the worker's slot, or for the cancellation of a branch that may only repeat recorded calls.
 
 A handler is never stopped by the local clock alone: a lease that may have expired is renewed before new work.

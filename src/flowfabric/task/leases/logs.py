@@ -75,7 +75,7 @@ class LogBuffer:
     def add(self, record: logging.LogRecord, branch: Branch | None, step: str | None = None) -> None:
         """Add a record that a branch has logged, or that the given step has logged in another process."""
         if branch is not None and branch.is_in_step:
-            own_try = next(scope for scope in reversed(branch.scopes) if isinstance(scope, Try))
+            own_try = next(scope for scope in reversed(branch.cancel_scopes) if isinstance(scope, Try))
             if own_try.has_returned:
                 return  # A task that outlives its step, such as a pool's, may be working for other runs.
             step = own_try.journal_key[0]

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from flowfabric.core.events import Event, Family
-from flowfabric.core.records import Payload, Record, Reservation, StreamMeta, key_for
+from flowfabric.core.records import KeyReservation, Payload, Record, StreamMeta, key_for
 from flowfabric.core.work import Frame, Trim
 from flowfabric.stores.base import Change, Commit, Conflict, key_order
 from flowfabric.testing.conformance.base import StoreSuite
@@ -172,7 +172,7 @@ class RecordPromises(StoreSuite):
         assert await loaded(store, payload().key) == payload(data=data)
 
     async def test_text_of_every_script_survives_in_keys_and_values(self, store: ClockedStore) -> None:
-        record = Reservation(
+        record = KeyReservation(
             partition_tag="{fp:3}",
             namespace="Zürich/東京",
             idempotency_key="a/b {c}:%_\U0001f600'\"\\",

@@ -62,12 +62,12 @@ class Side:
         self.bed = EngineHarness(self.store, namespace=NAMESPACE)
 
     def use_shares(self, step_number: int) -> None:
-        """Choose the slot for a step, and whether the step splits records.
+        """Choose the share for a step, and whether the step splits records.
 
         Only the step's number counts, because two stores may need different numbers of commits.
         """
         escrow = self.bed.engine.cache.escrow = ForcedEscrow(rotates=False)
-        escrow.slot = step_number
+        escrow.share_number = step_number
         if step_number % UNSPLIT_EVERY_STEPS == 0:
             escrow.contended = ()
 

@@ -58,14 +58,14 @@ JUMPS_MAX: Final = 20_000
 
 The limit is needed because a handler may sleep in an endless loop.
 """
-QUIET_TURNS: Final = 12
+QUIET_ITERATIONS: Final = 12
 """The number of consecutive idle event loop iterations after which the simulation is considered idle.
 
 By then, every task that was woken has had time to make its next engine call.
 """
-BUSY_TURNS: Final = 100
+BUSY_ITERATIONS: Final = 100
 POLL_S: Final = 0.001
-"""The interval, in seconds, at which a condition is polled after ``BUSY_TURNS`` event loop iterations."""
+"""The interval, in seconds, at which a condition is polled after ``BUSY_ITERATIONS`` of the event loop."""
 CHORES_S: Final = 0.05
 """The interval, in real seconds, at which leases are renewed and due work is run in the background.
 
@@ -326,7 +326,7 @@ class Simulation:
         self._kinds = set(app.handlers)
         self._worker = started = SimulatedWorker(worker, self._context.copy())
         await started.registered.wait()
-        await self._until(lambda: bool(worker.leases) or not self._is_calling(started), QUIET_TURNS)
+        await self._until(lambda: bool(worker.leases) or not self._is_calling(started), QUIET_ITERATIONS)
 
     async def _stop_worker(self) -> None:
         if self._kinds is not None:
@@ -382,7 +382,7 @@ class Simulation:
         await self._refresh_handlers()
         has_polled = False
         while True:
-            await self._until(self._is_idle, QUIET_TURNS)
+            await self._until(self._is_idle, QUIET_ITERATIONS)
             moves = self._activity.moves
             if await self._do_chores():
                 continue
@@ -392,7 +392,7 @@ class Simulation:
                 has_polled, lanes = True, self._worker.worker.options.lanes
                 self.engine.notifier.publish(claimable_topic(self._app.namespace, lane) for lane in lanes)
                 self.engine.notifier.publish(map(execution_topic, self._running()))
-            await self._until(self._is_idle, QUIET_TURNS)
+            await self._until(self._is_idle, QUIET_ITERATIONS)
             if moves == self._activity.moves:
                 return
 
@@ -409,15 +409,15 @@ class Simulation:
             or self._activity.is_looking(worker)
         )
 
-    async def _until(self, condition: Callable[[], bool], turns: int = 1) -> None:
-        """Wait until a condition has held for ``turns`` consecutive iterations of the event loop."""
+    async def _until(self, condition: Callable[[], bool], iterations: int = 1) -> None:
+        """Wait until a condition has held for ``iterations`` consecutive iterations of the event loop."""
         held, busy = 0, itertools.count()
         while True:
             self._raise_failures()
             held = held + 1 if condition() else 0
-            if held >= turns:
+            if held >= iterations:
                 return
-            await asyncio.sleep(0 if held or next(busy) < BUSY_TURNS else POLL_S)
+            await asyncio.sleep(0 if held or next(busy) < BUSY_ITERATIONS else POLL_S)
 
     async def _do_chores(self) -> bool:
         """Renew leases, deliver answers and run due duties. Return whether that changed anything."""

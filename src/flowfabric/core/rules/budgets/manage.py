@@ -166,7 +166,7 @@ def open_or_close(work: Work, budget: Budget, usage: BudgetUsage) -> None:
     elif budget.closed_at is not None or budget.largest_wanted:
         budget.closed_at, budget.closed_dimension = None, ""
         budget.waking_at = work.now
-        budget.turn += 1
+        budget.wake_count += 1
 
 
 def close_budget(work: Work, budget: Budget, dimension: str) -> None:

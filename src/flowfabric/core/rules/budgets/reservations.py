@@ -272,7 +272,7 @@ def _wake_refused(work: Work, budget: Budget, usage: BudgetUsage) -> None:
     ):
         budget = work.edit(budget)
         budget.waking_at = work.now
-        budget.turn += 1
+        budget.wake_count += 1
 
 
 def _change_usage(

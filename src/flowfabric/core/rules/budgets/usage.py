@@ -293,7 +293,7 @@ def _cancel_attached(work: Work, budget: Budget) -> None:
     if budget.on_hard_limit is OnHardLimit.CANCEL:
         breached = work.edit(budget)
         breached.cancelling_at = work.now
-        breached.turn += 1
+        breached.wake_count += 1
 
 
 def _hard_breach(report: Report, usage: Deltas, dimension: str) -> UsageHardBreach:

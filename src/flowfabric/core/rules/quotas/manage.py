@@ -428,7 +428,7 @@ def _mark_waiting(work: Work, quota: QuotaPolicy, frees_at: int | None) -> None:
         return
     quota = work.edit(quota)
     quota.waiting = True
-    quota.turn += 1
+    quota.wake_count += 1
     if sooner:
         quota.waking_at = frees_at
 
@@ -460,7 +460,7 @@ def _remove_admission(work: Work, quota: QuotaPolicy, admission: Admission) -> N
     quota.revision += 1
     if quota.waiting:
         quota.waking_at = work.now
-        quota.turn += 1
+        quota.wake_count += 1
     _split_quota(work, quota)
 
 
@@ -552,5 +552,5 @@ def correct_quota_counter(work: Work, args: CorrectQuotaCounterArgs) -> Settled:
     quota.active = args.active
     quota.revision += 1
     quota.waking_at = work.now
-    quota.turn += 1
+    quota.wake_count += 1
     return Settled(action="corrected")

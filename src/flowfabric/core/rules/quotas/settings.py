@@ -260,7 +260,7 @@ def _set_limits(work: Work, quota: QuotaPolicy, window_ms: int, requests: int, c
     quota.excess = max(0, quota.active - concurrent) if concurrent else 0
     if quota.waiting:
         quota.waking_at = work.now
-        quota.turn += 1
+        quota.wake_count += 1
 
 
 def _log(work: Work, quota: QuotaPolicy, act: str, /, **details: Any) -> None:

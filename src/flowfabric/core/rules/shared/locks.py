@@ -41,7 +41,7 @@ def request_again(work: Work, execution: Execution, *, keep_journal: bool) -> No
     assert use is not None
     execution.lock = LockUse(
         name=use.name,
-        turn=max(work.now, use.turn + 1),
+        request_number=max(work.now, use.request_number + 1),
         is_handler_lock=use.is_handler_lock,
         revision=use.revision if keep_journal and execution.version else None,
         stopping=use.stopping,

@@ -78,8 +78,10 @@ def share_with_room(work: Work, owner: Owner, deltas: Counts) -> EscrowShare | N
     sharing = owner.sharing
     if sharing is None or sharing.is_frozen or not deltas.keys() <= sharing.allowance.keys():
         return None
-    slot = work.escrow.slot % sharing.shares
-    share = work.read(EscrowShare, share_identity(owner.key, slot)) or EscrowShare(owner=owner.key, slot=slot)
+    number = work.escrow.share_number % sharing.shares
+    share = work.read(EscrowShare, share_identity(owner.key, number)) or EscrowShare(
+        owner=owner.key, number=number
+    )
     fits = all(share.counts.get(name, 0) + delta <= sharing.allowance[name] for name, delta in deltas.items())
     return share if fits else None
 
@@ -98,7 +100,7 @@ def shares_of(work: Work, owner: Owner) -> list[EscrowShare]:
     if owner.sharing is None:
         return []
     shares = work.read_all(
-        EscrowShare, [share_identity(owner.key, slot) for slot in range(owner.sharing.shares)]
+        EscrowShare, [share_identity(owner.key, number) for number in range(owner.sharing.shares)]
     )
     return [share for share in shares if share is not None]
 

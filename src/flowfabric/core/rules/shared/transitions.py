@@ -525,7 +525,7 @@ def end_execution(
     execution.outcome = outcome
     execution.blockers = ()
     execution.pause_reason = execution.grant = execution.suspension_id = execution.waitpoint_id = None
-    execution.held_back = False
+    execution.lacks_headroom = False
     execution.suspended_reason = BlockingReason.NONE
     execution.failure_reason = failure_reason
     execution.failure_category = failure_category

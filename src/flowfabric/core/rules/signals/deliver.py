@@ -69,7 +69,7 @@ from flowfabric.core.rules.shared.mailbox_pages import append_signal, count_by_n
 from flowfabric.core.rules.shared.operator_log import log_action
 from flowfabric.core.rules.shared.transitions import publish
 from flowfabric.core.rules.signals.approvals import count_vote, record_decision, require_valid_answer
-from flowfabric.core.rules.suspensions.payloads import require_valid_payload, sender_key_scope
+from flowfabric.core.rules.suspensions.payloads import require_valid_payload, sender_dedup_scope
 from flowfabric.core.rules.suspensions.resume import (
     RESUMED,
     active_waitpoints,
@@ -132,13 +132,13 @@ def _signal_keys(args: DeliverSignalArgs | BufferSignalArgs) -> tuple[Key, ...]:
     return (
         key_for(Keyring, KEYRING_ID),
         key_for(Waitpoint, identity),
-        *(key_for(Dedup, f"{sender_key_scope(identity)}/{dedup_key}") for dedup_key in dedup_keys),
+        *(key_for(Dedup, f"{sender_dedup_scope(identity)}/{dedup_key}") for dedup_key in dedup_keys),
     )
 
 
 def _signal_id_key(args: DeliverSignalArgs | BufferSignalArgs | SendSignalArgs) -> tuple[Key, ...]:
     """Return the key of the deduplication record for the signal's id. That record rarely exists yet."""
-    return (key_for(Dedup, f"{_id_scope(args.execution_id)}/{args.signal_id}"),)
+    return (key_for(Dedup, f"{_id_dedup_scope(args.execution_id)}/{args.signal_id}"),)
 
 
 @rule(DeliverSignalArgs, reads=_signal_keys, creates=_signal_id_key)
@@ -181,7 +181,7 @@ def _send_keys(args: SendSignalArgs) -> tuple[Key, ...]:
     keys = key_for(Suspension, wait), key_for(Waitpoint, wait)
     if not args.idempotency_key:
         return keys
-    scope = sender_key_scope(mailbox_identity(args.execution_id, 0))
+    scope = sender_dedup_scope(mailbox_identity(args.execution_id, 0))
     return *keys, key_for(Dedup, f"{scope}/{args.idempotency_key}")
 
 
@@ -396,11 +396,11 @@ def receive(
 
 def received_before(work: Work, execution_id: str, key_holder: str, incoming: Incoming) -> SignalId | None:
     """Return the id of an earlier signal with the same id or idempotency key, or None."""
-    if recall(work, _id_scope(execution_id), incoming.signal_id) is not None:
+    if recall(work, _id_dedup_scope(execution_id), incoming.signal_id) is not None:
         return incoming.signal_id
     if not incoming.idempotency_key:
         return None
-    value = recall(work, sender_key_scope(key_holder), incoming.idempotency_key, _content_digest(incoming))
+    value = recall(work, sender_dedup_scope(key_holder), incoming.idempotency_key, _content_digest(incoming))
     return None if value is None else value.decode()
 
 
@@ -426,9 +426,9 @@ def _accept(
         effect = _evaluate_or_buffer(work, execution, waitpoint, _as_buffered(sequence, incoming))
     record_signal(work, execution, waitpoint, incoming, sequence=sequence, effect=effect)
     received_id = incoming.signal_id.encode()
-    remember(work, _id_scope(execution.execution_id), incoming.signal_id, received_id, None)
+    remember(work, _id_dedup_scope(execution.execution_id), incoming.signal_id, received_id, None)
     if incoming.idempotency_key:
-        scope, digest = sender_key_scope(key_holder), _content_digest(incoming)
+        scope, digest = sender_dedup_scope(key_holder), _content_digest(incoming)
         remember(work, scope, incoming.idempotency_key, received_id, incoming.dedup_ttl_ms, digest=digest)
     if effect is SignalEffect.RESUME_CONDITION_SATISFIED:
         if is_approval(waitpoint):
@@ -447,7 +447,7 @@ def _accept(
     return SignalAccepted(signal_id=incoming.signal_id, effect=effect)
 
 
-def _id_scope(execution_id: str) -> str:
+def _id_dedup_scope(execution_id: str) -> str:
     return f"{execution_id}/signal"
 
 

@@ -63,7 +63,7 @@ def put_aside(work: Work, execution: Execution, signal: Signal, reason: str) -> 
         f"{execution.execution_id}/{signal.waitpoint_id}",
     )
     for holder in holders if signal.idempotency_key else ():
-        key = work.read(Dedup, f"{sender_key_scope(holder)}/{signal.idempotency_key}")
+        key = work.read(Dedup, f"{sender_dedup_scope(holder)}/{signal.idempotency_key}")
         if key is not None and key.value.decode() == signal.signal_id:
             work.remove(key)
     publish(
@@ -78,6 +78,6 @@ def put_aside(work: Work, execution: Execution, signal: Signal, reason: str) -> 
     )
 
 
-def sender_key_scope(holder: str) -> str:
+def sender_dedup_scope(holder: str) -> str:
     """Return the scope in which the idempotency keys of signals sent to a waitpoint or mailbox are unique."""
     return f"{holder}/signal_key"

@@ -590,14 +590,14 @@ def read_room(draw: Draw) -> ReadRoomArgs:
 
 @generator(SettleBudgetHeadroomArgs)
 def settle_budget_headroom(draw: Draw) -> SettleBudgetHeadroomArgs:
-    """Mark a budget's waiting executions as processed, but with an outdated value of ``turn``.
+    """Mark a budget's waiting executions as processed, but with an outdated value of ``wake_count``.
 
-    ``turn`` counts how often these executions have needed processing. Sending its current value would make
-    the engine lose track of executions that are still waiting.
+    ``wake_count`` counts how often these executions have needed processing. Sending its current value would
+    make the engine lose track of executions that are still waiting.
     """
     budget = budget_of(draw)
     return SettleBudgetHeadroomArgs(
-        budget_identity=budget.identity, turn=budget.turn - 1, woken=True, cancelled=True
+        budget_identity=budget.identity, wake_count=budget.wake_count - 1, woken=True, cancelled=True
     )
 
 
@@ -605,11 +605,11 @@ def settle_budget_headroom(draw: Draw) -> SettleBudgetHeadroomArgs:
 def settle_quota_headroom(draw: Draw) -> SettleQuotaHeadroomArgs:
     """Record that a quota still has waiting executions.
 
-    The command's ``turn``, which counts how often they have needed processing, is sometimes outdated.
+    The command's ``wake_count``, which counts how often they have needed processing, is sometimes outdated.
     """
     quota = quota_of(draw)
     return SettleQuotaHeadroomArgs(
-        quota_identity=quota.identity, turn=quota.turn - draw.pick((0, 1)), unblocked=0, more=True
+        quota_identity=quota.identity, wake_count=quota.wake_count - draw.pick((0, 1)), unblocked=0, more=True
     )
 
 

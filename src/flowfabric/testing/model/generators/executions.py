@@ -39,7 +39,7 @@ from flowfabric.contracts.policy import (
     TimeoutPolicy,
 )
 from flowfabric.core.commands import ReserveIdempotencyKeyArgs, RetryHeldBackArgs, SettleReservationArgs
-from flowfabric.core.records import Execution, Reservation
+from flowfabric.core.records import Execution, KeyReservation
 from flowfabric.core.state import Situation
 from flowfabric.testing.harness import NAMESPACE, TTL_MS
 from flowfabric.testing.model.draw import CAPABILITY, OTHER_NAMESPACE, Draw, generator
@@ -93,7 +93,9 @@ def create_execution_with_a_key(draw: Draw) -> CreateExecutionArgs:
 @generator(CreateExecutionArgs, provokes=errors.IdempotencyConflict)
 def create_execution_with_conflicting_key(draw: Draw) -> CreateExecutionArgs:
     """Reuse an idempotency key with a different input."""
-    bound = [reservation for reservation in draw.world.all(Reservation) if reservation.namespace == NAMESPACE]
+    bound = [
+        reservation for reservation in draw.world.all(KeyReservation) if reservation.namespace == NAMESPACE
+    ]
     key = draw.one_of(bound, CreateExecutionArgs, ReserveIdempotencyKeyArgs).idempotency_key
     return draw.creation(idempotency_key=key, input_payload=b"never sent before")
 
@@ -126,12 +128,12 @@ def reserve_idempotency_key(draw: Draw) -> ReserveIdempotencyKeyArgs:
 
 
 @generator(SettleReservationArgs)
-def settle_reservation(draw: Draw) -> SettleReservationArgs:
+def settle_key_reservation(draw: Draw) -> SettleReservationArgs:
     """Ask the engine to confirm or release the reservation of an idempotency key.
 
     The engine may also leave the reservation pending.
     """
-    reservation = draw.one_of(draw.world.all(Reservation), ReserveIdempotencyKeyArgs)
+    reservation = draw.one_of(draw.world.all(KeyReservation), ReserveIdempotencyKeyArgs)
     return SettleReservationArgs(reservation_id=reservation.identity)
 
 

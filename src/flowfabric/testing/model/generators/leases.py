@@ -251,13 +251,13 @@ def queue_by_format(draw: Draw) -> QueueByFormatArgs:
 @generator(ClaimCandidateArgs, provokes=errors.ExecutionNotReclaimable)
 def claim_candidate_in_its_grace(draw: Draw) -> ClaimCandidateArgs:
     """Claim an execution whose expired lease is still in its reclaim grace period."""
-    held_back = [
+    in_grace = [
         execution
         for execution in draw.executions(Situation.LEASE_EXPIRED)
         if lease_of(execution).reclaimable_at is not None
     ]
     return ClaimCandidateArgs(
-        execution_id=draw.one_of(held_back, ExpireLeaseArgs).execution_id,
+        execution_id=draw.one_of(in_grace, ExpireLeaseArgs).execution_id,
         lane_id=LANE,
         **draw.worker(),
         **draw.minted(),
@@ -324,12 +324,12 @@ def expire_lease(draw: Draw) -> ExpireLeaseArgs:
 @generator(EndReclaimGraceArgs)
 def end_reclaim_grace(draw: Draw) -> EndReclaimGraceArgs:
     """End a reclaim grace period, whether or not it has elapsed."""
-    held_back = [
+    in_grace = [
         execution
         for execution in draw.executions(Situation.LEASE_EXPIRED)
         if lease_of(execution).reclaimable_at is not None
     ]
-    return EndReclaimGraceArgs(execution_id=draw.one_of(held_back, ExpireLeaseArgs).execution_id)
+    return EndReclaimGraceArgs(execution_id=draw.one_of(in_grace, ExpireLeaseArgs).execution_id)
 
 
 @generator(RevokeLeaseArgs)

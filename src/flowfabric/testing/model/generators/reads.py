@@ -29,7 +29,7 @@ from flowfabric.contracts.reads import (
 )
 from flowfabric.contracts.runs import FindRunArgs, ReadRunArgs
 from flowfabric.contracts.states import PublicState
-from flowfabric.core.records import Reservation
+from flowfabric.core.records import KeyReservation
 from flowfabric.testing.harness import LANE
 from flowfabric.testing.model.draw import PARTITION, Draw, generator
 
@@ -37,7 +37,7 @@ from flowfabric.testing.model.draw import PARTITION, Draw, generator
 @generator(FindRunArgs)
 def find_run(draw: Draw) -> FindRunArgs:
     """Find a run by an idempotency key that is or was in use."""
-    bound = draw.one_of(draw.world.all(Reservation), CreateExecutionArgs)
+    bound = draw.one_of(draw.world.all(KeyReservation), CreateExecutionArgs)
     return FindRunArgs(namespace=bound.namespace, idempotency_key=bound.idempotency_key)
 
 

@@ -1,9 +1,9 @@
 """Concurrency limits that keep one tenant from using all of a server's capacity.
 
-Each request holds a slot that counts against its tenant's limit. The tenant is the token's namespace, or the
-token itself if it is not bound to a namespace. A request over the limit is rejected immediately, before its
-body is read, so it does not affect other tenants. The namespace in a request's header does not determine the
-tenant, because an unbound token could name any namespace.
+Each request holds a permit that counts against its tenant's limit. The tenant is the token's namespace, or
+the token itself if it is not bound to a namespace. A request over the limit is rejected immediately, before
+its body is read, so it does not affect other tenants. The namespace in a request's header does not determine
+the tenant, because an unbound token could name any namespace.
 
 Active requests and waiting requests have separate limits, since waiting is cheap but lasts a long time.
 """
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 
 class Tenant(msgspec.Struct, frozen=True):
-    """The owner of concurrency slots: a namespace, or a token that is not bound to a namespace."""
+    """The owner of concurrency permits: a namespace, or a token that is not bound to a namespace."""
 
     namespace: str | None
     token: str
@@ -37,7 +37,7 @@ class Tenant(msgspec.Struct, frozen=True):
 
 
 class ConcurrencyLimit:
-    """A pool of concurrency slots with a total limit, a per-tenant limit, or both.
+    """A pool of concurrency permits with a total limit, a per-tenant limit, or both.
 
     Args:
         label: the name of the limited resource, for error messages.
@@ -57,11 +57,11 @@ class ConcurrencyLimit:
 
     @property
     def taken(self) -> int:
-        """The number of slots in use."""
+        """The number of permits in use."""
         return sum(self._taken.values())
 
     def require(self, tenant: Tenant) -> None:
-        """Check that a slot is available to the tenant, without taking it.
+        """Check that a permit is available to the tenant, without taking it.
 
         Raises:
             Refused: the total limit or the tenant's limit is reached.
@@ -70,7 +70,7 @@ class ConcurrencyLimit:
             raise _too_many(f"too many concurrent {self._label} (server max: {self._total})")
         share = self._per_tenant
         if share is None and self._total is not None and tenant.namespace is not None:
-            # One namespace may use at most half of the slots. Only a token that is not bound to a namespace
+            # One namespace may use at most half of the permits. Only a token that is not bound to a namespace
             # may use all of them.
             share = max(1, self._total // 2)
         if share is not None and self._taken.get(tenant, 0) >= share:
@@ -78,7 +78,7 @@ class ConcurrencyLimit:
             raise _too_many(f"too many concurrent {self._label} for one {tenant_kind} (max: {share})")
 
     def take(self, tenant: Tenant) -> None:
-        """Take a slot without checking the limits. The caller must release it."""
+        """Take a permit without checking the limits. The caller must release it."""
         self._taken[tenant] = self._taken.get(tenant, 0) + 1
 
     def release(self, tenant: Tenant) -> None:
@@ -87,7 +87,7 @@ class ConcurrencyLimit:
 
     @contextmanager
     def taking(self, tenant: Tenant) -> Iterator[None]:
-        """Hold a slot for the duration of the block, without checking the limits."""
+        """Hold a permit for the duration of the block, without checking the limits."""
         self.take(tenant)
         try:
             yield
@@ -95,10 +95,10 @@ class ConcurrencyLimit:
             self.release(tenant)
 
 
-class Slot:
-    """The concurrency slot that one request holds.
+class Permit:
+    """The concurrency permit that one request holds.
 
-    The slot starts in the pool for active requests, and moves to the pool for waiting requests when the
+    The permit starts in the pool for active requests, and moves to the pool for waiting requests when the
     request begins to wait.
     """
 
@@ -110,10 +110,10 @@ class Slot:
         working.take(tenant)
 
     def wait(self) -> None:
-        """Move the slot to the waiting pool for the rest of the request.
+        """Move the permit to the waiting pool for the rest of the request.
 
         Raises:
-            Refused: the waiting pool has no slot available to the tenant.
+            Refused: the waiting pool has no permit available to the tenant.
         """
         if self._held is self._waiting:
             return

@@ -13,7 +13,7 @@ from bisect import bisect_right
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Final
 
-from flowfabric.core.indexes import DIGEST_MARK, ELIGIBLE, SEPARATOR, scope_of
+from flowfabric.core.indexes import DIGEST_MARK, ELIGIBLE, SEPARATOR, index_scope
 from flowfabric.core.journal_formats import ALL_FORMATS
 from flowfabric.core.records import HANDLER, VERSION_MARK, Execution, handler_for, key_for
 
@@ -52,9 +52,10 @@ class QueueMatcher:
         journal_formats: the journal formats that the worker reads.
 
     >>> matcher = QueueMatcher("tenant", ["lane"], {"cpu", "gpu"}, {"mail"})
-    >>> matcher.serves(scope_of("tenant", "lane", " mail", "gpu", ""))
+    >>> matcher.serves(index_scope("tenant", "lane", " mail", "gpu", ""))
     True
-    >>> matcher.skip_after(scope_of("tenant", "lane", " fax", "")) == scope_of("tenant", "lane", " mail")
+    >>> unserved = index_scope("tenant", "lane", " fax", "")
+    >>> matcher.skip_after(unserved) == index_scope("tenant", "lane", " mail")
     True
     """
 
@@ -83,7 +84,9 @@ class QueueMatcher:
         if self.namespace is None:
             return ""
         return (
-            scope_of(self.namespace, *self.lanes, "") if len(self.lanes) == 1 else self.namespace + SEPARATOR
+            index_scope(self.namespace, *self.lanes, "")
+            if len(self.lanes) == 1
+            else self.namespace + SEPARATOR
         )
 
     @property
@@ -91,7 +94,7 @@ class QueueMatcher:
         """The cursor at which a scan for the worker's queues starts, or None to start at ``prefix``."""
         if self.namespace is None or len(self.lanes) == 1:
             return None
-        return scope_of(self.namespace, self.lanes[0])
+        return index_scope(self.namespace, self.lanes[0])
 
     def serves(self, scope: str, requirements: Mapping[str, Collection[str]] = MappingProxyType({})) -> bool:
         """Return whether the worker can run the executions in a queue.
@@ -130,7 +133,7 @@ class QueueMatcher:
         namespace, lane, handler, required = _parts(scope)
         if lane in self.lanes:
             if not self._handles(handler):
-                return scope_of(namespace, lane, self._next_handler(*handler))
+                return index_scope(namespace, lane, self._next_handler(*handler))
             if required and required[0].startswith(DIGEST_MARK):
                 # Skip nothing, because the digest in the next scope could stand for any capabilities.
                 return scope
@@ -138,13 +141,13 @@ class QueueMatcher:
                 return scope
             offered = self._next_offer(required)
             if offered is not None:
-                return scope_of(namespace, lane, *handler, *offered)
+                return index_scope(namespace, lane, *handler, *offered)
             if handler:
-                return scope_of(namespace, lane, *handler) + AFTER_PREFIX
+                return index_scope(namespace, lane, *handler) + AFTER_PREFIX
         following = _next(self.lanes, lane)
         if following is not None:
-            return scope_of(namespace, following)
-        return scope_of(namespace, LAST) if self.namespace is None else None
+            return index_scope(namespace, following)
+        return index_scope(namespace, LAST) if self.namespace is None else None
 
     def _handles(self, handler: list[str]) -> bool:
         if not handler:

@@ -3,9 +3,9 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from flowfabric.core.indexes import scope_of
+from flowfabric.core.indexes import index_scope
 from flowfabric.core.records import VERSION_MARK, handler_for
-from flowfabric.engine.claims.scopes import QueueMatcher
+from flowfabric.engine.claims.queue_names import QueueMatcher
 
 NAMESPACES = ["a", "a!", "ab", "b"]
 LANES = ["x", "x ", "x!", "y", "~"]
@@ -25,7 +25,7 @@ scopes = st.sets(
 
 
 def spelled(namespace, lane, required, kind=None):
-    return scope_of(namespace, lane, *(() if kind is None else (handler_for(kind),)), *required, "")
+    return index_scope(namespace, lane, *(() if kind is None else (handler_for(kind),)), *required, "")
 
 
 def walk(existing, reach, limit):
