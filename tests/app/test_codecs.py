@@ -24,9 +24,8 @@ from flowfabric.engine.operations.lists import load_records
 from flowfabric.errors import IdempotencyConflict, InvalidInput
 from flowfabric.server import ServerOptions, Service, make_app
 from flowfabric.testing import simulate
-from tests.handlers.test_arguments import stranger
+from tests.app.clients import explain, stranger
 from tests.simulations import everywhere
-from tests.task.test_locks import explain
 
 OLD, NEW = b"o" * 32, b"n" * 32
 SECRET = "Rumpelstiltskin"

@@ -14,8 +14,10 @@ from flowfabric.server.auth import Role, entry_for
 from flowfabric.server.runner import make_server
 from flowfabric.server.settings import read_settings
 from flowfabric.stores.urls import store_for
+from tests.project.tree import ROOT
 from tests.server.shop import Shop
 
+PICTURES = ROOT / "build/pictures"
 PATIENCE_MS = 30_000
 DESKTOP = {"width": 1280, "height": 860}
 PHONE = {"width": 390, "height": 844}

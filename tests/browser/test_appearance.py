@@ -6,12 +6,9 @@ import pytest
 from axe_playwright_python.async_playwright import Axe
 from playwright.async_api import expect
 
-from tests.browser.site import ADMIN_TOKEN, DESKTOP, PHONE
-from tests.project.tree import ROOT
+from tests.browser.site import ADMIN_TOKEN, DESKTOP, PHONE, PICTURES
 
 pytestmark = [pytest.mark.asyncio(loop_scope="session"), pytest.mark.timeout(600)]
-
-PICTURES = ROOT / "build/pictures"
 
 
 @pytest.mark.parametrize("size", ["desktop", "phone"])

@@ -8,8 +8,7 @@ from axe_playwright_python.async_playwright import Axe
 from msgspec.structs import replace
 from playwright.async_api import expect
 
-from tests.browser.site import DESKTOP, PHONE, button, link
-from tests.browser.test_appearance import PICTURES
+from tests.browser.site import DESKTOP, PHONE, PICTURES, button, link
 from tests.server.shop import PURCHASE, Payment, Purchase, address_of, reach
 
 pytestmark = [pytest.mark.asyncio(loop_scope="session"), pytest.mark.timeout(600)]

@@ -24,7 +24,7 @@ from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing import Bed
 from flowfabric.testing.conformance.budgets import claim_work, new_budget, spend
 from flowfabric.testing.conformance.quotas import limited, new_quota
-from tests.conformance.test_flow_audit import change, remove
+from tests.conformance.tampering import change, remove
 
 
 class Sound:

@@ -4,8 +4,7 @@ import pytest
 
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing.conformance import StoreConformance
-from flowfabric.testing.distance import DistantStore
-from flowfabric.testing.harness import Bed, SteadyEngine
+from tests.distance.bed import DistantBed
 
 EXACT_INSTANTS = {
     "test_the_lock_of_a_cancelled_holder_is_kept_while_its_worker_reports",
@@ -40,14 +39,6 @@ EXACT_INSTANTS = {
     "test_the_window_that_moves_lets_work_go",
 }
 """Tests that compare instants to the millisecond. They have the rival, and a clock that stands still."""
-
-
-class DistantBed(Bed):
-    tick_ms = 1
-
-    def make_engine(self, namespace):
-        distant = DistantStore(self.store, lambda: self.clock.advance(self.tick_ms))
-        return SteadyEngine(distant, namespace=namespace, requests=self._requests)
 
 
 class TestDistantStore(StoreConformance):

@@ -16,13 +16,13 @@ from flowfabric.core.records import (
     FlowNode,
     FlowProgress,
     Link,
-    encode_record,
     flow_identity,
     key_for,
 )
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing import Bed
 from flowfabric.testing.conformance.flows import graph
+from tests.conformance.tampering import change
 from tests.scenarios import ROOT
 
 DAMAGE: dict[str, Callable[[Bed, Any], Awaitable[None]]] = {}
@@ -32,28 +32,6 @@ DAMAGE: dict[str, Callable[[Bed, Any], Awaitable[None]]] = {}
 def damage(function):
     DAMAGE[function.__name__] = function
     return function
-
-
-async def change(bed, record_type, identity, **fields):
-    """Store a record with other fields behind the engine's back."""
-    record = await bed.get(record_type, identity)
-    for name, value in fields.items():
-        setattr(record, name, value)
-    version = bed.store._records[record.key][0]
-    bed.store._put_record(record.key, version, encode_record(record))
-    bed.forget()
-
-
-def remove(bed, key):
-    """Take a record away behind the engine's back."""
-    bed.store._remove_record(key)
-    bed.forget()
-
-
-def overwrite(bed, key, data):
-    """Store other bytes under a key behind the engine's back."""
-    bed.store._put_record(key, bed.store._records[key][0], data)
-    bed.forget()
 
 
 @damage

@@ -19,6 +19,7 @@ from flowfabric.contracts.executions import (
     UpdateProgressArgs,
 )
 from flowfabric.contracts.ids import ExecutionId, LeaseFence
+from flowfabric.contracts.journal import RecordStepArgs
 from flowfabric.contracts.leases import (
     ClaimExecutionArgs,
     ClaimResumedExecutionArgs,
@@ -195,3 +196,14 @@ def progress(execution_id: ExecutionId, fence: LeaseFence, **fields: Any) -> Upd
 
 def replay(execution_id: ExecutionId, **fields: Any) -> ReplayExecutionArgs:
     return ReplayExecutionArgs(execution_id=execution_id, **fields)
+
+
+def step(execution_id, fence, value=b"1", **fields):
+    defaults = {
+        "execution_id": execution_id,
+        "fence": fence,
+        "attempt_index": 0,
+        "name": "fetch",
+        "ordinal": 0,
+    }
+    return RecordStepArgs(**{**defaults, "value": value, **fields})

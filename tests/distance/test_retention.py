@@ -8,7 +8,7 @@ from flowfabric.core.commands import TrimFlowArgs
 from flowfabric.core.records import Execution, flow_identity
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing.conformance.flows import Graph
-from tests.conformance.test_distant import DistantBed
+from tests.distance.bed import DistantBed
 
 
 @pytest.mark.parametrize("early_ms", range(12))

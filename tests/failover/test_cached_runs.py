@@ -5,10 +5,10 @@ import pytest
 from flowfabric import FlowFabric
 from flowfabric.core.records import Execution, key_for
 from tests.caches import EVERY_RUN
+from tests.failover.recovery import until_reachable
 from tests.failover.rounds import SHARDS
-from tests.failover.test_lost_numbers import until_reachable
+from tests.worker.chats import STYLES, chat_on
 from tests.worker.stage import until, working
-from tests.worker.test_cache import STYLES, chat_on
 
 pytestmark = pytest.mark.slow
 

@@ -3,7 +3,6 @@
 The replica is held back, so what was acknowledged last is certainly lost.
 """
 
-import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack
 from pathlib import Path
@@ -15,11 +14,11 @@ from flowfabric import errors
 from flowfabric.stores.base import Change, Conflict
 from flowfabric.stores.valkey import ValkeyStore
 from flowfabric.stores.valkey.keys import Keys
+from tests.failover.recovery import until_reachable
 from tests.stores.builders import commit, counter, creation, event, version_of
 from tests.valkey import Cluster
 
 SHARDS = 4
-RECOVERY_S = 60
 OpenStore = Callable[..., Awaitable[ValkeyStore]]
 
 pytestmark = pytest.mark.slow
@@ -48,16 +47,6 @@ def away_from_home(cluster: Cluster, store: ValkeyStore) -> Keys:
     """A shard whose server is not that of the log."""
     home = cluster.owner_of(store._shards.home.state)
     return next(keys for keys in store._shards.all if cluster.owner_of(keys.state) is not home)
-
-
-async def until_reachable(call: Callable[[], Awaitable[Any]]) -> Any:
-    """Ask again for as long as the store cannot be reached."""
-    async with asyncio.timeout(RECOVERY_S):
-        while True:
-            try:
-                return await call()
-            except (errors.StoreUnreachable, errors.StoreTimeout):
-                await asyncio.sleep(0.02)
 
 
 async def write(store: ValkeyStore, keys: Keys, number: int) -> None:

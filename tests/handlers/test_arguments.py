@@ -19,6 +19,7 @@ from flowfabric.codec import Unencodable
 from flowfabric.contracts import ClaimBatchArgs, ExplainExecutionArgs, ReadNextClaimArgs
 from flowfabric.errors import IdempotencyConflict, InvalidInput
 from flowfabric.testing import crash_at_each_step, simulate
+from tests.app.clients import stranger
 from tests.simulations import everywhere
 
 
@@ -56,19 +57,6 @@ async def stored(ff, run):
 
 async def explained(ff, run):
     return (await ff.engine.execute(ExplainExecutionArgs(execution_id=run.execution_id))).sentence
-
-
-def stranger(ff):
-    """Return a function that submits by name, as a process without the handler does."""
-
-    async def submit(kind, value, **options):
-        handler = ff.handlers.pop(kind, None)
-        try:
-            return await ff.submit(kind, value, **options)
-        finally:
-            ff.handlers.update({kind: handler} if handler else {})
-
-    return submit
 
 
 @everywhere

@@ -4,13 +4,11 @@ import math
 import sys
 import threading
 from contextlib import suppress
-from contextvars import ContextVar
 from datetime import timedelta
 from importlib import import_module
 
 import django
 import pytest
-from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import CommandError, call_command
 from django.db import connection, transaction
@@ -22,11 +20,9 @@ from flowfabric.codec import Offload, Unencodable
 from flowfabric.engine.ids import new_execution_id
 from flowfabric.errors import InvalidInput
 from flowfabric.integrations.django import FlowFabricBackend, backend
-from tests.postgres import PORT, server
+from tests.integrations.django_project import configure, ff, tenant
 
 tasks = import_module("django.tasks" if django.VERSION >= (6, 0) else "django_tasks")
-tenant = ContextVar("tenant")
-ff = sync.FlowFabric("memory://", carry={"app.tenant": tenant})
 
 
 def current_tenant():
@@ -51,28 +47,6 @@ def enqueue_in_each_try(context):
     enqueued = tasks.task(divide).enqueue(1, by=1)
     enqueued.refresh()
     return 1 / (context.attempt - 1)
-
-
-def configure():
-    """A process has one set of settings, so every test that uses Django calls this."""
-    path = "flowfabric.integrations.django.FlowFabricBackend"
-    joined = {"url": server().url(schema="django", durability="D1"), "database": "default"}
-    address = {"NAME": "postgres", "USER": "postgres", "HOST": str(server().folder), "PORT": PORT}
-    if not settings.configured:
-        settings.configure(
-            INSTALLED_APPS=["flowfabric.integrations.django"],
-            DATABASES={"default": {"ENGINE": "django.db.backends.postgresql", **address}},
-            LOGGING_CONFIG=None,
-            TASKS={
-                "default": {
-                    "BACKEND": path,
-                    "QUEUES": [],
-                    "OPTIONS": {"app": f"{__name__}.ff", "retries": 1},
-                },
-                "joined": {"BACKEND": path, "OPTIONS": joined},
-            },
-        )
-        django.setup()
 
 
 @pytest.fixture(scope="module", autouse=True)

@@ -12,7 +12,7 @@ from django.db import IntegrityError, connection, transaction
 from flowfabric import RunFailed, SyncTask, Task, sync
 from flowfabric.integrations.django import once
 from flowfabric.testing import crash_at_each_step, simulate
-from tests.integrations.test_django import configure
+from tests.integrations.django_project import configure
 
 
 def execute(statement):

@@ -16,7 +16,7 @@ from asgiref.sync import sync_to_async
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from tests import postgres
-from tests.integrations.test_django import configure
+from tests.integrations.django_project import configure
 from tests.libraries.cases import Case, Receipt, delay_s
 
 COLUMNS = "key text, cents integer CONSTRAINT positive CHECK (cents > 0)"

@@ -9,7 +9,7 @@ from opentelemetry.trace import StatusCode
 from flowfabric import FlowFabric, SyncTask, Task
 from flowfabric.remote import HttpEngine
 from flowfabric.server import ServerOptions, Service, make_app
-from tests.observability.test_tracing import Stage
+from tests.observability.spans import Stage
 from tests.worker import computing
 
 

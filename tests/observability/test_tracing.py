@@ -8,9 +8,7 @@ from typing import Any
 import httpx
 import pytest
 from opentelemetry import trace
-from opentelemetry.sdk.trace import ReadableSpan, TracerProvider
-from opentelemetry.sdk.trace.export import SimpleSpanProcessor
-from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+from opentelemetry.sdk.trace import ReadableSpan
 from opentelemetry.trace import SpanKind, StatusCode
 
 from flowfabric import FlowFabric, Run, Task, errors
@@ -19,32 +17,15 @@ from flowfabric.contracts.leases import RenewLeaseArgs
 from flowfabric.contracts.reads import DescribeExecutionArgs, ServerTimeArgs
 from flowfabric.contracts.states import PublicState
 from flowfabric.engine.engine import Engine
-from flowfabric.observability.tracing import EXPORT_S, Tracing, export_timeout_s
+from flowfabric.observability.tracing import EXPORT_S, export_timeout_s
 from flowfabric.remote import HttpEngine
 from flowfabric.server import ServerOptions, Service, make_app
 from flowfabric.stores.memory import MemoryStore
 from tests.caches import EVERY_RUN
+from tests.observability.spans import Stage
 from tests.worker.stage import until_state, working
 
 ID = "{fp:7}:0f2b4b4e-6c0e-4a39-8f0e-2a6b9d8f1c22"
-
-
-class Stage:
-    """Where spans end up."""
-
-    def __init__(self) -> None:
-        self.exporter = InMemorySpanExporter()
-        self.provider = provider = TracerProvider()
-        provider.add_span_processor(SimpleSpanProcessor(self.exporter))
-        self.tracing = Tracing(provider)
-        self.tracer = provider.get_tracer("tests")
-
-    def all(self, name: str) -> list[ReadableSpan]:
-        return [span for span in self.exporter.get_finished_spans() if span.name == name]
-
-    def one(self, name: str) -> ReadableSpan:
-        [found] = self.all(name)
-        return found
 
 
 @pytest.fixture

@@ -12,7 +12,7 @@ from flowfabric.contracts.packed import MSGPACK, pack, unpack
 from flowfabric.contracts.reads import ServerTimeArgs
 from flowfabric.engine.ids import new_execution_id
 from flowfabric.remote import HttpEngine
-from tests.remote.test_retries import GREETING
+from tests.remote.scripted import GREETING
 
 MIB = 1024 * 1024
 

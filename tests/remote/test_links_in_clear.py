@@ -11,7 +11,7 @@ import trustme
 
 from flowfabric import errors
 from flowfabric.remote import HttpEngine
-from tests.remote.test_retries import Server
+from tests.remote.scripted import Server
 
 
 async def start(url: str) -> None:

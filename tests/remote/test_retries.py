@@ -1,7 +1,7 @@
 """Sending a request again: when that may help, no more often than that, and always the same one."""
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 
 import httpx
 import pytest
@@ -13,30 +13,7 @@ from flowfabric.contracts.streams import TailFramesArgs
 from flowfabric.remote import HttpEngine
 from flowfabric.remote.connection import RETRY_PAUSES_S
 from flowfabric.remote.problems import error_of, may_succeed_later
-
-GREETING = {"version": "1", "store": "memory", "durability": "D0", "name": "x", "roles": []}
-Answer = Callable[[httpx.Request], httpx.Response]
-
-
-class Server:
-    """Answers requests with commands as a list says, and remembers them."""
-
-    def __init__(self, *answers: Answer | Exception) -> None:
-        self.answers = list(answers)
-        self.bodies: list[bytes] = []
-        self.ids: list[str | None] = []
-
-    async def __call__(self, request: httpx.Request) -> httpx.Response:
-        if request.url.path == "/v1/server":
-            return httpx.Response(200, json=GREETING)
-        if request.url.path == "/v1/changes":
-            await asyncio.Event().wait()
-        self.bodies.append(request.content)
-        self.ids.append(request.headers.get("idempotency-key"))
-        answer = self.answers.pop(0)
-        if isinstance(answer, Exception):
-            raise answer
-        return answer(request)
+from tests.remote.scripted import Answer, Server
 
 
 def told(request: httpx.Request) -> httpx.Response:

@@ -9,7 +9,7 @@ from flowfabric import errors
 from flowfabric.contracts.events import Family, TailEventsArgs
 from flowfabric.contracts.reads import ServerTimeArgs
 from flowfabric.remote import HttpEngine
-from tests.remote.test_retries import GREETING
+from tests.remote.scripted import GREETING
 from tests.server.threaded import served_from_a_thread
 
 TOKEN = "ff_secret"

@@ -10,7 +10,7 @@ from flowfabric import Task
 from flowfabric.codec.type_schemas import schema_of
 from flowfabric.server import Role, ServerOptions, entry_for
 from flowfabric.server.forms import form_fields, form_payload
-from tests.server.test_links import PUBLIC, opened
+from tests.server.links import PUBLIC, held
 
 ROLES = {"ada": Role.SIGNAL, "mallory": Role.SIGNAL, "boss": Role.OPERATOR, "reader": Role.READ}
 
@@ -22,17 +22,6 @@ class Refund(msgspec.Struct):
 
 def token(name):
     return {"Authorization": f"Bearer {name}"}
-
-
-def held(link):
-    parts = opened(link)
-    return {
-        "execution_id": parts["e"],
-        "waitpoint_id": parts["w"],
-        "token": parts["t"],
-        "name": parts["n"],
-        "who": parts.get("p", "ada"),
-    }
 
 
 @pytest.fixture

@@ -3,33 +3,9 @@
 import httpx
 import pytest
 
-from flowfabric.contracts.executions import CompleteExecutionArgs
-from flowfabric.contracts.leases import ClaimBatchArgs, ClaimedWork
 from flowfabric.engine.engine import Engine
-from tests.server.conftest import CREATION, EXECUTION, ID, OTHER
-
-
-async def create(client: httpx.AsyncClient, **fields: object) -> httpx.Response:
-    return await client.post("/v1/executions", json={**CREATION, **fields})
-
-
-async def claim(engine: Engine) -> ClaimedWork:
-    args = ClaimBatchArgs(lanes=("default",), worker_id="w", worker_instance_id="w-1", lease_ttl_ms=30_000)
-    [work] = (await engine.execute(args, namespace="demo")).claims
-    return work
-
-
-async def complete(engine: Engine, result: bytes | None) -> None:
-    work = await claim(engine)
-    await engine.execute(
-        CompleteExecutionArgs(
-            execution_id=work.execution_id,
-            fence=work.fence,
-            attempt_index=work.attempt_index,
-            source="lease_holder",
-            result_payload=result,
-        )
-    )
+from tests.server.calls import claim, complete, create
+from tests.server.conftest import EXECUTION, ID, OTHER
 
 
 @pytest.mark.scenario("HTTP-002")

@@ -21,7 +21,7 @@ from flowfabric.server.live.response import ABORT
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing.stores import RecordingStore
 from tests.server.live import Follower
-from tests.server.test_run_routes import client_of
+from tests.server.roles import client_of
 from tests.server.threaded import served_from_a_thread
 
 JSONL = exports.FORMATS["jsonl"]

@@ -7,7 +7,7 @@ import pytest
 from flowfabric.contracts.ids import short_execution_id
 from flowfabric.server.live import changes
 from tests.server import live
-from tests.server.test_views import seen
+from tests.server.calls import seen
 
 CANCEL = {"act": "cancel", "filter": {"kind": "mail", "since": "1h"}}
 

@@ -7,24 +7,10 @@ import httpx
 import pytest
 
 from flowfabric.engine.engine import Engine
-from flowfabric.engine.ids import new_execution_id, new_flow_id, new_uuid4
+from flowfabric.engine.ids import new_flow_id, new_uuid4
 from flowfabric.server import ServerOptions, Service, make_app
 from tests.postgres import server
-from tests.server.conftest import CREATION
-
-FLOW = new_flow_id()
-
-
-async def open_flow(client: httpx.AsyncClient) -> httpx.Response:
-    body = {"flow_id": FLOW, "flow_kind": "media", "namespace": "demo", "now": 1}
-    return await client.post("/v1/flows", json=body)
-
-
-async def add_member(client: httpx.AsyncClient) -> tuple[str, httpx.Response]:
-    execution_id = new_execution_id(flow_id=FLOW)
-    await client.post("/v1/executions", json={**CREATION, "execution_id": execution_id})
-    body = {"flow_id": FLOW, "execution_id": execution_id, "now": 1}
-    return execution_id, await client.post(f"/v1/flows/{FLOW}/members", json=body)
+from tests.server.calls import FLOW, add_member, open_flow
 
 
 @pytest.mark.scenario("HTTP-003")

@@ -10,8 +10,7 @@ import pytest
 from flowfabric import Task, errors
 from flowfabric.codec.type_schemas import schema_of
 from flowfabric.server.forms import form_payload
-from tests.server.test_approvals import held
-from tests.server.test_links import PUBLIC
+from tests.server.links import PUBLIC, held
 
 
 @dataclass

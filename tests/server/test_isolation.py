@@ -8,52 +8,36 @@ be seen.
 
 from __future__ import annotations
 
-import json
 import re
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import Any
 
 import httpx
 import msgspec
 import pytest
 
-from flowfabric.contracts.base import Command
-from flowfabric.contracts.budgets import CreateBudgetArgs, EnforcementMode, OnHardLimit, OnSoftLimit
-from flowfabric.contracts.bulk import BulkAct, StartBulkArgs
-from flowfabric.contracts.declarations import HandlerDeclaration, PublishDeclarationArgs
-from flowfabric.contracts.executions import CreateExecutionArgs, FailExecutionArgs
-from flowfabric.contracts.filters import ExecutionFilter
-from flowfabric.contracts.flows import AddExecutionToFlowArgs, CreateFlowArgs, StageDependencyEdgeArgs
-from flowfabric.contracts.ids import LeaseFence
 from flowfabric.contracts.keyring import SeedWaitpointHmacSecretArgs
-from flowfabric.contracts.lanes import SetLaneStateArgs
-from flowfabric.contracts.packed import JSON, pack
-from flowfabric.contracts.questions import RequestApprovalArgs
-from flowfabric.contracts.quotas import CheckAdmissionArgs, CreateQuotaPolicyArgs
-from flowfabric.contracts.schedules import CreateScheduleArgs, ScheduleTiming
-from flowfabric.contracts.spending import RecordCostArgs
-from flowfabric.contracts.states import LaneState
-from flowfabric.contracts.wire import to_wire
-from flowfabric.contracts.workers import RegisterWorkerArgs
+from flowfabric.contracts.packed import JSON
 from flowfabric.engine.engine import Engine
-from flowfabric.engine.ids import new_execution_id
 from flowfabric.server import Role, ServerOptions, Service, entry_for, make_app
 from flowfabric.server.routes import ROUTES, Route
 from flowfabric.server.routes.commands import operations
-from flowfabric.server.routing import PATH_FIELD
 from flowfabric.stores.memory import MemoryStore
-from flowfabric.testing import Bed
-from tests.contracts.samples import UUID, struct
+from tests.contracts.samples import UUID
 from tests.server.conftest import SECRET
+from tests.server.tenants import (
+    OTHERS,
+    body_of,
+    command_of,
+    creation,
+    everything,
+    path_of,
+)
 
-OTHERS = "22222222-2222-4333-8444-555555555555"
 NOBODYS = "33333333-2222-4333-8444-555555555555"
 EVERYTHING = tuple(Role)
 VARIES = re.compile(r"\b1[0-9]{12}\b|\{fp:\d+\}")
 """Times, and partitions: that of a flow follows from its id."""
-NAMED = {"worker_id": UUID, "worker_instance_id": UUID, "lane_id": UUID, "partition": 7}
-"""Fields of free text that name something of a namespace as well."""
 
 CREATES = {
     "create_execution",
@@ -83,105 +67,6 @@ async def two_namespaces() -> AsyncIterator[tuple[httpx.AsyncClient, Engine]]:
         service.close()
 
 
-def everything() -> list[Command[Any]]:
-    """One execution that waits for work, a flow with two members and an edge, and the rest."""
-    execution_id = f"{{fp:7}}:{OTHERS}"
-    upstream, downstream = (new_execution_id(flow_id=OTHERS) for _ in range(2))
-    return [
-        msgspec.structs.replace(creation(execution_id), idempotency_key=OTHERS),
-        creation(upstream),
-        creation(downstream),
-        *failure_and_retry(),
-        *open_approval(),
-        StartBulkArgs(
-            bulk_id=OTHERS, namespace="other", act=BulkAct.PAUSE, filter=ExecutionFilter(kind="none")
-        ),
-        CreateFlowArgs(flow_id=OTHERS, flow_kind="k", namespace="other"),
-        *(AddExecutionToFlowArgs(flow_id=OTHERS, execution_id=id_) for id_ in (upstream, downstream)),
-        StageDependencyEdgeArgs(
-            flow_id=OTHERS,
-            edge_id=OTHERS,
-            upstream_execution_id=upstream,
-            downstream_execution_id=downstream,
-            expected_graph_revision=2,
-        ),
-        CreateBudgetArgs(
-            budget_id=OTHERS,
-            scope_type="t",
-            scope_id="s",
-            enforcement_mode=EnforcementMode.STRICT,
-            on_hard_limit=OnHardLimit.DENY,
-            on_soft_limit=OnSoftLimit.WARN,
-            reset_interval_ms=0,
-            dimensions=("tokens",),
-            hard_limits=(5,),
-            soft_limits=(4,),
-        ),
-        CreateQuotaPolicyArgs(
-            quota_policy_id=OTHERS, window_seconds=60, max_requests_per_window=1, max_concurrent=1
-        ),
-        CheckAdmissionArgs(quota_policy_id=OTHERS, execution_id=upstream, quota_key="secret"),
-        RegisterWorkerArgs(worker_id=OTHERS, worker_instance_id=OTHERS, namespace="other", lanes=(OTHERS,)),
-        CreateScheduleArgs(
-            namespace="other",
-            name=OTHERS,
-            timing=ScheduleTiming(cron="0 0 1 1 *"),
-            submission=creation(execution_id),
-        ),
-        PublishDeclarationArgs(
-            namespace="other", worker_instance_id=OTHERS, declaration=HandlerDeclaration(kind=OTHERS)
-        ),
-        SetLaneStateArgs(namespace="other", lane_id=OTHERS, state=LaneState.DRAINING),
-    ]
-
-
-def failure_and_retry() -> list[Command[Any]]:
-    """An execution that has failed, and one that waits for its second attempt."""
-    commands: list[Command[Any]] = []
-    for retries in (0, 1):
-        execution_id = new_execution_id()
-        claim = Bed(MemoryStore()).claiming(execution_id, lane_id="default")
-        failure = FailExecutionArgs(
-            execution_id=execution_id,
-            attempt_index=0,
-            failure_reason="secret",
-            failure_category="error",
-            retry_policy_json=json.dumps({"max_retries": retries}),
-        )
-        commands += [creation(execution_id), claim, failure]
-    return commands
-
-
-def open_approval() -> list[Command[Any]]:
-    """An execution that anybody may approve, and that has a cost."""
-    execution_id = new_execution_id()
-    claim = Bed(MemoryStore()).claiming(execution_id, lane_id="default")
-    request = RequestApprovalArgs(
-        execution_id=execution_id,
-        fence=LeaseFence(lease_id=claim.lease_id, lease_epoch=1, attempt_id=claim.attempt_id),
-        attempt_index=0,
-        waitpoint_id=OTHERS,
-        name="secret",
-        journal_name="secret",
-    )
-    cost = RecordCostArgs(execution_id=execution_id, fence=request.fence, amounts={"cents": 1}, dedup_key="k")
-    return [creation(execution_id), claim, cost, request]
-
-
-def creation(execution_id: str) -> CreateExecutionArgs:
-    return CreateExecutionArgs(
-        execution_id=execution_id,
-        namespace="other",
-        lane_id="default",
-        execution_kind="k",
-        input_payload=b"secret",
-        priority=0,
-        creator_identity="other",
-        tags={"team.name": "secret"},
-        partition_id=int(execution_id[4 : execution_id.index("}")]),
-    )
-
-
 async def ask(
     client: httpx.AsyncClient, who: str, whose: str, asked: tuple[str, str], body: str | None = None
 ) -> tuple[int, str]:
@@ -203,20 +88,6 @@ async def three_answers(method: str, path: str, body: str | None) -> list[tuple[
         async with two_namespaces() as (client, _):
             answers.append(await ask(client, who, whose, (method, path), body))
     return answers
-
-
-def command_of(operation: str, *, full: bool) -> str:
-    """The body of a command that names everything by the one uuid."""
-    kind = operations()[operation]
-    raw = json.loads(pack(struct(kind, full=full), JSON))
-    named = {name: value for name, value in NAMED.items() if name in raw}
-    if "_schedule" in operation and "name" in raw:
-        named["name"] = UUID
-    if operation.endswith("_declarations"):
-        named["kind"] = UUID
-    if operation == "suspend_branches":
-        named["executions"] = []  # with one uuid it would wait for itself, which is refused before any lookup
-    return json.dumps({**raw, **named, **({"namespace": "demo"} if "namespace" in raw else {})})
 
 
 BLIND = {
@@ -280,23 +151,6 @@ async def seen_by_its_owner(client: httpx.AsyncClient) -> list[tuple[int, str]]:
         for route in ROUTES
         if route.method == "GET" and "/v1/view/" in route.path and "{" in route.path
     ]
-
-
-def path_of(route: Route) -> str:
-    """The path of a route with the one uuid for every id."""
-    path = route.path.replace("{execution_id}", f"%7Bfp:7%7D:{UUID}").replace("{attempt_index}", "0")
-    return PATH_FIELD.sub(UUID, path)
-
-
-def body_of(route: Route) -> str | None:
-    """A body for a route, with what its path does not say."""
-    if route.body is None:
-        return None
-    if not (isinstance(route.body, type) and issubclass(route.body, Command)):
-        return "{}"
-    raw = to_wire(struct(route.body, full=False))
-    in_path = PATH_FIELD.findall(route.path)
-    return json.dumps({name: value for name, value in raw.items() if name not in in_path})
 
 
 WITH_IDS = [route for route in ROUTES if re.search(r"_id}|{key}|/schedules/", route.path)]

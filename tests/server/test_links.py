@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import base64
 import json
 import logging
 import re
 from collections.abc import AsyncIterator
-from typing import Any
 
 import httpx
 import msgspec
@@ -24,10 +22,9 @@ from flowfabric.errors import InvalidInput
 from flowfabric.server import Role, ServerOptions, Service, entry_for, make_app
 from flowfabric.server.routes.links import FILES
 from flowfabric.stores.memory import MemoryStore
+from tests.server.calls import suspend, token_of
 from tests.server.conftest import EXECUTION, ID
-from tests.server.test_waiting import suspend, token_of
-
-PUBLIC = "https://flows.example"
+from tests.server.links import PUBLIC, opened
 
 
 @pytest.fixture
@@ -47,13 +44,6 @@ async def held(client: httpx.AsyncClient, engine: Engine) -> dict[str, str]:
     client.headers["Authorization"] = "Bearer secret"
     waitpoint_id = await suspend(client, engine)
     return {"execution_id": ID, "waitpoint_id": waitpoint_id, "token": await token_of(client, waitpoint_id)}
-
-
-def opened(link: str) -> dict[str, Any]:
-    """What the page reads from a link."""
-    fragment = link.partition("#")[2]
-    found: dict[str, Any] = json.loads(base64.urlsafe_b64decode(fragment + "=" * (-len(fragment) % 4)))
-    return found
 
 
 async def signals(engine: Engine) -> list[SignalEvent]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Any
 
 import httpx
 import pytest
@@ -11,37 +10,18 @@ import pytest
 from flowfabric.contracts.executions import CompleteExecutionArgs, UpdateProgressArgs
 from flowfabric.contracts.leases import ClaimedWork
 from flowfabric.contracts.retention import TrimRetentionArgs
-from flowfabric.contracts.streams import AppendFrameArgs
 from flowfabric.engine.engine import Engine
 from flowfabric.engine.ids import new_execution_id
 from flowfabric.server import ServerOptions, Service
 from flowfabric.server.live.response import ABORT
+from tests.server.calls import FLOW, add_member, claim, complete, create, emit, fence_of, open_flow
 from tests.server.conftest import CREATION, EXECUTION, ID
+from tests.server.listening import serving
 from tests.server.live import Follower, Told
-from tests.server.test_executions import claim, complete, create
-from tests.server.test_flows import FLOW, add_member, open_flow
-from tests.server.test_runner import serving
 
 LIFE = f"/v1/live/executions/{ID}"
 ATTEMPT = f"{LIFE}/attempts/0"
 FEED = "/v1/live/events"
-
-
-def fence_of(work: ClaimedWork) -> dict[str, Any]:
-    fence = work.fence
-    return {"lease_id": fence.lease_id, "lease_epoch": fence.lease_epoch, "attempt_id": fence.attempt_id}
-
-
-async def emit(engine: Engine, work: ClaimedWork, payload: bytes) -> None:
-    await engine.execute(
-        AppendFrameArgs(
-            execution_id=work.execution_id,
-            attempt_index=work.attempt_index,
-            frame_type="token",
-            payload=payload,
-            **fence_of(work),
-        )
-    )
 
 
 async def finish(engine: Engine, work: ClaimedWork) -> None:

@@ -8,8 +8,8 @@ from flowfabric.engine.notifications.topics import REMOTE_WORKERS
 from flowfabric.server import Role, ServerOptions, entry_for, notices
 from flowfabric.stores.notifications import parse_digests
 from flowfabric.stores.topics import topic_digest
+from tests.server.calls import emit
 from tests.server.conftest import CREATION, ID
-from tests.server.test_live import emit
 
 FREE, BOUND, OWNER = ({"Authorization": f"Bearer token-{name}"} for name in "fbo")
 CLAIM = ClaimBatchArgs(

@@ -22,7 +22,7 @@ from flowfabric.server.ui import routing as pages
 from flowfabric.stores.memory import MemoryStore
 from tests.contracts.samples import UUID, struct
 from tests.server.conftest import SECRET
-from tests.server.test_isolation import OTHERS, body_of, command_of, everything, path_of
+from tests.server.tenants import OTHERS, body_of, command_of, everything, path_of
 
 pytestmark = pytest.mark.slow
 

@@ -5,11 +5,9 @@ import csv
 import io
 import json
 import logging
-from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from urllib.parse import quote
 
-import httpx
 import pytest
 
 from flowfabric import Fatal, FlowFabric, Task
@@ -19,15 +17,14 @@ from flowfabric.core.payload_marks import CLASS_KEY
 from flowfabric.core.records import Payload, key_for
 from flowfabric.engine.codecs import Codecs
 from flowfabric.engine.engine import Engine
-from flowfabric.server import Role, ServerOptions, Service, entry_for, make_app
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing.stores import RecordingStore
 from tests.server.conftest import ID
-from tests.server.test_isolation import creation
+from tests.server.roles import client_of, role
+from tests.server.tenants import creation
 from tests.simulations import on
 
 every_store = on("memory", "sqlite", "postgres", "valkey", "cluster")
-TOKENS = tuple(entry_for(role.value, role.value, [role], None) for role in Role)
 
 
 @dataclass
@@ -51,21 +48,6 @@ async def order(task: Task, payment: Card) -> Card:
     for payload in (payment, "text", b"\xff"):
         await task.emit("part", payload)
     return payment
-
-
-@asynccontextmanager
-async def client_of(engine):
-    service = Service(engine, ServerOptions(tokens=TOKENS))
-    transport = httpx.ASGITransport(make_app(service))
-    async with httpx.AsyncClient(
-        transport=transport, base_url="http://server", headers=role("admin")
-    ) as client:
-        yield client
-    service.close()
-
-
-def role(name):
-    return {"Authorization": f"Bearer {name}"}
 
 
 @pytest.fixture

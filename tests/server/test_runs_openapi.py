@@ -17,7 +17,7 @@ from flowfabric.contracts.states import PublicState
 from flowfabric.server.routes import ROUTES
 from flowfabric.server.runs_openapi import runs_document
 from flowfabric.server.schema_components import Components
-from tests.server.test_run_routes import client_of
+from tests.server.roles import client_of
 
 APP = FlowFabric("memory://")
 OtherItem = make_dataclass("Item", [("code", int)])

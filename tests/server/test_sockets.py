@@ -10,7 +10,7 @@ import httpx
 import pytest
 
 from flowfabric.server import Role, entry_for
-from tests.server.test_runner import serving
+from tests.server.listening import serving
 
 pytestmark = pytest.mark.realtime
 

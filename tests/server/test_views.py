@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import base64
-from typing import Any
 
 import httpx
 import msgspec
@@ -18,21 +17,24 @@ from flowfabric.engine.engine import Engine
 from flowfabric.engine.ids import new_flow_id, new_uuid4
 from flowfabric.server.openapi import openapi_document
 from flowfabric.server.routes import ROUTES
+from tests.server.calls import (
+    FLOW,
+    add_member,
+    claim,
+    complete,
+    create,
+    emit,
+    open_flow,
+    seen,
+    signal,
+    suspend,
+    token_of,
+)
 from tests.server.conftest import EXECUTION, ID
-from tests.server.test_executions import claim, complete, create
-from tests.server.test_flows import FLOW, add_member, open_flow
-from tests.server.test_live import emit
-from tests.server.test_waiting import signal, suspend, token_of
 
 VIEW = EXECUTION.replace("/v1/", "/v1/view/")
 NOBODY = "%7Bfp:86%7D:3f2b4b4e-6c0e-4a39-8f0e-2a6b9d8f1c22"
 NO_FLOW = "3f2b4b4e-6c0e-4a39-8f0e-2a6b9d8f1c23"
-
-
-async def seen(client: httpx.AsyncClient, path: str, **query: Any) -> Any:
-    answer = await client.get(path, params=query)
-    assert answer.status_code == 200, answer.text
-    return answer.json()
 
 
 def test_every_row_is_in_the_document_once_under_a_name_of_its_own() -> None:

@@ -7,59 +7,15 @@ import time
 import httpx
 import pytest
 
-from flowfabric.contracts.conditions import Single
 from flowfabric.contracts.leases import ClaimedWork
 from flowfabric.contracts.streams import AppendFrameArgs
-from flowfabric.contracts.suspensions import SuspendExecutionArgs
 from flowfabric.engine.engine import Engine
-from flowfabric.engine.ids import fresh_waitpoint, new_signal_id, new_suspension_id
+from flowfabric.engine.ids import new_signal_id
 from flowfabric.server import ServerOptions, Service
-from tests.server.conftest import EXECUTION, ID
-from tests.server.test_executions import claim, complete, create
+from tests.server.calls import claim, complete, create, signal, suspend, token_of
+from tests.server.conftest import EXECUTION
 
 STREAM = f"{EXECUTION}/attempts/0/stream"
-
-
-async def suspend(client: httpx.AsyncClient, engine: Engine) -> str:
-    """Create an execution that waits. Returns its waitpoint's id."""
-    await create(client)
-    work = await claim(engine)
-    waitpoint = fresh_waitpoint()
-    await engine.execute(
-        SuspendExecutionArgs(
-            execution_id=ID,
-            fence=work.fence,
-            attempt_index=work.attempt_index,
-            suspension_id=new_suspension_id(),
-            waitpoints=(waitpoint,),
-            resume_condition=Single(waitpoint_key=waitpoint.waitpoint_key),
-        )
-    )
-    return waitpoint.waitpoint_id
-
-
-async def token_of(client: httpx.AsyncClient, waitpoint_id: str) -> str:
-    token: str = (await client.get(f"{EXECUTION}/waitpoints/{waitpoint_id}/token")).json()["token"]
-    return token
-
-
-async def signal(
-    client: httpx.AsyncClient, waitpoint_id: str, token: str, **fields: object
-) -> httpx.Response:
-    body = {
-        "execution_id": ID,
-        "waitpoint_id": waitpoint_id,
-        "signal_id": new_signal_id(),
-        "signal_name": "approve",
-        "signal_category": "human",
-        "source_type": "cli",
-        "source_identity": "ana",
-        "target_scope": "waitpoint",
-        "waitpoint_token": token,
-        "payload": [34, 111, 107, 34],
-        "now": 1,
-    }
-    return await client.post(f"{EXECUTION}/signal", json={**body, **fields})
 
 
 @pytest.mark.scenario("HTTP-005")

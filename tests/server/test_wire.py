@@ -21,10 +21,8 @@ from flowfabric.engine.engine import Engine
 from flowfabric.engine.ids import new_execution_id, new_flow_id, new_signal_id, new_uuid4
 from flowfabric.server import ServerOptions, Service, make_app
 from tests.engine.lost_calls import STORES
+from tests.server.calls import FLOW, add_member, claim, complete, create, open_flow, signal, suspend, token_of
 from tests.server.conftest import CREATION, EXECUTION, ID, SECRET
-from tests.server.test_executions import claim, complete, create
-from tests.server.test_flows import FLOW, add_member, open_flow
-from tests.server.test_waiting import signal, suspend, token_of
 
 JSON = "application/json"
 DEMO = {"FlowFabric-Namespace": "demo"}

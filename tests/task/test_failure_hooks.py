@@ -13,9 +13,8 @@ from flowfabric.contracts.policy import ExecutionPolicy
 from flowfabric.errors import ExecutionNotFound, InvalidInput
 from flowfabric.server import ServerOptions, Service, make_app
 from flowfabric.testing import simulate
-from tests.handlers.test_arguments import stranger
+from tests.app.clients import explain, stranger
 from tests.simulations import everywhere
-from tests.task.test_locks import explain
 
 
 class Order(pydantic.BaseModel):

@@ -11,17 +11,12 @@ import pytest
 
 from flowfabric import Every, Fatal, FixedBackoff, FlowFabric, RunCancelled, RunFailed, SyncTask, Task, sync
 from flowfabric.codec import Undecodable
-from flowfabric.contracts import ExplainExecutionArgs
 from flowfabric.errors import IdempotencyConflict, InvalidInput, ReplayNotAllowed
 from flowfabric.server import ServerOptions, Service, make_app
 from flowfabric.testing import crash_at_each_step, simulate
 from flowfabric.worker.dry_run import dry_run
-from tests.handlers.test_arguments import stranger
+from tests.app.clients import explain, stranger
 from tests.simulations import everywhere, on
-
-
-async def explain(ff, run):
-    return await ff.engine.execute(ExplainExecutionArgs(execution_id=run.execution_id))
 
 
 async def deposit(task: Task, account: str, cents: int) -> int:

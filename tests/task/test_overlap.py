@@ -26,9 +26,8 @@ from flowfabric import (
 from flowfabric.errors import IdempotencyConflict, InvalidInput
 from flowfabric.server import ServerOptions, Service, make_app
 from flowfabric.testing import simulate
-from tests.handlers.test_arguments import stranger
+from tests.app.clients import explain, stranger
 from tests.simulations import everywhere
-from tests.task.test_locks import explain
 
 tenant = ContextVar("tenant")
 request = ContextVar("request")

@@ -9,7 +9,7 @@ from flowfabric import Depends, FlowFabric, RunFailed, SyncTask, Task, sync
 from flowfabric.testing import simulate
 from flowfabric.worker.dry_run import dry_run
 from tests.simulations import everywhere
-from tests.worker.test_dependencies import logged
+from tests.worker.providers import logged
 
 tenant = ContextVar("tenant")
 

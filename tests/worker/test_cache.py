@@ -1,11 +1,10 @@
 """A worker reads only the new entries of a long journal, and never trusts an outdated copy."""
 
 import copy
-import itertools
 
 import pytest
 
-from flowfabric import FlowFabric, SyncTask, Task
+from flowfabric import FlowFabric, Task
 from flowfabric.contracts import ReadJournalArgs
 from flowfabric.contracts.states import PublicState
 from flowfabric.core.indexes import JOURNAL, index_scope
@@ -13,31 +12,8 @@ from flowfabric.core.records import JournalRecord, key_for
 from flowfabric.stores.memory import MemoryStore
 from tests.caches import EVERY_RUN
 from tests.simulations import everywhere
+from tests.worker.chats import STYLES, chat_on
 from tests.worker.stage import until, until_state, working
-
-STYLES = pytest.mark.parametrize("style", ["resident", "re-run", "sync"])
-
-
-def chat_on(ff, style, heard):
-    """Register a conversation whose replies are numbered, and which reports the replies that it has seen."""
-    numbers = itertools.count()
-
-    def reply(word):
-        return f"{word}{next(numbers)}"
-
-    async def in_loop(task: Task) -> None:
-        replies = []
-        while True:
-            replies.append(await task.step("reply", reply, (await task.wait_for_signal("say")).payload))
-            heard[:] = replies
-
-    def in_thread(task: SyncTask) -> None:
-        replies = []
-        while True:
-            replies.append(task.step("reply", reply, task.wait_for_signal("say").payload))
-            heard[:] = replies
-
-    return ff.handler(in_thread if style == "sync" else in_loop, name="chat", resident=style == "resident")
 
 
 def count_entries(engine, read):

@@ -11,6 +11,7 @@ import pytest
 
 from flowfabric import Depends, RunFailed, SyncTask, Task
 from flowfabric.errors import InvalidInput
+from tests.worker.providers import logged
 from tests.worker.stage import until
 
 if TYPE_CHECKING:
@@ -19,21 +20,6 @@ if TYPE_CHECKING:
 
 def greeting():
     return "hello"
-
-
-def logged(log, name, needs=None):
-    """A provider that writes down what happens to it."""
-
-    async def provider(_=needs):
-        log.append(f"open {name}")
-        try:
-            yield name
-        except BaseException as error:  # noqa: BLE001 - swallowing it must change nothing
-            log.append(f"{name} sees {type(error).__name__}")
-        else:
-            log.append(f"close {name}")
-
-    return provider
 
 
 async def test_dependencies_are_no_input_wherever_and_however_they_are_written(ff, sim):

@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from flowfabric.contracts.executions import CompleteExecutionArgs
-from flowfabric.contracts.journal import JournalKind, RecordSleepArgs, RecordStepArgs
+from flowfabric.contracts.journal import JournalKind, RecordSleepArgs
 from flowfabric.contracts.limits import U32_MAX
 from flowfabric.contracts.states import LifecyclePhase
 from flowfabric.core.indexes import JOURNAL
@@ -16,19 +16,9 @@ from flowfabric.core.rules.shared.transitions import interrupt_attempt, make_run
 from flowfabric.core.work import Envelope, Work, WorkingSet
 from flowfabric.errors import ExecutionNotActive, ExecutionNotFound, JournalMismatch, StaleLease
 from tests.core.harness import new_execution_id, new_id
+from tests.core.requests import step
 
 OTHER_ID = "00000000-0000-4000-8000-ffffffffffff"
-
-
-def step(execution_id, fence, value=b"1", **fields):
-    defaults = {
-        "execution_id": execution_id,
-        "fence": fence,
-        "attempt_index": 0,
-        "name": "fetch",
-        "ordinal": 0,
-    }
-    return RecordStepArgs(**{**defaults, "value": value, **fields})
 
 
 def sleep(execution_id, fence, wake_at, **fields):

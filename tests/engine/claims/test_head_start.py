@@ -10,7 +10,7 @@ from flowfabric.engine.claims import roster
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing import Bed
 from tests.caches import EVERY_RUN
-from tests.engine.claims.test_worker_turns import is_idle, knows, rank, registration
+from tests.engine.claims.turns import is_idle, knows, rank, registration
 from tests.engine.fleet import NEVER, Fleet, until
 from tests.worker import stage
 from tests.worker.stage import until_state

@@ -6,7 +6,6 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from flowfabric.contracts.workers import RegisterWorkerArgs
 from flowfabric.core import indexes
 from flowfabric.core.indexes import index_scope
 from flowfabric.core.records import Execution, key_for
@@ -18,8 +17,9 @@ from flowfabric.stores.memory import MemoryStore
 from flowfabric.stores.notifications import queue_digest
 from flowfabric.testing import Bed, FaultyStore
 from flowfabric.testing.harness import LANE, NAMESPACE
+from tests.engine.claims.turns import is_idle, knows, rank, registration
 from tests.engine.fleet import NEVER, PATIENCE_S, STORES, Fleet, heard_by, until
-from tests.engine.test_parked import LockingStore
+from tests.engine.locking import LockingStore
 
 pytestmark = [pytest.mark.realtime, pytest.mark.slow]
 
@@ -38,11 +38,6 @@ async def fleet(kind, tmp_path, monkeypatch):
         yield fleet
 
 
-def registration(name, **fields):
-    defaults = {"namespace": NAMESPACE, "lanes": (LANE,), "capabilities": frozenset(), "ttl_ms": 600_000}
-    return RegisterWorkerArgs(worker_id="worker", worker_instance_id=name, **defaults | fields)
-
-
 async def hire(fleet, url=None, **options):
     """Start an app with an idle, registered worker that has seen other workers claim."""
     ff = await fleet.app(url)
@@ -59,22 +54,6 @@ async def hire(fleet, url=None, **options):
     if url is None:
         ff.engine.turns._has_rivals = True
     return ff
-
-
-def is_idle(fleet, ff):
-    subscription = ff.engine.notifier.workers.get(ff.hired.instance_id)
-    return subscription in fleet.parked and not subscription.event.is_set()
-
-
-def rank(monkeypatch, *names):
-    """Make the workers try every job in this order."""
-    monkeypatch.setattr(roster, "_rank", lambda _, workers: sorted(workers, key=names.index))
-
-
-async def knows(ff, count):
-    async with asyncio.timeout(PATIENCE_S):
-        while len(await ff.engine.turns.roster.workers(ff.namespace)) != count:
-            await asyncio.sleep(0.002)
 
 
 @pytest.mark.parametrize("kind", STORES)

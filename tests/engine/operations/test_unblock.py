@@ -65,7 +65,7 @@ from flowfabric.testing.conformance.quotas import (
 )
 from flowfabric.testing.harness import NAMESPACE
 from flowfabric.testing.stores import RecordingStore, StoreAround
-from tests.conformance.test_flow_audit import change, overwrite
+from tests.conformance.tampering import change, overwrite
 
 
 @pytest.fixture

@@ -18,7 +18,7 @@ from flowfabric.contracts.spending import ReadCostArgs
 from flowfabric.integrations.pydantic_ai import FlowFabricDurability, emit_tokens, run_agent
 from flowfabric.testing import simulate
 from tests.libraries.web import TLS
-from tests.observability.test_tracing import Stage
+from tests.observability.spans import Stage
 
 
 class Handler(BaseHTTPRequestHandler):

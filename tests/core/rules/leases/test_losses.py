@@ -8,7 +8,7 @@ from flowfabric.core.rules.leases.claim import LOST_ALONE_MAX
 from flowfabric.core.state import Situation
 from tests.core import requests
 from tests.core.harness import TTL_MS, Rulebook
-from tests.core.rules.test_journal import step
+from tests.core.requests import step
 
 
 def lose(book: Rulebook, execution_id: str, *, alone: bool = False) -> int:

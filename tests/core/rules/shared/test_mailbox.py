@@ -8,14 +8,12 @@ from flowfabric import errors
 from flowfabric.contracts.conditions import AllOf, ByName, Composite, Count, CountKind, all_of_waitpoints
 from flowfabric.contracts.executions import CancelExecutionArgs, ReplayExecutionArgs
 from flowfabric.contracts.signals import (
-    ObserveSignalsArgs,
     SendSignalArgs,
     SignalAccepted,
     SignalDuplicate,
     SignalEffect,
 )
 from flowfabric.contracts.suspensions import (
-    ExecutionSuspended,
     ListPendingWaitpointsArgs,
     SuspendAlreadySatisfied,
     UsePendingWaitpoint,
@@ -23,6 +21,7 @@ from flowfabric.contracts.suspensions import (
 from flowfabric.core.records import Signal
 from flowfabric.core.state import Situation
 from tests.core.harness import new_execution_id, new_id
+from tests.core.mailbox import send, wait
 from tests.core.waits import anything, fresh, named, pending, seed, signal, suspend, suspended
 
 SATISFIED = SignalEffect.RESUME_CONDITION_SATISFIED
@@ -33,22 +32,6 @@ KEPT = SignalEffect.BUFFERED_FOR_PENDING_WAITPOINT
 @pytest.fixture(autouse=True)
 def _seeded(book):
     seed(book)
-
-
-def send(book, execution_id, name="paid", **fields):
-    """Send a signal by its name. Returns its effect, or the outcome."""
-    args = SendSignalArgs(execution_id=execution_id, signal_id=new_id(), signal_name=name, **fields)
-    outcome = book.run(args)
-    return getattr(outcome, "effect", outcome)
-
-
-def wait(book, execution_id, fence, name="paid", **fields):
-    """Wait for a signal by name. Returns the payloads that were there already, or None."""
-    outcome = suspend(book, execution_id, fence, resume_condition=named(name), **fields)
-    if isinstance(outcome, ExecutionSuspended):
-        return None
-    page = book.run(ObserveSignalsArgs(execution_id=execution_id, fence=fence, attempt_index=0))
-    return [one.payload for one in page.signals]
 
 
 def test_a_signal_that_comes_before_any_worker_is_there_for_the_first_wait(book):

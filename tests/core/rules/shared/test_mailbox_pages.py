@@ -13,7 +13,7 @@ from flowfabric.core.records import MailboxPage, Waitpoint, encode_record
 from flowfabric.core.rules.shared.mailbox import mailbox_identity
 from flowfabric.core.rules.shared.mailbox_pages import PAGE_SIGNALS
 from flowfabric.core.rules.signals import deliver
-from tests.core.rules.shared.test_mailbox import send, wait
+from tests.core.mailbox import send, wait
 from tests.core.waits import KEY, anything, seed, suspend
 
 

@@ -12,7 +12,7 @@ from django.utils.functional import lazy, lazystr
 from django.utils.safestring import mark_safe
 from django.utils.text import capfirst, format_lazy
 
-from tests.integrations.test_django import configure
+from tests.integrations.django_project import configure
 from tests.task.journal.stored_errors.journal import raised_by, rebuilt, stored
 
 
