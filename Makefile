@@ -22,7 +22,7 @@ MAKEFLAGS += --no-builtin-rules --no-print-directory
 .SUFFIXES:
 .DELETE_ON_ERROR:
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-browser test-failover test-pgbouncer test-rest test-typescript test-versions check format bench docs site failovers fuzz faults handlers lower-bounds model overtaking pairs peers races soak dist lock clean
+.PHONY: help demo test test-all test-browser test-failover test-pgbouncer test-rest test-typescript test-versions check format bench docs site failovers fuzz faults handlers lower-bounds model overtaking pairs peers races soak dist lock clean
 
 help: ## show this list
 	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' Makefile | while IFS='	' read -r name text; do printf '  make %-14s %s\n' "$$name" "$$text"; done
@@ -32,14 +32,17 @@ help: ## show this list
 demo: $(READY) ## run the document review example
 	@$(PY) examples/document_review/demo.py $(ARGS)
 
-test: $(READY) ## run the suite, in parallel and in random order
+test: $(READY) ## run the tests that need no server or subprocess, and the protocol and one run on every store
+	@$(PYTEST) --part quick $(ARGS)
+
+test-all: $(READY) ## run the tests of make test and make test-rest
 	@$(PYTEST) $(ARGS)
 
 test-browser: $(READY) ## test the web page in Chromium (on the path, or CHROMIUM=...); pictures go to build/pictures
 	@$(PY) -m pytest tests/browser $(ARGS)
 
-test-rest: $(READY) ## run the stores and rows that make test leaves out to stay under ten minutes
-	@REST=1 $(PYTEST) $(ARGS)
+test-rest: $(READY) ## run the tests that make test leaves out: servers, subprocesses, other backends and searches
+	@$(PYTEST) --part rest $(ARGS)
 
 test-failover: $(READY) ## test workers while standbys are promoted, Sentinels fail over and servers refuse them
 	@$(PYTEST) tests/failover tests/hosted --ignore tests/hosted/test_pgbouncer.py $(ARGS)

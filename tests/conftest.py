@@ -6,8 +6,10 @@ import itertools
 import pytest
 from hypothesis import settings
 
-from tests import sampling, schemas
+from tests import schemas
 from tests.simulations import ff, sim, sim_backend, sim_url, simulating  # noqa: F401 - fixtures
+
+pytest_plugins = ["tests.needs"]
 
 # The time limit of a test is pytest's; one example may be slow on a busy machine.
 settings.register_profile("suite", deadline=None, max_examples=100, derandomize=True, print_blob=True)
@@ -27,11 +29,6 @@ def pytest_collection():
         gc.freeze()
         gc.set_threshold(20_000)
         gc.enable()
-
-
-def pytest_collection_modifyitems(config, items):
-    if config.args_source is config.ArgsSource.TESTPATHS:
-        items[:] = sampling.chosen(items)
 
 
 def pytest_runtest_logfinish():

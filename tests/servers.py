@@ -22,21 +22,23 @@ def shared(start: Callable[[], Any]) -> Callable[[], Any]:
     A failed start is not tried again: thousands of tests ask for the server, and each fails at once.
     """
 
-    @cache
-    def outcome() -> Any:
-        try:
-            server = start()
-        except CannotStart as error:
-            return error
-        atexit.register(server.remove)
-        return server
-
     @wraps(start)
     def get() -> Any:
         __tracebackhide__ = True
-        found = outcome()
+        found = start_once(start)
         if isinstance(found, CannotStart):
             raise CannotStart(found.server, found.reason) from None
         return found
 
     return get
+
+
+@cache
+def start_once(start: Callable[[], Any]) -> Any:
+    """Return the server, or the ``CannotStart`` that its start has raised."""
+    try:
+        server = start()
+    except CannotStart as error:
+        return error
+    atexit.register(server.remove)
+    return server

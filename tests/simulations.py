@@ -19,7 +19,11 @@ START = datetime(2027, 1, 4, 12, tzinfo=UTC)
 
 
 def on(*backends):
-    return pytest.mark.parametrize("sim_backend", backends)
+    """Run a test on these backends. If one is ``memory``, the others are marked ``other_backend``."""
+    marks = [pytest.mark.other_backend] if "memory" in backends else []
+    return pytest.mark.parametrize(
+        "sim_backend", [one if one == "memory" else pytest.param(one, marks=marks) for one in backends]
+    )
 
 
 everywhere = on("memory", "sqlite", "postgres", "valkey", "cluster", "http")

@@ -10,6 +10,7 @@ async def test_the_benchmark_of_locks_does_its_work(tmp_path):
     assert [figure.value > 0 for figure in figures] == [True] * 4
 
 
+@pytest.mark.subprocess
 @pytest.mark.slow
 @pytest.mark.realtime
 async def test_the_benchmark_of_large_values_does_its_work(tmp_path):
@@ -17,6 +18,7 @@ async def test_the_benchmark_of_large_values_does_its_work(tmp_path):
     assert [figure.value > 0 for figure in figures] == [True] * 4
 
 
+@pytest.mark.subprocess
 @pytest.mark.slow
 @pytest.mark.realtime
 async def test_the_benchmark_of_pages_does_its_work(tmp_path):

@@ -62,6 +62,7 @@ def test_a_baseline_without_the_package_is_refused(tmp_path, capsys) -> None:
     assert "does not contain the package" in capsys.readouterr().err
 
 
+@pytest.mark.subprocess
 @pytest.mark.slow
 def test_a_broken_baseline_fails_the_run_and_leaves_no_process(tmp_path, capfd) -> None:
     (tmp_path / "flowfabric").mkdir()
@@ -76,6 +77,7 @@ def test_a_broken_baseline_fails_the_run_and_leaves_no_process(tmp_path, capfd) 
     assert descendants(os.getpid()) <= before
 
 
+@pytest.mark.subprocess
 @pytest.mark.slow
 def test_a_process_ends_in_the_middle_of_an_order_when_its_parent_has_gone() -> None:
     with fresh_sqlite() as url:
@@ -88,6 +90,8 @@ def test_a_process_ends_in_the_middle_of_an_order_when_its_parent_has_gone() -> 
             assert process.wait() == 0
 
 
+@pytest.mark.subprocess
+@pytest.mark.server
 @pytest.mark.slow
 def test_the_relay_passes_data_and_the_end_of_a_connection_both_ways() -> None:
     with open_rig("none", StoreSetup("valkey", is_remote=True)) as rig:

@@ -8,7 +8,7 @@ from bench import peers, scale
 from bench.rig import StoreSetup, open_rig
 from bench.scene import descendants
 
-pytestmark = [pytest.mark.slow, pytest.mark.realtime]
+pytestmark = [pytest.mark.subprocess, pytest.mark.server, pytest.mark.slow, pytest.mark.realtime]
 
 COMPARISONS = peers.COMPARISONS | scale.COMPARISONS
 SAME_AS_VALKEY = ("postgres", "sqlite")

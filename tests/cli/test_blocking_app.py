@@ -7,6 +7,8 @@ import pytest
 
 from flowfabric.sync import FlowFabric
 
+pytestmark = pytest.mark.subprocess
+
 APP = """
 from flowfabric.sync import FlowFabric
 

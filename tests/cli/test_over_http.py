@@ -10,6 +10,8 @@ import pytest
 from tests.cli.conftest import Shell
 from tests.server.threaded import served_from_a_thread
 
+pytestmark = pytest.mark.server
+
 
 @pytest.fixture
 def remote(

@@ -13,6 +13,8 @@ from flowfabric.engine.engine import Engine
 from flowfabric.observability.exporter import Exposed, exposed_at
 from flowfabric.stores.memory import MemoryStore
 
+pytestmark = pytest.mark.server
+
 
 async def test_metrics_are_told_at_their_address_with_the_gauges_of_the_store() -> None:
     metrics = make_metrics()

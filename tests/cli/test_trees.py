@@ -8,6 +8,8 @@ import pytest
 from flowfabric import FlowFabric, Task
 from tests.server.threaded import served_from_a_thread
 
+pytestmark = pytest.mark.server
+
 
 async def spend(url):
     ff = FlowFabric(url)

@@ -234,6 +234,7 @@ async def test_declarations_can_be_read_in_python_over_http_and_on_the_command_l
     await ways.submit(WRONG)
 
 
+@pytest.mark.server
 @pytest.mark.slow
 async def test_a_worker_and_a_client_over_http_share_declarations():
     with served_from_a_thread() as url:

@@ -23,7 +23,7 @@ async def greet(name: str = "you") -> str:
     return f"hello {name}"
 
 
-@pytest.fixture(params=["memory", "sqlite", "http"])
+@pytest.fixture(params=["memory", "sqlite", pytest.param("http", marks=pytest.mark.server)])
 async def app(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[FlowFabric]:
     """A started app with a worker, in the event loop of the test."""
     if request.param == "http":

@@ -85,6 +85,7 @@ async def test_threads_and_sync_handlers_are_captured(ff, sim):
     assert await messages(await ff.submit(plain, "plain")) == ["plain"]
 
 
+@pytest.mark.subprocess
 @pytest.mark.slow
 async def test_processes_are_captured(ff, sim):
     whole = ff.handler(name="whole", process=True)(say)

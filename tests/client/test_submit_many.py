@@ -28,7 +28,9 @@ class LosingReplies:
         return outcomes[:2] + [errors.StoreUnreachable()] * (len(commands) - 2)
 
 
-@pytest.fixture(params=["local", pytest.param("http", marks=[pytest.mark.slow, pytest.mark.realtime])])
+@pytest.fixture(
+    params=["local", pytest.param("http", marks=[pytest.mark.server, pytest.mark.slow, pytest.mark.realtime])]
+)
 def url(request):
     if request.param == "local":
         yield "memory://"

@@ -159,6 +159,7 @@ def test_the_blocking_api_keeps_values_too():
     assert list(map(picture, seen)) == [picture(value) for value, _ in RESULTS.values()]
 
 
+@pytest.mark.subprocess
 @pytest.mark.realtime
 @pytest.mark.slow
 async def test_a_step_in_a_process_keeps_its_type():

@@ -6,6 +6,8 @@ from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing.conformance import StoreConformance
 from tests.distance.bed import DistantBed
 
+pytestmark = pytest.mark.other_backend
+
 EXACT_INSTANTS = {
     "test_the_lock_of_a_cancelled_holder_is_kept_while_its_worker_reports",
     "test_a_budget_keeps_its_override_and_takes_the_other_declared_values",

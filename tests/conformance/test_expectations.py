@@ -5,6 +5,7 @@ import pytest
 from flowfabric.testing.conformance.commands import check_table_is_complete, check_table_is_current
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 async def test_the_table_says_what_the_commands_answer():
     await check_table_is_current()

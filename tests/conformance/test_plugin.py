@@ -4,6 +4,8 @@ from importlib.metadata import entry_points
 
 import pytest
 
+pytestmark = pytest.mark.subprocess
+
 pytest_plugins = ["pytester"]
 
 TESTS = """

@@ -2,11 +2,14 @@
 
 from pathlib import Path
 
+import pytest
+
 from flowfabric.stores.postgres import PostgresStore
 from flowfabric.testing.conformance import StoreConformance
 from tests import schemas
 
 
+@pytest.mark.server
 class TestPostgres(StoreConformance):
     # What rules answer no store can change. It is tested in memory and over HTTP.
     test_every_command_answers_as_the_table_says = None

@@ -5,10 +5,13 @@ The file is written without waiting for the disk: what power loss does is tested
 
 from pathlib import Path
 
+import pytest
+
 from flowfabric.stores.sqlite import SqliteStore
 from flowfabric.testing.conformance import ProtocolConformance, StoreConformance
 
 
+@pytest.mark.other_backend
 class TestSqliteFile(StoreConformance):
     # What rules answer no store can change. It is tested in memory and over HTTP.
     test_every_command_answers_as_the_table_says = None

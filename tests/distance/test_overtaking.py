@@ -12,6 +12,7 @@ from tests.distance.overtaking import Process, play, run
 NOW_MS = 1_700_000_000_000
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 async def test_a_command_that_is_overtaken_answers_as_before_or_after_the_other():
     tally = await run("suite", cases=5)

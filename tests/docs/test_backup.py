@@ -12,6 +12,8 @@ from flowfabric import FlowFabric, errors
 from tests.postgres import Server, binaries
 from tests.project.tree import ROOT
 
+pytestmark = [pytest.mark.subprocess, pytest.mark.server]
+
 PAGE = (ROOT / "docs" / "backup.md").read_text(encoding="utf-8")
 
 

@@ -90,8 +90,15 @@ def calls_of_the_command(page):
                 yield list(takewhile(lambda word: word[:1] not in tuple("|&;<>)"), words))
 
 
+def with_needs(page):
+    """Return the page as a parameter that is marked with the needs of its code."""
+    code = "\n".join(block.code for block in blocks(page, "python"))
+    needs = {r"tests\.postgres": pytest.mark.server, "# test_|process=True": pytest.mark.subprocess}
+    return pytest.param(page, marks=[marker for sign, marker in needs.items() if re.search(sign, code)])
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("page", [page for page in PAGES if blocks(page, "python")], ids=name_of)
+@pytest.mark.parametrize("page", [with_needs(page) for page in PAGES if blocks(page, "python")], ids=name_of)
 async def test_the_python_of_a_page_runs(page, run_page):
     await run_page(page)
 

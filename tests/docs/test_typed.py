@@ -20,7 +20,7 @@ PATIENCE_S = 60
 DONE = "--- exit code "
 PATH = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])
 
-pytestmark = [pytest.mark.slow, pytest.mark.realtime]
+pytestmark = [pytest.mark.subprocess, pytest.mark.slow, pytest.mark.realtime]
 
 
 class Shell:

@@ -97,6 +97,7 @@ async def random_life(seed):
         return began_inline, [*seen, (await bed.dump())["events"]]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", range(40))
 async def test_both_forms_give_the_same_answers_records_and_events(seed, monkeypatch):
     began_inline, inline = await random_life(seed)

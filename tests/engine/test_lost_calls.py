@@ -87,6 +87,8 @@ from tests.engine.lost_calls import (
     written,
 )
 
+pytestmark = pytest.mark.exhaustive
+
 
 async def creating_with_a_key_and_completing(caller):
     await completed(caller, await started(caller, idempotency_key="once"))

@@ -6,6 +6,8 @@ from flowfabric.contracts.executions import CancelExecutionArgs, ReplayExecution
 from flowfabric.contracts.policy import ExecutionPolicy, FailureHook
 from tests.engine.lost_calls import STORES, created, lost
 
+pytestmark = pytest.mark.exhaustive
+
 
 async def ending_twice(caller):
     execution_id = await created(caller, policy=ExecutionPolicy(on_failure=FailureHook(kind="hook")))

@@ -61,6 +61,8 @@ from tests.engine.lost_calls import (
     started,
 )
 
+pytestmark = pytest.mark.exhaustive
+
 PERIOD_MS = 6_000
 """Short, because work that waits is looked after every few seconds."""
 

@@ -8,6 +8,8 @@ from flowfabric.contracts.overlap import OverlapAction, OverlapPolicy
 from flowfabric.testing.harness import NAMESPACE
 from tests.engine.lost_calls import STORES, claimed, created, held, lost, started
 
+pytestmark = pytest.mark.exhaustive
+
 LOCK = "cart/7"
 
 

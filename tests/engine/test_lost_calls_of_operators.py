@@ -45,6 +45,8 @@ from tests.engine.lost_calls import (
     written,
 )
 
+pytestmark = pytest.mark.exhaustive
+
 # Lanes
 
 

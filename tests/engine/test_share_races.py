@@ -28,7 +28,7 @@ from flowfabric.testing.conformance.quotas import new_quota
 from flowfabric.testing.shares import ForcedEscrow
 from tests.engine.lost_calls import held
 
-pytestmark = pytest.mark.parametrize("seed", range(50))
+pytestmark = [pytest.mark.exhaustive, pytest.mark.parametrize("seed", range(50))]
 
 LIMIT = 24
 

@@ -187,6 +187,7 @@ def reserving(random, claim, reservations, budget_id=None):
     )
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("action", [OnHardLimit.DENY, OnHardLimit.PAUSE, OnHardLimit.CANCEL])
 @pytest.mark.parametrize("soft", [0, 100])
 async def test_a_split_budget_gives_the_results_of_a_whole_one(twins, action, soft):
@@ -230,6 +231,7 @@ async def test_a_split_budget_gives_the_results_of_a_whole_one(twins, action, so
             assert await twins.split.state(waiter_id) == await twins.whole.state(waiter_id)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("rate", "cap"), [(0, 9), (20, 0), (20, 9)])
 async def test_a_split_quota_gives_the_results_of_a_whole_one(twins, rate, cap):
     random, admitted = Random(f"{rate}/{cap}"), []
@@ -258,6 +260,7 @@ async def test_a_split_quota_gives_the_results_of_a_whole_one(twins, rate, cap):
             await twins.ask(read(quota_policy_id=QUOTA_ID))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("waits_for_all", [False, True])
 @pytest.mark.parametrize("trouble", ["none", "failures", "cancellation", "replayed parent"])
 async def test_a_split_group_gives_the_results_of_a_whole_one(twins, waits_for_all, trouble):
@@ -286,6 +289,7 @@ async def test_a_split_group_gives_the_results_of_a_whole_one(twins, waits_for_a
         await twins.ask(ReadChildGroupArgs(execution_id=parent_id, group=0))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", range(2))
 async def test_a_split_cost_gives_the_results_of_a_whole_one(twins, seed):
     random, reservations = Random(seed), []

@@ -25,6 +25,7 @@ The worker claims a lease and the worker keeps the lease alive. Short one.
 """
 
 
+@pytest.mark.subprocess
 @pytest.mark.realtime
 @pytest.mark.slow
 def test_the_demo_reviews_the_repository_and_everything_holds() -> None:

@@ -111,6 +111,7 @@ def start(tmp_path):
             os.killpg(process.pid, signal.SIGKILL)
 
 
+@pytest.mark.subprocess
 @pytest.mark.parametrize(("program", "store"), sorted(CASES))
 def test_an_example_prints_what_it_promises(program, store, start):
     process = start(program, store)
@@ -119,6 +120,8 @@ def test_an_example_prints_what_it_promises(program, store, start):
     assert process.returncode == 0
 
 
+@pytest.mark.subprocess
+@pytest.mark.server
 @pytest.mark.parametrize("store", STORES)
 def test_the_import_streams_its_progress_to_the_end(store, start):
     port = free_port()
@@ -131,6 +134,8 @@ def test_the_import_streams_its_progress_to_the_end(store, start):
     assert "event: ended" in events
 
 
+@pytest.mark.subprocess
+@pytest.mark.server
 @pytest.mark.parametrize("store", STORES)
 def test_the_chat_streams_a_turn_and_remembers_it(store, start):
     port = free_port()

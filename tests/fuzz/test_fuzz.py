@@ -14,6 +14,8 @@ from tests.fuzz.runs import ENDLESS_AND_COMMANDS, fuzz
 pytestmark = pytest.mark.realtime
 
 
+@pytest.mark.subprocess
+@pytest.mark.server
 @pytest.mark.slow
 @pytest.mark.timeout(400)  # half a minute of processor time, which a busy machine stretches
 def test_random_requests_find_nothing(tmp_path: Path) -> None:

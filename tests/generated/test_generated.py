@@ -8,8 +8,8 @@ from tests.generated.trial import Trial
 from tests.simulations import on
 
 pytestmark = [
+    pytest.mark.exhaustive,
     pytest.mark.realtime,
-    # Programs leave tasks behind and drop coroutines, as careless handlers do.
     pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning"),
     pytest.mark.filterwarnings("ignore:coroutine .* was never awaited"),
 ]

@@ -22,6 +22,8 @@ from flowfabric.errors import InvalidInput
 from flowfabric.integrations.django import FlowFabricBackend, backend
 from tests.integrations.django_project import configure, ff, tenant
 
+pytestmark = pytest.mark.server
+
 tasks = import_module("django.tasks" if django.VERSION >= (6, 0) else "django_tasks")
 
 

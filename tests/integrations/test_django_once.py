@@ -14,6 +14,8 @@ from flowfabric.integrations.django import once
 from flowfabric.testing import crash_at_each_step, simulate
 from tests.integrations.django_project import configure
 
+pytestmark = pytest.mark.server
+
 
 def execute(statement):
     with connection.cursor() as cursor:

@@ -11,6 +11,8 @@ from flowfabric import FlowFabric
 from flowfabric.integrations.sqlalchemy import within
 from tests.postgres import schema_of, server
 
+pytestmark = pytest.mark.server
+
 
 class Base(DeclarativeBase):
     pass

@@ -5,7 +5,7 @@ import pytest
 from flowfabric import SyncTask, Task
 from tests.libraries.cases import new_key, off_the_loop
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.subprocess, pytest.mark.server, pytest.mark.slow]
 
 
 async def test_each_signal_after_a_step_arrives(ff, sim, case, style):

@@ -11,7 +11,7 @@ from flowfabric import SyncTask, Task
 from flowfabric.contracts.journal import ReadJournalArgs
 from tests.libraries.cases import SECRET, Receipt, new_key, off_the_loop
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.subprocess, pytest.mark.server, pytest.mark.slow]
 
 
 async def finish(ff, handler):

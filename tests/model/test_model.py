@@ -156,6 +156,7 @@ async def test_a_program_that_does_no_harm_passes(tmp_path):
     await replay(lambda path: MemoryStore(), tmp_path, [Pass(milliseconds=1, duties=True), Restart()])
 
 
+@pytest.mark.server
 async def test_a_cluster_may_log_the_events_of_different_shards_in_any_order(tmp_path):
     workers = [
         RegisterWorkerArgs(
@@ -175,6 +176,7 @@ async def test_a_cluster_may_log_the_events_of_different_shards_in_any_order(tmp
     await replay(lambda path: cluster().store(path, shards=4), tmp_path, program)
 
 
+@pytest.mark.exhaustive
 def test_a_run_says_what_it_has_not_seen():
     seen = Coverage()
     assert seen.missing_kinds() == set(command_kinds())

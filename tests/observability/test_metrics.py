@@ -165,6 +165,7 @@ async def test_the_text_is_what_prometheus_reads(app: FlowFabric, metrics: Metri
     assert {"ff_operation", "ff_commit", "ff_commit_batch_size", "ff_store_durability_level"} <= families
 
 
+@pytest.mark.subprocess
 async def test_nothing_of_the_library_is_imported_until_it_is_asked_for() -> None:
     import subprocess
     import sys

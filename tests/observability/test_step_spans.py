@@ -91,6 +91,7 @@ async def test_the_spans_of_libraries_are_children_of_their_step(ff, sim, stage,
     assert stage.one("outside").parent == stage.one(f"ff.run {kind}").context
 
 
+@pytest.mark.subprocess
 @pytest.mark.slow
 async def test_a_step_in_a_process_runs_in_its_span(ff, sim, stage):
     @ff.handler

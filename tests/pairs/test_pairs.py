@@ -8,7 +8,7 @@ from tests.pairs.cases import ROWS, Series
 from tests.pairs.disturbances import DISTURBANCES
 from tests.pairs.features import FEATURES
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.exhaustive, pytest.mark.slow]
 
 ALTERNATIVES = [
     ("replay_of_failure", "replay_of_cancellation"),

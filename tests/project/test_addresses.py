@@ -20,10 +20,12 @@ def findings(pattern: re.Pattern[str]) -> list[str]:
     return [f"{name}: {line}" for name, text in project_texts() for line in lines_with(pattern, text)]
 
 
+@pytest.mark.subprocess
 def test_no_file_names_a_package_index() -> None:
     assert findings(INDEX_HOSTS) == []
 
 
+@pytest.mark.subprocess
 def test_no_file_names_a_path_of_one_machine() -> None:
     assert findings(MACHINE_PATH) == []
 

@@ -57,6 +57,7 @@ def test_the_workflow_calls_the_targets_of_ci_on_every_python_that_is_claimed():
     assert jobs["test"]["strategy"]["matrix"]["python"] == versions.PYTHONS
 
 
+@pytest.mark.subprocess
 def test_a_program_of_another_version_is_not_tested_in_place_of_the_claimed_one():
     major, minor = sys.version_info[:2]
     assert versions.version_of(sys.executable, f"{major}.{minor}", "--python") == platform.python_version()

@@ -44,17 +44,20 @@ def loaded_by(program: str) -> set[str]:
     return set(done.stdout.splitlines()[-1].split())
 
 
+@pytest.mark.subprocess
 def test_declaring_handlers_loads_no_rule_no_store_and_no_driver() -> None:
     loaded = loaded_by(DECLARE)
     assert "flowfabric.handlers" in loaded
     assert [name for name in loaded if name.startswith((*ENGINE, *DRIVERS))] == []
 
 
+@pytest.mark.subprocess
 def test_the_app_alone_loads_nothing_that_only_handlers_or_stores_need() -> None:
     unneeded = {"flowfabric.task", "flowfabric.core.records", "flowfabric.contracts.wire"}
     assert loaded_by("from flowfabric import FlowFabric") & unneeded == set()
 
 
+@pytest.mark.subprocess
 def test_submitting_loads_no_worker_no_other_store_and_nothing_for_schedules() -> None:
     loaded = loaded_by(SUBMIT)
     assert "flowfabric.stores.memory" in loaded
@@ -63,6 +66,7 @@ def test_submitting_loads_no_worker_no_other_store_and_nothing_for_schedules() -
     )
 
 
+@pytest.mark.subprocess
 def test_help_loads_nothing_but_the_command_line() -> None:
     loaded = loaded_by(HELP)
     own = {name for name in loaded if name.startswith("flowfabric") and not name.startswith("flowfabric.cli")}
@@ -86,6 +90,7 @@ def test_a_name_that_is_nowhere_is_refused_as_by_any_module() -> None:
         from flowfabric import Nothing  # noqa: F401
 
 
+@pytest.mark.subprocess
 def test_modules_can_be_reached_through_their_package() -> None:
     reached = "import flowfabric\nflowfabric.errors.StaleLease\nflowfabric.contracts.budgets.BudgetStatus"
     assert "flowfabric.contracts.budgets" in loaded_by(reached)
@@ -101,6 +106,7 @@ def test_type_checkers_see_the_modules_of_the_contracts_that_programs_see() -> N
     assert tuple(starred) == flowfabric.contracts._SUBJECTS
 
 
+@pytest.mark.subprocess
 def test_a_library_that_is_missing_is_not_taken_for_a_name_that_is_missing() -> None:
     without_httpx = "import sys\nsys.modules['httpx'] = None\nimport flowfabric\nflowfabric.remote"
     with pytest.raises(subprocess.CalledProcessError) as failed:

@@ -30,6 +30,7 @@ def test_an_old_path_offers_the_objects_of_the_current_module(old):
     assert current.__name__ == MOVED[old]
 
 
+@pytest.mark.subprocess
 def test_an_old_path_works_as_the_first_import_and_as_an_attribute():
     program = (
         "from flowfabric.engine.feeds import Feed\n"

@@ -67,6 +67,7 @@ def test_the_readme_is_part_of_the_package() -> None:
         assert PROJECT["project"].get("readme") == "README.md", 'add readme = "README.md" below [project]'
 
 
+@pytest.mark.subprocess
 @pytest.mark.slow
 def test_the_wheel_carries_types_licence_and_command(tmp_path: Path) -> None:
     build = [sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", str(tmp_path)]

@@ -80,6 +80,7 @@ async def one_after_the_other(first, second):
         return answers, comparable(await dump(bed.store))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize("first", NAMES)
 async def test_an_operation_that_is_overtaken_does_what_it_does_when_it_comes_second(first):

@@ -28,18 +28,21 @@ async def test_as_many_engines_as_must_win_each_round_on_one_store_in_memory(kin
     assert await race_in_one_process(stores, [kind], ROUNDS) == expected_winners([kind], ROUNDS)
 
 
+@pytest.mark.subprocess
 @pytest.mark.slow
 async def test_as_many_processes_as_must_win_each_round_on_sqlite(tmp_path):
     url = f"sqlite:///{tmp_path}/work.db?synchronous=NORMAL"
     assert await race(url, WHOLE, ROUNDS) == expected_winners(WHOLE, ROUNDS)
 
 
+@pytest.mark.server
 @pytest.mark.slow
 async def test_as_many_processes_as_must_win_each_round_on_postgres(tmp_path):
     place = f"{server().url()}#{schema_of(tmp_path)}"
     assert await race(place, WHOLE, ROUNDS) == expected_winners(WHOLE, ROUNDS)
 
 
+@pytest.mark.server
 @pytest.mark.slow
 async def test_processes_use_up_a_split_record_exactly_on_sql_stores(tmp_path):
     sqlite = f"sqlite:///{tmp_path}/work.db?synchronous=NORMAL"
@@ -47,12 +50,14 @@ async def test_processes_use_up_a_split_record_exactly_on_sql_stores(tmp_path):
         assert await race(place, SPLIT, ROUNDS) == expected_winners(SPLIT, ROUNDS)
 
 
+@pytest.mark.server
 @pytest.mark.slow
 async def test_as_many_processes_as_must_win_each_round_on_valkey(tmp_path):
     url = valkey.server().url(prefix=valkey.prefix_of(tmp_path))
     assert await race(url, KINDS, ROUNDS) == expected_winners(KINDS, ROUNDS)
 
 
+@pytest.mark.server
 @pytest.mark.slow
 async def test_as_many_processes_as_must_win_each_round_on_a_valkey_cluster(tmp_path):
     url = valkey.cluster().url(prefix=valkey.prefix_of(tmp_path))

@@ -3,6 +3,8 @@
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing.clock import ClockedStore
 from flowfabric.testing.conformance import (
@@ -13,6 +15,8 @@ from flowfabric.testing.conformance import (
 )
 from flowfabric.testing.harness import Bed
 from tests.remote.bed import RemoteBed
+
+pytestmark = pytest.mark.other_backend
 
 
 class TestOverHttp(CommandConformance, FenceConformance, ScenarioConformance, FlowConformance):

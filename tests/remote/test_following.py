@@ -9,7 +9,7 @@ from flowfabric.server import Role, entry_for
 from flowfabric.server.settings import read_settings
 from tests.engine.fleet import PATIENCE_S, Fleet, until
 
-pytestmark = [pytest.mark.realtime, pytest.mark.slow]
+pytestmark = [pytest.mark.server, pytest.mark.realtime, pytest.mark.slow]
 
 TOKEN = "t" * 40
 

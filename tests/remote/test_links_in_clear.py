@@ -37,6 +37,7 @@ async def test_no_risk_no_words(url: str, caplog: pytest.LogCaptureFixture) -> N
     assert "can be read on the way" not in caplog.text
 
 
+@pytest.mark.server
 async def test_a_server_of_an_unknown_authority_is_told_nothing() -> None:
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     trustme.CA().issue_cert("127.0.0.1").configure_cert(context)

@@ -73,6 +73,7 @@ async def test_another_program_at_the_address_is_named_as_that(answer: httpx.Res
         await engine.start()
 
 
+@pytest.mark.server
 async def test_a_server_on_this_machine_is_reached_without_a_proxy(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("HTTP_PROXY", "http_proxy", "ALL_PROXY"):
         monkeypatch.setenv(name, "http://127.0.0.1:9")
@@ -81,6 +82,7 @@ async def test_a_server_on_this_machine_is_reached_without_a_proxy(monkeypatch: 
             assert (await engine.execute(ServerTimeArgs())).now_ms > 0
 
 
+@pytest.mark.server
 async def test_calls_that_wait_leave_the_connections_of_commands_alone(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

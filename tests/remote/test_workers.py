@@ -20,7 +20,7 @@ from tests import postgres, valkey
 from tests.ports import free_port
 from tests.worker.stage import until, until_state, working
 
-pytestmark = pytest.mark.realtime
+pytestmark = [pytest.mark.server, pytest.mark.realtime]
 
 SCENES = Path(__file__).parents[1] / "worker" / "scenes.py"
 TOKEN = "token-of-the-tests"
@@ -85,6 +85,7 @@ async def site(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[
     await made.end()
 
 
+@pytest.mark.subprocess
 async def test_an_app_and_its_worker_need_only_the_address(site: Site) -> None:
     port = free_port()
     await site.serve(port)
@@ -106,6 +107,7 @@ async def test_an_app_and_its_worker_need_only_the_address(site: Site) -> None:
         assert frames.count("word") == 2
 
 
+@pytest.mark.subprocess
 async def test_a_stranger_is_not_let_in(site: Site) -> None:
     port = free_port()
     await site.serve(port)
@@ -118,6 +120,7 @@ async def test_a_server_that_is_not_there_is_said_to_be_unreachable() -> None:
         await FlowFabric(f"http://127.0.0.1:{free_port()}").start()
 
 
+@pytest.mark.subprocess
 @pytest.mark.slow
 @pytest.mark.parametrize("site", list(STORES), indirect=True)
 async def test_nothing_is_lost_when_a_server_and_a_worker_are_killed(site: Site) -> None:

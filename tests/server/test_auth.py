@@ -79,6 +79,7 @@ async def test_an_unknown_path_needs_a_token_too(client: httpx.AsyncClient) -> N
     assert (await client.get("/nothing", headers=bearer(TOKENS[Role.READ]))).status_code == 404
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("role", "route"),
     [pair for pair in itertools.product(Role, ROUTES) if pair[1].roles],

@@ -121,6 +121,7 @@ async def test_a_failed_export_is_an_error_for_any_asgi_server(client, second_re
         await client.get("/v1/view/export")
 
 
+@pytest.mark.server
 @pytest.mark.slow
 @pytest.mark.realtime
 def test_a_failed_download_is_neither_completed_nor_well_formed(second_read, capsys):

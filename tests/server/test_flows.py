@@ -73,6 +73,7 @@ async def test_a_malformed_flow_id_is_refused(client: httpx.AsyncClient) -> None
     assert (await client.post("/v1/flows/nonsense/cancel", json={})).status_code == 400
 
 
+@pytest.mark.server
 @pytest.mark.scenario("HTTP-011")
 async def test_a_flow_of_three_runs_over_postgres_too(tmp_path: Path) -> None:
     async with Engine(server().store(tmp_path)) as engine:

@@ -111,6 +111,7 @@ async def test_a_server_says_what_it_is_and_who_asks(client: httpx.AsyncClient) 
     assert (told["name"], told["namespace"], told["roles"]) == ("anonymous", None, ["admin"])
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 async def test_the_document_keeps_the_rules_of_openapi(client: httpx.AsyncClient) -> None:
     OpenAPIV31SpecValidator((await client.get("/openapi.json")).json()).validate()

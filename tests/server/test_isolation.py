@@ -123,6 +123,7 @@ BLIND = {
 """Operations that tell their owner no more: because it has nothing of the kind, or they name nothing."""
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("operation", sorted(set(operations()) - CREATES))
 async def test_an_operation_says_the_same_of_what_others_have_as_of_nothing(operation: str) -> None:
     told_more = False
@@ -156,6 +157,7 @@ async def seen_by_its_owner(client: httpx.AsyncClient) -> list[tuple[int, str]]:
 WITH_IDS = [route for route in ROUTES if re.search(r"_id}|{key}|/schedules/", route.path)]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("route", WITH_IDS, ids=lambda route: f"{route.method} {route.path}")
 async def test_a_route_says_the_same_of_what_others_have_as_of_nothing(route: Route) -> None:
     answers = []

@@ -298,6 +298,7 @@ class TestTheConnection:
         async with asyncio.timeout(10):
             assert (await client.head(FEED)).status_code == 200
 
+    @pytest.mark.server
     async def test_over_a_socket_it_is_told_at_once(self) -> None:
         async with (
             serving() as (server, port),

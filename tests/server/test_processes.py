@@ -23,7 +23,7 @@ from tests.ports import free_port
 from tests.server.conftest import CREATION, EXECUTION
 from tests.worker.stage import until
 
-pytestmark = pytest.mark.realtime
+pytestmark = [pytest.mark.subprocess, pytest.mark.server, pytest.mark.realtime]
 
 PATIENCE_S = 60.0
 EXECUTIONS = 60

@@ -11,7 +11,7 @@ from flowfabric.remote import HttpEngine
 from tests.server.conftest import CREATION, EXECUTION
 from tests.server.listening import serving
 
-pytestmark = pytest.mark.realtime
+pytestmark = [pytest.mark.server, pytest.mark.realtime]
 
 
 async def first_line(port: int, *pieces: bytes) -> bytes:

@@ -12,7 +12,7 @@ import pytest
 from flowfabric.server import Role, entry_for
 from tests.server.listening import serving
 
-pytestmark = pytest.mark.realtime
+pytestmark = [pytest.mark.server, pytest.mark.realtime]
 
 PATIENCE_S = 30
 GOOD = b"GET /healthz HTTP/1.1\r\nHost: x\r\n\r\n"

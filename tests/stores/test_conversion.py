@@ -217,6 +217,7 @@ async def test_a_store_of_format_2_is_raised_and_goes_on(kind, model, records, t
         assert (await dump(bed.store))["rows"] == (await dump(model.store))["rows"]
 
 
+@pytest.mark.server
 @pytest.mark.parametrize("is_new", [False, True], ids=["raised", "new"])
 async def test_valkey_shows_programs_of_format_2_a_layout_that_they_refuse(is_new, tmp_path):
     store = valkey.server().store(tmp_path) if is_new else await format_2("valkey", tmp_path, [])
@@ -226,6 +227,7 @@ async def test_valkey_shows_programs_of_format_2_a_layout_that_they_refuse(is_ne
     assert b"not an integer" in valkey.server().ask("HINCRBY", old, "commits", "1")
 
 
+@pytest.mark.server
 async def test_valkey_is_converted_however_often_that_is_interrupted(model, records, tmp_path, monkeypatch):
     store, invoke = await old_valkey(tmp_path, records, 2), Client.invoke
 
@@ -245,6 +247,7 @@ async def test_valkey_is_converted_however_often_that_is_interrupted(model, reco
     assert await asyncio.gather(*several) == [await content(model.store)] * 3
 
 
+@pytest.mark.server
 @pytest.mark.parametrize("layout", [2, 3])
 async def test_valkey_locks_old_programs_out_of_every_shard(layout, tmp_path):
     store = await old_valkey(tmp_path, [], layout, count=2)
@@ -255,6 +258,7 @@ async def test_valkey_locks_old_programs_out_of_every_shard(layout, tmp_path):
             assert b"WRONGTYPE" in valkey.server().ask("HGET", shard.tag + state, "commits")
 
 
+@pytest.mark.server
 @pytest.mark.parametrize("layout", [2, 3])
 async def test_postgres_locks_out_an_old_commit_that_waits_for_the_conversion(layout, tmp_path):
     """Every load and commit of an old program reads this column. Past it, it would find no execution."""

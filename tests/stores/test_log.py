@@ -89,6 +89,7 @@ async def old_cluster(folder):
     return await old_valkey(folder, shards=2)
 
 
+@pytest.mark.server
 @pytest.mark.parametrize("make", [old_sqlite, old_postgres, old_valkey, old_cluster])
 async def test_a_converted_log_goes_on_like_a_list_of_events(make, tmp_path, monkeypatch):
     monkeypatch.setattr(log, "ENTRY_EVENTS_MAX", 12)
@@ -123,6 +124,7 @@ async def test_a_converted_log_goes_on_like_a_list_of_events(make, tmp_path, mon
         await store.close()
 
 
+@pytest.mark.server
 @pytest.mark.parametrize("calls", [1, 3, 5])
 async def test_an_interrupted_conversion_locks_old_programs_out_and_is_finished_later(
     tmp_path, monkeypatch, calls
@@ -146,6 +148,7 @@ async def test_an_interrupted_conversion_locks_old_programs_out_and_is_finished_
     assert [(one.sequence, one.event) for one in found] == list(enumerate(OLD, 1))
 
 
+@pytest.mark.server
 async def test_a_full_server_is_converted(spare, tmp_path, monkeypatch):
     monkeypatch.setattr(valkey, "server", lambda: spare)
     store = await old_valkey(tmp_path)
@@ -154,6 +157,7 @@ async def test_a_full_server_is_converted(spare, tmp_path, monkeypatch):
     assert await opened_and_read(store) == OLD
 
 
+@pytest.mark.server
 async def test_a_user_who_may_not_read_the_old_state_does_not_destroy_it(spare, tmp_path, monkeypatch):
     monkeypatch.setattr(valkey, "server", lambda: spare)
     store = await old_valkey(tmp_path)
@@ -164,6 +168,7 @@ async def test_a_user_who_may_not_read_the_old_state_does_not_destroy_it(spare, 
     assert await opened_and_read(store) == OLD
 
 
+@pytest.mark.server
 async def test_several_may_convert_at_once(tmp_path, monkeypatch):
     monkeypatch.setattr(upgrade, "MOVED_AT_ONCE", 2)
     stores = [await old_valkey(tmp_path), *(valkey.server().store(tmp_path) for _ in range(2))]

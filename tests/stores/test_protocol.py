@@ -20,6 +20,8 @@ from tests.stores.builders import (
     version_of,
 )
 
+pytestmark = pytest.mark.essential
+
 STREAM = f"{execution_id(1)}/0"
 
 

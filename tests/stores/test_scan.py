@@ -1,6 +1,7 @@
 """A scan finds everything, wherever its pages end."""
 
 import asyncpg
+import pytest
 
 from flowfabric.audit import audit
 from flowfabric.stores import scan
@@ -22,6 +23,7 @@ async def test_the_size_of_pages_changes_neither_a_dump_nor_an_audit(store, monk
             assert await audit(harness.engine) == report
 
 
+@pytest.mark.server
 async def test_an_audit_of_postgres_reads_in_batches_and_reports_progress(tmp_path, monkeypatch):
     async with EngineHarness(schemas.store(tmp_path)) as harness:
         await harness.execute_many([harness.creation(lane_id=f"lane-{number}") for number in range(200)])

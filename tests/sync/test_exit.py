@@ -5,6 +5,8 @@ import sys
 
 import pytest
 
+pytestmark = pytest.mark.subprocess
+
 PROGRAM = """
 import atexit
 from flowfabric.sync import FlowFabric

@@ -38,12 +38,15 @@ def test_a_forked_process_opens_a_server_s_store_anew(url_at: Callable[[Path], s
     assert after_fork(url_at(tmp_path)) == ALL_IS_WELL
 
 
+@pytest.mark.subprocess
+@pytest.mark.server
 @pytest.mark.slow
 def test_a_forked_process_has_connections_of_its_own_to_a_server() -> None:
     with served_from_a_thread() as url:
         assert after_fork(url) == ALL_IS_WELL
 
 
+@pytest.mark.subprocess
 @pytest.mark.slow
 @pytest.mark.parametrize(("url", "why"), [("sqlite:///{}/work.db", OPEN_AT_FORK), ("memory://", IN_MEMORY)])
 def test_a_forked_process_is_told_why_it_cannot_use_a_store(url: str, why: str, tmp_path: Path) -> None:

@@ -33,7 +33,7 @@ def server() -> Iterator[str]:
         yield address
 
 
-@pytest.fixture(params=["memory", "sqlite", "http"])
+@pytest.fixture(params=["memory", "sqlite", pytest.param("http", marks=pytest.mark.server)])
 def ff(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[FlowFabric]:
     if request.param == "memory":
         app = FlowFabric(store=MemoryStore())
@@ -219,6 +219,7 @@ class TestTheLoop:
             finally:
                 app._portal.tell(worker.stop)
 
+    @pytest.mark.subprocess
     @pytest.mark.slow
     def test_a_signal_drains_the_worker(self, tmp_path: Path) -> None:
         script = tmp_path / "work.py"

@@ -28,6 +28,7 @@ def living():
     return {child.pid for child in multiprocessing.active_children()}
 
 
+@pytest.mark.subprocess
 @on("http")
 async def test_a_process_that_dies_costs_one_attempt_and_each_try_is_shown(simulating, tmp_path):
     async with simulating(computing.app) as sim:
@@ -44,6 +45,7 @@ async def test_a_process_that_dies_costs_one_attempt_and_each_try_is_shown(simul
     assert "s of CPU" in second
 
 
+@pytest.mark.subprocess
 async def test_errors_arrive_as_they_were_raised_and_the_process_is_used_again(ff, simulating):
     @ff.handler
     def work(task: SyncTask):
@@ -62,6 +64,7 @@ async def test_errors_arrive_as_they_were_raised_and_the_process_is_used_again(f
     assert pid != os.getpid()
 
 
+@pytest.mark.subprocess
 async def test_errors_keep_their_causes_and_generated_classes_also_in_a_later_run(ff, sim):
     seen = []
 
@@ -83,6 +86,7 @@ async def test_errors_keep_their_causes_and_generated_classes_also_in_a_later_ru
     assert seen == [[("TooLarge", 9), ("Declined", 3), ("TooLarge", 9)]] * 2
 
 
+@pytest.mark.subprocess
 async def test_a_process_logs_through_the_worker_with_its_fields_and_levels(ff, sim, caplog):
     @ff.handler
     async def work(task: Task):
@@ -101,6 +105,7 @@ async def test_a_process_logs_through_the_worker_with_its_fields_and_levels(ff, 
     assert "TooLarge: 9 pixels" in second["exception"]
 
 
+@pytest.mark.subprocess
 async def test_a_timeout_kills_the_process(ff, sim):
     @ff.handler
     async def work(task: Task):
@@ -112,6 +117,7 @@ async def test_a_timeout_kills_the_process(ff, sim):
     assert await (await ff.submit(work)).result() not in living()
 
 
+@pytest.mark.subprocess
 async def test_cancelling_kills_its_process_and_no_other(ff, simulating, tmp_path):
     hang, paths = ff.handler(process=True)(computing.hang), [tmp_path / "a", tmp_path / "b"]
     async with simulating(ff, processes=2):
@@ -124,6 +130,7 @@ async def test_cancelling_kills_its_process_and_no_other(ff, simulating, tmp_pat
     await until(lambda: second not in living())
 
 
+@pytest.mark.subprocess
 def test_processes_end_with_a_worker_that_is_killed():
     program = (
         "import asyncio, functools, os; from flowfabric.task.processes import ProcessPool; "

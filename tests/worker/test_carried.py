@@ -98,6 +98,7 @@ async def test_a_compensation_and_a_fork_see_the_value(ff, sim):
     assert seen == ["acme", "undo acme"] * 2
 
 
+@pytest.mark.subprocess
 @pytest.mark.slow
 @pytest.mark.parametrize("handler", [carrying.in_process, carrying.step_in_process])
 async def test_a_process_gets_the_values_of_each_call_and_keeps_none(handler):

@@ -159,6 +159,7 @@ class Proxy(httpx.ASGITransport):
         return await super().handle_async_request(request)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: f"{page.status_code} {page.text[:12]}")
 async def test_a_proxys_page_fails_no_work_and_ends_no_worker(page, monkeypatch, caplog):

@@ -89,6 +89,7 @@ def on(store: str) -> pytest.MarkDecorator:
     return pytest.mark.parametrize("processes", [store], indirect=True)
 
 
+@pytest.mark.subprocess
 async def test_another_worker_takes_over_from_a_killed_one_and_runs_only_what_was_not_recorded(
     processes: Processes,
 ) -> None:
@@ -153,6 +154,7 @@ async def test_a_worker_that_was_stopped_past_its_lease_goes_on_if_nobody_took_i
     assert processes.lines("slow") == ["begun", "ended"]
 
 
+@pytest.mark.subprocess
 @on("sqlite")
 async def test_a_terminated_worker_lets_its_handlers_finish_and_claims_nothing_more(
     processes: Processes,
@@ -183,6 +185,7 @@ async def test_a_second_signal_ends_the_worker_at_once_and_its_work_goes_on_else
     assert (await run.view()).total_attempt_count == 1
 
 
+@pytest.mark.subprocess
 async def test_two_workers_run_everything_exactly_once(processes: Processes) -> None:
     await asyncio.gather(processes.start(lease_ttl_ms=10_000), processes.start(lease_ttl_ms=10_000))
     runs: list[Run[Any]] = await processes.app.submit_many("count", range(200))
@@ -191,6 +194,7 @@ async def test_two_workers_run_everything_exactly_once(processes: Processes) -> 
     assert Counter(processes.lines("counts")) == Counter(str(number) for number in range(200))
 
 
+@pytest.mark.subprocess
 async def test_an_idle_worker_is_woken_by_another_process_and_does_not_spin(processes: Processes) -> None:
     worker = await processes.start()
     await ended(await processes.app.submit("count", 0))
@@ -208,6 +212,7 @@ async def test_an_idle_worker_is_woken_by_another_process_and_does_not_spin(proc
     assert float(cpu.split()[1]) < 0.6
 
 
+@pytest.mark.subprocess
 async def test_a_replay_in_one_process_is_run_by_a_worker_in_another(processes: Processes) -> None:
     await processes.start()
     run = await processes.app.submit("count", 7)

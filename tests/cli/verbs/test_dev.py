@@ -49,6 +49,8 @@ def greet(shell):
     return shell.out("show", execution_id)
 
 
+@pytest.mark.subprocess
+@pytest.mark.server
 @pytest.mark.realtime
 @pytest.mark.slow
 def test_dev_runs_what_was_saved_last_and_outlives_broken_code(shell, dev):
@@ -70,6 +72,8 @@ def test_dev_runs_what_was_saved_last_and_outlives_broken_code(shell, dev):
     assert shell.json("workers", "list")["workers"] == []
 
 
+@pytest.mark.subprocess
+@pytest.mark.server
 @pytest.mark.realtime
 @pytest.mark.slow
 def test_the_worker_drains_when_dev_is_killed(shell, dev):
@@ -98,6 +102,7 @@ def test_dev_without_a_file_points_to_init(shell):
     assert "flowfabric init app.py" in shell.err
 
 
+@pytest.mark.server
 def test_dev_does_not_leave_a_port_that_was_asked_for(shell):
     (shell.folder / "tried.py").write_text(APP)
     with socket.create_server(("127.0.0.1", 0)) as taken:

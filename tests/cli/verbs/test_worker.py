@@ -17,7 +17,7 @@ from flowfabric.cli.verbs.worker import SURVIVES
 from flowfabric.stores.sqlite.filesystem import IN_MEMORY, file_system_of
 from tests.cli.conftest import ROOT, Shell, WorkerProcess, until
 
-pytestmark = [pytest.mark.realtime, pytest.mark.slow]
+pytestmark = [pytest.mark.subprocess, pytest.mark.realtime, pytest.mark.slow]
 
 StartWorker = Callable[..., WorkerProcess]
 
@@ -48,6 +48,7 @@ def test_a_worker_says_where_it_works_runs_what_is_there_and_drains(
     assert "Traceback" not in worker.log_text()
 
 
+@pytest.mark.server
 def test_a_worker_answers_for_its_metrics_at_an_address_of_its_own(
     shell: Shell, start_worker: StartWorker
 ) -> None:

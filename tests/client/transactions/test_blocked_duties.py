@@ -15,7 +15,7 @@ from flowfabric.worker import declarations, registration
 from tests.client.transactions.parties import place_for
 from tests.engine.fleet import until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.server, pytest.mark.slow]
 
 HOUR_MS = 3_600_000
 PATIENCE_S = 30

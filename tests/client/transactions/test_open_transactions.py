@@ -7,7 +7,7 @@ import pytest
 from flowfabric import Task, errors
 from tests.client.transactions.parties import place_for
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.server, pytest.mark.slow]
 
 
 @pytest.fixture

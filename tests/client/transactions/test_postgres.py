@@ -16,6 +16,8 @@ from flowfabric.stores.postgres import transactions
 from tests.client.transactions.parties import SCHEMA, Party, Place, place_for, rows
 from tests.postgres import server
 
+pytestmark = pytest.mark.server
+
 DRIVERS = ("asyncpg", "psycopg", "psycopg async")
 
 

@@ -15,7 +15,7 @@ from tests.client.transactions.parties import Party, Place, place_for
 from tests.postgres import server
 from tests.project.tree import ROOT
 
-pytestmark = [pytest.mark.realtime, pytest.mark.slow]
+pytestmark = [pytest.mark.subprocess, pytest.mark.realtime, pytest.mark.slow]
 
 Start = Callable[[str], Any]
 

@@ -88,6 +88,7 @@ async def test_more_work_than_a_notice_names_is_found(start, kind, tmp_path):
     assert sorted(await ran(ff, len(numbers))) == numbers
 
 
+@pytest.mark.server
 async def test_a_process_that_stops_right_after_submitting_still_names_its_work(start, tmp_path, monkeypatch):
     monkeypatch.setattr("flowfabric.stores.postgres.notifications.NOTIFY_MS", 300)
     ff, client = [await start(schemas.store(str(tmp_path)), works=works) for works in (True, False)]

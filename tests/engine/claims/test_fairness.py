@@ -75,6 +75,7 @@ async def test_what_a_quota_policy_lets_go_is_not_overtaken_by_those_who_came_la
         await bed.check()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 async def test_with_capable_workers_and_headroom_all_work_is_claimed_within_a_bound(everywhere, seed):

@@ -126,7 +126,7 @@ async def test_a_draining_worker_gets_no_turn(fleet, monkeypatch):
     await (await client.submit("job", 1)).result(PATIENCE_S)
 
 
-@pytest.mark.parametrize("is_remote", [False, True])
+@pytest.mark.parametrize("is_remote", [False, pytest.param(True, marks=pytest.mark.server)])
 async def test_a_job_is_tried_again_after_a_transaction_that_locked_it_rolls_back(fleet, is_remote):
     store = LockingStore()
     fleet.open_store = lambda: store
@@ -160,6 +160,7 @@ async def test_a_worker_takes_more_urgent_work_that_waits_for_another_worker_fir
     assert fleet.ran == [(9, ff), (1, ff)]
 
 
+@pytest.mark.server
 @pytest.mark.parametrize("through_server", [True, False])
 async def test_remote_workers_take_turns(fleet, monkeypatch, through_server):
     monkeypatch.setattr(roster, "TURN_MS", NEVER)

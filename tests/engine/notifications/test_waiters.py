@@ -67,6 +67,7 @@ async def quiet_flow(ff):
     return await ff.submit_flow(flow)
 
 
+@pytest.mark.server
 @pytest.mark.parametrize("kind", STORES)
 async def test_waiters_are_woken_by_their_own_runs_only(fleet, woken):
     here, there = await fleet.app(), await fleet.app()
@@ -199,6 +200,7 @@ async def test_an_overfull_notice_wakes_every_waiter(fleet, monkeypatch):
         await until(waiter.event.is_set)
 
 
+@pytest.mark.server
 async def test_a_long_polling_claim_is_woken_by_new_work_only(fleet):
     here, there = await fleet.app(), await fleet.app()
     http = await fleet.enter_async_context(httpx.AsyncClient(base_url=await fleet.serve(here), timeout=None))  # noqa: S113
@@ -215,6 +217,7 @@ async def test_a_long_polling_claim_is_woken_by_new_work_only(fleet):
     assert run.execution_id in (await asyncio.wait_for(reply, PATIENCE_S)).text
 
 
+@pytest.mark.server
 async def test_a_client_of_an_older_server_is_woken_by_every_change(fleet, monkeypatch):
     monkeypatch.setattr(
         "flowfabric.remote.engine.ChangePolls", lambda *args, **_: ChangePolls(*args, has_notices=False)

@@ -183,6 +183,7 @@ class Program:
         return [one.execution_id for one in found if one is not None and not is_terminal(one)]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 async def test_in_the_end_nothing_waits_for_headroom_that_is_there(seed: int) -> None:

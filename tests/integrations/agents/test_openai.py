@@ -20,6 +20,8 @@ from flowfabric.testing import simulate
 from tests.libraries.web import TLS
 from tests.observability.spans import Stage
 
+pytestmark = pytest.mark.server
+
 
 class Handler(BaseHTTPRequestHandler):
     """Gives the server's next reply: a status, a text, ``pay``, ``no usage`` or ``broken``."""

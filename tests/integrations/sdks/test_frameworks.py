@@ -16,6 +16,8 @@ from flowfabric.testing import crash_at_each_step
 from tests.integrations.sdks.provider import KEY
 from tests.simulations import everywhere
 
+pytestmark = pytest.mark.server
+
 agents.set_tracing_disabled(True)
 
 OPTIONS = {"reserve": {"tokens": 100}, "verify": ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)}

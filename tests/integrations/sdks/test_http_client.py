@@ -21,6 +21,8 @@ from flowfabric.testing.dump import dump
 from tests.integrations.sdks.provider import COOKIE, KEY
 from tests.simulations import everywhere
 
+pytestmark = pytest.mark.server
+
 OPTIONS = {"reserve": {"tokens": 100}, "verify": ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)}
 USAGE = {"stream_options": {"include_usage": True}}
 both = pytest.mark.parametrize("stream", [False, True], ids=["whole", "streamed"])

@@ -183,6 +183,7 @@ async def test_who_may_only_signal_answers_in_their_own_name(client, shop):
 # Pages
 
 
+@pytest.mark.exhaustive
 async def test_every_link_leads_to_a_page_that_keeps_the_namespace(client, shop):
     links = set()
     for address in (await shop.everything()).values():

@@ -28,6 +28,8 @@ from tests.stores.builders import (
     version_of,
 )
 
+pytestmark = pytest.mark.server
+
 ROUNDS = 25
 OpenStore = Callable[..., Awaitable[PostgresStore]]
 

@@ -10,6 +10,8 @@ from tests.postgres import Server, binaries, server
 from tests.stores.builders import commit, counter, creation, event, increment, version_of
 from tests.stores.postgres.sessions import transaction
 
+pytestmark = pytest.mark.server
+
 
 @pytest.mark.slow
 async def test_processes_that_never_knew_the_old_primary_reuse_no_number(tmp_path):

@@ -26,6 +26,8 @@ from tests.stores.builders import (
 )
 from tests.stores.postgres.sessions import transaction, until_blocked
 
+pytestmark = pytest.mark.server
+
 LANE = key_for(Lane, "tenant/default")
 
 

@@ -16,6 +16,8 @@ from flowfabric.stores.postgres import notifications as hearing
 from tests.postgres import Server, schema_of, server
 from tests.stores.builders import commit, counter, creation, increment, record_of, version_of
 
+pytestmark = pytest.mark.server
+
 
 async def run(sql: str, database: str = "postgres") -> None:
     """Do something to the server behind the store's back."""

@@ -95,6 +95,7 @@ def connections(address, query):
     return Connections(store_for(f"postgres://postgres:s3cret@{address}/postgres?{query}").settings)
 
 
+@pytest.mark.server
 @pytest.mark.parametrize(
     "query",
     [
@@ -119,6 +120,7 @@ async def test_a_hosted_url_connects_over_tls(query, gateway, files, monkeypatch
     assert made.logins == [True]
 
 
+@pytest.mark.server
 @pytest.mark.parametrize(
     ("name", "query", "words"),
     [
@@ -146,12 +148,14 @@ async def test_a_tls_demand_that_is_not_met_is_named_and_no_login_is_sent(name, 
     assert made.logins == []
 
 
+@pytest.mark.server
 async def test_a_missing_client_certificate_names_tls(gateway):
     made = await gateway(asks=True)
     with pytest.raises(errors.StoreError, match="TLS"):
         await connections(made.address, "sslmode=require").open()
 
 
+@pytest.mark.server
 async def test_session_and_socket_parameters_are_applied(gateway):
     query = (
         "application_name=billing%20jobs&options=-c%20work_mem%3D5MB&keepalives=1&keepalives_idle=31"
@@ -167,6 +171,7 @@ async def test_session_and_socket_parameters_are_applied(gateway):
         assert raw.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT) == 4
 
 
+@pytest.mark.server
 @pytest.mark.slow
 @pytest.mark.realtime
 async def test_connect_timeout_counts_for_each_host(gateway):

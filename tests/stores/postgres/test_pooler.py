@@ -14,6 +14,8 @@ from flowfabric.testing import Bed
 from tests.postgres import PORT, Server, schema_of, server
 from tests.stores.builders import commit, counter, creation, event, record_of
 
+pytestmark = pytest.mark.server
+
 BACKENDS = 2
 Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 

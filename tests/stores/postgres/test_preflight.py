@@ -83,6 +83,7 @@ def durable() -> Iterator[Server]:
 
 
 class TestDurability:
+    @pytest.mark.server
     async def test_a_server_that_does_not_wait_for_the_disk_gives_d1(self, tmp_path: Path) -> None:
         store = server().store(tmp_path)
         durability = await store.open()
@@ -90,21 +91,25 @@ class TestDurability:
         assert (durability.level, durability.store) == ("D1", "postgres")
         assert durability.settings["fsync"] == "off"
 
+    @pytest.mark.server
     async def test_more_than_it_gives_is_refused_by_default(self, tmp_path: Path) -> None:
         store = PostgresStore(server().url(), schema=schema_of(tmp_path))
         await refused(store, errors.StoreUnusable, "level D1, but D2 is required.*fsync=off")
 
+    @pytest.mark.server
     async def test_asynchronous_commits_give_d0(self, database: str) -> None:
         await run(f"ALTER DATABASE {database} SET synchronous_commit = off")
         store = PostgresStore(server().url(database), required_level="D1")
         await refused(store, errors.StoreUnusable, "level D0.*synchronous_commit=off")
 
+    @pytest.mark.server
     @pytest.mark.slow
     async def test_a_server_as_it_comes_gives_d2(self, durable: Server) -> None:
         store = PostgresStore(durable.url())
         assert (await store.open()).level == "D2"
         await store.close()
 
+    @pytest.mark.server
     async def test_the_refusal_names_the_option_that_takes_a_server_as_it_is(self, tmp_path: Path) -> None:
         url = server().url(schema=schema_of(tmp_path))
         with pytest.raises(errors.StoreUnusable) as refusal:
@@ -149,6 +154,7 @@ class TestDurability:
 
 
 class TestRefusals:
+    @pytest.mark.server
     @pytest.mark.parametrize(
         ("setting", "error", "words"),
         [
@@ -162,6 +168,7 @@ class TestRefusals:
         await run(f"ALTER DATABASE {database} SET {setting}")
         await refused(PostgresStore(server().url(database), required_level="D1"), error, words)
 
+    @pytest.mark.server
     async def test_another_encoding(self, tmp_path: Path) -> None:
         name = f"ascii_{schema_of(tmp_path)}"
         await run(f"CREATE DATABASE {name} TEMPLATE template0 ENCODING 'SQL_ASCII' STRATEGY wal_log")
@@ -182,6 +189,7 @@ class TestRefusals:
             PostgresStore("postgresql://host/work", pooler=False), errors.StoreUnusable, r"pooler=on"
         )
 
+    @pytest.mark.server
     async def test_a_database_that_does_not_exist(self) -> None:
         await refused(PostgresStore(server().url("nowhere")), errors.StoreUnusable, "3D000.*the database")
 
@@ -195,12 +203,14 @@ class TestRefusals:
             await store.open()
         assert "s3cret" not in f"{raised.value}{raised.value!r}{store.settings!r}"
 
+    @pytest.mark.server
     async def test_a_schema_with_tables_of_another_program(self, tmp_path: Path) -> None:
         schema = schema_of(tmp_path)
         await run(f"CREATE SCHEMA {schema}; CREATE TABLE {schema}.theirs (a integer)")
         store = server().store(tmp_path)
         await refused(store, errors.StoreUnusable, "another program .theirs.*Choose another schema")
 
+    @pytest.mark.server
     async def test_a_clock_that_a_test_has_moved(self, tmp_path: Path) -> None:
         store = server().store(tmp_path)
         await store.open()
@@ -213,6 +223,7 @@ class TestRefusals:
 
 
 class TestLifecycle:
+    @pytest.mark.server
     async def test_a_store_that_is_not_open_says_so(self, tmp_path: Path) -> None:
         store = server().store(tmp_path)
         for call in (store.now(), store.load(["a/b"]), store.commit(creation(counter()))):
@@ -220,6 +231,7 @@ class TestLifecycle:
                 await call
         await store.close()
 
+    @pytest.mark.server
     async def test_opening_an_open_store_is_refused_and_harmless(self, tmp_path: Path) -> None:
         store = server().store(tmp_path)
         await store.open()
@@ -229,6 +241,7 @@ class TestLifecycle:
         await store.close()
         await store.close()
 
+    @pytest.mark.server
     async def test_the_time_is_the_servers(self, tmp_path: Path) -> None:
         store = server().store(tmp_path)
         await store.open()
@@ -240,6 +253,7 @@ class TestLifecycle:
         assert await store.now() == 5
         await store.close()
 
+    @pytest.mark.server
     @pytest.mark.slow
     async def test_a_killed_server_is_unreachable_and_then_has_everything_it_acknowledged(
         self, durable: Server, tmp_path: Path
@@ -274,28 +288,33 @@ class TestLifecycle:
 class TestMigrations:
     NEXT = Migration(len(MIGRATIONS) + 1, "one more table", "CREATE TABLE {schema}.more (a integer);")
 
+    @pytest.mark.server
     async def test_migrating_says_what_it_applied_and_what_is_pending(self, tmp_path: Path) -> None:
         settings = server().store(tmp_path).settings
         assert await pending(settings) == list(MIGRATIONS)
         assert await migrate(settings) == list(MIGRATIONS)
         assert await migrate(settings) == await pending(settings) == []
 
+    @pytest.mark.server
     async def test_a_schema_is_brought_forward(self, tmp_path: Path) -> None:
         settings = server().store(tmp_path).settings
         await migrate(settings)
         assert await migrate(settings, (*MIGRATIONS, self.NEXT)) == [self.NEXT]
 
+    @pytest.mark.server
     async def test_a_schema_of_a_newer_version_is_refused(self, tmp_path: Path) -> None:
         store = server().store(tmp_path)
         await migrate(store.settings, (*MIGRATIONS, self.NEXT))
         await refused(store, errors.StoreUnusable, "newer version.*Upgrade FlowFabric")
 
+    @pytest.mark.server
     async def test_an_altered_migration_is_refused(self, tmp_path: Path) -> None:
         store = server().store(tmp_path)
         altered = msgspec.structs.replace(MIGRATIONS[0], script=MIGRATIONS[0].script + " ")
         await migrate(store.settings, (altered, *MIGRATIONS[1:]))
         await refused(store, errors.StoreUnusable, "schema step 1 differs")
 
+    @pytest.mark.server
     async def test_a_migration_that_fails_leaves_no_trace(self, tmp_path: Path) -> None:
         settings = server().store(tmp_path).settings
         broken = Migration(self.NEXT.number, "broken", "CREATE TABLE {schema}.record (a integer);")
@@ -303,6 +322,7 @@ class TestMigrations:
             await migrate(settings, (*MIGRATIONS, broken))
         assert await pending(settings) == list(MIGRATIONS)
 
+    @pytest.mark.server
     async def test_many_may_open_a_new_schema_at_once(self, tmp_path: Path) -> None:
         stores = [server().store(tmp_path) for _ in range(6)]
         await asyncio.gather(*(store.open() for store in stores))
@@ -310,6 +330,7 @@ class TestMigrations:
         assert [(await record_of(store, counter().key)).frame_count for store in stores] == [1] * 6
         await asyncio.gather(*(store.close() for store in stores))
 
+    @pytest.mark.server
     async def test_a_role_without_the_right_to_make_schemas_may_use_one(self, tmp_path: Path) -> None:
         schema = schema_of(tmp_path)
         await run(f"CREATE ROLE user_{schema} LOGIN; CREATE SCHEMA {schema} AUTHORIZATION user_{schema}")

@@ -20,6 +20,8 @@ from flowfabric.core.records import Lane
 from flowfabric.stores.base import Change, Conflict
 from tests.stores.builders import commit, counter, event, execution, payload
 
+pytestmark = pytest.mark.server
+
 RECORDS = [make(number) for make in (counter, payload, execution) for number in range(4)]
 RECORDS += [Lane(namespace="tenant", lane_id=name, state=LaneState.PAUSED, changed_at=1) for name in "ab"]
 STEPS = 25

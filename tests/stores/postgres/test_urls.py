@@ -73,6 +73,7 @@ def test_an_option_that_cannot_be_is_refused_without_showing_the_password(option
     assert "s3cret" not in str(raised.value)
 
 
+@pytest.mark.server
 def test_migrations_go_through_the_url(tmp_path: Path) -> None:
     url = server().url(schema=schema_of(tmp_path))
     require_store(url)

@@ -12,6 +12,8 @@ import flowfabric
 from flowfabric.stores.sqlite.driver import ApswDriver
 from tests.stores.builders import commit, counter, creation, record_of
 
+pytestmark = pytest.mark.subprocess
+
 SCRIPT = Path(__file__).with_name("incrementer.py")
 KEY = counter().key
 

@@ -68,6 +68,7 @@ def tagged(partition: int) -> str:
 
 
 class TestPlaces:
+    @pytest.mark.server
     def test_a_shard_knows_the_slot_of_its_keys(self) -> None:
         for shard in range(20):
             keys = Keys("tasks", shard)
@@ -89,6 +90,7 @@ class TestPlaces:
         assert set(places) == set(range(SHARDS))
         assert places == [shards.of_record(f"lane/tenant/{number}").shard for number in range(100)]
 
+    @pytest.mark.server
     async def test_the_number_of_shards_is_chosen_once(self, open_store: OpenStore, tmp_path: Path) -> None:
         first = await open_store(shards=SHARDS)
         again = await open_store()
@@ -96,6 +98,7 @@ class TestPlaces:
         with pytest.raises(errors.StoreUnusable, match="was made with 4 shards, but 5 are asked for"):
             await open_store(shards=5)
 
+    @pytest.mark.server
     async def test_a_server_that_is_no_cluster_may_have_several_too(self, open_store: OpenStore) -> None:
         store = await open_store(server(), shards=SHARDS)
         await store.commit(creation(counter(1, tag=tagged(1))))
@@ -106,6 +109,7 @@ class TestPlaces:
             zip(keys, [False, False, True], strict=True)
         )
 
+    @pytest.mark.server
     async def test_a_url_says_whether_it_is_a_cluster(self, tmp_path: Path) -> None:
         alone = server().store(tmp_path, socket=None, cluster=True, host="127.0.0.1", port=server().listen())
         with pytest.raises(errors.StoreUnusable, match="is not part of a cluster"):
@@ -116,6 +120,7 @@ class TestPlaces:
 
 
 class TestCommits:
+    @pytest.mark.server
     async def test_a_record_in_another_shard_that_was_relied_on_conflicts_when_it_has_changed(
         self, open_store: OpenStore
     ) -> None:
@@ -134,6 +139,7 @@ class TestCommits:
             )
         assert caught.value.keys == {there.key}
 
+    @pytest.mark.server
     async def test_a_batch_with_commands_of_many_partitions_is_decided_as_one_of_each_shard(
         self, tmp_path: Path
     ) -> None:
@@ -163,6 +169,7 @@ class TestCommits:
 
 
 class TestLog:
+    @pytest.mark.server
     async def test_events_of_all_shards_are_numbered_in_one_log(self, open_store: OpenStore) -> None:
         writers = [await open_store(shards=SHARDS) for _ in range(3)]
         reader = await open_store()
@@ -181,6 +188,7 @@ class TestLog:
         await writing
         assert seen == list(range(1, 61))
 
+    @pytest.mark.server
     async def test_who_commits_reads_its_own_events_at_once(self, open_store: OpenStore) -> None:
         store = await open_store(shards=SHARDS)
         for number in range(1, 6):
@@ -188,6 +196,7 @@ class TestLog:
             await store.commit(commit(changes=[Change(record.key, 0, record)], events=[event(number)]))
             assert [one.event for one in await store.read_events(number - 1)] == [event(number)]
 
+    @pytest.mark.server
     async def test_what_a_process_left_in_an_outbox_is_carried_by_another_once(
         self, open_store: OpenStore, monkeypatch: pytest.MonkeyPatch
     ) -> None:
@@ -208,6 +217,7 @@ class TestLog:
             [left] = await one._client.read(shard.slot, ("XLEN", shard.outbox))
             assert left == 0
 
+    @pytest.mark.server
     async def test_a_commit_at_the_moment_when_all_has_been_carried_is_carried_too(
         self, open_store: OpenStore
     ) -> None:
@@ -227,6 +237,7 @@ class TestLog:
         await store.commit(commit(changes=[Change(records[1].key, 0, records[1])], events=[event(2)]))
         assert await store.last_event() == 2
 
+    @pytest.mark.server
     @pytest.mark.parametrize("at_once", [2, event_relay.RELAYED_AT_ONCE])
     async def test_what_a_process_commits_is_told_in_that_order(
         self, open_store: OpenStore, monkeypatch: pytest.MonkeyPatch, at_once: int
@@ -244,6 +255,7 @@ class TestLog:
                 await store.commit(commit(changes=[Change(record.key, 0, record)], events=[one]))
         assert [found.event for found in await store.read_events(0)] == told
 
+    @pytest.mark.server
     async def test_who_reads_the_log_does_not_wait_for_what_is_committed_meanwhile(
         self, open_store: OpenStore, monkeypatch: pytest.MonkeyPatch
     ) -> None:
@@ -267,6 +279,7 @@ class TestLog:
             async with asyncio.timeout(60):
                 assert await store.last_event() <= made
 
+    @pytest.mark.server
     async def test_an_outbox_that_cannot_be_reached_holds_up_no_other(
         self, open_store: OpenStore, monkeypatch: pytest.MonkeyPatch
     ) -> None:
@@ -292,6 +305,7 @@ class TestLog:
                 await store.last_event()
         assert [found.event for found in await store.read_events(0)] == [*told[1:], told[0]]
 
+    @pytest.mark.server
     async def test_looking_for_changes_looks_into_the_outboxes(
         self, open_store: OpenStore, monkeypatch: pytest.MonkeyPatch
     ) -> None:
@@ -305,6 +319,7 @@ class TestLog:
                 pass
         assert await two.last_event() == 1
 
+    @pytest.mark.server
     async def test_a_log_that_cannot_be_completed_is_not_read_as_complete(
         self, open_store: OpenStore, monkeypatch: pytest.MonkeyPatch
     ) -> None:
@@ -324,6 +339,7 @@ class TestLog:
 
 
 class TestHearing:
+    @pytest.mark.server
     async def test_a_commit_at_any_server_wakes_who_waits_at_another(self, open_store: OpenStore) -> None:
         one, two = await open_store(shards=SHARDS), await open_store()
         for number in range(SHARDS):
@@ -361,6 +377,7 @@ class TestChange:
         for told in (other, owner):
             assert told.ask("CLUSTER", "SETSLOT", str(slot), "NODE", self.name_of(other)) == b"+OK"
 
+    @pytest.mark.server
     async def test_a_slot_that_has_moved_is_followed(self, pair: Cluster, open_store: OpenStore) -> None:
         store = await open_store(pair, shards=SHARDS)
         keys, owner, other = self.owners(pair, store, 1)
@@ -371,6 +388,7 @@ class TestChange:
         assert await record_of(store, record.key) == record
         assert other.ask("EXISTS", keys.record(record.key)) == b":1"
 
+    @pytest.mark.server
     async def test_a_slot_that_is_moving_is_asked_for_at_both(
         self, pair: Cluster, open_store: OpenStore
     ) -> None:
@@ -389,6 +407,7 @@ class TestChange:
         await committing
         assert await record_of(store, record.key) == record
 
+    @pytest.mark.server
     async def test_a_commit_in_a_slot_that_is_moving_is_whole(
         self, pair: Cluster, open_store: OpenStore
     ) -> None:
@@ -415,6 +434,7 @@ class TestChange:
         assert await store.index_scopes("due", scope) == []
         assert await store.last_event() == 3
 
+    @pytest.mark.server
     async def test_a_lease_in_a_slot_that_is_moving_is_renewed(self, pair: Cluster, tmp_path: Path) -> None:
         """It has rows in indexes that have no others, whose sets the renewal replaces."""
         async with Engine(pair.store(tmp_path, shards=SHARDS), namespace="tenant") as engine:
@@ -441,6 +461,7 @@ class TestChange:
             assert renewed.expires_at > claimed.work.lease_expires_at
             assert (await audit(engine)).violations == ()
 
+    @pytest.mark.server
     async def test_a_command_waits_for_a_moving_slot_only_if_it_makes_keys(
         self, pair: Cluster, tmp_path: Path
     ) -> None:
@@ -480,6 +501,7 @@ class TestChange:
             assert told == ["renewed", "released", "success"]
             assert (await audit(engine)).violations == ()
 
+    @pytest.mark.server
     @pytest.mark.slow
     async def test_after_a_failover_everything_that_replicas_confirmed_is_there(
         self, replicated: Cluster, open_store: OpenStore
@@ -522,6 +544,7 @@ async def until_reachable(call: Callable[[], Awaitable[Any]]) -> Any:
 class TestKeys:
     """An idempotency key lives in another shard than what was created under it."""
 
+    @pytest.mark.server
     async def test_a_key_is_not_freed_while_what_it_is_for_is_on_its_way(
         self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
@@ -552,6 +575,7 @@ class TestKeys:
             assert (await bed.get(KeyReservation, place)).confirmed
 
 
+@pytest.mark.server
 async def test_the_time_is_never_before_what_was_read_of_a_shard_whose_clock_is_ahead(open_store):
     writer, reader = await open_store(shards=SHARDS), await open_store(shards=SHARDS)
     record, ahead = counter(tag=tagged(1)), writer._shards.all[1]

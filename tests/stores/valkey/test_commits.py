@@ -52,6 +52,7 @@ async def open_store(tmp_path: Path) -> AsyncIterator[OpenStore]:
 
 
 class TestAtOnce:
+    @pytest.mark.server
     async def test_increments_of_several_stores_all_count(self, open_store: OpenStore) -> None:
         stores = [await open_store() for _ in range(4)]
         await stores[0].commit(creation(counter()))
@@ -63,6 +64,7 @@ class TestAtOnce:
         await asyncio.gather(*map(work, stores))
         assert (await record_of(stores[0], counter().key)).frame_count == 40
 
+    @pytest.mark.server
     async def test_of_two_that_rely_on_what_the_other_changes_one_fails(self, open_store: OpenStore) -> None:
         one, two = await open_store(), await open_store()
         await one.commit(creation(counter(1), counter(2)))
@@ -84,6 +86,7 @@ class TestAtOnce:
         )
         assert sorted(type(one).__name__ for one in found) == ["Conflict", "int"]
 
+    @pytest.mark.server
     async def test_a_reader_of_the_log_never_passes_an_event_that_comes_later(
         self, open_store: OpenStore
     ) -> None:
@@ -102,6 +105,7 @@ class TestAtOnce:
         await writing
         assert seen == list(range(1, 181))
 
+    @pytest.mark.server
     async def test_more_rows_than_one_call_takes_at_once_are_one_commit(self, open_store: OpenStore) -> None:
         store = await open_store()
         rows = [("eligible", "scope", number, "m") for number in range(2 * 1_000 + 1)]
@@ -110,6 +114,7 @@ class TestAtOnce:
         await store.commit(commit(rows_removed=rows))
         assert await store.index_scopes("eligible", "") == []
 
+    @pytest.mark.server
     def test_everything_works_on_uvloop_too(self, tmp_path: Path) -> None:
         async def work() -> None:
             one, two = server().store(tmp_path), server().store(tmp_path)
@@ -126,6 +131,7 @@ class TestAtOnce:
 
 
 class TestRefusals:
+    @pytest.mark.server
     async def test_bytes_that_are_no_record_are_corruption_not_absence(self, open_store: OpenStore) -> None:
         store = await open_store()
         await store.commit(creation(counter()))
@@ -134,6 +140,7 @@ class TestRefusals:
             with pytest.raises(errors.StoreCorrupt):
                 await store.load([counter().key])
 
+    @pytest.mark.server
     async def test_a_key_of_another_type_is_corruption_and_nothing_is_committed(
         self, open_store: OpenStore
     ) -> None:
@@ -143,6 +150,7 @@ class TestRefusals:
             await store.commit(creation(counter(1), counter(2)))
         assert await version_of(store, counter(1).key) == 0
 
+    @pytest.mark.server
     async def test_a_frame_that_is_not_behind_the_last_one_is_refused_and_nothing_is_committed(
         self, open_store: OpenStore
     ) -> None:
@@ -158,6 +166,7 @@ class TestRefusals:
 
 
 class TestFullMemory:
+    @pytest.mark.server
     async def test_new_work_is_refused_and_work_can_still_end(
         self, spare: Server, open_store: OpenStore
     ) -> None:
@@ -185,6 +194,7 @@ class TestFullMemory:
 
 
 class TestReplicas:
+    @pytest.mark.server
     @pytest.mark.slow
     async def test_a_commit_is_acknowledged_when_a_replica_has_it_and_not_before(
         self, spare: Server, open_store: OpenStore
@@ -201,6 +211,7 @@ class TestReplicas:
 
 
 class TestHearing:
+    @pytest.mark.server
     async def test_a_commit_of_another_store_wakes_who_waits(self, open_store: OpenStore) -> None:
         one, two = await open_store(), await open_store()
         waiting = asyncio.create_task(one.wait_for_change(10_000))
@@ -210,11 +221,13 @@ class TestHearing:
         assert await waiting
         assert time.monotonic() - begun < 5
 
+    @pytest.mark.server
     async def test_a_commit_of_ones_own_wakes_nobody(self, open_store: OpenStore) -> None:
         store = await open_store()
         await store.commit(creation(counter()))
         assert not await store.wait_for_change(20)
 
+    @pytest.mark.server
     async def test_a_commit_that_was_not_heard_of_is_noticed_when_the_time_is_over(
         self, open_store: OpenStore
     ) -> None:
@@ -224,6 +237,7 @@ class TestHearing:
         await two.commit(creation(counter()))
         assert await one.wait_for_change(1)
 
+    @pytest.mark.server
     async def test_a_listener_that_was_cut_off_listens_again(self, open_store: OpenStore) -> None:
         one, two = await open_store(), await open_store()
         server().ask("CLIENT", "KILL", "TYPE", "pubsub")
@@ -234,6 +248,7 @@ class TestHearing:
             await two.commit(creation(counter()))
             assert await waiting
 
+    @pytest.mark.server
     async def test_a_listener_that_hears_nothing_any_more_is_replaced(self, open_store: OpenStore) -> None:
         """Such as one whose connection the network has swallowed."""
         one, two = await open_store(), await open_store()

@@ -66,6 +66,7 @@ async def client(listener: Listener, tmp_path: Path) -> AsyncIterator[Client]:
     made.close()
 
 
+@pytest.mark.server
 async def test_commands_of_one_turn_leave_in_one_write(client: Client, listener: Listener) -> None:
     await client.read(0, ("PING",))
     listener.received.clear()
@@ -75,6 +76,7 @@ async def test_commands_of_one_turn_leave_in_one_write(client: Client, listener:
     assert listener.connections == 1
 
 
+@pytest.mark.server
 async def test_what_is_read_does_not_wait_behind_what_is_written(client: Client, listener: Listener) -> None:
     listener.answers = [b""]
     writing = asyncio.create_task(client.invoke(0, "commit", ["key"], []))
@@ -89,6 +91,7 @@ async def test_what_is_read_does_not_wait_behind_what_is_written(client: Client,
         await writing
 
 
+@pytest.mark.server
 async def test_answers_go_to_who_asked_even_when_some_have_gone(client: Client, listener: Listener) -> None:
     await client.read(0, ("PING",))
     listener.answers = [b"+one\r\n+two\r\n+three\r\n"]
@@ -98,6 +101,7 @@ async def test_answers_go_to_who_asked_even_when_some_have_gone(client: Client, 
     assert await asyncio.gather(*tasks[1:]) == [[b"two"], [b"three"]]
 
 
+@pytest.mark.server
 async def test_what_was_in_flight_when_the_connection_broke_fails_and_is_not_sent_again(
     client: Client, listener: Listener
 ) -> None:
@@ -113,6 +117,7 @@ async def test_what_was_in_flight_when_the_connection_broke_fails_and_is_not_sen
     assert b"".join(listener.received).count(b"SET") == 4
 
 
+@pytest.mark.server
 async def test_an_answer_that_does_not_come_in_time_fails_everything_behind_it(
     client: Client, listener: Listener
 ) -> None:
@@ -193,6 +198,7 @@ async def test_what_cannot_be_written_waits_for_no_answer() -> None:
     connection.close()
 
 
+@pytest.mark.server
 async def test_every_answer_has_its_own_time(timed: tuple[Connection, Timers], listener: Listener) -> None:
     """One timer serves all, so the time of what is sent later must not begin with what came first."""
     connection, timers = timed
@@ -210,6 +216,7 @@ async def test_every_answer_has_its_own_time(timed: tuple[Connection, Timers], l
     assert connection.closed
 
 
+@pytest.mark.server
 async def test_an_answer_that_is_long_takes_its_time(
     timed: tuple[Connection, Timers], listener: Listener
 ) -> None:
@@ -228,6 +235,7 @@ async def test_an_answer_that_is_long_takes_its_time(
         await asking
 
 
+@pytest.mark.server
 async def test_an_answer_that_is_late_counts_though_nobody_waits_for_it(
     timed: tuple[Connection, Timers], listener: Listener
 ) -> None:
@@ -246,6 +254,7 @@ async def test_an_answer_that_is_late_counts_though_nobody_waits_for_it(
         await behind
 
 
+@pytest.mark.server
 async def test_words_that_nobody_asked_for_end_the_connection(client: Client, listener: Listener) -> None:
     listener.answers = [b"+OK\r\n-ERR too many clients\r\n"]
     assert await client.read(0, ("PING",)) == [b"OK"]
@@ -253,12 +262,14 @@ async def test_words_that_nobody_asked_for_end_the_connection(client: Client, li
     assert listener.connections == 2
 
 
+@pytest.mark.server
 async def test_bytes_that_are_no_answer_end_the_connection(client: Client, listener: Listener) -> None:
     listener.answers = [b"HTTP/1.1 400 Bad Request\r\n"]
     with pytest.raises(errors.StoreUnreachable):
         await client.read(0, ("PING",))
 
 
+@pytest.mark.server
 async def test_a_function_that_is_missing_is_called_again_once_and_no_other_fault_is(
     client: Client, listener: Listener
 ) -> None:
@@ -272,6 +283,7 @@ async def test_a_function_that_is_missing_is_called_again_once_and_no_other_faul
     assert len(listener.received) == 1
 
 
+@pytest.mark.server
 async def test_whoever_still_waits_for_a_connection_is_told_when_the_client_is_closed(
     client: Client, listener: Listener, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -287,6 +299,7 @@ async def test_whoever_still_waits_for_a_connection_is_told_when_the_client_is_c
     assert not reading.cancelled()
 
 
+@pytest.mark.server
 @pytest.mark.parametrize("answer", [b"-READONLY a replica\r\n", b"-REDIRECT 127.0.0.1:7000\r\n"])
 async def test_the_connections_to_a_server_that_became_a_replica_are_given_up(
     client: Client, listener: Listener, answer: bytes
@@ -372,6 +385,7 @@ def cluster_client(*nodes: Node) -> Client:
     return made
 
 
+@pytest.mark.server
 async def test_a_node_that_is_cut_off_from_its_cluster_is_not_believed_again_and_again(
     serve: Callable[..., Awaitable[Node]],
 ) -> None:
@@ -384,6 +398,7 @@ async def test_a_node_that_is_cut_off_from_its_cluster_is_not_believed_again_and
     client.close()
 
 
+@pytest.mark.server
 async def test_a_node_that_is_pointed_at_without_its_name_is_asked_for(
     serve: Callable[..., Awaitable[Node]],
 ) -> None:
@@ -394,6 +409,7 @@ async def test_a_node_that_is_pointed_at_without_its_name_is_asked_for(
     client.close()
 
 
+@pytest.mark.server
 async def test_a_node_that_has_left_the_cluster_is_forgotten(serve: Callable[..., Awaitable[Node]]) -> None:
     new = await serve()
     old = await serve()
@@ -409,6 +425,7 @@ async def test_a_node_that_has_left_the_cluster_is_forgotten(serve: Callable[...
     client.close()
 
 
+@pytest.mark.server
 async def test_a_connection_to_a_node_that_is_leaving_is_closed_though_it_came_late(
     serve: Callable[..., Awaitable[Node]],
 ) -> None:

@@ -29,6 +29,7 @@ def test_every_file_of_the_folder_is_a_part_of_the_library() -> None:
     assert {entry.name.removesuffix(".lua") for entry in folder.iterdir()} == set(PARTS)
 
 
+@pytest.mark.server
 def test_the_library_is_as_the_server_takes_it() -> None:
     answer = server().ask("FUNCTION", "LOAD", "REPLACE", library().source)
     assert answer.startswith(b"$"), answer
@@ -41,6 +42,7 @@ async def bed(spare: Server, tmp_path: Path) -> AsyncIterator[Bed]:
         yield made
 
 
+@pytest.mark.server
 async def test_functions_touch_only_keys_that_they_declare(bed: Bed, spare: Server) -> None:
     """A cluster finds the server by these, and users are let at the keys below a prefix only."""
     with monitored(spare) as calls:

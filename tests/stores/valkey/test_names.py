@@ -2,6 +2,7 @@
 
 from pathlib import Path
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from valkey.crc import key_slot
@@ -35,6 +36,7 @@ def test_all_keys_of_a_shard_share_one_slot_whatever_they_are_named_after(name: 
     assert {key_slot(key.encode()) for key in made} == {keys.slot}
 
 
+@pytest.mark.server
 async def test_a_name_of_odd_characters_is_kept_as_it_is(tmp_path: Path) -> None:
     async with Bed(server().store(tmp_path, shards=3)) as bed, Bed(MemoryStore()) as model:
         for one in (bed, model):

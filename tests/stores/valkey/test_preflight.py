@@ -43,6 +43,7 @@ async def store(tmp_path: Path) -> AsyncIterator[ValkeyStore]:
 
 
 class TestDurability:
+    @pytest.mark.server
     @pytest.mark.parametrize(
         ("configured", "level"),
         [
@@ -67,14 +68,17 @@ class TestDurability:
         assert durability.settings["appendfsync"] == appendfsync
         assert durability.settings["maxmemory-policy"] == "noeviction"
 
+    @pytest.mark.server
     async def test_more_than_it_gives_is_refused(self, tmp_path: Path) -> None:
         store = server().store(tmp_path, durability="D2")
         await refused(store, errors.StoreUnusable, "level D1, but D2 is required.*appendfsync=no")
 
+    @pytest.mark.server
     async def test_memory_alone_is_refused_by_default(self, spare: Server, tmp_path: Path) -> None:
         spare.configure("appendonly", "no")
         await refused(spare.store(tmp_path), errors.StoreUnusable, "level D0, but D1 is required")
 
+    @pytest.mark.server
     async def test_a_server_that_evicts_is_refused_whatever_is_asked_for(
         self, spare: Server, tmp_path: Path
     ) -> None:
@@ -83,6 +87,7 @@ class TestDurability:
             spare.store(tmp_path, durability="D0"), errors.StoreUnusable, "maxmemory-policy=allkeys-lru"
         )
 
+    @pytest.mark.server
     async def test_fewer_replicas_than_are_waited_for_are_refused(self, tmp_path: Path) -> None:
         store = server().store(tmp_path, replicas=1)
         await refused(store, errors.StoreUnusable, "has 0 replicas, but commits must wait for 1")
@@ -105,6 +110,7 @@ class TestHiddenConfig:
 
             yield start
 
+    @pytest.mark.server
     async def test_it_opens_with_the_level_that_the_url_states(self, hiding: Callable[..., Server]) -> None:
         made = hiding()
         await refused(store_for(made.url()), errors.StoreUnusable, r"CONFIG GET, or state .*durability=D1")
@@ -116,6 +122,7 @@ class TestHiddenConfig:
             assert await store.attest() == durability
             await store.close()
 
+    @pytest.mark.server
     async def test_what_info_shows_still_counts(self, hiding: Callable[..., Server]) -> None:
         evicting, forgetful = hiding(maxmemory_policy="volatile-lru"), hiding(appendonly="no")
         await refused(store_for(evicting.url(durability="D0")), errors.StoreUnusable, "evicts keys")
@@ -156,6 +163,7 @@ class TestRefusals:
         with pytest.raises(error, match=words):
             await attest(FakeClient(**info), "D0")
 
+    @pytest.mark.server
     async def test_one_server_of_a_cluster_that_speaks_as_redis_does(self, tmp_path: Path) -> None:
         one = Server(cluster_enabled="yes", port=str(free_port()), extended_redis_compatibility="yes")
         try:
@@ -169,6 +177,7 @@ class TestRefusals:
             await store.open()
         assert "s3cret" not in f"{raised.value}{raised.value!r}{store.settings!r}"
 
+    @pytest.mark.server
     async def test_a_password_that_is_missing_or_wrong(self, spare: Server, tmp_path: Path) -> None:
         spare.configure("requirepass", "s3cret")
         await refused(spare.store(tmp_path), errors.StoreUnusable, "answered NOAUTH. Put user and password")
@@ -178,6 +187,7 @@ class TestRefusals:
         await right.open()
         await right.close()
 
+    @pytest.mark.server
     async def test_a_server_that_takes_no_more_connections(self, spare: Server, tmp_path: Path) -> None:
         spare.configure("maxclients", "2")
         with socket.socket(socket.AF_UNIX) as one, socket.socket(socket.AF_UNIX) as two:
@@ -185,6 +195,7 @@ class TestRefusals:
             two.connect(spare.socket)
             await refused(spare.store(tmp_path), errors.StoreUnreachable, "accepts (no )?more connections")
 
+    @pytest.mark.server
     @pytest.mark.slow
     async def test_a_server_that_became_a_replica_does_not_answer_from_the_past(
         self, spare: Server, store: ValkeyStore, tmp_path: Path
@@ -200,12 +211,14 @@ class TestRefusals:
         assert await other.now() > 0
         await other.close()
 
+    @pytest.mark.server
     async def test_a_layout_of_a_newer_program(self, store: ValkeyStore, tmp_path: Path) -> None:
         await store._client.write(0, ("HSET", store._shards.home.state, "layout", 99))
         await refused(
             server().store(tmp_path), errors.StoreUnusable, "has layout 99, but this version supports"
         )
 
+    @pytest.mark.server
     async def test_a_clock_that_a_test_has_moved(self, store: ValkeyStore, tmp_path: Path) -> None:
         await store.set_clock_offset(5_000)
         await refused(server().store(tmp_path), errors.StoreUnusable, "shifted by 5000 ms in a test")
@@ -250,6 +263,7 @@ class TestWarnings:
 
 
 class TestLifecycle:
+    @pytest.mark.server
     async def test_a_store_that_is_not_open_says_so(self, tmp_path: Path) -> None:
         store = server().store(tmp_path)
         for call in (store.now(), store.load(["a/b"]), store.commit(creation(counter()))):
@@ -257,17 +271,20 @@ class TestLifecycle:
                 await call
         await store.close()
 
+    @pytest.mark.server
     async def test_opening_an_open_store_is_refused_and_harmless(self, store: ValkeyStore) -> None:
         with pytest.raises(errors.StoreUnusable, match="is open already"):
             await store.open()
         assert await store.now() > 0
 
+    @pytest.mark.server
     async def test_the_time_is_the_servers(self, store: ValkeyStore) -> None:
         [[seconds, _]] = await store._client.read(0, ("TIME",))
         assert 0 <= await store.now() - int(seconds) * 1_000 < 60_000
         store.clock = StoreClock(lambda: 5)
         assert await store.now() == 5
 
+    @pytest.mark.server
     async def test_stores_with_other_prefixes_and_databases_share_nothing(self, tmp_path: Path) -> None:
         first = server().store(tmp_path)
         others = [server().store(tmp_path / "other"), server().store(tmp_path, database=1)]
@@ -278,6 +295,7 @@ class TestLifecycle:
         for store in (first, *others):
             await store.close()
 
+    @pytest.mark.server
     async def test_a_store_opens_though_the_memory_is_full_so_that_its_work_can_end(
         self, spare: Server, tmp_path: Path
     ) -> None:
@@ -290,6 +308,7 @@ class TestLifecycle:
         spare.ask("FUNCTION", "FLUSH")
         await refused(spare.store(tmp_path), errors.StoreFull, "Raise maxmemory")
 
+    @pytest.mark.server
     @pytest.mark.slow
     async def test_a_killed_server_is_unreachable_and_then_has_everything_it_acknowledged(
         self, spare: Server, tmp_path: Path
@@ -310,6 +329,7 @@ class TestLifecycle:
 
 
 class TestLibrary:
+    @pytest.mark.server
     async def test_a_server_that_lost_the_library_is_given_it_again_and_the_commit_succeeds(
         self, spare: Server, tmp_path: Path
     ) -> None:
@@ -322,6 +342,7 @@ class TestLibrary:
         assert await version_of(store, counter(2).key) == 2
         await store.close()
 
+    @pytest.mark.server
     async def test_a_library_of_another_version_works_beside_this_one(
         self, spare: Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:

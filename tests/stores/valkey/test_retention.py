@@ -16,6 +16,8 @@ from flowfabric.testing.conformance.situations import bring, seed_key, signal
 from flowfabric.testing.harness import Bed
 from tests.valkey import cluster, server
 
+pytestmark = pytest.mark.server
+
 EVERYTHING_MS = OPERATOR_LOG_RETENTION_MS + 3 * DAY_MS
 """What retention keeps longest: what operators did, and where each execution finds it."""
 

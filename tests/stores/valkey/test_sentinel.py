@@ -11,6 +11,8 @@ from tests.ports import free_port
 from tests.stores.builders import counter, creation, record_of
 from tests.valkey import Sentinel, Server
 
+pytestmark = pytest.mark.server
+
 
 def start_sentinel(primary, epoch=0):
     return Sentinel(

@@ -22,6 +22,8 @@ from flowfabric.stores.valkey import Settings, ValkeyStore
 from tests.stores.builders import counter, creation, record_of
 from tests.valkey import prefix_of, server
 
+pytestmark = pytest.mark.server
+
 
 class Terminator:
     """Speaks TLS in front of the tests' server, which cannot.

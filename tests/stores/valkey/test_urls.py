@@ -95,6 +95,7 @@ def test_settings_show_neither_user_nor_password() -> None:
     assert shown == "Settings(valkeys://[::1]:7000/2 (prefix tasks))"
 
 
+@pytest.mark.server
 @pytest.mark.scenario("BOOT-002")
 def test_migrating_loads_the_library_once(spare: Server, tmp_path: Path) -> None:
     url = spare.url(prefix=prefix_of(tmp_path))

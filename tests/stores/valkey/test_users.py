@@ -14,6 +14,8 @@ from flowfabric.testing.conformance import ProtocolConformance
 from tests.stores.builders import counter, creation
 from tests.valkey import Cluster, Server, prefix_of
 
+pytestmark = pytest.mark.server
+
 USERS = Path(__file__).parents[3] / "deploy" / "valkey-users.acl"
 WORKER = {"username": "worker", "password": "change-this-password"}
 DEPLOYER = "deployer:change-this-one-too@"

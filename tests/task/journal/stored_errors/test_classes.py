@@ -175,6 +175,7 @@ except client().exceptions.NoSuchKey as error:
 """
 
 
+@pytest.mark.subprocess
 @pytest.mark.slow
 def test_a_new_process_catches_a_class_that_it_generates_only_in_the_except_clause():
     import sqlite3

@@ -15,6 +15,8 @@ from django.utils.text import capfirst, format_lazy
 from tests.integrations.django_project import configure
 from tests.task.journal.stored_errors.journal import raised_by, rebuilt, stored
 
+pytestmark = pytest.mark.server
+
 
 @pytest.fixture(scope="module", autouse=True)
 def _django():

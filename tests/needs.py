@@ -1,0 +1,108 @@
+"""The pytest plugin that divides the suite into ``make test`` and ``make test-rest`` by each test's needs.
+
+A test is in the rest if it has one of the markers in ``NEEDS``, unless it is also marked ``essential``.
+A parameter that names a database server implies the marker ``server``, and Hypothesis implies ``exhaustive``.
+A test without a declared need fails if it starts a process, binds a socket or asks for a database server.
+"""
+
+import multiprocessing.process
+import os
+import re
+import socket
+import subprocess
+
+import pytest
+from hypothesis import is_hypothesis_test
+
+from tests import servers
+
+NEEDS = ("server", "subprocess", "other_backend", "exhaustive")
+"""The markers are described in ``pyproject.toml``."""
+NAMES_A_SERVER = re.compile(r"([a-z]+ )?(postgres|valkey|cluster|asyncpg|psycopg)( [a-z]+)*")
+"""Matches the name of a store or a driver, such as ``valkey cluster``, and no URL."""
+MODULE_NEEDS = re.compile(rf"^pytestmark = (\[[^\]]*)?pytest\.mark\.({'|'.join(NEEDS)})\b", re.MULTILINE)
+GUARDED = [
+    (subprocess.Popen, "__init__", "subprocess"),
+    (multiprocessing.process.BaseProcess, "start", "subprocess"),
+    (os, "fork", "subprocess"),
+    (os, "posix_spawn", "subprocess"),
+    (os, "system", "subprocess"),
+    (socket.socket, "bind", "server"),
+    (servers, "start_once", "server"),
+]
+"""These are replaced while a test without needs runs. An audit hook would slow down every call of ``id``."""
+
+REFUSALS = pytest.StashKey[list]()
+
+
+def pytest_addoption(parser):
+    parser.addoption(
+        "--part",
+        choices=("quick", "rest"),
+        help="run the tests of make test, or the others; a file or folder that you name runs in full",
+    )
+
+
+def pytest_ignore_collect(collection_path, config):
+    """Skip the import of a module whose tests are all in the rest: some import libraries for seconds."""
+    if _part(config) == "quick" and collection_path.match("test_*.py"):
+        text = collection_path.read_text("utf-8")
+        if MODULE_NEEDS.search(text) and "mark.essential" not in text:
+            return True
+    return None
+
+
+def pytest_itemcollected(item):
+    if hasattr(item, "callspec") and any(map(NAMES_A_SERVER.fullmatch, item.callspec.id.split("-"))):
+        item.add_marker("server")
+    if is_hypothesis_test(item.obj):
+        item.add_marker("exhaustive")
+
+
+def pytest_collection_modifyitems(config, items):
+    if part := _part(config):
+        items[:] = [item for item in items if _is_quick(item) == (part == "quick")]
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item):
+    item.stash[REFUSALS] = refusals = []
+    with pytest.MonkeyPatch.context() as patch:
+        if not _has_needs(item):
+            for owner, name, need in GUARDED:
+                patch.setattr(owner, name, _refusing(f"{owner.__name__}.{name}", need, refusals))
+        return (yield)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item):
+    """Report a refusal also if the test has caught it, or if it was raised in another thread or task."""
+    report = yield
+    if refusals := item.stash[REFUSALS]:
+        if report.failed:
+            report.sections.append(("undeclared need", refusals[0]))
+        else:
+            report.outcome, report.longrepr = "failed", refusals[0]
+        refusals.clear()
+    return report
+
+
+def _part(config):
+    return config.getoption("part") if config.args_source is config.ArgsSource.TESTPATHS else None
+
+
+def _has_needs(item):
+    return any(marker.name in NEEDS for marker in item.iter_markers())
+
+
+def _is_quick(item):
+    return not _has_needs(item) or item.get_closest_marker("essential") is not None
+
+
+def _refusing(function, need, refusals):
+    def refuse(*_arguments, **_options):
+        __tracebackhide__ = True
+        refusals.append(f"This test calls {function}, but declares no need. Add @pytest.mark.{need}.")
+        pytest.fail(refusals[-1])
+
+    return refuse
