@@ -2,10 +2,14 @@
 
 import gc
 import itertools
+from functools import cache
 
 import pytest
+import starlette.routing
+from _pytest.runner import runtestprotocol
 from hypothesis import settings
 
+from flowfabric.cli import parser
 from tests import schemas
 from tests.simulations import ff, sim, sim_backend, sim_url, simulating  # noqa: F401 - fixtures
 
@@ -29,6 +33,28 @@ def pytest_collection():
         gc.freeze()
         gc.set_threshold(20_000)
         gc.enable()
+
+
+def pytest_configure():
+    """Cache two pure functions that would take most of the time of thousands of tests."""
+    starlette.routing.compile_path = cache(starlette.routing.compile_path)
+    parser.build_parser = cache(parser.build_parser)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_protocol(item, nextitem):
+    """Run a test in a process of xdist, and report its setup and teardown only if they fail or are slow.
+
+    Sending all three reports of each test to the main process costs more than many tests do.
+    """
+    if not hasattr(item.config, "workerinput"):
+        return None
+    item.ihook.pytest_runtest_logstart(nodeid=item.nodeid, location=item.location)
+    for report in runtestprotocol(item, log=False, nextitem=nextitem):
+        if report.when == "call" or not report.passed or report.duration >= item.config.option.durations_min:
+            item.ihook.pytest_runtest_logreport(report=report)
+    item.ihook.pytest_runtest_logfinish(nodeid=item.nodeid, location=item.location)
+    return True
 
 
 def pytest_runtest_logfinish():

@@ -9,13 +9,12 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
-from functools import cache
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from flowfabric.cli import main, parser
+from flowfabric.cli import main
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -166,12 +165,3 @@ def start_worker(shell: Shell) -> Iterator[Callable[..., WorkerProcess]]:
     yield start
     for worker in started:
         worker.close()
-
-
-_build_parser_once = cache(parser.build_parser)
-
-
-@pytest.fixture(autouse=True)
-def shared_parser(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Building the parser takes longer than most commands, and parsing does not change it."""
-    monkeypatch.setattr(parser, "build_parser", _build_parser_once)

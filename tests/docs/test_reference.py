@@ -119,7 +119,8 @@ def test_every_environment_variable_that_is_read_is_among_the_settings() -> None
         name
         for folder in ("src", "bench")
         for path in (ROOT / folder).rglob("*.py")
-        for name in variables_read(ast.parse(path.read_text(encoding="utf-8")))
+        if re.search("environ|getenv|variable", text := path.read_text(encoding="utf-8"))
+        for name in variables_read(ast.parse(text))
     }
     known = {setting.variable for setting in EVERYTHING} | OTHERS.keys()
     assert read <= known

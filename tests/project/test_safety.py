@@ -22,7 +22,8 @@ from tests.project.tree import ROOT
 SOURCES = sorted((ROOT / "src" / "flowfabric").rglob("*.py"))
 PAGE = (ROOT / "tests" / "threats.md").read_text(encoding="utf-8")
 RUNS_CODE = {"cloudpickle", "dill", "jsonpickle", "marshal", "pickle", "shelve", "yaml"}
-SECRET = re.compile(r"(^|_)(token|secret|mac|signature|password)$")
+SECRET_WORDS = ("token", "secret", "mac", "signature", "password")
+SECRET = re.compile(rf"(^|_)({'|'.join(SECRET_WORDS)})$")
 DIGEST_OF_SECRET = re.compile(r"(^|_)(token|secret|mac|signature|password|digest|sha256)$")
 HOLD_DIGESTS_OF_SECRETS = {"access.py", "tokens.py", "links.py"}
 """Elsewhere a digest is one of content, which is no secret."""
@@ -80,22 +81,26 @@ def found_in(paths: list[Path], look: Callable[[str], Iterable[str]]) -> list[st
     return [f"{path.name}:{what}" for path in paths for what in look(path.read_text(encoding="utf-8"))]
 
 
+def sources_with(*words: str) -> list[Path]:
+    """Return the source files that contain one of these words. Parsing all of them takes seconds."""
+    return [path for path in SOURCES if any(map(path.read_text(encoding="utf-8").__contains__, words))]
+
+
 def test_nothing_can_turn_bytes_into_code() -> None:
-    assert found_in(SOURCES, lambda text: RUNS_CODE & set(imported(ast.parse(text)))) == []
+    assert found_in(sources_with(*RUNS_CODE), lambda text: RUNS_CODE & set(imported(ast.parse(text)))) == []
 
 
 def test_only_the_process_pool_has_pipes_that_pickle() -> None:
-    texts = {path: path.read_text(encoding="utf-8") for path in SOURCES}
     users = [
         path
-        for path, text in texts.items()
-        if "multiprocessing" in text and "multiprocessing" in imported(ast.parse(text))
+        for path in sources_with("multiprocessing")
+        if "multiprocessing" in imported(ast.parse(path.read_text(encoding="utf-8")))
     ]
     assert users == [ROOT / "src" / "flowfabric" / "task" / "processes.py"]
 
 
 def test_secrets_are_compared_in_constant_time() -> None:
-    assert found_in(SOURCES, lambda text: compared_secrets(ast.parse(text))) == []
+    assert found_in(sources_with(*SECRET_WORDS), lambda text: compared_secrets(ast.parse(text))) == []
     holders = [path for path in SOURCES if path.name in HOLD_DIGESTS_OF_SECRETS]
     assert len(holders) > len(HOLD_DIGESTS_OF_SECRETS) - 1
     assert found_in(holders, lambda text: compared_secrets(ast.parse(text), DIGEST_OF_SECRET)) == []
