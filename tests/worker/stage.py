@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
+from functools import partial
 from typing import Any
 
 from flowfabric import FlowFabric, Run
@@ -10,6 +11,7 @@ from flowfabric.contracts.runs import RunView
 from flowfabric.contracts.states import PublicState
 from flowfabric.engine.engine import Engine
 from flowfabric.stores.base import Store
+from flowfabric.testing import ManualClock
 from flowfabric.worker import Worker
 
 PATIENCE_S = 60.0
@@ -32,6 +34,17 @@ def store_of(app: FlowFabric) -> Store:
     """The open store behind the app."""
     assert isinstance(app.engine, Engine)
     return app.engine.store
+
+
+async def stop_clock(app: FlowFabric) -> Callable[[], None]:
+    """Stop the store's clock, so that a short delay or deadline cannot pass before the test is ready.
+
+    Returns a function that gives the store its running clock back.
+    """
+    store = store_of(app)
+    running = store.clock
+    ManualClock(await store.now()).attach(store)
+    return partial(setattr, store, "clock", running)
 
 
 async def ended(run: Run[Any]) -> RunView:

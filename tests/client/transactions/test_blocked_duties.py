@@ -14,6 +14,7 @@ from flowfabric.engine.parked import ParkedCommands
 from flowfabric.worker import declarations, registration
 from tests.client.transactions.parties import place_for
 from tests.engine.fleet import until
+from tests.worker.stage import stop_clock
 
 pytestmark = [pytest.mark.server, pytest.mark.slow]
 
@@ -107,7 +108,10 @@ async def test_a_signalled_execution_is_woken_afterwards(app, party, refused, ca
 
 async def test_blocked_timers_are_reported_once(app, duties, party, refused, caplog):
     await duties.stop()
+    restart_clock = await stop_clock(app)  # a delay that has passed before the commit sets no timer
     runs = [await app.submit("absent", delay=0.001) for _ in range(2)]
+    assert [await run.state() for run in runs] == ["delayed", "delayed"]
+    restart_clock()
     await party.begin()
     for run in runs:
         await party.signal(run, "unrelated")

@@ -6,6 +6,7 @@ import pytest
 
 from flowfabric import Task, errors
 from tests.client.transactions.parties import place_for
+from tests.worker.stage import stop_clock
 
 pytestmark = [pytest.mark.server, pytest.mark.slow]
 
@@ -83,10 +84,13 @@ async def test_signals_that_wait_for_it_keep_their_order(app, party):
 
 
 async def test_a_worker_passes_over_a_held_execution_and_its_timer(app, party):
+    restart_clock = await stop_clock(app)
     held = [await app.submit("approval"), await app.submit("approval", delay=0.001)]
     await party.begin()
     for run in held:
         await party.signal(run, "review", "yes")
+    assert [await run.state() for run in held] == ["waiting", "delayed"]
+    restart_clock()
     async with app.worker(concurrency=1):
         for options in ({}, {"delay": 0.05}):
             assert await (await app.submit("double", 2, **options)).result() == 4
