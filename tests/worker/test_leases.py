@@ -21,7 +21,7 @@ from flowfabric.task import SyncTask, Task
 from flowfabric.testing import FaultyStore, RecordingStore
 from flowfabric.testing.stores import StoreAround
 from flowfabric.worker.heartbeat import Heartbeat
-from tests.worker.stage import ended, store_of, until, until_state, working
+from tests.worker.stage import ended, stop_clock, store_of, until, until_state, working
 
 SHORT_MS = 300
 KEPT_MS = 1_500
@@ -322,9 +322,11 @@ async def test_an_attempt_that_takes_too_long_is_stopped_and_uses_a_retry(app: F
 @pytest.mark.parametrize("limit", ["timeout", "deadline"])
 async def test_without_a_retry_left_it_expires(app: FlowFabric, limit: str) -> None:
     stopped = asyncio.Event()
+    restart_clock = await stop_clock(app)  # or the deadline may pass before the worker has claimed
 
     @app.handler(**{limit: 0.05})  # type: ignore[call-overload]
     async def slow() -> None:
+        restart_clock()
         try:
             await asyncio.sleep(60)
         finally:

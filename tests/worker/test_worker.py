@@ -4,17 +4,32 @@ import asyncio
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from flowfabric import FlowFabric
 from flowfabric.contracts.executions import CompleteExecutionArgs
 from flowfabric.contracts.states import PublicState
+from flowfabric.engine.duties.table import duties
 from flowfabric.engine.layers import EntryPoint
 from flowfabric.errors import InvalidInput, Unavailable
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.task import Task
 from flowfabric.worker import WorkerOptions
 from flowfabric.worker.worker import RUNS_PER_SLOT
-from tests.worker.stage import ended, until, until_state, working
+from tests.worker.stage import ended, stop_clock, until, until_state, working
+
+HOUR_MS = 3_600_000
+
+
+@pytest.fixture
+def no_polls(monkeypatch):
+    """Make every poll and sweep wait an hour, so that work runs only if a notification announces it."""
+    monkeypatch.setattr("flowfabric.worker.worker.SAFETY_POLL_MS", HOUR_MS)
+    monkeypatch.setattr("flowfabric.client.runs.SAFETY_POLL_MS", HOUR_MS)
+    monkeypatch.setattr(
+        "flowfabric.client.connect.duties",
+        lambda **options: [replace(duty, interval_ms=HOUR_MS) for duty in duties(**options)],
+    )
 
 
 @pytest.mark.scenario("LIFE-036")
@@ -44,7 +59,7 @@ async def test_three_endings(app: FlowFabric) -> None:
     async def endless() -> None:
         await asyncio.sleep(60)
 
-    async with working(app, lease_ttl_ms=300):
+    async with working(app):
         well, badly, cancelled = [await app.submit(h) for h in (reporting, failing, endless)]
         await until_state(cancelled, PublicState.ACTIVE)
         await cancelled.cancel()
@@ -157,17 +172,20 @@ async def test_a_slot_is_free_as_its_handler_ends_but_only_so_many_outcomes_may_
 
 
 @pytest.mark.scenario("TIME-002")
+@pytest.mark.usefixtures("no_polls")
 async def test_a_delayed_execution_runs_in_time_with_all_duties_running(app: FlowFabric) -> None:
     @app.handler
     async def quick() -> str:
         return "done"
 
     async with working(app):
-        started = asyncio.get_running_loop().time()
+        restart_clock = await stop_clock(app)
+        submitted_at = await app.engine.now()
         run = await app.submit(quick, delay=0.05)
         assert await run.state() is PublicState.DELAYED
+        restart_clock()
         assert await run.result(timeout=60) == "done"
-        assert 0.04 < asyncio.get_running_loop().time() - started < 1.0
+        assert await app.engine.now() >= submitted_at + 50
 
 
 async def test_work_that_needs_a_capability_goes_to_a_worker_that_has_it(app: FlowFabric) -> None:
@@ -201,16 +219,14 @@ async def test_a_higher_priority_is_claimed_first(app: FlowFabric) -> None:
     assert order == [5, 1, 0]
 
 
+@pytest.mark.usefixtures("no_polls")
 async def test_a_new_submission_wakes_an_idle_worker(app: FlowFabric) -> None:
     @app.handler
     async def quick() -> None: ...
 
     async with working(app):
-        await ended(await app.submit(quick))
-        started = asyncio.get_running_loop().time()
-        for _ in range(5):
-            await ended(await app.submit(quick))
-        assert asyncio.get_running_loop().time() - started < 0.9
+        for _ in range(6):
+            assert (await ended(await app.submit(quick))).public_state is PublicState.COMPLETED
 
 
 async def test_a_stopped_worker_lets_its_handlers_finish(app: FlowFabric) -> None:

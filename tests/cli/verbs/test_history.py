@@ -110,7 +110,9 @@ def test_delete_by_filter_names_the_open_run_and_exits_with_1(shell, ff):
 
 
 def test_a_flow_is_deleted_as_a_whole(shell, ff):
-    (shell.folder / "flow.json").write_text('{"kind": "f", "members": {"a": {"kind": "part", "input": 1}}}')
+    # The delay keeps the flow open: the simulation's worker runs in another thread.
+    members = '{"a": {"kind": "part", "input": 1, "delay": "1s"}}'
+    (shell.folder / "flow.json").write_text(f'{{"kind": "f", "members": {members}}}')
     flow_id = shell.out("flow", "submit", "flow.json")
     assert shell.run("flow", "delete", flow_id)[0] == 1
     ff.sim.advance(5)

@@ -243,9 +243,12 @@ async def test_a_branch_outside_of_steps_gets_time_and_later_more_of_it(
 ) -> None:
     monkeypatch.setattr(waits, "PATIENCE_S", 0.05)
     monkeypatch.setattr(waits, "SLEEP_FACTOR", 1)
+    calls = []
 
     async def call() -> str:
-        await asyncio.sleep(0.12)
+        # The first call never ends: on a slow machine any sleep could be over before the first limit is seen.
+        calls.append(1)
+        await (asyncio.sleep(0.12) if len(calls) > 1 else asyncio.Event().wait())
         return "called"
 
     @ff.handler
