@@ -91,6 +91,7 @@ async def test_a_step_is_visible_from_a_renewal_until_it_ends_and_is_then_the_sl
         run = await ff.submit(order)
         [step] = await until(running)
         explanation = await ff.engine.execute(ExplainExecutionArgs(execution_id=run.execution_id))
+        await asyncio.sleep(0.35)  # the renewal may come at any time after the step's start
         release.set()
         await after_step.wait()
         assert await running() == ()

@@ -1,4 +1,4 @@
-"""A worker in a process of its own: ``python scenes.py URL FOLDER LEASE_TTL_MS CONCURRENCY``.
+"""A worker in a process of its own: ``python scenes.py URL FOLDER LEASE_TTL_MS CONCURRENCY [--no-polls]``.
 
 What its handlers do is told in files of the folder, each line written at once, so that what
 happened before a process was killed can be read afterwards.
@@ -28,6 +28,7 @@ from flowfabric.contracts.suspensions import FreshWaitpoint, SuspendExecutionArg
 from flowfabric.engine.ids import new_suspension_id, new_waitpoint_id
 from flowfabric.errors import FlowFabricError
 from flowfabric.task import Task
+from flowfabric.worker import worker
 
 URL, FOLDER, LEASE_TTL_MS, CONCURRENCY = sys.argv[1], Path(sys.argv[2]), int(sys.argv[3]), int(sys.argv[4])
 
@@ -122,6 +123,8 @@ async def slow(seconds: float) -> str:
 
 async def main() -> None:
     """Work until a signal ends it."""
+    if "--no-polls" in sys.argv:
+        worker.SAFETY_POLL_MS = 3_600_000
     async with ff:
         tell("workers", f"ready {os.getpid()}")
         begun = time.process_time()

@@ -1,6 +1,7 @@
 """Running a worker in the test's process, and waiting for what it does."""
 
 import asyncio
+import threading
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from functools import partial
@@ -45,6 +46,18 @@ async def stop_clock(app: FlowFabric) -> Callable[[], None]:
     running = store.clock
     ManualClock(await store.now()).attach(store)
     return partial(setattr, store, "clock", running)
+
+
+async def in_started_thread(function: Callable[[], Any]) -> Any:
+    """As ``asyncio.to_thread``, but no timeout can cancel the call before its thread has been scheduled."""
+    has_started = threading.Event()
+
+    def call() -> Any:
+        has_started.set()
+        return function()
+
+    asyncio.get_running_loop().call_soon(has_started.wait, PATIENCE_S)
+    return await asyncio.to_thread(call)
 
 
 async def ended(run: Run[Any]) -> RunView:

@@ -160,19 +160,19 @@ async def test_work_that_blocks_the_event_loop_is_not_run_by_others_too(
         async def crunch() -> str:
             runs.append(name)
             begun.set()
-            time.sleep(5 * SHORT_MS / 1_000)  # noqa: ASYNC251 - this is what is tested
+            time.sleep(2.5 * KEPT_MS / 1_000)  # noqa: ASYNC251 - this is what is tested
             return name
 
         return ff
 
     async def work_beside() -> None:
         begun.wait()
-        async with program("second") as app, working(app, lease_ttl_ms=SHORT_MS):
+        async with program("second") as app, working(app, lease_ttl_ms=KEPT_MS):
             await until(done.is_set)
 
     beside = threading.Thread(target=asyncio.run, args=(work_beside(),))
     beside.start()
-    async with program("first") as app, working(app, lease_ttl_ms=SHORT_MS):
+    async with program("first") as app, working(app, lease_ttl_ms=KEPT_MS):
         assert await (await app.submit("crunch")).result(timeout=60) == "first"
         done.set()
         await asyncio.to_thread(beside.join)

@@ -5,7 +5,6 @@ import json
 import os
 import signal
 import sys
-import time
 from collections import Counter
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
@@ -41,7 +40,9 @@ class Processes:
         self.app = app
         self.started: list[asyncio.subprocess.Process] = []
 
-    async def start(self, *, lease_ttl_ms: int = TTL_MS, concurrency: int = 8) -> asyncio.subprocess.Process:
+    async def start(
+        self, *, lease_ttl_ms: int = TTL_MS, concurrency: int = 8, polls: bool = True
+    ) -> asyncio.subprocess.Process:
         """Start a worker and wait until it has registered."""
         sources = str(Path(str(flowfabric.__file__)).parents[1])
         process = await asyncio.create_subprocess_exec(
@@ -51,6 +52,7 @@ class Processes:
             str(self.folder),
             str(lease_ttl_ms),
             str(concurrency),
+            *([] if polls else ["--no-polls"]),
             env={**os.environ, "PYTHONPATH": sources},
         )
         self.started.append(process)
@@ -195,19 +197,17 @@ async def test_two_workers_run_everything_exactly_once(processes: Processes) -> 
 
 
 @pytest.mark.subprocess
-async def test_an_idle_worker_is_woken_by_another_process_and_does_not_spin(processes: Processes) -> None:
-    worker = await processes.start()
-    await ended(await processes.app.submit("count", 0))
-    times = []
-    for number in range(10):
-        begun = time.monotonic()
-        await ended(await processes.app.submit("count", number))
-        times.append(time.monotonic() - begun)
+async def test_an_idle_worker_is_woken_by_another_process_and_does_not_spin(
+    processes: Processes, monkeypatch
+) -> None:
+    """Neither process polls, so only a notification can start a run or end the wait for it."""
+    monkeypatch.setattr("flowfabric.client.runs.SAFETY_POLL_MS", 3_600_000)
+    worker = await processes.start(polls=False)
+    for number in range(11):
+        assert (await ended(await processes.app.submit("count", number))).public_state == "completed"
         await asyncio.sleep(0.1)
     worker.send_signal(signal.SIGTERM)
     await worker.wait()
-    # Well below the safety poll of a second; the bound leaves room for a busy machine.
-    assert sorted(times)[5] < 0.3
     [cpu] = [line for line in processes.lines("workers") if line.startswith("cpu")]
     assert float(cpu.split()[1]) < 0.6
 

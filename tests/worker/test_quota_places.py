@@ -16,11 +16,13 @@ from tests.simulations import on
 from tests.worker.stage import ended, store_of, until, until_state, working
 
 TTL_MS = 120
+RETRIED_TTL_MS = 1_500
+"""The retry has the same time limit, on the real clock, and must complete within it on a busy machine."""
 AT_ONCE = RetryPolicy(max_retries=1, backoff=FixedBackoff(delay_ms=0))
 POLICIES = {
     "deadline": ExecutionPolicy(timeout_policy=TimeoutPolicy(execution_deadline_ms=TTL_MS // 2)),
     "attempt timeout": ExecutionPolicy(
-        timeout_policy=TimeoutPolicy(attempt_timeout_ms=TTL_MS // 2), retry_policy=AT_ONCE
+        timeout_policy=TimeoutPolicy(attempt_timeout_ms=RETRIED_TTL_MS // 2), retry_policy=AT_ONCE
     ),
 }
 
@@ -35,6 +37,7 @@ POLICIES = {
 )
 async def test_nothing_begins_beside_code_that_runs_on_for_longer_than_its_lease(stop, code):
     ff, log, may_end = FlowFabric("memory://"), [], threading.Event()
+    ttl_ms = RETRIED_TTL_MS if stop == "attempt timeout" else TTL_MS
 
     def in_thread(task: SyncTask, name: str) -> None:
         log.append(name)
@@ -60,9 +63,9 @@ async def test_nothing_begins_beside_code_that_runs_on_for_longer_than_its_lease
     async def is_held_long_enough():
         """The store's clock waits for the worker's reports, so a slow machine changes nothing."""
         rows = await store_of(ff).read_index(DUE_PENDING_RELEASE, "")
-        return rows and rows[0][0] > clock.now_ms + TTL_MS // 2
+        return rows and rows[0][0] > clock.now_ms + ttl_ms // 2
 
-    async with ff, working(ff, lease_ttl_ms=TTL_MS):
+    async with ff, working(ff, lease_ttl_ms=ttl_ms):
         clock = ManualClock(await ff.engine.now())
         clock.attach(store_of(ff))
         await ff.create_quota("imports", max_concurrent=1)
@@ -78,13 +81,13 @@ async def test_nothing_begins_beside_code_that_runs_on_for_longer_than_its_lease
         if stop == "revoke":
             await ff.engine.execute(RevokeLeaseArgs(execution_id=old.execution_id, reason="stuck"))
         elif stop in POLICIES:
-            clock.advance(TTL_MS // 2)
+            clock.advance(ttl_ms // 2)
         else:
             await old.cancel()
         new = await ff.submit(load, "new")
         for _ in range(3):
             await until(is_held_long_enough)
-            clock.advance(TTL_MS // 2)
+            clock.advance(ttl_ms // 2)
         await until_state(new, PublicState.RATE_LIMITED)
         may_end.set()
         await ended(new)

@@ -11,7 +11,7 @@ import pytest
 from flowfabric import FlowFabric, errors, sync
 from flowfabric.task import SyncTask, Task
 from flowfabric.worker.slots import LENT_MAX, Slots
-from tests.worker.stage import working
+from tests.worker.stage import in_started_thread, working
 
 
 @pytest.mark.parametrize("concurrency", [1, 2])
@@ -160,7 +160,7 @@ async def test_a_thread_keeps_its_slot_after_its_handler_has_ended(how) -> None:
     async def in_a_step(task: Task) -> None:
         if how == "timeout":
             await task.with_options(timeout=0.01).step("block", blocks)
-        await task.step("block", asyncio.to_thread, blocks)
+        await task.step("block", in_started_thread, blocks)
 
     async with FlowFabric("memory://") as app:
         slow = app.handler(blocks if how == "plain handler" else in_a_step, timeout=0.05)

@@ -15,6 +15,7 @@ from flowfabric.contracts.explaining import ExplainExecutionArgs
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing import crash_at_each_step, simulate
 from tests.simulations import everywhere, on
+from tests.worker.stage import in_started_thread
 
 HOUR = timedelta(hours=1)
 
@@ -419,7 +420,7 @@ async def test_a_rollback_waits_for_the_thread_of_a_step_that_was_cut_off(ff, si
             if cut_off_by == "race":
                 await task.race(*(task.step("call", asyncio.to_thread, one) for one in (book, begun.wait)))
             elif cut_off_by == "asyncio.timeout":
-                await asyncio.wait_for(task.step("call", asyncio.to_thread, book), 0.05)
+                await asyncio.wait_for(task.step("call", in_started_thread, book), 0.05)
             else:
                 await task.with_options(timeout=0.05).step("call", book)
         if waits:
