@@ -10,6 +10,7 @@ import os
 import re
 import socket
 import subprocess
+from functools import cache
 
 import pytest
 from hypothesis import is_hypothesis_test
@@ -45,11 +46,9 @@ def pytest_addoption(parser):
 
 def pytest_ignore_collect(collection_path, config):
     """Skip the import of a module whose tests are all in the rest: some import libraries for seconds."""
-    if _part(config) == "quick" and collection_path.match("test_*.py"):
-        text = collection_path.read_text("utf-8")
-        if MODULE_NEEDS.search(text) and "mark.essential" not in text:
-            return True
-    return None
+    if _part(config) == "quick" and collection_path.match("test_*.py") and _is_rest_module(collection_path):
+        return True
+    return None  # False would override pytest's other reasons to ignore a path
 
 
 def pytest_itemcollected(item):
@@ -95,7 +94,16 @@ def _has_needs(item):
     return any(marker.name in NEEDS for marker in item.iter_markers())
 
 
+@cache
+def _is_rest_module(path):
+    text = path.read_text("utf-8")
+    return MODULE_NEEDS.search(text) is not None and "mark.essential" not in text
+
+
 def _is_quick(item):
+    # The quick part never sees such a module, so the rest must run all of it, whatever markers hooks add.
+    if _is_rest_module(item.path):
+        return False
     return not _has_needs(item) or item.get_closest_marker("essential") is not None
 
 

@@ -39,6 +39,9 @@ pytestmark = [pytest.mark.filterwarnings("error"), pytest.mark.server]
 pathlib.Path("imported").touch()
 
 def test_module(): pass
+
+@getattr(pytest.mark, "essential")  # as a hook or a base class adds it, unseen in this file's text
+def test_inherited(): pass
 """
 UNDECLARED = """
 import asyncio, contextlib, multiprocessing, os, socket, subprocess
@@ -59,7 +62,14 @@ def test_caught():
         subprocess.run(["true"])
 """
 QUICK = {"test_plain", "test_store[memory]", "test_store[valkey://host]", "test_protocol[valkey]"}
-REST = {"test_process", "test_property", "test_store[postgres]", "test_store[valkey cluster]", "test_module"}
+REST = {
+    "test_process",
+    "test_property",
+    "test_store[postgres]",
+    "test_store[valkey cluster]",
+    "test_module",
+    "test_inherited",
+}
 
 
 @pytest.fixture
