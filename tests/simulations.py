@@ -14,16 +14,13 @@ from flowfabric import FlowFabric
 from flowfabric.remote import HttpEngine
 from flowfabric.testing import Simulation
 from flowfabric.testing.distance import DistantStore
+from tests.backends import backend_params
 
 START = datetime(2027, 1, 4, 12, tzinfo=UTC)
 
 
 def on(*backends):
-    """Run a test on these backends. If one is ``memory``, the others are marked ``other_backend``."""
-    marks = [pytest.mark.other_backend] if "memory" in backends else []
-    return pytest.mark.parametrize(
-        "sim_backend", [one if one == "memory" else pytest.param(one, marks=marks) for one in backends]
-    )
+    return pytest.mark.parametrize("sim_backend", backend_params(backends))
 
 
 everywhere = on("memory", "sqlite", "postgres", "valkey", "cluster", "http")

@@ -85,6 +85,7 @@ from flowfabric.engine.operations.retention import trim_log
 from flowfabric.errors import EventsTrimmed, ExecutionNotActive
 from flowfabric.server.auth import Role
 from flowfabric.server.permissions import OPERATION_ROLES
+from tests.backends import backend_params
 from tests.engine.lost_calls import STORES
 from tests.engine.stage import Stage
 
@@ -504,7 +505,7 @@ ACTS: Final[dict[str, tuple[Scene, str, dict[str, object]]]] = {
 }
 
 
-@pytest.fixture(params=list(STORES))
+@pytest.fixture(params=backend_params(STORES))
 async def engine(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[Engine]:
     async with Engine(STORES[request.param](tmp_path)) as started:
         await started.execute(SeedWaitpointHmacSecretArgs(kid="k1", secret_hex="5a" * 32))

@@ -24,7 +24,7 @@ from tests.contracts.samples import UUID, struct
 from tests.server.conftest import SECRET
 from tests.server.tenants import OTHERS, body_of, command_of, everything, path_of
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.exhaustive, pytest.mark.slow]
 
 ROUTES = [*routes.ROUTES, *pages.ROUTES]
 OWNER = entry_for("owner", "olga", [Role.ADMIN], "other")

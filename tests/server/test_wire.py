@@ -20,6 +20,7 @@ from flowfabric.contracts.suspensions import CreatePendingWaitpointArgs
 from flowfabric.engine.engine import Engine
 from flowfabric.engine.ids import new_execution_id, new_flow_id, new_signal_id, new_uuid4
 from flowfabric.server import ServerOptions, Service, make_app
+from tests.backends import backend_params
 from tests.engine.lost_calls import STORES
 from tests.server.calls import FLOW, add_member, claim, complete, create, open_flow, signal, suspend, token_of
 from tests.server.conftest import CREATION, EXECUTION, ID, SECRET
@@ -28,7 +29,7 @@ JSON = "application/json"
 DEMO = {"FlowFabric-Namespace": "demo"}
 
 
-@pytest.fixture(params=list(STORES))
+@pytest.fixture(params=backend_params(STORES))
 async def engine(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[Engine]:
     async with Engine(STORES[request.param](tmp_path)) as started:
         await started.execute(SeedWaitpointHmacSecretArgs(kid="k1", secret_hex=SECRET))

@@ -9,6 +9,7 @@ from flowfabric import FlowFabric
 from flowfabric.stores.clock import StoreClock, host_clock_ms
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing.distance import DistantStore
+from tests.backends import backend_params
 
 
 class RunningClock:
@@ -25,7 +26,7 @@ class RunningClock:
         self.now_ms = max(self.now_ms + 1, host_clock_ms())
 
 
-@pytest.fixture(params=["distant", "sqlite"])
+@pytest.fixture(params=backend_params(["distant", "sqlite"]))
 async def app(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[FlowFabric]:
     """A started app; it has no handlers yet and no worker runs."""
     if request.param == "sqlite":

@@ -38,6 +38,7 @@ from flowfabric.testing.conformance.situations import (
     suspension,
 )
 from flowfabric.testing.harness import LANE, NAMESPACE, TTL_MS
+from tests.backends import backend_params
 
 STORES: dict[str, Callable[[], ClockedStore]] = {
     "memory": MemoryStore,
@@ -47,7 +48,7 @@ OTHER = "other"
 PAGES_MAX = 50
 
 
-@pytest.fixture(params=STORES)
+@pytest.fixture(params=backend_params(STORES))
 async def bed(request):
     async with Bed(STORES[request.param]()) as bed:
         await seed_key(bed)
@@ -510,7 +511,7 @@ async def test_the_time_is_the_store_s(bed):
     assert (await bed.execute(ServerTimeArgs())).now_ms == bed.clock.now_ms
 
 
-@pytest.fixture(params=STORES)
+@pytest.fixture(params=backend_params(STORES))
 async def unbound(request):
     """An engine that is bound to no namespace."""
     async with Bed(STORES[request.param](), namespace=None) as bed:

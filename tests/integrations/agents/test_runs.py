@@ -30,6 +30,7 @@ def delegating(calls, name, inner):
     return agent
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 async def test_a_crash_repeats_only_the_calls_that_it_interrupts(ff, calls):
     agent = scripted(calls, ["price a", "price b", "pay c"])

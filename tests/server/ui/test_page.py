@@ -140,6 +140,7 @@ async def test_a_form_of_another_site_changes_nothing(client, shop):
 # Roles and namespaces
 
 
+@pytest.mark.exhaustive
 async def test_a_reader_sees_every_page_and_no_button_and_may_post_nothing(client, shop):
     await sign_in(client, "read")
     for address in (await shop.everything()).values():
@@ -194,6 +195,7 @@ async def test_every_link_leads_to_a_page_that_keeps_the_namespace(client, shop)
         await read(client, link)
 
 
+@pytest.mark.exhaustive
 async def test_pages_outlive_the_executions_that_they_link_to(client, shop):
     pages = await shop.everything()
     await (await (await shop.schedule()).trigger()).wait()
@@ -299,6 +301,7 @@ async def test_long_journals_and_outputs_come_in_pages(client, shop, monkeypatch
 # Actions
 
 
+@pytest.mark.exhaustive
 async def test_every_button_needs_a_reason_and_logs_it_with_the_name(client, shop, engine):
     pages = await shop.everything()
     pages["waiting"] = "/ui/executions?state=waiting&lane=audio"

@@ -34,6 +34,7 @@ async def after(task, hours, function, *args):
     return await task.step("work", function, *args)
 
 
+@pytest.mark.exhaustive
 async def test_each_branch_keeps_its_own_result_wherever_the_worker_dies(ff):
     @ff.handler
     async def handler(task: Task):

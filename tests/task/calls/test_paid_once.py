@@ -154,6 +154,7 @@ async def in_a_retried_step(task, paid, sim):
     await task.with_options(retries=1).step("outer", outer)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("account", ["deny", "pause", "cancel", "limits"])
 @pytest.mark.parametrize(
     "body",
@@ -232,6 +233,7 @@ async def test_many_blocks_may_wait_at_once(ff, sim, paid):
     assert await counted(budget) == (41, 0)
 
 
+@pytest.mark.exhaustive
 async def test_wherever_the_worker_dies_no_payment_is_missed_and_at_most_one_reservation_is_lost():
     ff, paid, seen = FlowFabric(), Ledger(), {}
 

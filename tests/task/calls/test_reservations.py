@@ -104,6 +104,7 @@ async def test_an_overrun_counts_in_full_and_the_next_call_is_refused(sim):
     assert (billed, await counted(budget)) == ([150], (150, 0))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("bound", ["budget", "limits"])
 async def test_a_hundred_spenders_whose_workers_die_never_pass_the_limit(sim, bound):
     async def die_sometimes():

@@ -53,6 +53,7 @@ async def end(sim, run, how):
     await sim.settle()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("order", list(permutations(range(3))), ids=str)
 async def test_in_any_order_the_last_to_end_refunds_unless_one_has_completed(ff, sim, bank, order):
     for ends in ENDS:

@@ -288,6 +288,7 @@ async def test_a_method_acts_once_and_its_answer_outlives_the_run(ff, sim, use, 
     assert (await (await start(ff, body)).result(), done) == (result, effects)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("use", [*METHODS, *CALLS])
 async def test_a_crash_before_each_record_doubles_no_effect_and_changes_no_answer(ff, sim, use):
     crashed = set()
