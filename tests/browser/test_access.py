@@ -8,7 +8,7 @@ from flowfabric.server.auth import Role, entry_for
 from tests.browser.site import confirm, link, open_site
 from tests.server.shop import address_of
 
-pytestmark = pytest.mark.asyncio(loop_scope="session")
+pytestmark = [pytest.mark.server, pytest.mark.subprocess, pytest.mark.asyncio(loop_scope="session")]
 
 
 @pytest_asyncio.fixture(loop_scope="session")

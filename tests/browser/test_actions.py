@@ -5,7 +5,7 @@ from playwright.async_api import expect
 
 from tests.browser.site import PHONE, button, confirm, link, stop_clock
 
-pytestmark = pytest.mark.asyncio(loop_scope="session")
+pytestmark = [pytest.mark.server, pytest.mark.subprocess, pytest.mark.asyncio(loop_scope="session")]
 
 with_and_without_scripts = pytest.mark.parametrize("scripts", [True, False], ids=["scripts", "no scripts"])
 

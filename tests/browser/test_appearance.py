@@ -8,7 +8,12 @@ from playwright.async_api import expect
 
 from tests.browser.site import ADMIN_TOKEN, DESKTOP, PHONE, PICTURES
 
-pytestmark = [pytest.mark.asyncio(loop_scope="session"), pytest.mark.timeout(600)]
+pytestmark = [
+    pytest.mark.server,
+    pytest.mark.subprocess,
+    pytest.mark.asyncio(loop_scope="session"),
+    pytest.mark.timeout(600),
+]
 
 
 @pytest.mark.parametrize("size", ["desktop", "phone"])

@@ -13,7 +13,7 @@ from playwright.async_api import expect
 from tests.ports import free_port
 from tests.project.tree import ROOT
 
-pytestmark = pytest.mark.asyncio(loop_scope="session")
+pytestmark = [pytest.mark.server, pytest.mark.subprocess, pytest.mark.asyncio(loop_scope="session")]
 
 RECORD_ANSWERS = """() => {
     window.answers = new Set();

@@ -11,7 +11,12 @@ from playwright.async_api import expect
 from tests.browser.site import DESKTOP, PHONE, PICTURES, button, link
 from tests.server.shop import PURCHASE, Payment, Purchase, address_of, reach
 
-pytestmark = [pytest.mark.asyncio(loop_scope="session"), pytest.mark.timeout(600)]
+pytestmark = [
+    pytest.mark.server,
+    pytest.mark.subprocess,
+    pytest.mark.asyncio(loop_scope="session"),
+    pytest.mark.timeout(600),
+]
 
 in_every_browser = pytest.mark.parametrize(
     "options",

@@ -10,7 +10,7 @@ from playwright.async_api import expect
 from flowfabric import FlowFabric, Task
 from tests.browser.site import PHONE, button
 
-pytestmark = pytest.mark.asyncio(loop_scope="session")
+pytestmark = [pytest.mark.server, pytest.mark.subprocess, pytest.mark.asyncio(loop_scope="session")]
 
 
 class Refund(msgspec.Struct):

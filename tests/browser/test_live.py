@@ -8,7 +8,7 @@ from playwright.async_api import expect
 from tests.browser.site import link, stop_clock
 from tests.server.shop import address_of
 
-pytestmark = pytest.mark.asyncio(loop_scope="session")
+pytestmark = [pytest.mark.server, pytest.mark.subprocess, pytest.mark.asyncio(loop_scope="session")]
 
 HIDE = """hidden => {
     Object.defineProperty(document, "hidden", {value: hidden, configurable: true});

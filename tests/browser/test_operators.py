@@ -10,7 +10,7 @@ from flowfabric.contracts.ids import parse_any_execution_id
 from tests.browser.site import ADMIN_TOKEN, PHONE, button, confirm, link
 from tests.server.shop import MARKUP, Parcel, address_of, log, reach
 
-pytestmark = pytest.mark.asyncio(loop_scope="session")
+pytestmark = [pytest.mark.server, pytest.mark.subprocess, pytest.mark.asyncio(loop_scope="session")]
 
 in_every_setting = pytest.mark.parametrize(
     "options",

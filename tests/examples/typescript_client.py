@@ -11,7 +11,13 @@ import pytest
 from tests.fuzz.runs import TOKEN, served
 from tests.project.tree import ROOT
 
-pytestmark = [pytest.mark.slow, pytest.mark.realtime, pytest.mark.timeout(600)]
+pytestmark = [
+    pytest.mark.server,
+    pytest.mark.subprocess,
+    pytest.mark.slow,
+    pytest.mark.realtime,
+    pytest.mark.timeout(600),
+]
 
 
 def test_the_generated_client_passes_the_strict_compiler_and_runs(tmp_path):

@@ -10,7 +10,7 @@ from tests.failover.rounds import SHARDS
 from tests.worker.chats import STYLES, chat_on
 from tests.worker.stage import until, working
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.server, pytest.mark.slow]
 
 
 @STYLES

@@ -20,7 +20,7 @@ from tests.failover.rounds import (
 )
 from tests.valkey import Cluster, Server
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.server, pytest.mark.slow]
 
 
 def store_on(cluster: Cluster, place: Path, **options: Any) -> ValkeyStore:

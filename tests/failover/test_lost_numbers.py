@@ -21,7 +21,7 @@ from tests.valkey import Cluster
 SHARDS = 4
 OpenStore = Callable[..., Awaitable[ValkeyStore]]
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.server, pytest.mark.slow]
 
 
 @pytest.fixture

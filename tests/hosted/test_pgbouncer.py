@@ -20,7 +20,7 @@ from tests.servers import CannotStart
 from tests.stores.builders import commit, counter, creation, increment, record_of, version_of
 from tests.valkey import wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.realtime]
+pytestmark = [pytest.mark.server, pytest.mark.slow, pytest.mark.realtime]
 
 MODES = ["transaction", "session"]
 

@@ -9,7 +9,7 @@ from tests import postgres, valkey
 from tests.hosted.load import patiently, under_load
 from tests.stores.builders import commit, event
 
-pytestmark = [pytest.mark.slow, pytest.mark.realtime]
+pytestmark = [pytest.mark.server, pytest.mark.slow, pytest.mark.realtime]
 
 
 @pytest.fixture

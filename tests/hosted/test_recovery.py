@@ -14,7 +14,7 @@ from tests.hosted.load import patiently
 from tests.ports import free_port
 from tests.stores.builders import commit, counter, creation, event, increment, record_of
 
-pytestmark = [pytest.mark.slow, pytest.mark.realtime]
+pytestmark = [pytest.mark.server, pytest.mark.slow, pytest.mark.realtime]
 
 DISCONNECT = "SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity WHERE usename = 'shop'"
 KILL = ("CLIENT", "KILL", "USER", "shop")

@@ -10,7 +10,7 @@ from tests.hosted.load import under_load, until
 from tests.ports import free_port
 from tests.valkey import Sentinel, Server, wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.realtime]
+pytestmark = [pytest.mark.server, pytest.mark.slow, pytest.mark.realtime]
 
 LOGIN = {"requirepass": "data-word", "masterauth": "data-word"}
 
