@@ -1,4 +1,4 @@
-"""Defaults of the whole suite; what a subject needs stands in that subject's folder."""
+"""Defaults of the whole suite; the fixtures of a subject are in that subject's folder."""
 
 import gc
 import itertools

@@ -1,4 +1,4 @@
-"""What the PostgreSQL and Valkey servers of the tests share: one server a process, and start-up failures."""
+"""Helpers for the tests' PostgreSQL and Valkey servers: one server a process, and start-up failures."""
 
 import atexit
 from collections.abc import Callable

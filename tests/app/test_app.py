@@ -71,7 +71,7 @@ async def test_an_app_is_stopped_when_the_last_of_its_users_stops_it() -> None:
     await app.stop()
 
 
-async def test_background_duties_begin_with_the_first_user_who_wants_them() -> None:
+async def test_background_duties_start_with_the_first_start_that_enables_them() -> None:
     app = FlowFabric("memory://")
     await app.start(scanners=False)
     before = {task.get_name() for task in asyncio.all_tasks()}
@@ -123,7 +123,7 @@ class Gated(MemoryStore):
         return await super().commit(commit)
 
 
-async def test_a_caller_who_is_cancelled_does_not_disturb_the_others() -> None:
+async def test_a_cancelled_caller_does_not_disturb_the_others() -> None:
     store = Gated()
     async with FlowFabric(store=store) as app:
         store.gate.clear()
@@ -206,7 +206,7 @@ async def test_every_option_of_a_submission_is_kept(app: FlowFabric) -> None:
     assert await run.state() is PublicState.DELAYED
 
 
-async def test_what_should_have_begun_already_begins_now(app: FlowFabric) -> None:
+async def test_a_negative_delay_makes_an_execution_eligible_at_once(app: FlowFabric) -> None:
     late = timedelta(minutes=-5)  # as in `delay=due - now`
     assert await (await app.submit("anything", delay=late)).state() is PublicState.WAITING
 
@@ -239,7 +239,7 @@ async def test_instants_that_are_counted_from_now_are_no_other_content(app: Flow
     assert again.execution_id == first.execution_id
 
 
-async def test_what_cannot_be_stored_is_not_submitted(app: FlowFabric) -> None:
+async def test_an_unencodable_or_oversized_submission_is_refused(app: FlowFabric) -> None:
     with pytest.raises(Unencodable):
         await app.submit("greet", object())
     with pytest.raises(InvalidInput, match="input_payload"):
@@ -459,7 +459,7 @@ def test_the_retention_is_given_by_argument_or_environment_or_is_a_day(
     ],
     ids=str,
 )
-def test_failures_are_kept_for_weeks_unless_somebody_says_otherwise(
+def test_failures_are_kept_for_weeks_unless_their_retention_is_configured(
     monkeypatch: pytest.MonkeyPatch, given: Any, variables: dict[str, str], expected: int
 ) -> None:
     for name in ("FF_RETENTION", "FF_FAILED_RETENTION"):

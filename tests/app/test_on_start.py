@@ -1,4 +1,4 @@
-"""What an app does whenever it opens its store."""
+"""The ``on_start`` functions, which run whenever an app opens its store."""
 
 import asyncio
 
@@ -8,7 +8,7 @@ from flowfabric import Every, errors, sync
 from tests.simulations import HttpSimulation
 
 
-async def test_it_runs_once_for_each_opening_before_any_start_returns(ff):
+async def test_on_start_runs_once_for_each_opening_before_any_start_returns(ff):
     log = []
 
     @ff.on_start
@@ -27,7 +27,7 @@ async def test_it_runs_once_for_each_opening_before_any_start_returns(ff):
         assert log == ["declared", "started", "started", "declared"]
 
 
-async def test_its_failure_is_that_of_the_start_and_leaves_the_app_stopped(ff, simulating):
+async def test_an_error_in_on_start_fails_the_start_and_leaves_the_app_stopped(ff, simulating):
     ff.on_start(lambda: 1 / 0)
     for block in (ff, simulating(ff)):
         with pytest.raises(ZeroDivisionError):
@@ -57,7 +57,9 @@ def test_a_function_that_wants_arguments_is_refused(ff):
     ],
     ids=["budget", "quota", "schedule"],
 )
-async def test_through_a_server_a_worker_declares_and_a_submitter_only_what_exists(ff, declare):
+async def test_through_a_server_a_worker_may_declare_and_a_submitter_may_only_repeat_a_declaration(
+    ff, declare
+):
     sim = HttpSimulation(ff)
     sim.app_role = "submit"
     async with sim:

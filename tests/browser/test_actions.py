@@ -1,4 +1,4 @@
-"""What people do on the page, with and without its script."""
+"""Actions on the web page, with and without its script."""
 
 import pytest
 from playwright.async_api import expect

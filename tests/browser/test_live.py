@@ -1,4 +1,4 @@
-"""Pages follow what happens, without getting in the reader's way."""
+"""Live updates of pages, which do not disturb the reader."""
 
 import asyncio
 
@@ -44,7 +44,7 @@ async def test_output_arrives_without_a_refresh(open_page, shop):
     await expect(page.locator("#output")).to_have_text("<i>now")
 
 
-async def test_a_refresh_does_not_overtake_what_the_reader_asked_for(open_page, shop):
+async def test_a_refresh_does_not_overtake_the_readers_navigation(open_page, shop):
     await shop.invoices(2)
     page = await open_page("/ui/executions")
     held = asyncio.Queue()
@@ -58,7 +58,7 @@ async def test_a_refresh_does_not_overtake_what_the_reader_asked_for(open_page, 
     await expect(page.locator(".row")).to_have_text(["publish"])
 
 
-async def test_a_refresh_waits_while_somebody_types_and_keeps_what_was_typed(open_page, shop):
+async def test_a_refresh_waits_while_a_field_has_focus_and_keeps_its_input(open_page, shop):
     await shop.question("refund")
     page = await open_page("/ui/inbox")
     await page.get_by_label("Cents").fill("12")

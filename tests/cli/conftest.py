@@ -1,4 +1,4 @@
-"""What the tests of the command line share: a store in a temporary file, and a worker process."""
+"""Fixtures for the command line: a store in a temporary file, and a worker process."""
 
 from __future__ import annotations
 

@@ -23,7 +23,7 @@ def limits():
 
 @pytest.mark.realtime
 @pytest.mark.slow
-def test_its_handlers_run_and_can_call_their_app(tmp_path):
+def test_handlers_of_a_blocking_app_run_and_can_call_their_app(tmp_path):
     (tmp_path / "app.py").write_text(APP)
     command = [sys.executable, "-m", "flowfabric", "worker", "app:ff"]
     with FlowFabric(f"sqlite:///{tmp_path}/work.db") as ff, subprocess.Popen(command, cwd=tmp_path) as worker:

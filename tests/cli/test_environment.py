@@ -1,4 +1,4 @@
-"""What an app takes from the environment: the store, the namespace, and the first signing key."""
+"""An app's environment variables: the store, the namespace, and the first signing key."""
 
 import pytest
 

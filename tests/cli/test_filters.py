@@ -1,4 +1,4 @@
-"""The verbs that take a filter, and what is shown of a failure."""
+"""The verbs that take a filter, and the output for a failure."""
 
 import asyncio
 import io

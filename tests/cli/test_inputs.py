@@ -1,4 +1,4 @@
-"""What the command line is given is applied or refused, and what it prints stays text."""
+"""Input to the command line is applied or refused, and its output stays plain text."""
 
 import io
 import sys

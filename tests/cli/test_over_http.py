@@ -54,7 +54,7 @@ def test_a_store_is_audited_by_its_server(remote: Shell) -> None:
     assert remote.json("audit", "--namespace", "other")["checked"].get("execution", 0) == 0
 
 
-def test_what_operators_did_is_told(remote: Shell) -> None:
+def test_the_operator_log_is_printed(remote: Shell) -> None:
     execution_id = remote.submit("greet", 1)
     remote.out("cancel", execution_id)
     line = remote.out("log")

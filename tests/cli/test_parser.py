@@ -1,4 +1,4 @@
-"""The command line: what it accepts, what it says when it does not, and its reference page."""
+"""The command line's parser: accepted arguments, error messages, and its reference page."""
 
 import re
 

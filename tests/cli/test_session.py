@@ -1,4 +1,4 @@
-"""What all verbs share: an event loop, a store or a server, and errors in words."""
+"""The session of every verb: an event loop, a store or a server, and error messages."""
 
 import io
 import sys

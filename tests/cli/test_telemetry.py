@@ -35,7 +35,9 @@ async def test_metrics_are_told_at_an_address_of_ipv6() -> None:
             assert (await client.get(f"http://[::1]:{port}/metrics")).status_code == 200
 
 
-async def test_a_scrape_that_waits_in_vain_is_told_what_is_known(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_scrape_whose_store_reading_times_out_gets_the_process_metrics(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     class Stuck(Exposed):
         async def render(self) -> bytes:
             await asyncio.Event().wait()

@@ -27,7 +27,7 @@ def test_a_duration_is_numbers_with_units(text: str, expected: int) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "5", "m", "5 m", "5x", "-5s", "1h 30m"])
-def test_what_is_no_duration_is_refused_with_examples(text: str) -> None:
+def test_an_invalid_duration_is_refused_with_examples(text: str) -> None:
     with pytest.raises(ArgumentTypeError, match="30s, 5m, 2h"):
         values.duration_ms(text)
 
@@ -78,7 +78,7 @@ def test_a_file_is_taken_with_a_byte_order_mark_or_in_utf_16(tmp_path: Path) -> 
         assert values.json_lines(str(file)) == ['{"article": "café"}'.encode()]
 
 
-def test_what_is_wrong_with_a_payload_is_said_with_file_and_line(tmp_path: Path) -> None:
+def test_an_invalid_payload_is_reported_with_file_and_line(tmp_path: Path) -> None:
     file = tmp_path / "input.json"
     file.write_text('{"a": 1,\n "b": }')
     with pytest.raises(UsageError, match=r"the input \(.*input\.json, line 2\) is not JSON"):

@@ -1,4 +1,4 @@
-"""Every verb on a real store, without a worker: what it prints, and what it answers when it cannot."""
+"""Every verb on a real store, without a worker: its output and its errors."""
 
 import json
 from pathlib import Path
@@ -81,7 +81,7 @@ def test_a_file_with_a_wrong_line_submits_nothing(shell: Shell) -> None:
         ["workers", "list", "somebody"],
     ],
 )
-def test_what_cannot_be_asked_ends_with_code_2(shell: Shell, words: list[str]) -> None:
+def test_an_invalid_command_line_exits_with_code_2(shell: Shell, words: list[str]) -> None:
     assert shell.run(*words)[0] == 2
     assert shell.err.startswith("error: ")
     assert shell.err.endswith("[usage]\n")
@@ -125,7 +125,7 @@ def test_another_namespace_sees_nothing(shell: Shell) -> None:
     assert shell.err.endswith("[execution_not_found]\n")
 
 
-def test_show_says_what_a_waiting_execution_waits_for(shell: Shell) -> None:
+def test_show_explains_why_an_execution_waits(shell: Shell) -> None:
     execution_id = shell.submit("greet", "ada", "--tag", "team.name=media")
     printed = shell.out("show", execution_id)
     assert "No live registered worker claims from lane 'default'." in printed
@@ -144,7 +144,7 @@ def test_show_in_json_has_everything(shell: Shell) -> None:
     assert [event["name"] for event in shown["timeline"]] == ["created"]
 
 
-def test_explain_gives_the_reason_and_what_would_change_it(shell: Shell) -> None:
+def test_explain_gives_the_reason_and_the_remedy(shell: Shell) -> None:
     execution_id = shell.submit("greet", "ada", "--delay", "1h")
     sentence, change = shell.out("explain", execution_id).splitlines()
     assert sentence.startswith("It is not due before ")
@@ -447,7 +447,7 @@ def test_an_app_whose_module_fails_is_not_called_missing(shell: Shell, tmp_path:
     assert "a_module_that_nobody_has" in shell.err
 
 
-def test_events_prints_what_happened_and_where_to_go_on(shell: Shell) -> None:
+def test_events_prints_the_events_and_the_next_cursor(shell: Shell) -> None:
     first = shell.submit("greet", 1, "--tag", "team.name=media")
     lines = shell.out("events").splitlines()
     assert [line.split("  ")[1:3] for line in lines] == [
@@ -479,7 +479,7 @@ def test_events_are_filtered_by_tag_execution_and_namespace(shell: Shell) -> Non
     assert told("--namespace", "nobody", "--everywhere") == {tagged, other}
 
 
-def test_log_tells_what_operators_did_and_who_it_was(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_log_prints_operator_actions_with_their_actor(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("getpass.getuser", lambda: "ana")
     execution_id = shell.submit("greet", 1)
     shell.run("pause", execution_id, "--reason", "wait for the fix")
@@ -553,7 +553,7 @@ def test_a_quota_policy_is_created_and_shown(shell: Shell) -> None:
     assert "2 in 60 s" in shell.out("quota", "show", "llm")
 
 
-def test_retention_removes_what_ended_longer_ago_and_says_how_much(shell: Shell) -> None:
+def test_retention_removes_older_ended_work_and_prints_the_counts(shell: Shell) -> None:
     ended, waiting = shell.submit("greet", 1), shell.submit("greet", 2)
     shell.run("cancel", ended)
     assert shell.json("retention")["Trimmed"]["executions"] == 0
@@ -601,6 +601,6 @@ def test_names_of_lanes_are_tried_without_a_store(shell: Shell) -> None:
 @pytest.mark.parametrize(
     "wrong", [("a", "--partitions", "0"), ("a", "--partitions", "65536"), ("a", "\u00e4"), ("",)]
 )
-def test_collisions_of_what_cannot_be_are_a_wrong_command_line(shell: Shell, wrong: tuple[str, ...]) -> None:
+def test_collisions_with_invalid_arguments_is_a_usage_error(shell: Shell, wrong: tuple[str, ...]) -> None:
     assert shell.run("lane", "collisions", *wrong) == (2, "")
     assert shell.err.endswith("[usage]\n")

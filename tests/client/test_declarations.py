@@ -386,7 +386,7 @@ async def test_a_schedule_by_name_follows_deployments_and_stays_the_same_schedul
     assert (await options_of(ff, run.execution_id))[:3] == ("heavy", 7, ("gpu",))
 
 
-async def test_what_a_handler_takes_for_no_input_is_accepted_by_name(apps):
+async def test_a_submission_by_name_may_omit_an_input_that_the_handler_does_not_require(apps):
     ff, web = apps
 
     @ff.handler

@@ -1,4 +1,4 @@
-"""One app that several event loops use: it works there, or says what to do. It never hangs."""
+"""One app that several event loops use: a call works or raises with advice, and never hangs."""
 
 import asyncio
 import threading
@@ -58,7 +58,9 @@ async def test_another_event_loop_submits_follows_and_waits(app: FlowFabric) -> 
     assert await elsewhere(use) == (["hello ada", "hello bob", "hello eve"], True)
 
 
-async def test_an_event_loop_that_ends_in_the_middle_of_a_call_disturbs_nobody(app: FlowFabric) -> None:
+async def test_an_event_loop_that_ends_in_the_middle_of_a_call_disturbs_no_other_caller(
+    app: FlowFabric,
+) -> None:
     async def leave(patience: int) -> None:
         submitting = asyncio.create_task(app.submit("greet", "nobody"))
         for _ in range(patience):
@@ -138,7 +140,7 @@ async def test_an_app_that_was_started_before_a_fork_says_so_and_can_be_started_
             assert await elsewhere(go_on) == "waiting"
 
 
-async def test_whoever_blocks_the_event_loop_that_has_to_answer_is_told(
+async def test_a_call_raises_if_the_event_loop_that_must_answer_is_blocked(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """As in a notebook, where a helper runs coroutines in a thread and waits for that."""

@@ -1,4 +1,4 @@
-"""What is kept of a failure, and how programs find it, replay it and fork it."""
+"""Stored failures, and how programs find, replay and fork them."""
 
 from datetime import datetime, timedelta
 
@@ -176,7 +176,7 @@ async def test_a_fork_has_the_notes_and_keeps_the_children_of_its_original(shop)
     assert (await fork.result(), shop.ran) == (expected, ["wrap"])
 
 
-async def test_what_was_rolled_back_is_not_forked(shop):
+async def test_a_run_that_was_rolled_back_cannot_be_forked(shop):
     shop.broken = {"wrap"}
     with pytest.raises(errors.ReplayNotAllowed):
         await (await shop.ended("gift")).fork("wrap")
@@ -211,12 +211,12 @@ async def test_the_graph_of_a_flow_has_names_and_all_edges(shop):
     ]
 
 
-async def test_the_fork_of_a_member_gets_what_its_upstreams_handed_down(shop):
+async def test_the_fork_of_a_member_gets_the_results_of_its_upstream_members(shop):
     _, graph = await chain(shop)
     assert await (await shop.ff.run(graph.members[1].execution_id).fork("write")).result() == "write first"
 
 
-async def test_replaying_a_flow_runs_what_failed_and_what_was_skipped_for_it(shop):
+async def test_replaying_a_flow_runs_its_failed_and_skipped_members(shop):
     shop.broken, execute = {"bill"}, shop.ff.engine.execute
     (older, _), (newer, _) = await chain(shop), await chain(shop)
     skipped = c.ExecutionFilter(flow_id=older, state=c.PublicState.SKIPPED)

@@ -80,9 +80,7 @@ class TestBuilding:
 
 
 class TestRunning:
-    async def test_the_result_is_that_of_the_members_that_nobody_comes_after(
-        self, handled: FlowFabric
-    ) -> None:
+    async def test_the_result_of_a_flow_is_that_of_its_final_members(self, handled: FlowFabric) -> None:
         flow = handled.flow("sums")
         one, two = flow.add("number", 1), flow.add("number", 2)
         three = flow.add("total", after=[one, two], name="three")
@@ -136,7 +134,9 @@ class TestRunning:
         assert failure.value.details == {"flow_id": run.flow_id, "failed": "1", "skipped": "1"}
         assert "'broken' failed: flowfabric.Fatal: no such luck" in str(failure.value)
 
-    async def test_a_failed_flow_names_what_stays_skipped_after_a_replay(self, handled: FlowFabric) -> None:
+    async def test_a_failed_flow_names_the_members_that_stay_skipped_after_a_replay(
+        self, handled: FlowFabric
+    ) -> None:
         faults = [Fatal("once")]
 
         @handled.handler
@@ -218,7 +218,7 @@ class TestHolding:
         assert first.flow_id == second.flow_id
         assert await second.member("number").state() is PublicState.WAITING
 
-    async def test_a_key_is_bound_to_what_was_submitted(self, handled: FlowFabric) -> None:
+    async def test_an_idempotency_key_is_bound_to_the_submitted_flow(self, handled: FlowFabric) -> None:
         def sums(value: int, *others: str) -> Flow:
             flow = handled.flow("sums")
             first = flow.add("number", value)

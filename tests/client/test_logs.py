@@ -174,7 +174,7 @@ async def test_code_that_unwinds_for_a_wait_or_restarts_a_step_logs_once(ff, sim
     assert await messages(await ff.submit(order)) == ["in the step", "between", "cleanup"]
 
 
-async def test_a_retry_logs_what_is_new_and_all_of_a_handler_without_steps(ff, sim):
+async def test_a_retry_logs_only_new_lines_unless_the_handler_has_no_steps(ff, sim):
     @ff.handler(retries=1, backoff=1)
     async def stepped(task: Task) -> None:
         say("start")

@@ -94,7 +94,7 @@ async def test_a_backlog_of_one_key_that_no_single_claim_gets_through_delays_no_
     assert set(seen) == {"a", "b"}
 
 
-async def test_what_returns_from_a_wait_needs_a_place_and_no_room_in_the_window(ff, sim):
+async def test_an_execution_that_resumes_needs_a_slot_but_no_room_in_the_rate_window(ff, sim):
     @ff.handler(quota="q", quota_key=lambda _: 7)
     async def nap(task: Task) -> float:
         await task.sleep(10)

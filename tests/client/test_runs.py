@@ -1,4 +1,4 @@
-"""How a run tells its submitter that it ended otherwise, and which waitpoint a link answers."""
+"""The errors of a run that did not complete, and the waitpoint that a link answers."""
 
 import pytest
 
@@ -89,7 +89,7 @@ OTHER, PUBLISHED, GO = waitpoint("c", names=("stop",)), waitpoint("d", "pending"
         ((), None),
     ],
 )
-def test_a_link_answers_who_asks_for_the_name_then_by_key_then_what_is_waited_for(entries, expected):
+def test_a_link_prefers_a_waitpoint_by_signal_name_then_by_key_then_an_awaited_one(entries, expected):
     assert _waitpoint_for("go", entries) is expected
 
 

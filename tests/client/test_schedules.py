@@ -67,7 +67,9 @@ async def test_overlap_decides_while_the_run_before_sleeps(
     ("catch_up", "late_s", "times"),
     [("latest", 61, [3]), ("all", 61, [1, 2, 3]), ("none", 61, []), ("none", 60, [3]), ("latest", 0, [2, 3])],
 )
-async def test_catch_up_decides_about_what_is_over_a_minute_late(ff, sim, begun, *, catch_up, late_s, times):
+async def test_catch_up_decides_about_ticks_that_are_over_a_minute_late(
+    ff, sim, begun, *, catch_up, late_s, times
+):
     schedule = await ff.create_schedule("s", Every(HOUR, catch_up=catch_up), "sweep")
     await sim.outage(3 * 3_600 + late_s)
     assert [at for at, _ in begun] == times

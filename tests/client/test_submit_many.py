@@ -1,4 +1,4 @@
-"""A ``submit_many`` that fails half-way says what it has stored, and may be repeated."""
+"""A ``submit_many`` that fails half-way reports the stored runs, and may be repeated."""
 
 import asyncio
 

@@ -206,7 +206,9 @@ LOST: list[tuple[Any, Any, str]] = [
 @pytest.mark.parametrize(
     ("value", "kind", "words"), LOST, ids=lambda one: one if isinstance(one, str) else ""
 )
-def test_what_would_not_come_back_is_refused_and_not_shown(value: Any, kind: Any, words: str) -> None:
+def test_a_value_that_would_not_round_trip_is_refused_and_not_shown(
+    value: Any, kind: Any, words: str
+) -> None:
     with pytest.raises(Unencodable) as refused:
         encode_value(value, kind)
     assert words in str(refused.value)
@@ -305,7 +307,9 @@ def test_a_type_that_can_never_be_read_is_refused(kind: Any) -> None:
         (b"{}", "json", Model, "name: Field required"),
     ],
 )
-def test_what_cannot_be_read_says_why(data: bytes, encoding: str, kind: Any, words: str) -> None:
+def test_undecodable_data_is_refused_with_the_reason(
+    data: bytes, encoding: str, kind: Any, words: str
+) -> None:
     with pytest.raises(Undecodable) as refused:
         decode_value(data, encoding, kind)
     assert words in str(refused.value)
@@ -324,7 +328,7 @@ def test_a_refused_model_does_not_show_the_values_it_was_given(kind: Any) -> Non
 @pytest.mark.parametrize(
     "value", [object(), {"a": object()}, [lambda: 0], "\ud800", Exception("x"), {(1, 2): 3}]
 )
-def test_what_has_no_json_form_is_refused(value: Any) -> None:
+def test_a_value_without_a_json_form_is_refused(value: Any) -> None:
     with pytest.raises(Unencodable, match="cannot be stored"):
         encode_value(value)
 
@@ -335,6 +339,6 @@ def test_bytes_above_the_limit_are_refused_with_both_numbers() -> None:
         require_size(b"123456", 5, "it")
 
 
-def test_without_an_encoding_bytes_are_taken_as_what_is_expected() -> None:
+def test_without_an_encoding_bytes_are_decoded_as_the_expected_type() -> None:
     assert decode_value(b"1", None, bytes) == b"1"
     assert decode_value(b"1", None, int) == 1

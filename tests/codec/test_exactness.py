@@ -1,4 +1,4 @@
-"""What JSON alone does not keep: the types of keys, the member of a union, private fields and time zones."""
+"""Details that plain JSON loses: the types of keys, the member of a union, private fields and time zones."""
 
 import enum
 import json

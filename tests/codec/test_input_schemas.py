@@ -178,5 +178,5 @@ def test_a_type_without_validators_is_checked_exactly(kind):
     ],
     ids=str,
 )
-def test_what_is_certainly_wrong_is_refused(kind, value):
+def test_an_input_that_certainly_does_not_fit_is_refused(kind, value):
     assert refused(kind, [value])

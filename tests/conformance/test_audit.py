@@ -1,4 +1,4 @@
-"""The auditor finds every kind of damage, and nothing wrong in what is sound."""
+"""The auditor finds every kind of damage, and no violation in a sound store."""
 
 from collections.abc import Awaitable, Callable
 
@@ -593,7 +593,7 @@ def test_every_invariant_is_damaged_by_some_test():
 
 
 @pytest.mark.parametrize("situation", SITUATION_STEPS)
-async def test_nothing_is_wrong_in_what_the_commands_leave_behind(bed, situation):
+async def test_the_audit_finds_no_violation_in_any_situation(bed, situation):
     place = await place_in(bed, situation)
     if place.token is not None and (await bed.execution(place.execution_id)).suspension_id:
         await bed.execute(signal(bed, place))
@@ -609,7 +609,7 @@ async def test_nothing_is_wrong_in_what_the_commands_leave_behind(bed, situation
 @pytest.mark.parametrize(
     "ended", ["completed", "failed", "cancelled", "cancelled_unclaimed", "expired", "skipped"]
 )
-async def test_nothing_is_wrong_in_what_runs_again_after_its_end(bed, ended):
+async def test_the_audit_finds_no_violation_after_a_replay(bed, ended):
     """What ended before its first claim has a replay as its first attempt."""
     execution_id = await of(bed, ended)
     await bed.execute(ReplayExecutionArgs(execution_id=execution_id))
@@ -672,7 +672,7 @@ async def test_a_report_does_not_grow_without_bound(bed):
     assert (len(report.violations), report.complete) == (VIOLATIONS_MAX, False)
 
 
-async def test_what_changes_while_it_is_looked_at_is_looked_at_again(bed):
+async def test_a_record_that_changes_during_the_audit_is_checked_again(bed):
     """The first look sees a row that the second one does not."""
     claim = await bed.start()
     reads = bed.store.read_index
@@ -689,7 +689,7 @@ async def test_what_changes_while_it_is_looked_at_is_looked_at_again(bed):
     assert (await audit(bed.engine)).violations == ()
 
 
-def test_every_index_knows_what_its_rows_are_derived_from():
+def test_every_index_names_the_record_that_owns_a_row():
     members = {
         indexes.DUE_DELETION: "flow/member",
         indexes.DUE_HEADROOM: "budget/member",

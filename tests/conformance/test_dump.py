@@ -50,7 +50,7 @@ async def test_time_only_passes_when_it_is_told_to():
         assert await bed.store.now() == before + 5
 
 
-async def test_advancing_stops_at_every_instant_at_which_something_is_due():
+async def test_advancing_stops_at_every_instant_at_which_a_timer_is_due():
     """The second expiry counts from the first one's claim, not from where the clock ends."""
     async with Bed(MemoryStore()) as bed:
         claim = await bed.start()

@@ -7,7 +7,7 @@ from flowfabric.testing.conformance.commands import check_table_is_complete, che
 
 @pytest.mark.exhaustive
 @pytest.mark.slow
-async def test_the_table_says_what_the_commands_answer():
+async def test_the_table_matches_the_results_of_the_commands():
     await check_table_is_current()
 
 

@@ -1,4 +1,4 @@
-"""PostgreSQL, on a server that does not wait for the disk: what power loss does is not tested here."""
+"""PostgreSQL, on a server that does not wait for the disk: power loss is not tested here."""
 
 from pathlib import Path
 

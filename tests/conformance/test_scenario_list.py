@@ -1,4 +1,4 @@
-"""The list of acceptance scenarios tells the truth."""
+"""The list of acceptance scenarios agrees with the tests."""
 
 import pytest
 
@@ -13,7 +13,7 @@ def test_every_scenario_is_listed_once():
     assert len(set(ids)) == len(ids)
 
 
-def test_what_is_covered_has_a_test_that_carries_its_number():
+def test_a_covered_scenario_has_a_test_that_carries_its_number():
     covered = {scenario.id for scenario in SCENARIOS if scenario.status == "covered"}
     assert not covered - MARKED.keys()
 
@@ -22,13 +22,13 @@ def test_every_number_that_a_test_carries_is_in_the_list():
     assert not MARKED.keys() - {scenario.id for scenario in SCENARIOS}
 
 
-def test_what_has_a_test_is_not_left_for_later():
+def test_a_scenario_with_a_test_is_not_listed_as_later():
     later = {scenario.id for scenario in SCENARIOS if scenario.status == "later"}
     assert not later & MARKED.keys()
 
 
 @pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda scenario: scenario.id)
-def test_each_status_says_what_goes_with_it(scenario):
+def test_each_scenario_has_the_fields_of_its_status(scenario):
     told = (bool(scenario.reason), bool(scenario.held_by), bool(scenario.part))
     expected = {
         "covered": (False, False, False),

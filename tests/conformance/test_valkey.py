@@ -1,4 +1,4 @@
-"""Valkey, on servers that do not wait for the disk: what power loss does is not tested here."""
+"""Valkey, on servers that do not wait for the disk: power loss is not tested here."""
 
 from pathlib import Path
 

@@ -68,7 +68,7 @@ def test_every_class_is_in_exactly_one_family(code):
 
 
 @pytest.mark.parametrize("code", errors.all_codes())
-def test_every_message_says_what_happened_and_what_to_do(code):
+def test_every_default_message_states_the_problem_and_the_remedy(code):
     kind = errors.error_for_code(code)
     assert kind is not None
     assert kind.default_message.count(".") + kind.default_message.count(":") >= 2

@@ -135,7 +135,7 @@ def test_the_retention_of_streams_is_honoured():
     assert policy == p.ExecutionPolicy(stream_policy=p.StreamPolicy(retention_ttl_ms=1_000))
 
 
-def test_an_empty_list_of_budgets_asks_for_none_whatever_the_handler_says():
+def test_an_empty_list_of_budgets_is_kept_as_an_explicit_choice():
     assert p.parse_policy('{"budget_ids": []}') == p.ExecutionPolicy(budget_ids=())
 
 

@@ -1,4 +1,4 @@
-"""Suspending: what is checked, in the contract's order, and the defaults."""
+"""The suspend command: its checks, in the contract's order, and its defaults."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What every command under a fence refuses, so that each is tested for all of it."""
+"""The refusals that every fenced command shares, so that each command is tested for all of them."""
 
 from __future__ import annotations
 

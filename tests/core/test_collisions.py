@@ -87,6 +87,6 @@ def test_every_severity_has_an_advice():
 
 
 @pytest.mark.parametrize(("lanes", "partitions"), [(["a"], 0), (["a"], 65_536), ([""], 256), (["ä"], 256)])
-def test_what_cannot_be_is_refused(lanes, partitions):
+def test_invalid_lanes_or_partitions_are_refused(lanes, partitions):
     with pytest.raises(InvalidInput):
         report_collisions(lanes, partitions)

@@ -89,7 +89,7 @@ def test_a_single_takes_nothing_from_another_waitpoint():
 
 @pytest.mark.parametrize("condition", [OperatorOnly(), TimeoutOnly()], ids=lambda kind: type(kind).__name__)
 @pytest.mark.parametrize("name", ["go", "__operator_only__", "__timeout_only__", "timeout", ""])
-def test_no_signal_of_any_name_meets_what_waits_for_an_operator_or_a_time(condition, name):
+def test_no_signal_satisfies_a_wait_for_an_operator_or_a_time(condition, name):
     assert effects(condition, arrival(name=name)) == [NO_OP]
 
 
@@ -136,7 +136,7 @@ def test_counting_signals_counts_by_signal_id():
 
 
 @pytest.mark.scenario("SUSP-017")
-def test_counting_sources_counts_who_sent():
+def test_counting_sources_counts_distinct_senders():
     condition = count(2, CountKind.DISTINCT_SOURCES, "a")
     arrivals = (arrival(source="alice"), arrival(source="alice", signal_id="s2"), arrival(source="bob"))
     assert effects(condition, *arrivals) == [APPENDED, DUPLICATE, SATISFIED]
@@ -157,7 +157,7 @@ def test_a_count_with_a_matcher_counts_nothing_else():
     assert effects(condition, arrival(name="stay"), arrival(name="go")) == [MATCHER_FAILED, SATISFIED]
 
 
-def test_two_counts_of_one_kind_do_not_share_what_they_counted():
+def test_two_counts_of_one_kind_do_not_share_their_signals():
     condition = all_of(count(1, CountKind.DISTINCT_SIGNALS, "a"), count(1, CountKind.DISTINCT_SIGNALS, "b"))
     arrivals = (arrival("a"), arrival("a", signal_id="s2"), arrival("b", signal_id="s3"))
     assert effects(condition, *arrivals) == [APPENDED, APPENDED, SATISFIED]
@@ -307,7 +307,7 @@ def test_a_condition_survives_being_stored(condition):
     assert msgspec.msgpack.decode(data, type=ResumeCondition) == condition
 
 
-def test_what_is_unmet_names_places_signals_and_how_many_are_missing():
+def test_unmet_nodes_name_their_path_signal_and_counts():
     condition = all_of(single("c", "go"), count(2, CountKind.DISTINCT_SIGNALS, "a", "b"))
     assert list(unmet_nodes(condition, {"members[1]": ("one",)})) == [
         Unmet(path="members[0]", waitpoint_keys=("c",), signal_name="go", received=0, needed=1),

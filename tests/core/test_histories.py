@@ -1,4 +1,4 @@
-"""Random histories of commands: whatever happens in whatever order, what must hold holds.
+"""Random histories of commands: the invariants hold in any order.
 
 The harness checks after every command that the execution is in a legal situation, got there by a
 legal step, and stands in exactly one primary index. Here its attempts, epochs and events are

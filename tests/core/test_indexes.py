@@ -51,17 +51,17 @@ instants = st.integers(0, 2**41)
 
 
 @given(since=instants, one=priorities, other=priorities)
-def test_of_what_waits_equally_long_the_higher_priority_goes_first(since, one, other):
+def test_of_equal_waiting_times_the_higher_priority_goes_first(since, one, other):
     assert (one > other) == (claim_order(one, since) < claim_order(other, since))
 
 
 @given(priority=priorities, one=instants, other=instants)
-def test_of_equal_priorities_what_waits_longer_goes_first(priority, one, other):
+def test_of_equal_priorities_the_longer_waiting_time_goes_first(priority, one, other):
     assert (one < other) == (claim_order(priority, one) < claim_order(priority, other))
 
 
 @given(low=priorities, high=priorities, since=instants, returns=st.booleans())
-def test_nothing_waits_longer_than_the_greatest_head_start_for_what_came_later(low, high, since, returns):
+def test_later_work_overtakes_by_at_most_the_greatest_head_start(low, high, since, returns):
     later = since + HEAD_START_MS_MAX + 1
     assert claim_order(low, since) < claim_order(high, later, returns=returns)
 

@@ -1,4 +1,4 @@
-"""Merge patches change a JSON document as RFC 7396 says, within bounds."""
+"""Merge patches change a JSON document as RFC 7396 specifies, within bounds."""
 
 import json
 
@@ -46,7 +46,7 @@ def naive(target, patch):
 
 
 @given(OBJECTS, st.lists(OBJECTS, max_size=4))
-def test_patches_in_sequence_give_what_the_naive_algorithm_gives(start, patches):
+def test_patches_in_sequence_give_the_result_of_the_naive_algorithm(start, patches):
     document, expected = json.dumps(start).encode(), start
     for patch in patches:
         document = patch_document(document, json.dumps(patch).encode())
@@ -100,7 +100,7 @@ def test_numbers_keep_their_kind():
 
 
 class TestSentinel:
-    def test_it_stores_a_null_wherever_it_stands(self):
+    def test_the_sentinel_stores_a_null_at_any_position(self):
         patch = f'{{"a":"{NULL_SENTINEL}","b":[1,"{NULL_SENTINEL}",{{"c":"{NULL_SENTINEL}"}}]}}'.encode()
         assert patch_document(b"{}", patch) == b'{"a":null,"b":[1,null,{"c":null}]}'
 
@@ -114,7 +114,7 @@ class TestSentinel:
         patch = f'{{"{NULL_SENTINEL}":1}}'.encode()
         assert patch_document(b"{}", patch) == patch
 
-    def test_it_works_down_to_the_deepest_level_a_patch_may_have(self):
+    def test_the_sentinel_works_at_the_greatest_depth_of_a_patch(self):
         arrays = VALUE_DEPTH_MAX - 1
         patch = b'{"a":' + nested(arrays, f'"{NULL_SENTINEL}"', "[", "]") + b"}"
         assert patch_document(b"{}", patch) == b'{"a":' + nested(arrays, "null", "[", "]") + b"}"

@@ -1,4 +1,4 @@
-"""What is told of a payload without its type: never more than the type itself would refuse."""
+"""Checking a payload against a schema never refuses more than its type would."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ VALUES = st.recursive(
 @pytest.mark.parametrize("kind", TYPES, ids=str)
 @settings(max_examples=25, deadline=None)
 @given(value=VALUES)
-def test_what_is_refused_here_the_type_would_have_refused_too(kind, value):
+def test_a_payload_that_the_schema_refuses_is_also_refused_by_the_type(kind, value):
     schema, payload = schema_of(kind), json.dumps(value).encode()
     if schema and payload_misfit(schema, payload, "json") is not None:
         with pytest.raises((ValueError, TypeError)):
@@ -114,7 +114,7 @@ def test_the_sender_is_told_where_it_is_wrong(kind, value, misfit):
     assert payload_misfit(schema_of(kind), json.dumps(value).encode(), "json") == misfit
 
 
-def test_what_cannot_be_told_is_left_to_the_reader():
+def test_a_payload_that_no_schema_can_check_is_left_to_the_reader():
     assert [schema_of(kind) for kind in (Any, bytes, bytes | str, object, lambda: None)] == [""] * 5
     assert payload_misfit(schema_of(str), b"plain text", "text/plain") is None
 
@@ -185,7 +185,7 @@ class Trimmed(pydantic.BaseModel, str_strip_whitespace=True):
     ],
     ids=lambda one: str(one)[:40],
 )
-def test_what_a_models_field_accepts_is_not_refused_and_its_other_fields_are_still_checked(kind, value):
+def test_a_value_that_a_models_field_accepts_passes_and_the_other_fields_are_still_checked(kind, value):
     model = pydantic.create_model("Answer", field=(kind, ...), cents=(int, 0))
     model.model_validate_json(payload := json.dumps({"field": value}).encode())
     assert payload_misfit(schema_of(model), payload, "json") is None

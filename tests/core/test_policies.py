@@ -1,4 +1,4 @@
-"""What a policy means."""
+"""The meaning of an execution policy's fields."""
 
 import pytest
 from hypothesis import given
@@ -63,7 +63,7 @@ def test_without_a_policy_nothing_is_retried():
 
 
 @pytest.mark.parametrize("category", sorted(NEVER_RETRIED))
-def test_some_failures_are_never_retried_whatever_the_policy_says(category):
+def test_some_failures_are_never_retried_even_if_the_policy_lists_them(category):
     assert not may_retry(RetryPolicy(retryable_categories=(category,)), category, 0)
 
 

@@ -1,4 +1,4 @@
-"""The state machine: what is legal, and how its words follow from the record."""
+"""The state machine: legal transitions, and the public states derived from a record."""
 
 import itertools
 from typing import Any
@@ -106,7 +106,7 @@ class TestPublicState:
 
     @pytest.mark.scenario("LIFE-030")
     @pytest.mark.parametrize("state", list(LeaseState))
-    def test_of_active_work_whatever_became_of_its_lease(self, state):
+    def test_leased_work_is_active_in_every_state_of_its_lease(self, state):
         assert public_state(leased(state)) is PublicState.ACTIVE
 
     @pytest.mark.scenario("LIFE-030")
@@ -131,7 +131,7 @@ class TestPublicState:
 
 
 class TestBlockers:
-    def test_the_first_in_order_gives_the_words_whatever_the_order_they_came_in(self):
+    def test_the_blocker_of_the_highest_rank_decides_regardless_of_arrival_order(self):
         for first, second in itertools.combinations(BlockerKind, 2):
             for kinds in ((first, second), (second, first)):
                 both = execution(blockers=tuple(blocker(kind) for kind in kinds))
@@ -176,7 +176,7 @@ class TestLease:
         assert ownership_state(active) is owned
         assert blocking_detail(active) == detail
 
-    def test_suspended_work_says_what_it_waits_for(self):
+    def test_suspended_work_reports_its_suspension_reason(self):
         suspended = execution(
             phase=LifecyclePhase.SUSPENDED, suspended_reason=BlockingReason.WAITING_FOR_APPROVAL
         )

@@ -37,7 +37,7 @@ def test_an_entry_id_is_read_back_as_its_position(ms, seq):
     assert parse_position(entry_id((ms, seq)), missing_seq=0) == (ms, seq)
 
 
-def test_the_caller_says_what_a_missing_sequence_means():
+def test_the_caller_chooses_the_value_of_a_missing_sequence():
     assert parse_position("12", missing_seq=0) == (12, 0)
     assert parse_position("12", missing_seq=POSITION_MAX) == (12, POSITION_MAX)
 

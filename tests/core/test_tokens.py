@@ -1,4 +1,4 @@
-"""Tokens: what they bind, and everything that is not one."""
+"""Tokens: the fields that they bind, and every kind of invalid token."""
 
 from __future__ import annotations
 
@@ -98,7 +98,7 @@ def test_signed_messages_match_the_published_vectors(secret, kid, message, token
         ("k", b"m", "no token", "malformed"),
     ],
 )
-def test_a_message_token_says_what_is_wrong_with_it(kid, message, token, rule):
+def test_an_invalid_message_token_is_refused_with_the_reason(kid, message, token, rule):
     with pytest.raises(errors.InvalidToken) as refused:
         verify_message(b"s", kid, message, token)
     assert refused.value.rule == rule
@@ -274,7 +274,7 @@ def test_an_unknown_waitpoint_is_refused_like_a_wrong_token():
     assert refusals[0] == refusals[1] == refusals[2]
 
 
-def test_a_token_made_for_nobody_opens_nothing():
+def test_the_token_of_the_placeholder_waitpoint_opens_nothing():
     """What an unknown waitpoint is compared with is public, and must not be a way in."""
     nobody = replace(new_waitpoint(), execution_id="", waitpoint_id="", waitpoint_key="", created_at=0)
     token = sign_waitpoint(RING, NAMESPACE, nobody)

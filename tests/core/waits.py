@@ -1,4 +1,4 @@
-"""What the tests of suspensions, waitpoints and signals share."""
+"""Helpers for the tests of suspensions, waitpoints and signals."""
 
 from __future__ import annotations
 

@@ -25,7 +25,9 @@ def commands(section: str) -> list[str]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("section", ["SQLite", "PostgreSQL"])
-async def test_a_restored_store_has_what_the_backup_had_and_goes_on(section: str, tmp_path: Path) -> None:
+async def test_a_restored_store_has_the_data_of_the_backup_and_accepts_new_work(
+    section: str, tmp_path: Path
+) -> None:
     server = Server({"max_connections": "20"}) if section == "PostgreSQL" else None
     url = f"sqlite:///{tmp_path}/work.db" if server is None else server.url()
     programs = f"{Path(sys.executable).parent}:{binaries()}:{os.environ['PATH']}"

@@ -1,4 +1,4 @@
-"""What `deploy` shows is there: metrics, commands, variables, settings, extras."""
+"""The metrics, commands, variables, settings and extras that `deploy` names exist."""
 
 import json
 import re
@@ -122,7 +122,7 @@ def test_a_unit_starts_a_command_that_exists(unit: Path) -> None:
 
 
 @pytest.mark.parametrize("unit", UNITS, ids=lambda unit: unit.name)
-def test_a_unit_is_started_again_for_ever_unless_it_was_told_something_wrong(unit: Path) -> None:
+def test_a_unit_always_restarts_except_after_a_usage_error(unit: Path) -> None:
     settings = ConfigParser(strict=False, interpolation=None)
     settings.optionxform = str  # type: ignore[assignment, method-assign]
     settings.read(unit, encoding="utf-8")

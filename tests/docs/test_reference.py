@@ -1,4 +1,4 @@
-"""The documentation says what is: generated pages are up to date, and what it shows works."""
+"""The documentation is accurate: generated pages are up to date, and its links and names exist."""
 
 import ast
 import re
@@ -89,7 +89,7 @@ def test_every_name_of_an_operation_is_answered_to() -> None:
     assert len(set(names["names"])) == len(names["names"])
 
 
-def test_what_answers_to_another_name_is_there() -> None:
+def test_the_target_of_every_alias_exists() -> None:
     names = build.operation_names()
     assert set(names["aliases"].values()) <= {operation_name(one) for one in build.public_commands()}
     assert set(names["duties"].values()) <= {part.name for duty in DUTIES for part in duty.parts}
@@ -98,7 +98,7 @@ def test_what_answers_to_another_name_is_there() -> None:
         assert callable(attrgetter(path)(import_module(module)))
 
 
-def test_a_name_is_no_alias_of_something_else_once_it_is_an_operation() -> None:
+def test_the_name_of_an_operation_is_not_also_an_alias() -> None:
     names = build.operation_names()
     operations = {operation_name(command) for command in build.public_commands()}
     others = {*names["aliases"], *names["duties"], *names["functions"]}
@@ -172,7 +172,7 @@ def leads_somewhere(page: Path, link: str) -> bool:
 
 
 @pytest.mark.parametrize("page", PAGES, ids=name_of)
-def test_every_link_leads_somewhere(page: Path) -> None:
+def test_every_link_has_a_target(page: Path) -> None:
     links = {link for link in LINK.findall(prose(page)) if ":" not in link}
     assert [link for link in links if not leads_somewhere(page, link)] == []
 

@@ -75,7 +75,7 @@ def shell(tmp_path):
 
 
 @pytest.mark.scenario("BOOT-012")
-def test_typing_what_the_readme_says_gives_a_durable_result(tmp_path, shell):
+def test_typing_the_readmes_commands_gives_a_durable_result(tmp_path, shell):
     installing, app, working = blocks(ROOT / "README.md", "console", "python")[:3]
     [(install, _)], target = installing.commands, tmp_path / "installed"
     offline = {"PIP_NO_DEPS": "1", "PIP_NO_INDEX": "1", "PIP_NO_BUILD_ISOLATION": "0", "PIP_NO_COMPILE": "0"}
@@ -102,5 +102,5 @@ def test_the_curl_of_the_page_on_signals_delivers_its_signal(shell):
 
 
 @pytest.mark.parametrize("page", ["index.md", "server.md"])
-def test_the_commands_of_a_page_print_what_it_shows(page, shell):
+def test_the_commands_of_a_page_print_the_output_that_it_shows(page, shell):
     shell.follow(blocks(ROOT / "docs" / page, "console", "python"))

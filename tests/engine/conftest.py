@@ -1,4 +1,4 @@
-"""What tests of engines share."""
+"""Fixtures for the tests of engines."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""What the scenarios of lost calls share: small steps of a caller, the stores, and the comparison."""
+"""Helpers for the scenarios of lost calls: small steps of a caller, the stores, and the comparison."""
 
 import itertools
 import os

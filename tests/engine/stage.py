@@ -1,4 +1,4 @@
-"""An engine over the store in memory, with a clock that only moves when a test says so."""
+"""An engine over the memory store, with a clock that only the test moves."""
 
 from typing import Any
 

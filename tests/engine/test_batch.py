@@ -1,4 +1,4 @@
-"""Batches: what is submitted together shares commits, and nothing else."""
+"""Batches: commands that are submitted together share commits, and nothing else."""
 
 import asyncio
 import gc
@@ -47,7 +47,7 @@ class LostStore(RecordingStore):
         return super().place_of(key)
 
 
-async def test_a_fault_before_a_batch_is_decided_reaches_those_who_asked():
+async def test_a_fault_before_a_batch_is_decided_reaches_its_callers():
     store = LostStore(MemoryStore())
     async with Bed(store) as bed:
         store.lost = True
@@ -59,7 +59,7 @@ async def test_a_fault_before_a_batch_is_decided_reaches_those_who_asked():
         await bed.create()
 
 
-async def test_what_is_answered_is_not_left_to_the_garbage_collector(bed):
+async def test_an_answered_request_is_freed_without_the_garbage_collector(bed):
     """A request holds the payload of its command."""
     creations = [bed.creation() for _ in range(20)]
     gc.disable()
@@ -109,7 +109,7 @@ class PickyStore(RecordingStore):
 @pytest.mark.parametrize(
     "refusal", [errors.StoreRejected, errors.StoreFull, errors.StoreCorrupt, errors.StoreError]
 )
-async def test_what_a_store_cannot_write_fails_no_other_command(refusal):
+async def test_a_command_that_a_store_cannot_write_fails_no_other_command(refusal):
     async with Bed(PickyStore(refusal)) as bed:
         creations = [bed.creation(input_payload=word) for word in (b"one", b"odd", b"two")]
         first, odd, second = await bed.engine.execute_many(creations)
@@ -146,7 +146,7 @@ async def test_commands_that_come_while_a_commit_is_under_way_share_the_next():
         assert len(store.commits) <= 2
 
 
-async def test_those_who_are_woken_by_the_same_turn_share_one_commit(bed):
+async def test_callers_woken_in_the_same_loop_iteration_share_one_commit(bed):
     """Handlers that end make room for submitters, who come one turn behind the first outcome."""
     await bed.create()
     bed.store.commits = []
@@ -166,7 +166,7 @@ async def test_those_who_are_woken_by_the_same_turn_share_one_commit(bed):
     assert len(bed.store.commits) == 1
 
 
-async def test_whoever_waits_for_a_commit_that_is_cancelled_is_told_that_nothing_is_known():
+async def test_the_callers_of_a_cancelled_commit_get_unavailable():
     store = SlowStore()
     async with Bed(store) as bed:
         waiting = [asyncio.create_task(bed.execute(bed.creation())) for _ in range(2)]
@@ -229,7 +229,7 @@ async def test_a_broken_rule_fails_only_its_own_command(bed, monkeypatch):
     assert [(await bed.execution(execution_id)).priority for execution_id in ids] == [5, 0, 5]
 
 
-async def test_a_command_sees_what_those_before_it_in_the_batch_have_done(bed):
+async def test_a_command_sees_the_changes_of_earlier_commands_in_its_batch(bed):
     claim = await bed.start()
     complete = CompleteExecutionArgs(execution_id=claim.execution_id, fence=claim.fence, attempt_index=0)
     again = CompleteExecutionArgs(

@@ -1,4 +1,4 @@
-"""What an engine remembers of what it has written: never an answer, only the way to one."""
+"""The engine's cache of written records saves loads, and never decides a result."""
 
 from contextlib import contextmanager
 
@@ -28,7 +28,7 @@ from flowfabric.testing.harness import NAMESPACE
 from tests.core.harness import new_execution_id
 
 
-async def test_what_an_engine_has_just_written_it_does_not_load(beds):
+async def test_an_engine_does_not_load_a_record_that_it_has_just_written(beds):
     bed, _ = beds
     await bed.create()
     bed.store.loaded.clear()
@@ -73,14 +73,14 @@ async def test_a_step_is_remembered_unless_its_value_is_large(beds, size):
     assert (bed.engine.cache.recall(key) is not None) == (size <= SMALL_BYTES_MAX)
 
 
-async def test_what_another_engine_has_made_possible_is_not_refused(beds):
+async def test_a_command_that_another_engine_has_made_possible_is_not_refused(beds):
     bed, other = beds
     claim = await bed.start()
     await other.delay(claim, 0)
     assert (await bed.claim(claim.execution_id)).lease_epoch == claim.lease_epoch + 1
 
 
-async def test_what_another_engine_has_made_impossible_is_refused(beds):
+async def test_a_command_that_another_engine_has_made_impossible_is_refused(beds):
     bed, other = beds
     claim = await bed.start()
     await other.execute(CancelExecutionArgs(execution_id=claim.execution_id, reason="changed my mind"))
@@ -122,7 +122,7 @@ async def test_a_fact_that_no_commit_compares_is_looked_up(beds):
     assert (await status(bed, budget_id)).usage.get("tokens", 0) == 0
 
 
-async def test_whoever_changes_what_was_handed_out_changes_nothing_here(beds):
+async def test_mutating_an_argument_or_a_result_does_not_change_the_cache(beds):
     bed, _ = beds
     given = {"team.name": "media"}
     execution_id = await bed.create(tags=given)
@@ -133,7 +133,7 @@ async def test_whoever_changes_what_was_handed_out_changes_nothing_here(beds):
     assert (await bed.get(Execution, execution_id)).tags == {"team.name": "media"}
 
 
-async def test_what_others_change_too_is_loaded_each_time_for_a_while(beds, monkeypatch):
+async def test_a_record_that_other_engines_change_is_loaded_each_time_for_a_while(beds, monkeypatch):
     bed, other = beds
     claim = await bed.start()
     await other.renew(claim)
@@ -157,7 +157,7 @@ async def test_a_query_that_finds_a_newer_record_tells_it(beds):
     assert bed.engine.cache.recall(key_for(Execution, claim.execution_id)) is None
 
 
-async def test_a_signal_for_what_was_suspended_here_loads_nothing_unless_it_comes_again(beds):
+async def test_a_signal_for_an_execution_suspended_by_this_engine_loads_nothing_unless_repeated(beds):
     bed, _ = beds
     await seed_key(bed)
     [place] = await bring(bed, "suspended", 1)
@@ -185,7 +185,7 @@ async def test_a_wait_that_another_engine_has_ended_is_no_conflict(beds):
     assert not conflicts
 
 
-async def test_what_was_recorded_here_is_not_loaded_again_and_the_rest_is(beds):
+async def test_only_journal_entries_of_other_engines_are_loaded(beds):
     bed, other = beds
     claim = await bed.start()
     own, foreign = step_of(claim), step_of(claim, ordinal=1, value=b"2")
@@ -198,7 +198,7 @@ async def test_what_was_recorded_here_is_not_loaded_again_and_the_rest_is(beds):
     assert journal == {key_for(JournalRecord, journal_identity(claim.execution_id, 0, "step", 1))}
 
 
-async def test_an_entry_that_is_not_what_was_recorded_here_is_loaded(beds):
+async def test_a_journal_entry_that_differs_from_the_cached_one_is_loaded(beds):
     """As after an execution was removed elsewhere and made anew under the same id."""
     bed, other = beds
     claim = await bed.start()
@@ -266,7 +266,7 @@ def test_the_oldest_is_forgotten_first(monkeypatch):
     assert [recent.recall(one.key) for one in (first, second, third)] == [(2, first), None, (3, third)]
 
 
-def test_what_a_store_does_not_number_is_not_remembered():
+def test_a_commit_without_a_version_is_not_cached():
     recent, one = RecordCache(), execution()
     recent.keep(commit_of(one), 1)
     recent.keep(commit_of(one), None)

@@ -41,7 +41,7 @@ async def test_a_tag_without_a_prefix_is_read_and_filtered_by(bed):
 
 
 @pytest.mark.parametrize(("own_ms", "applied_ms"), [(None, 700), (300, 300)])
-async def test_the_next_attempts_policy_supplies_what_the_execution_lacks(bed, own_ms, applied_ms):
+async def test_the_next_attempts_policy_supplies_the_parts_that_the_execution_lacks(bed, own_ms, applied_ms):
     timeouts = own_ms and c.TimeoutPolicy(attempt_timeout_ms=own_ms)
     claim = await bed.start(policy=c.ExecutionPolicy(timeout_policy=timeouts))
     await bed.fail(claim, retry_policy_json=RETRY, next_attempt_policy_json=NEXT)

@@ -1,4 +1,4 @@
-"""The duties: what is due is done, what stays put starves nobody, and two scanners do no harm."""
+"""The duties: due work is done, a stuck entry starves no other, and two scanners do no harm."""
 
 import asyncio
 from unittest.mock import AsyncMock
@@ -35,7 +35,7 @@ def test_every_index_of_instants_has_a_duty():
     assert {duty.index for duty in DUTIES} == due | {RETENTION, indexes.FLOW_RETENTION, ""}
 
 
-async def test_a_duty_without_an_index_does_what_there_is_to_do(bed):
+async def test_a_duty_without_an_index_does_its_pending_work_once(bed):
     duty = next(duty for duty in DUTIES if duty.name == "event_log_trimmer")
     await bed.create()
     bed.clock.advance(DAY_MS)
@@ -219,7 +219,7 @@ async def test_scanners_go_on_after_the_store_has_failed(monkeypatch, fault):
         assert failures == 0
 
 
-async def test_what_becomes_due_during_a_sweep_is_swept_at_once(bed):
+async def test_work_that_becomes_due_during_a_sweep_is_swept_at_once(bed):
     for delay_ms in (1, 10):
         await bed.create(delay_until=bed.clock.now_ms + delay_ms)
     bed.clock.advance(1)

@@ -66,14 +66,14 @@ async def test_a_conflict_that_stays_ends_in_contention_and_nothing_changed(bed)
     assert bed.store.conflicts == 0
 
 
-async def test_a_conflict_runs_again_only_what_touched_the_changed_record(bed, decided):
+async def test_a_conflict_repeats_only_the_commands_that_touched_the_changed_record(bed, decided):
     contended, calm = await bed.create(), await bed.create()
     bed.store.conflicts, bed.store.conflicting_keys = 3, frozenset({key_for(Execution, contended)})
     await bed.engine.execute_many([prioritise(contended), prioritise(calm)])
     assert decided == {contended: 4, calm: 1}
 
 
-async def test_what_built_on_a_command_in_conflict_runs_again_with_it(bed, decided):
+async def test_a_command_that_built_on_a_conflicting_command_is_repeated_with_it(bed, decided):
     """Another record's change was decided in the same batch, upon the record that conflicts."""
     contended = await bed.create()
     bed.store.conflicts, bed.store.conflicting_keys = 1, frozenset({key_for(Execution, contended)})
@@ -203,7 +203,7 @@ async def test_a_record_that_cannot_be_read_does_not_block_those_beside_it(bed):
     assert type(second).__name__ == "PriorityChanged"
 
 
-async def test_what_cannot_be_encoded_fails_only_its_own_command(bed, monkeypatch):
+async def test_an_unencodable_record_fails_only_its_own_command(bed, monkeypatch):
     broken, sound = await bed.create(), await bed.create()
     commit = bed.store.inner.commit
 

@@ -1,4 +1,4 @@
-"""What a caller in one namespace learns about another one, and whose answer a request id gets: nothing."""
+"""A caller learns nothing about another namespace, and a request id gets no other caller's result."""
 
 import pytest
 
@@ -86,7 +86,7 @@ async def test_a_request_id_or_actor_that_cannot_be_kept_is_refused_before_it_jo
 
 
 @pytest.mark.parametrize("kind", ["worker", "system"])
-async def test_whoever_may_see_all_namespaces_charges_no_budget_of_another_one(kind):
+async def test_a_caller_for_all_namespaces_charges_no_budget_of_another_namespace(kind):
     async with Bed(MemoryStore(), namespace=None) as bed:
         budget_id = budget_id_of("other", NAME)
         await bed.execute(budget_creation(namespace="other", budget_id=budget_id))
@@ -100,7 +100,7 @@ async def test_whoever_may_see_all_namespaces_charges_no_budget_of_another_one(k
         assert isinstance(await bed.refused(command), errors.BudgetNotFound)
 
 
-async def test_whoever_may_see_all_namespaces_takes_no_place_in_a_policy_of_another_one():
+async def test_a_caller_for_all_namespaces_takes_no_slot_in_a_policy_of_another_namespace():
     async with Bed(MemoryStore(), namespace=None) as bed:
         quota_policy_id = quota_policy_id_of("other", POLICY_NAME)
         await bed.execute(quota_creation(namespace="other", quota_policy_id=quota_policy_id, cap=1))

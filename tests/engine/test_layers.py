@@ -165,7 +165,7 @@ async def test_an_operation_without_a_rate_passes(bed):
     assert not [answer for answer in answers if isinstance(answer, Exception)]
 
 
-async def test_what_is_refused_never_reaches_the_engine(bed):
+async def test_a_refused_command_never_reaches_the_engine(bed):
     layered = limited(bed, create_execution=(1, 1))
     args = [bed.creation(), bed.creation()]
     await layered.execute_many(args, request_ids=["a", "b"])

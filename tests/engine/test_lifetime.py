@@ -9,7 +9,7 @@ from flowfabric.testing import Bed
 from flowfabric.testing.harness import NAMESPACE
 
 
-async def test_who_waits_on_an_engine_that_was_started_again_is_not_woken_for_nothing():
+async def test_a_subscriber_of_a_restarted_engine_is_not_woken_spuriously():
     bed = Bed(MemoryStore())
     async with bed:
         pass

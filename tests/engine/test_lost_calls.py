@@ -506,5 +506,5 @@ SCENARIOS = [
 @pytest.mark.slow
 @pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda scenario: scenario.__name__)
 @pytest.mark.parametrize("store", STORES)
-async def test_a_lost_call_leaves_what_no_lost_call_leaves(tmp_path, store, scenario):
+async def test_a_lost_call_leaves_the_state_of_an_undisturbed_run(tmp_path, store, scenario):
     assert not await lost(store, tmp_path, scenario)

@@ -1,4 +1,4 @@
-"""Lost calls while lanes are set, workers come, go and die, and what ended long ago is removed."""
+"""Lost calls while lanes are set, workers come, go and die, and retention removes ended work."""
 
 import pytest
 
@@ -228,5 +228,5 @@ SCENARIOS = [
 @pytest.mark.slow
 @pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda scenario: scenario.__name__)
 @pytest.mark.parametrize("store", STORES)
-async def test_a_lost_call_around_operators_leaves_what_no_lost_call_leaves(tmp_path, store, scenario):
+async def test_a_lost_call_around_operators_leaves_the_state_of_an_undisturbed_run(tmp_path, store, scenario):
     assert not await lost(store, tmp_path, scenario)

@@ -518,7 +518,7 @@ async def entries(engine: Engine) -> list[HistoryEvent]:
     return [event for event in page.events if isinstance(event, HistoryEvent)]
 
 
-def test_whatever_operators_may_do_is_an_act_or_is_known_to_be_none() -> None:
+def test_every_operation_of_operators_is_listed_as_logged_or_as_not_logged() -> None:
     theirs = {name for name, roles in OPERATION_ROLES.items() if roles & {Role.OPERATOR, Role.ADMIN}}
     assert theirs <= ACTS.keys() | NO_ACTS.keys()
     assert not ACTS.keys() & NO_ACTS.keys()
@@ -568,7 +568,7 @@ class TestRetention:
         command = CancelExecutionArgs(execution_id=execution_id, reason="why")
         await stage.engine.execute(command, actor=ACTOR)
 
-    async def test_it_outlives_what_it_is_about(self, stage: Stage) -> None:
+    async def test_an_entry_outlives_the_other_events_of_its_execution(self, stage: Stage) -> None:
         await self.acted(stage)
         stage.store.now_ms += 10 * DAY_MS
         await trim_log(stage.engine, DAY_MS)
@@ -590,7 +590,7 @@ class TestRetention:
         with pytest.raises(EventsTrimmed):
             await stage.engine.execute(replace(everything, after=oldest.cursor))
 
-    async def test_what_its_own_retention_removes_is_told_by_an_entry(self, stage: Stage) -> None:
+    async def test_trimming_the_operator_log_leaves_an_entry(self, stage: Stage) -> None:
         await self.acted(stage)
         stage.store.now_ms += OPERATOR_LOG_RETENTION_MS + 2 * DAY_MS
         await trim_log(stage.engine, DAY_MS)

@@ -1,4 +1,4 @@
-"""Several batches under way: none decides by what another one is just writing, and each has its own fate."""
+"""Overlapping batches: none decides on records that another is writing, and each fails alone."""
 
 import asyncio
 from collections.abc import Callable
@@ -159,7 +159,7 @@ async def test_commands_about_one_record_keep_their_order_and_hold_up_no_others(
     assert bed.store.conflicts == 0
 
 
-async def test_who_needs_what_another_batch_is_writing_waits_for_it_and_loads_nothing(bed):
+async def test_a_command_that_needs_a_record_in_flight_waits_for_it_and_loads_nothing(bed):
     """Two members of one join end in two batches: the counts of the join are in one record."""
     flow = await graph(bed, "abc")
     await flow.connect("ac bc")
@@ -178,7 +178,7 @@ async def test_who_needs_what_another_batch_is_writing_waits_for_it_and_loads_no
     assert await bed.state(flow.ids["c"]) is PublicState.WAITING
 
 
-async def test_what_is_refused_is_refused_by_what_was_committed(bed):
+async def test_a_refusal_rests_on_committed_state(bed):
     """A lane that is just being paused must not be relied on as it was remembered."""
     execution_id = await bed.create()
     await bed.claim(await bed.create())
@@ -226,7 +226,7 @@ async def test_a_batch_that_is_cancelled_leaves_the_other_alone(bed):
     assert (priorities(bed, one), priorities(bed, other)) == ([1], [3])
 
 
-async def test_a_conflict_with_somebody_else_lets_the_next_batch_decide(bed):
+async def test_a_conflict_with_another_process_lets_the_next_batch_decide(bed):
     one, other = await bed.create(), await bed.create()
     async with under_way(bed, priority(one, 1)) as first:
         second = asyncio.create_task(bed.execute(priority(other, 2)))
@@ -240,7 +240,7 @@ async def test_a_conflict_with_somebody_else_lets_the_next_batch_decide(bed):
     assert (priorities(bed, one), priorities(bed, other)) == ([1], [2])
 
 
-async def test_nobody_waits_for_writes_that_began_later():
+async def test_a_waiter_does_not_wait_for_writes_that_began_later():
     cache = RecordCache()
     with ExitStack() as later:
         with cache.writing(["a", "b"]), cache.writing(["c"]):

@@ -1,4 +1,4 @@
-"""What ticks and declarations write, and what a clock that is set back does to a schedule."""
+"""The writes of ticks and declarations, and schedules under a clock that is set back."""
 
 from flowfabric.contracts.schedules import (
     DeclareScheduleArgs,

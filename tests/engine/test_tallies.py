@@ -1,4 +1,4 @@
-"""Tallies: what processes have committed, added up by minute."""
+"""Tallies: the commits of all processes, added up by minute."""
 
 import pytest
 

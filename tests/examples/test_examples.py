@@ -1,4 +1,4 @@
-"""Each example runs as a program and prints what it promises.
+"""Each example runs as a program and prints its expected output.
 
 All run on SQLite, and the shop, whose code depends on the store, on the others too.
 ``EXAMPLES_ON=postgres,valkey,cluster`` runs all of them on those stores.
@@ -113,7 +113,7 @@ def start(tmp_path):
 
 @pytest.mark.subprocess
 @pytest.mark.parametrize(("program", "store"), sorted(CASES))
-def test_an_example_prints_what_it_promises(program, store, start):
+def test_an_example_prints_its_expected_output(program, store, start):
     process = start(program, store)
     printed, _ = process.communicate(timeout=100)
     assert [line.rstrip() for line in printed.splitlines()] == PRINTS[program]

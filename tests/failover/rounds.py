@@ -1,4 +1,4 @@
-"""Rounds in which a cluster changes under load, and what is counted afterwards.
+"""Rounds in which a cluster changes under load, and the counts that are checked afterwards.
 
 Tasks create, claim and complete executions, and repeat whatever has got no answer under the same
 request id. Meanwhile a primary is killed, replaced in an orderly way, or gives slots away. Afterwards

@@ -41,7 +41,7 @@ async def test_an_orderly_failover_under_load_loses_nothing(cluster: Cluster, tm
     nothing_was_lost(counts)
 
 
-async def test_what_a_replica_confirmed_survives_the_death_of_a_primary_under_load(
+async def test_commits_that_a_replica_confirmed_survive_the_death_of_a_primary_under_load(
     cluster: Cluster, tmp_path: Path
 ) -> None:
     # Without a replica, the new primary's commits would wait for one.

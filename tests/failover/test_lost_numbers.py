@@ -1,4 +1,4 @@
-"""What a failover may lose and what it must not do: the numbers that a store counts with never repeat.
+"""A failover may lose commits, but a store's versions and event numbers never repeat.
 
 The replica is held back, so what was acknowledged last is certainly lost.
 """
@@ -78,7 +78,7 @@ async def test_events_after_a_failover_are_not_taken_for_those_that_it_lost(
     assert await logged_by(store) == [1, 2, 3, 4, 5, 12, 13, 14]
 
 
-async def test_a_reader_ahead_of_a_log_that_was_shortened_gets_what_comes_then(
+async def test_a_reader_ahead_of_a_shortened_log_gets_the_later_events(
     cluster: Cluster, open_store: OpenStore
 ) -> None:
     store = await open_store()
@@ -98,9 +98,7 @@ async def test_a_reader_ahead_of_a_log_that_was_shortened_gets_what_comes_then(
     assert [one.event for one in await store.read_events(place)] == [event(12)]
 
 
-async def test_a_version_that_was_lost_never_comes_to_stand_for_something_else(
-    cluster: Cluster, open_store: OpenStore
-) -> None:
+async def test_a_lost_version_is_never_reused(cluster: Cluster, open_store: OpenStore) -> None:
     store = await open_store()
     keys = store._shards.all[1]
     record = counter(1, tag=tagged(1))

@@ -1,4 +1,4 @@
-"""What the fuzzer loads before it begins: nothing it sends makes the server wait for long."""
+"""The fuzzer's hooks, which keep its requests from making the server wait for long."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Sends a server what its own document allows, and what it does not, and checks every answer.
+"""Sends a server valid and invalid requests from its OpenAPI document, and checks every answer.
 
 The server is a process of its own over a store in memory. The cases are schemathesis's: the edges of
 every schema, and random requests made from it. Live streams are left out, for they do not end.

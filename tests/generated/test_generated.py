@@ -22,13 +22,13 @@ async def test_a_handler_sees_the_same_in_every_run(number):
 
 
 @pytest.mark.parametrize("number", range(40))
-async def test_so_it_does_if_it_stays_in_memory_or_is_evicted(number):
+async def test_a_resident_or_evicted_handler_sees_the_same_in_every_run(number):
     program = generate(2, number)
     assert await Trial(program, ("on", "on", "evicting")[number % 3]).play() == [], str(program)
 
 
 @on("sqlite", "postgres", "valkey", "cluster")
 @pytest.mark.parametrize("number", range(4))
-async def test_so_it_does_on_every_store(sim_backend, sim_url, number):
+async def test_a_handler_sees_the_same_in_every_run_on_every_store(sim_backend, sim_url, number):
     program = generate(sim_backend, number)
     assert await Trial(program, CACHE_MODES[number % 3]).play(sim_url) == [], str(program)

@@ -1,4 +1,4 @@
-"""Running a generated handler through its disturbance and a last re-run, and comparing what each run sees.
+"""Running a generated handler through its disturbance and a last re-run, and comparing each run's values.
 
 A value counts once the code behind it has begun a step. So the mere interleaving of independent branches is
 not compared, and a step that a crash cuts off may run again.

@@ -1,4 +1,4 @@
-"""What may be a handler, and what its decorator says."""
+"""The functions that may be handlers, and the options of the decorator."""
 
 import functools
 from collections.abc import AsyncIterator, Callable, Iterator
@@ -84,7 +84,7 @@ async def test_an_input_of_another_type_is_refused_and_nothing_is_submitted(app:
     assert (await app.engine.execute(ListExecutionsArgs())).executions == ()
 
 
-async def test_what_was_sent_as_one_of_several_classes_arrives_as_that(app: FlowFabric) -> None:
+async def test_an_input_of_a_union_type_arrives_as_the_class_that_was_sent(app: FlowFabric) -> None:
     @app.handler
     async def taking(event: Point | Cover) -> str:
         return type(event).__name__
@@ -201,7 +201,7 @@ async def gives_unreadable() -> list[Callables]: ...  # type: ignore[empty-body]
         (5, "5 is not a function"),
     ],
 )
-def test_what_cannot_be_a_handler_is_refused_when_it_is_registered(function: Any, words: str) -> None:
+def test_an_unsuitable_function_is_refused_when_it_is_registered(function: Any, words: str) -> None:
     app = FlowFabric("memory://")
     with pytest.raises(TypeError, match=words):
         app.handler(function)

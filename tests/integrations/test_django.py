@@ -155,7 +155,7 @@ def test_each_failed_attempt_leaves_its_error():
 
 @pytest.mark.realtime
 @pytest.mark.slow
-def test_what_a_task_enqueues_is_not_journalled():
+def test_an_enqueue_inside_a_task_is_not_journalled():
     result = tasks.task(enqueue_in_each_try, takes_context=True).enqueue()
     finish(result)
     assert (result.status, result.attempts) == ("SUCCESSFUL", 2)
@@ -179,7 +179,7 @@ def test_queue_priority_and_run_after_reach_the_execution():
     assert (info.lane_id, info.priority, info.public_state) == ("mail", 95, "delayed")
 
 
-def test_what_is_no_task_has_no_result():
+def test_an_id_that_belongs_to_no_task_has_no_result():
     other = tasks.default_task_backend.started().submit("math.floor", {"args": [1], "kwargs": {}})
     for result_id in ("seven", new_execution_id(), other.execution_id):
         with pytest.raises(backend.exceptions.TaskResultDoesNotExist):

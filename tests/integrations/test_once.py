@@ -294,7 +294,7 @@ async def test_use_outside_a_step_twice_in_a_step_or_without_transactions_is_ref
 
 
 @only("sqlite")
-async def test_it_keeps_its_type_in_a_thread_and_in_a_map(ff, sim, database):
+async def test_a_database_step_keeps_its_result_type_in_a_thread_and_in_a_map(ff, sim, database):
     @ff.handler
     async def checkout(task: Task) -> list[int]:
         first = await task.step("pay", asyncio.to_thread, database.once(task, pay), 5)

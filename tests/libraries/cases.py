@@ -1,4 +1,4 @@
-"""What the tests need to know about a library. Each library's step does the same: it books a key."""
+"""The description of a library under test. Each library's step does the same: it books a key."""
 
 import inspect
 import secrets

@@ -1,4 +1,4 @@
-"""The model itself: it knows every command, and it finds what is broken."""
+"""The model itself: it knows every command, and it finds planted faults."""
 
 import asyncio
 import itertools
@@ -69,7 +69,7 @@ def test_every_generator_has_a_name_of_its_own():
     assert len(set(names)) == len(names)
 
 
-def test_what_a_run_never_sees_is_a_code_that_there_is():
+def test_every_code_that_is_exempt_from_coverage_exists():
     assert set(errors.all_codes()) >= NEVER_HERE.keys()
 
 
@@ -177,7 +177,7 @@ async def test_a_cluster_may_log_the_events_of_different_shards_in_any_order(tmp
 
 
 @pytest.mark.exhaustive
-def test_a_run_says_what_it_has_not_seen():
+def test_a_run_reports_the_commands_and_codes_that_it_has_not_seen():
     seen = Coverage()
     assert seen.missing_kinds() == set(command_kinds())
     assert "never seen, codes: " in seen.report()

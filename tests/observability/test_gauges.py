@@ -1,4 +1,4 @@
-"""The gauges of a store: what they count, what they may cost, and what a broken store does to them."""
+"""The gauges of a store: their values, their cost, and their behaviour on a broken store."""
 
 from collections.abc import AsyncIterator
 
@@ -103,7 +103,7 @@ async def test_a_reading_looks_at_no_more_scopes_than_its_limit(
     assert store.reads <= 5 * len(gauges.STATES) + 2
 
 
-async def test_those_who_ask_often_share_a_reading(app: FlowFabric, store: Counted) -> None:
+async def test_frequent_scrapes_share_a_reading(app: FlowFabric, store: Counted) -> None:
     assert isinstance(app.engine, Engine)
     now = 0.0
     shared = Readings(app.engine, DUTIES, fresh_s=5, clock=lambda: now)
@@ -142,5 +142,5 @@ async def test_a_store_that_fails_leaves_the_other_metrics_alone(app: FlowFabric
     assert "ff_commit_total" in text
 
 
-def test_what_is_counted_by_state_has_the_index_of_that_name() -> None:
+def test_every_counted_state_has_a_primary_index() -> None:
     assert set(gauges.STATES.values()) == indexes.PRIMARY - {indexes.TERMINAL}

@@ -1,4 +1,4 @@
-"""What is in a line, and what never is."""
+"""The fields of a log line, and the redaction of secrets."""
 
 import io
 import json
@@ -94,7 +94,9 @@ def test_fields_end_with_their_block() -> None:
 
 
 @pytest.mark.parametrize("is_async", [True, False])
-async def test_lines_of_a_handler_know_what_they_belong_to(lines: io.StringIO, *, is_async: bool) -> None:
+async def test_log_lines_of_a_handler_carry_its_execution_and_worker(
+    lines: io.StringIO, *, is_async: bool
+) -> None:
     app = FlowFabric(store=MemoryStore())
     log = logging.getLogger("flowfabric.mine")
 
@@ -142,13 +144,13 @@ def test_a_secret_that_strays_into_a_line_is_struck_out(formatter: logging.Forma
     assert logs.STRUCK_OUT in formatter.format(strayed)
 
 
-def test_what_is_no_secret_stays() -> None:
+def test_text_without_a_secret_is_not_redacted() -> None:
     harmless = "execution {fp:7}:01997b3e-8000-7000-8000-000000000000 of ff_lane at http://host:9090/v1"
     assert without_secrets(harmless) == harmless
     assert without_secrets("Authorization: Bearer abc.def") == f"Authorization: Bearer {logs.STRUCK_OUT}"
 
 
-async def test_no_token_is_in_what_a_server_logs_or_shows_of_itself(lines: io.StringIO) -> None:
+async def test_no_token_appears_in_a_servers_log_or_repr(lines: io.StringIO) -> None:
     token = CANARIES["api token"]
     options = ServerOptions(access_log=True, tokens=(entry_for(token, "ana", (Role.READ,), None),))
     async with Engine(MemoryStore()) as engine:

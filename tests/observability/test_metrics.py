@@ -1,4 +1,4 @@
-"""What is counted, under which names, and that nobody can make the names many."""
+"""The metrics, their names, and the bound on their labels."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -44,7 +44,7 @@ async def claim_one(app: FlowFabric, lane: str = "default") -> CompleteExecution
     )
 
 
-async def test_every_command_is_counted_with_what_came_of_it(app: FlowFabric, metrics: Metrics) -> None:
+async def test_every_command_is_counted_with_its_outcome(app: FlowFabric, metrics: Metrics) -> None:
     await app.engine.execute(ServerTimeArgs())
     assert value(metrics, "ff_operation_total", operation="server_time", outcome="ok") == 1
     assert value(metrics, "ff_operation_duration_seconds_count", operation="server_time") == 1
@@ -132,7 +132,7 @@ async def test_a_conflict_is_counted_and_not_taken_for_a_commit(metrics: Metrics
     assert value(metrics, "ff_commit_total", outcome="committed") == 1
 
 
-async def test_the_store_says_what_its_commits_survive(app: FlowFabric, metrics: Metrics) -> None:
+async def test_the_durability_level_of_the_store_is_a_metric(app: FlowFabric, metrics: Metrics) -> None:
     assert value(metrics, "ff_store_durability_level", store="memory") == 0
 
 
@@ -159,7 +159,7 @@ async def test_claims_that_never_end_are_forgotten(app: FlowFabric, metrics: Met
     assert done.execution_id not in metrics._claims
 
 
-async def test_the_text_is_what_prometheus_reads(app: FlowFabric, metrics: Metrics) -> None:
+async def test_prometheus_can_parse_the_rendered_text(app: FlowFabric, metrics: Metrics) -> None:
     await app.submit("resize")
     families = {family.name for family in text_string_to_metric_families(metrics.render().decode())}
     assert {"ff_operation", "ff_commit", "ff_commit_batch_size", "ff_store_durability_level"} <= families

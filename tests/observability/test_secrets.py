@@ -1,4 +1,4 @@
-"""Secrets go through everything that a server does, and come out of nothing that it tells."""
+"""Secrets pass through every operation of a server, and appear in none of its output."""
 
 import io
 import logging

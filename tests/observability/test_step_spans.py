@@ -1,4 +1,4 @@
-"""Each try of a step that really runs has a span, and what happens in the step is below it."""
+"""Each try of a step that really runs has a span, which is the parent of the spans inside the step."""
 
 import asyncio
 

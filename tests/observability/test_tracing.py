@@ -1,4 +1,4 @@
-"""Traces: who asked, who did it, and that they are one story."""
+"""The spans of a caller, a server and a worker form one trace."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -46,7 +46,7 @@ async def tags_of(run: Run[Any]) -> dict[str, str]:
 
 
 @pytest.mark.scenario("BOOT-011")
-async def test_a_command_has_a_span_with_what_it_is_about(stage: Stage) -> None:
+async def test_a_command_has_a_span_with_its_execution_namespace_and_error(stage: Stage) -> None:
     async with FlowFabric(store=MemoryStore(), tracing=stage.tracing) as app:
         with pytest.raises(errors.FlowFabricError):
             await app.engine.execute(ChangePriorityArgs(execution_id=ID, new_priority=1), namespace="demo")
@@ -250,7 +250,7 @@ async def test_a_request_that_fails_says_so_by_its_code(stage: Stage) -> None:
     assert "CANARY" not in span.to_json()
 
 
-async def test_callers_who_share_a_request_are_linked_to_it(stage: Stage) -> None:
+async def test_callers_that_share_a_request_are_linked_to_it(stage: Stage) -> None:
     async with remote(stage) as (far, _):
 
         async def ask(name: str) -> int:

@@ -1,4 +1,4 @@
-"""The columns: what can happen to a run, and at which moments.
+"""The columns: the disturbances of a run, and the moments at which they strike.
 
 | moment | when |
 | --- | --- |

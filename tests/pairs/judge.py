@@ -1,4 +1,4 @@
-"""The rules that every trial must keep, whatever its features and disturbances are.
+"""The rules that every trial must keep, for any features and disturbances.
 
 They compare a ledger with itself and with the ledger of the same features, undisturbed. Each rule yields its
 faults in words.

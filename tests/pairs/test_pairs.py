@@ -44,7 +44,7 @@ async def test_a_feature_withstands_the_disturbances(feature, style, caplog):
 
 
 @pytest.mark.parametrize("feature", [feature for feature, style in ROWS if style == "async"])
-async def test_so_it_does_if_its_handler_stays_in_memory(feature, caplog):
+async def test_a_feature_withstands_a_disturbance_in_a_resident_handler(feature, caplog):
     caplog.set_level("CRITICAL", "flowfabric")
     series, dice = Series(cache="on"), random.Random(feature)
     await series.pair(

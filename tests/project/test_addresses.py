@@ -41,7 +41,7 @@ def test_a_lock_list_has_pins_and_hashes_and_no_address(name: str) -> None:
         assert "--hash=sha256:" in entry, f"without a hash: {entry.splitlines()[0]}"
 
 
-def test_the_checks_see_what_they_look_for() -> None:
+def test_each_check_finds_a_planted_violation() -> None:
     assert lines_with(INDEX_HOSTS, "see https://pypi" + ".org/simple") != []
     assert lines_with(MACHINE_PATH, "cd /" + "home/ada/flowfabric") != []
     assert lines_with(MACHINE_PATH, "flows/work/state.py and ~/work/") == []

@@ -1,4 +1,4 @@
-"""What is loaded, and when: nobody waits for what they do not use, and every name is there all the same."""
+"""Lazy imports: a program loads only the modules that it uses, and every name is still available."""
 
 import ast
 import subprocess

@@ -1,4 +1,4 @@
-"""What pyproject.toml promises: bounded versions, reasons for what is off, a wheel that is complete."""
+"""pyproject.toml: bounded versions, a reason for each disabled rule, and a complete wheel."""
 
 import re
 import subprocess

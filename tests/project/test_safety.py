@@ -170,7 +170,7 @@ def test_statements_are_made_of_our_own_names_only() -> None:
     ],
     ids=["import", "compare", "swallow", "statement"],
 )
-def test_each_rule_sees_what_breaks_it(look: Callable[[str], Iterable[str]], text: str) -> None:
+def test_each_rule_finds_a_planted_violation(look: Callable[[str], Iterable[str]], text: str) -> None:
     assert look(text)
 
 

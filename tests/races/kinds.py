@@ -1,4 +1,4 @@
-"""What contestants do at once, what has to be there before, and who wins.
+"""The races: each one's setup, concurrent commands and expected winners.
 
 A kind of race is prepared for some rounds, in each of which everybody sends the same sort of
 command at the same moment. Where one must win, exactly one does; and what is left behind afterwards

@@ -83,7 +83,7 @@ async def one_after_the_other(first, second):
 @pytest.mark.exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize("first", NAMES)
-async def test_an_operation_that_is_overtaken_does_what_it_does_when_it_comes_second(first):
+async def test_an_overtaken_operation_behaves_as_if_it_came_second(first):
     for second in NAMES:
         expected, left = await one_after_the_other(first, second)
         gate = Gate(MemoryStore())

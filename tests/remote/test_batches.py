@@ -1,4 +1,4 @@
-"""Commands that travel together: each has its own answer, whatever becomes of the others."""
+"""Commands that travel together: each has its own answer, independent of the others."""
 
 import asyncio
 from typing import Any
@@ -61,7 +61,7 @@ async def test_a_command_for_which_a_request_is_refused_takes_no_other_along(sta
 
 
 @pytest.mark.parametrize("status", [401, 403, 404])
-async def test_a_refusal_that_concerns_whoever_asks_is_asked_for_once(status: int) -> None:
+async def test_a_batch_that_is_refused_because_of_its_caller_is_sent_once(status: int) -> None:
     server = Server(lambda request, commands: status)
     answers = await ask(server, 9)
     assert {type(answer) for answer in answers} <= {errors.Unauthorized, errors.Unavailable}

@@ -1,4 +1,4 @@
-"""Everything a store has to pass as far as commands can tell, over HTTP."""
+"""The parts of the conformance suite that use only commands, over HTTP."""
 
 from pathlib import Path
 from typing import Any

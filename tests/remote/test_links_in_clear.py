@@ -1,4 +1,4 @@
-"""Whoever sends a token on a way that others can read is told so."""
+"""Sending a token over an unencrypted link logs a warning."""
 
 from __future__ import annotations
 

@@ -58,7 +58,7 @@ async def started(server: Server) -> AsyncIterator[HttpEngine]:
 
 @pytest.mark.scenario("HTTP-013")
 @pytest.mark.parametrize("code", range(400, 600))
-def test_what_the_server_says_of_retrying_wins(code: int) -> None:
+def test_the_servers_retryable_flag_overrides_the_status_code(code: int) -> None:
     assert may_succeed_later(code, {}) == (code in (429, 502, 503, 504))
     assert may_succeed_later(code, "no object") == (code in (429, 502, 503, 504))
     assert may_succeed_later(code, {"retryable": True})
@@ -98,7 +98,7 @@ async def test_a_server_that_asks_to_be_left_alone_is(pauses: list[float]) -> No
 
 
 @pytest.mark.scenario("HTTP-013")
-async def test_it_is_not_sent_for_ever(pauses: list[float]) -> None:
+async def test_the_number_of_retries_is_bounded(pauses: list[float]) -> None:
     server = Server(*[Status(503)] * 9)
     async for engine in started(server):
         with pytest.raises(errors.StoreUnreachable):

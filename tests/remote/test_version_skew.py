@@ -1,4 +1,4 @@
-"""A server that is newer than this client: what it says in words of its own stops nobody."""
+"""A server that is newer than this client: unknown values in its answers do not stop the client."""
 
 import inspect
 from enum import Enum
@@ -72,7 +72,7 @@ def test_an_outcome_that_is_unknown_is_given_out_with_its_fields() -> None:
         _ = outcome.lane_id
 
 
-def test_an_answer_of_which_nothing_can_be_read_says_what_to_do() -> None:
+def test_an_unreadable_answer_advises_installing_the_servers_version() -> None:
     with pytest.raises(Unavailable, match="Install its version of flowfabric"):
         read_answer(pack({"public_state": 1}, MSGPACK), RunView)
 
@@ -102,7 +102,7 @@ def test_every_enumeration_of_an_answer_can_grow() -> None:
     assert closed == []
 
 
-def test_what_we_are_asked_for_has_to_be_in_words_that_we_know() -> None:
+def test_unknown_enumeration_values_are_refused_in_requests() -> None:
     page_with({**COMPLETION, "outcome": "triumph"})
     for word in (PublicState, LaneState):
         with pytest.raises(ValueError, match="triumph"):

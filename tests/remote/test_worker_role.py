@@ -42,7 +42,7 @@ async def result_of(operator, remote, handler, **options):
         return await (await operator.submit(handler.kind, **options)).result(PATIENCE_S)
 
 
-async def test_it_submits_children_and_waits_for_them(operator, remote):
+async def test_a_remote_worker_submits_children_and_waits_for_them(operator, remote):
     @remote.handler
     async def double(number: int) -> int:
         return 2 * number
@@ -56,7 +56,7 @@ async def test_it_submits_children_and_waits_for_them(operator, remote):
 
 
 @pytest.mark.parametrize("rollback", [True, False])
-async def test_it_cancels_a_child(operator, remote, rollback):
+async def test_a_remote_worker_cancels_a_child(operator, remote, rollback):
     undone, registered = [], asyncio.Event()
 
     @remote.handler
@@ -76,7 +76,7 @@ async def test_it_cancels_a_child(operator, remote, rollback):
     assert undone == (["booking"] if rollback else [])
 
 
-async def test_it_declares_a_budget_and_reserves_from_it(operator, remote):
+async def test_a_remote_worker_declares_a_budget_and_reserves_from_it(operator, remote):
     budget = await remote.create_budget("team", hard={"tokens": 10})
 
     @remote.handler
@@ -89,7 +89,7 @@ async def test_it_declares_a_budget_and_reserves_from_it(operator, remote):
     assert (await budget.status()).usage == {"tokens": 4}
 
 
-async def test_it_asks_for_an_approval_and_writes_notes(operator, remote, monkeypatch):
+async def test_a_remote_worker_asks_for_an_approval_and_writes_notes(operator, remote, monkeypatch):
     monkeypatch.setenv("FF_PUBLIC_URL", "https://server")
     requests: asyncio.Queue[ApprovalRequest] = asyncio.Queue()
 
@@ -106,7 +106,7 @@ async def test_it_asks_for_an_approval_and_writes_notes(operator, remote, monkey
     assert await run.notes() == {"phase": "asking"}
 
 
-async def test_it_rolls_back(operator, remote):
+async def test_a_remote_worker_rolls_back(operator, remote):
     undone: list[str] = []
 
     @remote.handler
@@ -119,7 +119,7 @@ async def test_it_rolls_back(operator, remote):
     assert undone == ["booking"]
 
 
-async def test_it_declares_a_schedule_and_runs_it(remote):
+async def test_a_remote_worker_declares_a_schedule_and_runs_it(remote):
     ran = asyncio.Event()
 
     @remote.handler(schedule=Every(1))
@@ -130,7 +130,7 @@ async def test_it_declares_a_schedule_and_runs_it(remote):
         assert await asyncio.wait_for(ran.wait(), PATIENCE_S)
 
 
-async def test_it_stops_an_attempt_that_takes_too_long(operator, remote):
+async def test_a_remote_worker_stops_an_attempt_that_takes_too_long(operator, remote):
     @remote.handler(timeout=0.1, retries=0)
     async def hang() -> None:
         await asyncio.Event().wait()
@@ -140,7 +140,9 @@ async def test_it_stops_an_attempt_that_takes_too_long(operator, remote):
 
 
 @pytest.mark.parametrize("reason", ExpireReason)
-async def test_it_may_report_a_timeout_but_ends_nothing_that_is_not_due(operator, remote, reason):
+async def test_a_remote_worker_may_report_a_timeout_but_ends_nothing_that_is_not_due(
+    operator, remote, reason
+):
     run = await operator.submit("unserved")
     await remote.engine.execute(ExpireExecutionArgs(execution_id=run.execution_id, expire_reason=reason))
     assert (await run.view()).public_state == "waiting"

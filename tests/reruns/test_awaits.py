@@ -1,4 +1,4 @@
-"""What a suspended asyncio task counts as, when the worker decides whether its handler may leave."""
+"""The classification of suspended asyncio tasks, which decides whether a handler may leave the worker."""
 
 import asyncio
 

@@ -66,7 +66,7 @@ async def beside_others(calls: list[Any]) -> Any:
 
 @pytest.mark.parametrize("run", [gathered, grouped, nested, beside_others])
 @pytest.mark.parametrize("seed", range(3))
-async def test_each_branch_finds_its_own_results_whatever_was_faster(
+async def test_each_branch_finds_its_own_results_in_any_order_of_completion(
     run: Callable[[list[Any]], Any], seed: int
 ) -> None:
     shop = Shop(seed)

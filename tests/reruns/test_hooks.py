@@ -25,7 +25,7 @@ def internals(loop):
 
 
 @pytest.mark.parametrize("new_loop", [asyncio.new_event_loop, uvloop.new_event_loop])
-def test_they_work_and_go_with_the_last_worker(new_loop):
+def test_the_hooks_work_and_are_removed_with_the_last_worker(new_loop):
     async def main():
         loop = asyncio.get_running_loop()
         before = internals(loop)
@@ -50,7 +50,7 @@ async def test_a_simulated_crash_leaves_none_behind(ff):
     assert internals(asyncio.get_running_loop()) == before
 
 
-async def test_code_beside_a_handler_gets_what_asyncio_gives(ff):
+async def test_code_beside_a_handler_gets_plain_asyncio_tasks_and_timers(ff):
     loop, begun, may_end = asyncio.get_running_loop(), asyncio.Event(), asyncio.Event()
 
     @ff.handler

@@ -1,4 +1,4 @@
-"""A re-run sees what the first run saw, in the same order, or the work is held back with a reason."""
+"""A re-run sees the first run's results in the same order, or the work is held back with a reason."""
 
 import asyncio
 import contextlib
@@ -67,7 +67,7 @@ async def test_results_arrive_in_the_first_order_in_every_run(ff, sim, did):
 
 
 @pytest.mark.parametrize("collect", [by_as_completed, by_wait, by_queue, by_callbacks])
-async def test_so_they_do_inside_a_step_that_waits(ff, sim, did, collect):
+async def test_results_arrive_in_the_first_order_inside_a_step_that_waits(ff, sim, did, collect):
     @ff.handler
     async def order(task: Task):
         async def block():
@@ -80,7 +80,7 @@ async def test_so_they_do_inside_a_step_that_waits(ff, sim, did, collect):
     assert did == [[1, 2, 3]] * 2
 
 
-async def test_so_they_do_in_the_threads_of_a_plain_handler(ff, sim, did):
+async def test_results_arrive_in_the_first_order_in_the_threads_of_a_plain_handler(ff, sim, did):
     second_has_ended = threading.Event()
 
     @ff.handler

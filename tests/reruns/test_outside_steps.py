@@ -136,7 +136,7 @@ async def test_a_report_that_a_re_run_leaves_out_is_not_waited_for(ff, sim, did)
     assert did == [0, 1, 2]
 
 
-async def test_nor_is_a_step_that_a_deployment_has_removed(sim, did):
+async def test_a_step_that_a_deployment_has_removed_is_not_waited_for(sim, did):
     def order_with(*names):
         async def order(task: Task):
             ticker = asyncio.create_task(tick())

@@ -342,7 +342,7 @@ async def test_a_callback_comes_between_the_same_two_waits_in_every_run(ff, sim)
 
 
 @pytest.mark.parametrize("added", ["note", "step", "timeout"])
-async def test_a_timeout_stays_fired_whatever_a_deployment_adds_before_it(sim, did, added):
+async def test_a_timeout_stays_fired_when_a_deployment_adds_calls_before_it(sim, did, added):
     def order_with(addition):
         async def ship():
             did.append("ship")
@@ -367,7 +367,7 @@ async def test_a_timeout_stays_fired_whatever_a_deployment_adds_before_it(sim, d
     assert did == ["ship", "refund"]
 
 
-async def test_a_rollback_finds_what_was_registered_after_a_timeout(ff, sim, did):
+async def test_a_rollback_finds_a_compensation_that_was_registered_after_a_timeout(ff, sim, did):
     @ff.handler(retries=1)
     async def order(task: Task):
         try:

@@ -1,4 +1,4 @@
-"""Approvals and signals over HTTP: who may speak for whom, and personal links with their forms."""
+"""Approvals and signals over HTTP: answering for another person, and personal links with their forms."""
 
 import json
 from typing import Literal
@@ -58,7 +58,7 @@ async def run(ff, sim, links, monkeypatch):
     return run
 
 
-async def test_only_an_operator_answers_for_somebody_else(client, run):
+async def test_only_an_operator_answers_for_another_person(client, run):
     path, for_bob = f"/v1/approvals/{run.execution_id}/refund", {"approved": True, "by": "bob", "amount": 2}
     command = {"execution_id": run.execution_id, "name": "refund", "by": "bob", "payload": "e30="}
     many = {"commands": [{"operation": "answer_question", "command": command}]}
@@ -135,7 +135,7 @@ class Order(msgspec.Struct):
     note: str = "none"
 
 
-def test_a_form_turns_what_is_typed_into_the_values_of_its_type():
+def test_a_form_converts_its_input_to_the_values_of_its_type():
     schema = schema_of(Order)
     assert [field.kind for field in form_fields(schema)] == ["choice", "boolean", "number", "json", "text"]
     payload = form_payload(schema, {"size": "2", "items": '["lamp"]', "note": "7", "other": "x"})

@@ -1,4 +1,4 @@
-"""Who is let in, and to what."""
+"""Authentication, and the roles that each route admits."""
 
 import itertools
 from pathlib import Path
@@ -85,7 +85,7 @@ async def test_an_unknown_path_needs_a_token_too(client: httpx.AsyncClient) -> N
     [pair for pair in itertools.product(Role, ROUTES) if pair[1].roles],
     ids=lambda part: str(part) if isinstance(part, Role) else f"{part.method} {part.path}",
 )
-async def test_a_route_answers_exactly_the_roles_that_give_what_it_needs(
+async def test_a_route_admits_exactly_the_roles_that_imply_a_required_role(
     client: httpx.AsyncClient, service: Service, role: Role, route: Route
 ) -> None:
     service.close()  # so that no answer goes on
@@ -97,7 +97,7 @@ async def test_a_route_answers_exactly_the_roles_that_give_what_it_needs(
     )  # for all namespaces
 
 
-def test_every_operation_has_been_given_to_somebody() -> None:
+def test_every_operation_is_assigned_to_roles() -> None:
     assert set(OPERATION_ROLES) == set(operations())
 
 

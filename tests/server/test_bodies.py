@@ -1,4 +1,4 @@
-"""Bodies that are meant to harm: nobody can be told two things by one, and none costs more than it may."""
+"""Hostile bodies: none can be read in two ways, and none costs more than its limit."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ async def test_a_body_that_says_it_is_squeezed_is_not_unpacked(client: httpx.Asy
 
 
 @pytest.mark.parametrize("value", [DIGITS.decode(), {"a": {"n": 1}, "b": {"n": 1}}], ids=["digits", "names"])
-async def test_what_only_looks_ambiguous_is_taken(client: httpx.AsyncClient, value: object) -> None:
+async def test_json_that_only_looks_ambiguous_is_accepted(client: httpx.AsyncClient, value: object) -> None:
     assert (await client.post("/v1/runs", json={"kind": "k", "input": value})).is_success
 
 
@@ -134,7 +134,7 @@ async def test_a_parameter_that_is_there_twice_is_refused(client: httpx.AsyncCli
     assert (await client.get(f"/v1/view/executions?{query}")).status_code == 400
 
 
-async def test_that_is_said_in_json_on_every_route(client: httpx.AsyncClient) -> None:
+async def test_a_repeated_query_parameter_is_refused_in_json(client: httpx.AsyncClient) -> None:
     path = f"/v1/flows/{ID.rpartition(':')[2]}/cancel?wait=1&wait=0"
     assert (await client.post(path, json={})).json() == {
         "error": "invalid query: send each parameter at most once"
@@ -181,11 +181,11 @@ async def test_a_path_that_climbs_finds_nothing(client: httpx.AsyncClient, path:
 
 
 @pytest.mark.parametrize("path", ["/v1/changes", "/v1/runs/x"])
-async def test_nobody_waits_longer_than_the_document_says(client: httpx.AsyncClient, path: str) -> None:
+async def test_a_wait_above_the_documented_maximum_is_refused(client: httpx.AsyncClient, path: str) -> None:
     assert (await client.get(f"{path}?wait_ms=30001")).status_code == 400
 
 
-async def test_nobody_waits_longer_for_work(client: httpx.AsyncClient) -> None:
+async def test_a_claims_wait_above_the_maximum_is_refused(client: httpx.AsyncClient) -> None:
     body = {"lanes": ["default"], "worker_id": "w", "worker_instance_id": "w-1", "lease_ttl_ms": 30_000}
     assert (await client.post("/v1/claims?wait_ms=30001", json=body)).status_code == 400
 

@@ -44,7 +44,7 @@ async def test_a_budget_is_created_once_and_read(client: httpx.AsyncClient) -> N
     assert status["created_at"].isdigit()
 
 
-async def test_usage_counts_up_to_the_hard_limit_and_starts_anew(client: httpx.AsyncClient) -> None:
+async def test_usage_counts_up_to_the_hard_limit_and_is_zero_after_a_reset(client: httpx.AsyncClient) -> None:
     budget_id = new_uuid4()
     await create(client, budget_id)
     assert await report(client, budget_id, 300, dedup_key="a") == "Ok"

@@ -135,7 +135,7 @@ async def test_a_claim_does_not_outlast_the_server(client: httpx.AsyncClient, se
     assert (await waiting).status_code == 503
 
 
-async def test_a_change_wakes_whoever_waits_for_one(client: httpx.AsyncClient) -> None:
+async def test_a_change_ends_a_long_poll_for_changes(client: httpx.AsyncClient) -> None:
     mark = (await client.get("/v1/changes")).json()["mark"]
     assert (await client.get("/v1/changes", params={"after": mark})).json()["mark"] == mark
     waiting = asyncio.create_task(client.get("/v1/changes", params={"after": mark, "wait_ms": 20_000}))

@@ -114,7 +114,7 @@ async def test_the_priority_of_waiting_work_changes(client: httpx.AsyncClient) -
     assert (await client.get(EXECUTION)).json()["priority"] == 500
 
 
-async def test_only_what_has_ended_is_replayed(client: httpx.AsyncClient, engine: Engine) -> None:
+async def test_only_an_ended_execution_is_replayed(client: httpx.AsyncClient, engine: Engine) -> None:
     await create(client)
     refused = await client.post(f"{EXECUTION}/replay")
     assert refused.status_code == 409

@@ -149,7 +149,7 @@ class TestTheCommand:
         capsys.readouterr()
         return lambda *words: (main(["export", "--url", url, *words]), *capsys.readouterr())
 
-    def test_it_writes_the_matching_runs_and_its_progress(self, export, monkeypatch):
+    def test_the_command_writes_the_matching_runs_and_its_progress(self, export, monkeypatch):
         monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
         code, out, err = export("--kind", "mail", "--format", "csv")
         assert (code, [row["input"] for row in csv.DictReader(io.StringIO(out))]) == (0, ['"é\x9b"'] * 2)
@@ -161,7 +161,7 @@ class TestTheCommand:
         assert export("--format", name)[1].replace("\n", "").isprintable()
 
     @pytest.mark.parametrize(("error", "exit_code"), [(errors.StoreUnreachable, 3), (KeyboardInterrupt, 130)])
-    def test_it_marks_a_file_that_is_incomplete(self, export, second_read, error, exit_code):
+    def test_the_command_marks_an_incomplete_file(self, export, second_read, error, exit_code):
         async def stop(*_):
             raise error
 

@@ -63,7 +63,7 @@ async def test_text_that_the_type_cannot_read_is_refused_at_once(ask, form):
     assert f"$.{next(iter(form))}" in told.text
 
 
-async def test_the_deciding_answer_learns_what_a_validator_says_and_may_be_corrected(ask):
+async def test_the_deciding_answer_gets_the_validators_message_and_may_be_corrected(ask):
     run, answer, _ = await ask(quorum=1)
     told = await answer("ada", amount="300")
     assert (told.status_code, "at most 100" in told.text) == (400, True)
@@ -77,7 +77,7 @@ async def test_a_refusal_counts_although_a_validator_refuses_its_fields(ask):
     assert (await run.result())[0] is False
 
 
-async def test_whoever_has_an_answer_put_aside_is_asked_again(ask, sim):
+async def test_a_person_whose_answer_was_put_aside_is_asked_again(ask, sim):
     run, answer, mails = await ask(quorum=2)
     assert (await answer("ada", amount="300")).status_code == 200
     assert (await answer("bob", amount="20")).status_code == 200

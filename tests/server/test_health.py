@@ -1,4 +1,4 @@
-"""What is open to everybody, and what a server says of itself."""
+"""The public routes, and the server's description of itself."""
 
 import asyncio
 import time
@@ -105,7 +105,7 @@ async def asked(service: Service, path: str) -> httpx.Response:
         return await client.get(path)
 
 
-async def test_a_server_says_what_it_is_and_who_asks(client: httpx.AsyncClient) -> None:
+async def test_a_server_describes_its_store_and_the_caller(client: httpx.AsyncClient) -> None:
     told = (await client.get("/v1/server")).json()
     assert (told["store"], told["durability"]) == ("memory", "D0")
     assert (told["name"], told["namespace"], told["roles"]) == ("anonymous", None, ["admin"])

@@ -1,4 +1,4 @@
-"""What a token of one namespace learns about another one: nothing, on any route, by any operation.
+"""A token of one namespace learns nothing about another one, on any route or by any operation.
 
 Everything that the namespace ``other`` has bears one uuid. Each question is asked three times: by a
 stranger with ids that nobody has, by the stranger with the ids of ``other``, and by its owner. The
@@ -125,7 +125,7 @@ BLIND = {
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("operation", sorted(set(operations()) - CREATES))
-async def test_an_operation_says_the_same_of_what_others_have_as_of_nothing(operation: str) -> None:
+async def test_an_operation_answers_for_another_namespaces_ids_as_for_unknown_ids(operation: str) -> None:
     told_more = False
     for full in (False, True):
         body = command_of(operation, full=full)
@@ -136,7 +136,7 @@ async def test_an_operation_says_the_same_of_what_others_have_as_of_nothing(oper
 
 
 @pytest.mark.parametrize("operation", sorted(CREATES))
-async def test_what_others_have_is_not_replaced(operation: str) -> None:
+async def test_records_of_another_namespace_are_not_replaced(operation: str) -> None:
     body = command_of(operation, full=False)
     async with two_namespaces() as (client, _):
         before = await seen_by_its_owner(client)
@@ -159,7 +159,7 @@ WITH_IDS = [route for route in ROUTES if re.search(r"_id}|{key}|/schedules/", ro
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("route", WITH_IDS, ids=lambda route: f"{route.method} {route.path}")
-async def test_a_route_says_the_same_of_what_others_have_as_of_nothing(route: Route) -> None:
+async def test_a_route_answers_for_another_namespaces_ids_as_for_unknown_ids(route: Route) -> None:
     answers = []
     for whose in (NOBODYS, OTHERS):
         async with two_namespaces() as (client, _):
@@ -187,7 +187,7 @@ BY_ID = ("/v1/executions?partition=7&", "/v1/view/suspended?", "/v1/view/flows?"
 
 
 @pytest.mark.parametrize("path", BY_ID)
-async def test_a_cursor_of_others_leads_where_one_of_nobody_does(path: str) -> None:
+async def test_a_cursor_of_another_namespace_leads_to_the_same_page_as_an_unknown_one(path: str) -> None:
     """Between the ids is nothing of the caller's, so all of them have to lead to the same page."""
     answers = []
     for whose in (f"21{OTHERS[2:]}", OTHERS, NOBODYS):

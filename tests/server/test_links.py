@@ -80,7 +80,7 @@ class TestTheLink:
 
 
 class TestThePage:
-    async def test_it_says_nothing_and_answers_nothing(
+    async def test_a_get_request_reveals_nothing_and_sends_no_signal(
         self, outsider: httpx.AsyncClient, engine: Engine, held: dict[str, str]
     ) -> None:
         page = await outsider.get("/w/")
@@ -90,7 +90,9 @@ class TestThePage:
             assert (await outsider.get(path)).status_code in (401, 405)
 
     @pytest.mark.parametrize("path", ["/w/", "/w/answer.js", "/w/answer.css"])
-    async def test_it_runs_nothing_but_its_own(self, outsider: httpx.AsyncClient, path: str) -> None:
+    async def test_the_page_has_a_strict_content_security_policy(
+        self, outsider: httpx.AsyncClient, path: str
+    ) -> None:
         headers = (await outsider.get(path)).headers
         policy = headers["content-security-policy"]
         assert "default-src 'none'" in policy
@@ -108,7 +110,7 @@ class TestThePage:
 
 
 class TestAnswering:
-    async def test_the_answer_resumes_and_says_who_it_was(
+    async def test_the_answer_resumes_the_execution_and_records_its_sender(
         self, outsider: httpx.AsyncClient, client: httpx.AsyncClient, engine: Engine, held: dict[str, str]
     ) -> None:
         asked = await outsider.post("/w/question", json=held)
@@ -121,7 +123,7 @@ class TestAnswering:
         [signal] = await signals(engine)
         assert (signal.signal_name, signal.source_identity) == ("review", "Ana")
 
-    async def test_it_is_taken_once(
+    async def test_only_one_of_concurrent_answers_is_accepted(
         self, outsider: httpx.AsyncClient, engine: Engine, held: dict[str, str]
     ) -> None:
         answers = [
@@ -151,7 +153,7 @@ class TestAnswering:
             assert answer.status_code in (400, 404), wrong
         assert not await signals(engine)
 
-    async def test_without_the_token_nobody_learns_what_there_is(
+    async def test_all_invalid_links_get_the_same_response(
         self, outsider: httpx.AsyncClient, held: dict[str, str]
     ) -> None:
         """No such execution, no such waitpoint, a wrong token: the answers are all the same."""
@@ -174,7 +176,7 @@ class TestAnswering:
                 (404, b'{"error":"this link is not valid any more"}')
             }
 
-    async def test_whoever_answers_says_who_it_is(
+    async def test_an_answer_without_a_senders_name_is_refused(
         self, outsider: httpx.AsyncClient, engine: Engine, held: dict[str, str]
     ) -> None:
         answer = await outsider.post("/w/answer", json={**held, "name": "review", "who": " "})
@@ -253,7 +255,7 @@ async def test_a_handler_makes_a_link_and_the_answer_has_to_fit() -> None:
         await asyncio.gather(working, return_exceptions=True)
 
 
-async def test_a_run_gives_the_link_of_what_it_waits_for() -> None:
+async def test_a_run_gives_the_link_of_its_waitpoint() -> None:
     ff = FlowFabric("memory://", store=MemoryStore())
 
     @ff.handler

@@ -1,4 +1,4 @@
-"""Following what happens: nothing is left out, nothing is held for whoever does not take it."""
+"""Server-sent events: none is left out, and none is buffered for a client that does not read."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ async def finish(engine: Engine, work: ClaimedWork) -> None:
 
 
 class TestAnExecution:
-    async def test_its_life_is_told_from_its_beginning_to_its_end(
+    async def test_an_execution_is_streamed_from_its_creation_to_its_end(
         self, client: httpx.AsyncClient, engine: Engine, service: Service
     ) -> None:
         await create(client)
@@ -64,7 +64,7 @@ class TestAnExecution:
             assert follower.headers["content-type"].startswith("text/event-stream")
             assert follower.headers["cache-control"] == "no-store"
 
-    async def test_whoever_comes_back_gets_the_rest_once(
+    async def test_a_reconnecting_client_gets_the_remaining_events_once(
         self, client: httpx.AsyncClient, engine: Engine, service: Service
     ) -> None:
         await create(client)
@@ -115,7 +115,7 @@ class TestAnExecution:
 
 
 class TestAnAttempt:
-    async def test_its_frames_are_told_until_it_is_closed(
+    async def test_an_attempts_frames_are_streamed_until_it_is_closed(
         self, client: httpx.AsyncClient, engine: Engine, service: Service
     ) -> None:
         await create(client)
@@ -157,7 +157,7 @@ class TestAnAttempt:
 
 
 class TestTheLog:
-    async def test_it_is_told_from_now_on(
+    async def test_the_feed_begins_with_the_next_event(
         self, client: httpx.AsyncClient, engine: Engine, service: Service
     ) -> None:
         await create(client)
@@ -238,7 +238,7 @@ class TestTheLog:
 
 
 class TestAFlow:
-    async def test_it_is_told_with_its_members_until_it_has_ended(
+    async def test_a_flow_is_streamed_with_its_members_until_it_has_ended(
         self, client: httpx.AsyncClient, engine: Engine, service: Service
     ) -> None:
         await open_flow(client)
@@ -288,7 +288,9 @@ class TestTheConnection:
             await third.next()
             assert third.status == 200
 
-    async def test_it_ends_when_the_server_does(self, client: httpx.AsyncClient, service: Service) -> None:
+    async def test_a_stream_ends_when_the_server_stops(
+        self, client: httpx.AsyncClient, service: Service
+    ) -> None:
         async with Follower(service, FEED) as follower:
             await follower.next()
             service.close()

@@ -1,4 +1,4 @@
-"""Waitpoint tokens that a handler has put into what is shown: whoever may only look learns none."""
+"""Waitpoint tokens that a handler has put into its data are masked for the read role."""
 
 from __future__ import annotations
 
@@ -78,13 +78,13 @@ async def told(ff: FlowFabric, role: Role, path: str, body: Any = None) -> str:
 
 
 @pytest.mark.parametrize("path", PATHS)
-async def test_whoever_may_only_look_learns_no_token(shown, path):
+async def test_the_read_role_sees_no_token(shown, path):
     ff, execution_id, secrets = shown
     seen = await told(ff, Role.READ, path.format(id=execution_id))
     assert [name for name, secret in secrets.items() if secret in seen] == []
 
 
-async def test_nor_does_a_command_tell_it_alone_or_among_others(shown):
+async def test_commands_reveal_no_token_to_the_read_role_alone_or_in_a_batch(shown):
     ff, execution_id, secrets = shown
     command = {"execution_id": execution_id}
     among = {"commands": [{"operation": "read_journal", "command": command}]}
@@ -94,12 +94,12 @@ async def test_nor_does_a_command_tell_it_alone_or_among_others(shown):
         assert secrets["mac"] not in seen
 
 
-async def test_what_only_looks_like_a_token_stays(shown):
+async def test_text_that_only_looks_like_a_token_is_not_masked(shown):
     ff, execution_id, _ = shown
     assert DIGEST in await told(ff, Role.READ, f"/v1/view/executions/{execution_id}/journal")
 
 
-async def test_whoever_may_answer_or_was_handed_the_token_sees_it(shown):
+async def test_an_operator_sees_the_token_and_a_submitter_only_in_the_result(shown):
     ff, execution_id, secrets = shown
     journal, result = f"/v1/view/executions/{execution_id}/journal", f"/v1/executions/{execution_id}/result"
     assert secrets["mac"] in await told(ff, Role.OPERATOR, journal)

@@ -70,7 +70,7 @@ def test_every_error_arrives_as_itself(code: str) -> None:
         assert (arrived.message, arrived.details) == ("What happened.", {"field": "a", "rule": "b"})
 
 
-def test_whoever_asks_a_server_whose_store_was_replaced_waits_for_its_successor() -> None:
+def test_a_replaced_store_reaches_the_client_as_unreachable() -> None:
     problem = problem_of(errors.StoreReplaced())
     assert type(error_of(problem.status, problem.body)) is errors.StoreUnreachable
 
@@ -80,14 +80,14 @@ def test_a_client_that_knows_fewer_faults_of_stores_learns_that_asking_again_may
         assert problem_of(error).body["code"] == "store_unreachable"
 
 
-def test_what_a_store_says_stays_in_the_log() -> None:
+def test_a_stores_error_message_is_not_sent_to_the_client() -> None:
     problem = problem_of(errors.StoreUnreachable("password authentication failed for secret@host", dsn="x"))
     assert b"secret" not in problem.encode()
     assert problem.body["details"] == {}
 
 
 @pytest.mark.parametrize("code", ["rate_limit_exceeded", "unavailable"])
-def test_whoever_should_wait_is_told_how_long(code: str) -> None:
+def test_an_error_that_asks_for_patience_has_a_retry_after_header(code: str) -> None:
     kind = errors.error_for_code(code)
     assert kind is not None
     assert problem_of(kind()).headers["Retry-After"].isdigit()
@@ -104,7 +104,5 @@ def test_whoever_should_wait_is_told_how_long(code: str) -> None:
         (504, errors.StoreTimeout),
     ],
 )
-def test_an_answer_from_something_in_between_is_an_error_too(
-    status: int, kind: type[errors.FlowFabricError]
-) -> None:
+def test_a_proxys_error_page_becomes_an_error(status: int, kind: type[errors.FlowFabricError]) -> None:
     assert type(error_of(status, "<html>")) is kind

@@ -96,7 +96,7 @@ async def waiting(client: httpx.AsyncClient, count: int) -> None:
 
 
 @pytest.mark.scenario("BOOT-006")
-async def test_a_server_that_is_told_to_stop_lets_everybody_go_and_ends_well(site: Site) -> None:
+async def test_a_server_that_gets_sigterm_releases_waiting_clients_and_exits_cleanly(site: Site) -> None:
     process, address = await site.serve(FF_METRICS="on")
     async with httpx.AsyncClient(base_url=f"http://{address}", timeout=30) as client:
         await client.post("/v1/executions", json=CREATION)

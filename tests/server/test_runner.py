@@ -62,7 +62,7 @@ async def test_a_request_that_can_be_read_in_two_ways_is_refused(request_: bytes
         assert b" 400" in await first_line(port, request_)
 
 
-async def test_a_server_that_ends_lets_go_of_those_who_wait() -> None:
+async def test_a_stopping_server_releases_waiting_clients() -> None:
     async with (
         serving() as (server, port),
         httpx.AsyncClient(base_url=f"http://127.0.0.1:{port}", timeout=20) as client,
@@ -96,7 +96,7 @@ async def test_a_client_that_has_gone_is_given_no_work() -> None:
             assert (await client.get(f"{EXECUTION}/state")).json() == "waiting"
 
 
-async def test_a_client_that_stops_has_the_answers_to_what_it_sent() -> None:
+async def test_a_stopping_client_gets_the_answers_to_its_sent_commands() -> None:
     async with serving() as (_, port):
         engine = HttpEngine(f"http://127.0.0.1:{port}")
         await engine.start()

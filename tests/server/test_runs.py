@@ -99,7 +99,7 @@ async def test_the_same_key_gives_the_same_run(client: httpx.AsyncClient) -> Non
     ],
     ids=str,
 )
-async def test_what_makes_no_sense_is_refused_and_nothing_is_submitted(
+async def test_an_invalid_submission_is_refused_and_nothing_is_stored(
     client: httpx.AsyncClient, wrong: dict[str, Any]
 ) -> None:
     answer = await submit(client, **wrong)
@@ -123,7 +123,7 @@ async def test_too_many_are_refused(client: httpx.AsyncClient) -> None:
     assert answer.status_code == 400
 
 
-async def test_a_server_that_ends_answers_with_what_was_submitted(
+async def test_a_stopping_server_answers_a_waiting_submission_with_its_run(
     client: httpx.AsyncClient, service: Service
 ) -> None:
     waiting = asyncio.create_task(client.post("/v1/runs?wait_ms=30000", json={"kind": "greet"}))

@@ -97,7 +97,7 @@ async def test_the_typed_document_keeps_the_rules_of_openapi(document):
     assert references == document["components"]["schemas"].keys()
 
 
-def test_it_describes_the_routes_of_runs_and_no_others():
+def test_the_document_describes_the_routes_of_runs_and_no_others():
     document = runs_document([])
     operations = {
         (method.upper(), path): one for path, at in document["paths"].items() for method, one in at.items()
@@ -112,7 +112,7 @@ def test_it_describes_the_routes_of_runs_and_no_others():
     assert fits(document, "Submission", {"kind": "any", "input": [1]})
 
 
-async def test_it_accepts_the_submissions_and_the_runs_of_the_server(document, api, sim):
+async def test_the_document_accepts_the_submissions_and_the_runs_of_the_server(document, api, sim):
     for submission in (
         {"kind": "order", "input": {"name": "a", "parts": [{"name": "b", "default": 2}]}},
         {"kind": "a/b", "input": {"code": 1}},

@@ -107,7 +107,7 @@ async def test_only_the_named_origins_are_allowed() -> None:
 
 
 @pytest.mark.scenario("HTTP-009")
-async def test_a_page_may_send_and_read_what_clients_need() -> None:
+async def test_cors_allows_the_request_and_response_headers_that_clients_need() -> None:
     sent = "flowfabric-namespace, traceparent, idempotency-key, last-event-id, x-request-id"
     options = ServerOptions(cors_origins=("https://app.example",), tokens=(), insecure=True)
     async with Engine(MemoryStore()) as engine:

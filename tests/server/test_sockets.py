@@ -1,4 +1,4 @@
-"""What arrives on a socket that no client of ours would send: nothing of it is read in two ways."""
+"""Malformed and slow requests on a socket: none is read in two ways."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ DOUBTFUL = {
 
 
 @pytest.mark.parametrize("name", DOUBTFUL)
-async def test_what_can_be_read_in_two_ways_is_refused_and_nothing_behind_it_is_read(name: str) -> None:
+async def test_an_ambiguous_request_is_refused_and_nothing_behind_it_is_read(name: str) -> None:
     async with serving(FF_API_TOKEN="t", FF_HEAD_TIMEOUT_MS="500", FF_BODY_TIMEOUT_MS="500") as (_, port):
         told = statuses(await exchange(port, DOUBTFUL[name], ends=True))
         assert len(told) <= 1
@@ -133,7 +133,7 @@ async def test_two_tokens_are_none(tmp_path) -> None:
             assert statuses(await exchange(port, request)) == [status]
 
 
-async def test_what_a_proxy_may_say_is_not_believed() -> None:
+async def test_forwarding_headers_are_not_trusted() -> None:
     heads = b"X-Forwarded-For: 10.0.0.1\r\nX-Forwarded-Proto: https\r\nX-HTTP-Method-Override: POST\r\n"
     request = b"GET /v1/flows HTTP/1.1\r\nHost: evil.localhost\r\nConnection: close\r\n" + heads + b"\r\n"
     async with serving() as (_, port):
@@ -152,7 +152,7 @@ async def test_a_client_that_stops_in_the_middle_is_let_go(sent: bytes) -> None:
                 await asyncio.sleep(0.005)
 
 
-async def test_those_who_send_slowly_are_let_go_and_others_are_served_meanwhile() -> None:
+async def test_slow_senders_are_disconnected_while_other_clients_are_served() -> None:
     before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
     async with (
         serving(FF_HEAD_TIMEOUT_MS="2000", FF_BODY_TIMEOUT_MS="2000") as (server, port),
@@ -170,7 +170,7 @@ async def test_those_who_send_slowly_are_let_go_and_others_are_served_meanwhile(
     assert grown_kib < 64 * 1024
 
 
-async def test_those_who_are_too_many_are_told_so_and_places_become_free() -> None:
+async def test_connections_above_the_limit_get_503_until_others_close() -> None:
     async with serving(FF_MAX_CONNECTIONS="4") as (server, port):
         idle = [await asyncio.open_connection("127.0.0.1", port) for _ in range(4)]
         assert statuses(await exchange(port, LAST)) == [503]
@@ -182,7 +182,7 @@ async def test_those_who_are_too_many_are_told_so_and_places_become_free() -> No
         assert statuses(await exchange(port, LAST)) == [200]
 
 
-async def test_those_who_wait_leave_connections_to_those_who_work() -> None:
+async def test_long_polls_leave_connections_free_for_commands() -> None:
     async with (
         serving(FF_MAX_CONNECTIONS="8") as (server, port),
         httpx.AsyncClient(base_url=f"http://127.0.0.1:{port}", timeout=PATIENCE_S) as client,
@@ -232,7 +232,9 @@ async def drip(port: int, head: bytes) -> bytes:
         (b"POST /nothing HTTP/1.1\r\nHost: localhost\r\nContent-Length: 60000\r\n\r\n", 404),
     ],
 )
-async def test_whoever_goes_on_sending_what_was_refused_is_let_go(head: bytes, status: int) -> None:
+async def test_a_client_that_keeps_sending_a_refused_request_is_disconnected(
+    head: bytes, status: int
+) -> None:
     async with serving(FF_HEAD_TIMEOUT_MS="300", FF_BODY_TIMEOUT_MS="300") as (_, port):
         assert statuses(await drip(port, head)) == [status]
 

@@ -120,7 +120,7 @@ async def test_nothing_is_read_of_a_request_beyond_the_bound(client: httpx.Async
         gate.opened.set()
 
 
-async def test_the_namespace_that_a_request_names_is_not_what_counts(
+async def test_the_tokens_namespace_counts_and_not_the_one_in_the_header(
     client: httpx.AsyncClient, gate: Gate
 ) -> None:
     named = {**by(FREE), "Flowfabric-Namespace": "noisy"}
@@ -133,7 +133,7 @@ async def test_the_namespace_that_a_request_names_is_not_what_counts(
         gate.opened.set()
 
 
-async def test_what_is_open_to_everybody_answers_whoever_is_at_their_bound(
+async def test_a_public_route_answers_a_tenant_that_is_at_its_limit(
     client: httpx.AsyncClient, gate: Gate
 ) -> None:
     async with asyncio.TaskGroup() as group:
@@ -145,7 +145,7 @@ async def test_what_is_open_to_everybody_answers_whoever_is_at_their_bound(
 
 
 @pytest.mark.parametrize(("method", "path", "body"), WAITING, ids=[path for _, path, _ in WAITING])
-async def test_those_who_wait_are_counted_apart(
+async def test_long_polls_are_counted_separately(
     client: httpx.AsyncClient, service: Service, method: str, path: str, body: Any
 ) -> None:
     mark = (await client.get("/v1/changes", headers=by(NOISY))).json()["mark"]

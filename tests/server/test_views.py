@@ -180,7 +180,7 @@ async def test_the_summary_of_a_stream_is_404_until_there_is_one(
     assert answer.status_code == 404
 
 
-async def test_msgpack_is_answered_to_whoever_asks_for_it(client: httpx.AsyncClient) -> None:
+async def test_msgpack_is_returned_if_the_client_accepts_it(client: httpx.AsyncClient) -> None:
     await create(client)
     answer = await client.get(f"{VIEW}/input", headers={"Accept": "application/msgpack"})
     assert msgspec.msgpack.decode(answer.content)["input_payload"] == bytes([0, 123, 255])
@@ -203,7 +203,7 @@ async def test_msgpack_is_answered_to_whoever_asks_for_it(client: httpx.AsyncCli
         ("/v1/view/events?families=odd", 400),
     ],
 )
-async def test_what_is_not_there_or_makes_no_sense_is_refused(
+async def test_a_missing_record_or_an_invalid_query_is_refused(
     client: httpx.AsyncClient, path: str, status: int
 ) -> None:
     answer = await client.get(path)

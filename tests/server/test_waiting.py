@@ -36,7 +36,7 @@ async def test_pending_waitpoints_show_a_fingerprint_and_no_token(
     assert not {"deprecation", "sunset"} & set(answer.headers)
 
 
-async def test_what_waits_for_nothing_has_no_waitpoints(client: httpx.AsyncClient) -> None:
+async def test_an_execution_that_is_not_suspended_has_no_waitpoints(client: httpx.AsyncClient) -> None:
     await create(client)
     assert (await client.get(f"{EXECUTION}/pending-waitpoints")).json() == []
 

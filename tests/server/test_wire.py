@@ -144,7 +144,7 @@ class TestCreate:
         said(answer, 201, {"Created": {"execution_id": ID, "public_state": "waiting"}})
 
     @pytest.mark.parametrize("left_out", ["partition_id", "now", "tags"])
-    async def test_what_may_be_left_out(self, client: httpx.AsyncClient, left_out: str) -> None:
+    async def test_optional_fields_may_be_omitted(self, client: httpx.AsyncClient, left_out: str) -> None:
         body = {name: value for name, value in CREATION.items() if name != left_out}
         assert (await client.post("/v1/executions", json=body)).status_code == 201
 
@@ -164,7 +164,7 @@ class TestCreate:
             "creator_identity",
         ],
     )
-    async def test_what_may_not(self, client: httpx.AsyncClient, missing: str) -> None:
+    async def test_required_fields_may_not_be_omitted(self, client: httpx.AsyncClient, missing: str) -> None:
         body = {name: value for name, value in CREATION.items() if name != missing}
         answer = await client.post("/v1/executions", json=body)
         refused(answer, 422, "invalid JSON: Unprocessable Entity")
@@ -262,7 +262,7 @@ class TestRead:
         await create(client, priority=2**31 - 1)
         assert (await client.get(EXECUTION)).json()["priority"] == 9_000
 
-    async def test_what_is_not_there(self, client: httpx.AsyncClient) -> None:
+    async def test_a_missing_execution_is_not_found(self, client: httpx.AsyncClient) -> None:
         refused(await client.get(EXECUTION), 404, f"execution not found: {ID}")
         refused(await client.get(f"{EXECUTION}/state"), 404, f"execution not found: {ID}")
         refused(await client.get(f"{EXECUTION}/result"), 404, f"execution result not found: {ID}")
@@ -322,7 +322,9 @@ class TestAct:
         )
         refused(foreign, 400, "path execution_id does not match body execution_id")
 
-    async def test_cancelling_what_has_completed(self, client: httpx.AsyncClient, engine: Engine) -> None:
+    async def test_cancelling_a_completed_execution_is_a_conflict(
+        self, client: httpx.AsyncClient, engine: Engine
+    ) -> None:
         await create(client)
         await complete(engine, None)
         answer = await client.post(f"{EXECUTION}/cancel", json={"execution_id": ID, "reason": "x", "now": 1})
@@ -530,7 +532,7 @@ class TestFlows:
         again = await client.post(f"/v1/flows/{FLOW}/cancel?wait=1", json=other)
         said(again, 200, {"Cancelled": {**policy, "member_execution_ids": [member]}})
 
-    async def test_what_is_not_there(self, client: httpx.AsyncClient) -> None:
+    async def test_a_missing_flow_is_not_found(self, client: httpx.AsyncClient) -> None:
         body = {"flow_id": FLOW, "reason": "x", "cancellation_policy": "cancel_all", "now": 1}
         refused(await client.post(f"/v1/flows/{FLOW}/cancel", json=body), 404, "not found: flow")
         member, _ = await add_member(client)

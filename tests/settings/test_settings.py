@@ -1,4 +1,4 @@
-"""One order of precedence, errors that say where a value came from, and nothing that goes unnoticed."""
+"""Settings: one order of precedence, errors that name a value's source, and no ignored variable."""
 
 from pathlib import Path
 
@@ -99,7 +99,7 @@ def test_a_key_that_is_no_setting_is_refused_with_the_one_that_is_meant(file: Pa
         ("FF_SHUTDOWN_TIMEOUT_MS", "-1", "whole number"),
     ],
 )
-def test_a_wrong_value_is_refused_with_its_variable_and_what_to_write(
+def test_a_wrong_value_is_refused_with_its_variable_and_advice(
     variable: str, value: str, advice: str
 ) -> None:
     with pytest.raises(InvalidInput, match=advice) as refused:
@@ -129,13 +129,13 @@ def test_a_wrong_value_of_the_file_names_the_file(file: Path) -> None:
         read_settings({}, {}, file)
 
 
-def test_what_a_file_says_is_found_in_the_environment_unless_that_speaks() -> None:
+def test_a_files_settings_fill_the_variables_that_the_environment_lacks() -> None:
     environment = {"FF_URL": "memory://"}
     fill_environment({"url": "sqlite:///other.db", "namespace": "tenant"}, environment)
     assert environment == {"FF_URL": "memory://", "FF_NAMESPACE": "tenant"}
 
 
-def test_a_variable_that_nobody_reads_is_told() -> None:
+def test_an_unread_variable_is_reported() -> None:
     told = unread_variables({"FF_LISTEN_ADR": "x", "FF_LANES": "a", "FF_URL": "u", "PATH": "/", "FF_X": "1"})
     assert set(told) == {"FF_LISTEN_ADR", "FF_LANES", "FF_X"}
     assert "FF_LISTEN_ADDR" in told["FF_LISTEN_ADR"]

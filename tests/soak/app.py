@@ -1,4 +1,4 @@
-"""The application, and the handlers and steps that write what they do to the ledger.
+"""The application, and the handlers and steps that write their actions to the ledger.
 
 | event | written |
 | --- | --- |

@@ -1,4 +1,4 @@
-"""The disturbances. Each returns whether it hit something; only those that did count towards a valid run.
+"""The disturbances. Each returns whether it found a target; only then does it count towards a valid run.
 
 They begin a few seconds apart in shuffled rounds, so a slow one overlaps with the next.
 """

@@ -1,4 +1,4 @@
-"""The judge finds each violation in a small ledger, and accepts what the manual allows."""
+"""The judge finds each violation in a small ledger, and accepts behaviour that the manual allows."""
 
 from types import SimpleNamespace
 
@@ -109,7 +109,7 @@ PLANTED = {
 
 
 @pytest.mark.parametrize("name", ALLOWED)
-def test_what_the_manual_allows_is_no_violation(name):
+def test_behaviour_that_the_manual_allows_is_no_violation(name):
     assert kinds_in(ALLOWED[name]) == set()
 
 

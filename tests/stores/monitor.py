@@ -1,4 +1,4 @@
-"""What functions do on a server, as the server itself tells it."""
+"""The commands that functions run on a server, as its MONITOR reports them."""
 
 import re
 import socket

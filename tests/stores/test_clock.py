@@ -40,7 +40,7 @@ def test_the_offset_counts_before_the_mark() -> None:
     assert clock_at(NOW).read(NOW, 5) == NOW + 5
 
 
-def test_what_a_server_told_is_carried_on_for_a_moment(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_servers_time_is_extrapolated_for_a_moment(monkeypatch: pytest.MonkeyPatch) -> None:
     monotonic_s = 5.0
     monkeypatch.setattr("time.monotonic", lambda: monotonic_s)
     clock, told = StoreClock(), ServerTime()
@@ -53,7 +53,7 @@ def test_what_a_server_told_is_carried_on_for_a_moment(monkeypatch: pytest.Monke
     assert told.now(clock) is None
 
 
-def test_what_a_server_told_is_never_before_the_mark_and_can_be_forgotten() -> None:
+def test_a_servers_time_is_never_before_the_mark_and_can_be_forgotten() -> None:
     clock, told = StoreClock(), ServerTime()
     told.update(NOW + 5_000, 0, NOW)
     assert told.now(clock) == NOW + 5_000

@@ -43,7 +43,7 @@ def test_every_key_lies_within_the_bounds_of_its_prefixes(key: str, length: int)
 
 
 @given(NAMES, NAMES)
-def test_prefix_bounds_hold_exactly_what_begins_with_the_prefix(prefix: str, text: str) -> None:
+def test_prefix_bounds_hold_exactly_the_keys_with_the_prefix(prefix: str, text: str) -> None:
     low, high = prefix_bounds(prefix)
     within = low <= text and (high is None or text < high)
     assert within == text.startswith(prefix)

@@ -158,7 +158,9 @@ async def test_a_full_server_is_converted(spare, tmp_path, monkeypatch):
 
 
 @pytest.mark.server
-async def test_a_user_who_may_not_read_the_old_state_does_not_destroy_it(spare, tmp_path, monkeypatch):
+async def test_a_user_without_permission_to_read_the_old_state_does_not_destroy_it(
+    spare, tmp_path, monkeypatch
+):
     monkeypatch.setattr(valkey, "server", lambda: spare)
     store = await old_valkey(tmp_path)
     spare.ask("ACL", "SETUSER", "default", "-hgetall")

@@ -1,4 +1,4 @@
-"""What every store promises, in the small."""
+"""The store protocol, one call at a time, on every store."""
 
 from itertools import pairwise
 from typing import Any
@@ -63,7 +63,7 @@ class TestRecords:
             await store.commit(commit(changes=[Change(key, await version_of(store, key), None)]))
             assert await version_of(store, key) == 0
 
-    async def test_what_was_loaded_can_be_changed_without_changing_the_store(self, store: Any) -> None:
+    async def test_mutating_a_loaded_record_does_not_change_the_store(self, store: Any) -> None:
         await store.commit(creation(counter()))
         (await record_of(store, counter().key)).frame_count = 9
         assert (await record_of(store, counter().key)).frame_count == 0

@@ -59,7 +59,7 @@ async def test_the_first_rows_bring_their_executions_and_small_inputs(bed):
 
 
 @pytest.mark.parametrize("bed", ["sqlite", "postgres", "valkey"], indirect=True)
-async def test_a_commit_takes_along_what_a_take_would_give(bed):
+async def test_a_take_inside_a_commit_gives_the_result_of_a_separate_take(bed):
     taking = commit(events=[event()], takes=[Take(bed.scope, None, 3, 2, "a", reserves=True)])
     await bed.store.commit(taking)
     assert await take(bed, "b", reserves=False) == ([3, 4], 1)

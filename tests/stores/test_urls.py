@@ -41,13 +41,13 @@ def test_memory_names_a_store_in_this_process():
         ("sqlite:///work.db?mode=ro", "unknown option 'mode'; known: durability, synchronous"),
     ],
 )
-def test_a_url_that_names_no_store_is_refused_with_what_to_write(url, rule):
+def test_a_url_that_names_no_store_is_refused_with_advice(url, rule):
     with pytest.raises(InvalidInput) as caught:
         store_for(url)
     assert (caught.value.field, caught.value.rule) == ("url", rule)
 
 
-def test_what_a_url_keeps_secret_is_not_repeated():
+def test_the_password_of_a_url_is_not_repeated_in_the_error():
     with pytest.raises(InvalidInput) as caught:
         store_for("mysql://ann:hunter2@host/db?password=hunter2")
     assert "hunter2" not in str(caught.value) + repr(caught.value.details)

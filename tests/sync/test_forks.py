@@ -1,4 +1,4 @@
-"""A process that was forked from one that has FlowFabric started: it works there too, or says why not."""
+"""In a process forked from one with a started app, the app works or raises with the reason."""
 
 import subprocess
 import sys
@@ -34,7 +34,9 @@ def after_fork(url: str) -> list[str]:
     ],
     ids=["postgres", "valkey"],
 )
-def test_a_forked_process_opens_a_server_s_store_anew(url_at: Callable[[Path], str], tmp_path: Path) -> None:
+def test_a_forked_process_reopens_the_store_of_a_server(
+    url_at: Callable[[Path], str], tmp_path: Path
+) -> None:
     assert after_fork(url_at(tmp_path)) == ALL_IS_WELL
 
 

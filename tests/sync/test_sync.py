@@ -69,7 +69,7 @@ def worker(ff: FlowFabric) -> Iterator[None]:
 
 @pytest.mark.usefixtures("worker")
 class TestRuns:
-    def test_what_is_submitted_is_waited_for(self, ff: FlowFabric) -> None:
+    def test_a_submitted_run_is_waited_for(self, ff: FlowFabric) -> None:
         run = ff.submit("greet", "ana", idempotency_key="k")
         assert run.result(PATIENCE_S) == "hello ana"
         assert (run.state(), run.view().progress_pct) == ("completed", 50)
@@ -131,7 +131,7 @@ def test_waiting_has_an_end(ff: FlowFabric) -> None:
         ff.submit("greet", "ana").result(0.01)
 
 
-def test_an_operator_says_what_may_be_done(ff: FlowFabric) -> None:
+def test_budgets_quotas_and_lanes_are_managed(ff: FlowFabric) -> None:
     budget = ff.create_budget("team", hard={"tokens": 10})
     budget.report({"tokens": 4})
     assert budget.status().usage == {"tokens": 4}
@@ -149,7 +149,7 @@ def test_an_operator_says_what_may_be_done(ff: FlowFabric) -> None:
 
 
 class TestTheLoop:
-    def test_before_it_is_started_an_app_says_what_to_do(self) -> None:
+    def test_using_an_app_before_its_start_raises(self) -> None:
         app = FlowFabric(store=MemoryStore())
         for use in (lambda: app.engine, lambda: app.submit("greet"), lambda: app.budget("b")):
             with pytest.raises(RuntimeError, match="not started"):
@@ -193,7 +193,7 @@ class TestTheLoop:
             running.result(PATIENCE_S)
         assert ["flowfabric.FlowFabric" in refusal for refusal in refusals] == [True]
 
-    def test_whoever_waits_when_the_app_stops_is_told(self) -> None:
+    def test_a_waiting_call_raises_when_the_app_stops(self) -> None:
         app = FlowFabric(store=MemoryStore())
         app.start()
         run = app.submit("greet")

@@ -76,7 +76,7 @@ async def test_a_withdrawn_question_is_asked_again_by_the_next_attempt(ff, sim):
 
 
 @pytest.mark.parametrize("step", ["connect", "approval"])
-async def test_a_fork_from_before_a_decision_notifies_anew(ff, sim, step):
+async def test_a_fork_from_before_a_decision_notifies_again(ff, sim, step):
     asked = []
 
     @ff.handler

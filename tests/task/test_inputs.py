@@ -1,4 +1,4 @@
-"""What a handler is handed down by those it depends on."""
+"""The results that a handler receives from its upstream members."""
 
 import uuid
 

@@ -1,4 +1,4 @@
-"""What a submission does when a run with its lock and kind is open."""
+"""Overlap policies: a submission while a run with its lock and kind is open."""
 
 import asyncio
 import math
@@ -55,7 +55,7 @@ async def results(runs):
 
 
 @everywhere
-async def test_skip_returns_the_open_run_of_its_lock_and_kind_whatever_the_input(ff, simulating):
+async def test_skip_returns_the_open_run_of_its_lock_and_kind_for_any_input(ff, simulating):
     single = ff.handler(lock="a", overlap="skip")(slow)
     other_kind = ff.handler(lock="a", overlap="skip")(echo)
     async with simulating(ff) as sim:

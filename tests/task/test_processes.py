@@ -142,7 +142,7 @@ def test_processes_end_with_a_worker_that_is_killed():
         assert worker.communicate(timeout=60)[0] == b""  # the pipe ends with the last process that has it
 
 
-async def test_what_cannot_be_sent_fails_before_it_runs_and_is_not_retried(ff, sim):
+async def test_an_unpicklable_call_fails_before_it_runs_and_is_not_retried(ff, sim):
     @ff.handler(retries=3)
     async def work(task: Task):
         await task.with_options(process=True, retries=3).step("local", lambda: 1)

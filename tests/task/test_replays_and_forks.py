@@ -1,4 +1,4 @@
-"""What a replay or a fork keeps of a submission."""
+"""The submission options that a replay or a fork keeps."""
 
 from datetime import timedelta
 

@@ -1,4 +1,4 @@
-"""A handler that is a plain function can do what one with ``async def`` can."""
+"""A handler that is a plain function has the same features as one with ``async def``."""
 
 from typing import Any
 
@@ -14,7 +14,7 @@ def fresh(key: str) -> FreshWaitpoint:
     return FreshWaitpoint(waitpoint_id=new_waitpoint_id(), waitpoint_key=key)
 
 
-async def test_it_sleeps_and_reads_the_store_s_clock(ff, sim) -> None:
+async def test_a_plain_handler_sleeps_and_reads_the_stores_clock(ff, sim) -> None:
     def plain(task: SyncTask) -> int:
         before = task.step("before", task.now)
         task.sleep(0.001)
@@ -26,7 +26,7 @@ async def test_it_sleeps_and_reads_the_store_s_clock(ff, sim) -> None:
     assert int(view.result) >= 1
 
 
-async def test_a_blocking_call_in_the_worker_s_event_loop_stops_nobody_else(
+async def test_a_blocking_call_in_the_workers_event_loop_is_refused(
     ff,
     sim,
 ) -> None:
@@ -40,7 +40,7 @@ async def test_a_blocking_call_in_the_worker_s_event_loop_stops_nobody_else(
     assert "would stop the worker here" in (view.failure_reason or "")
 
 
-async def test_it_publishes_a_waitpoint_suspends_and_sees_what_resumed_it(ff, sim) -> None:
+async def test_a_plain_handler_publishes_a_waitpoint_suspends_and_sees_the_resuming_signal(ff, sim) -> None:
     def plain(task: SyncTask) -> list[Any]:
         published = task.create_waitpoint("early")
         signals = task.suspend(Single(waitpoint_key="late"), (fresh("late"),))

@@ -45,7 +45,7 @@ async def test_signals_that_no_wait_has_taken_are_reported_at_the_end(ff, sim, c
     assert warnings(caplog) == (logged if end == "completed" else [])
 
 
-async def test_an_answer_to_a_waitpoint_that_nobody_waits_at_is_reported(ff, sim):
+async def test_an_answer_to_a_waitpoint_that_is_never_awaited_is_reported(ff, sim):
     @ff.handler
     async def handler(task: Task) -> None:
         await task.create_waitpoint("paid")
@@ -59,7 +59,7 @@ async def test_an_answer_to_a_waitpoint_that_nobody_waits_at_is_reported(ff, sim
 
 
 @pytest.mark.parametrize("how", ["alone", "in branches", "approved", "approval timed out"])
-async def test_what_was_read_is_not_reported(ff, sim, caplog, how):
+async def test_a_signal_that_was_read_is_not_reported(ff, sim, caplog, how):
     @ff.handler
     async def handler(task: Task) -> None:
         if how == "alone":

@@ -12,7 +12,7 @@ ROOT = Path(__file__).parents[2]
 
 
 @pytest.mark.slow
-def test_mypy_in_strict_mode_finds_in_users_code_what_is_wrong_and_nothing_else() -> None:
+def test_strict_mypy_finds_exactly_the_planted_errors_in_user_code() -> None:
     usage = Path(__file__).with_name("usage.py")
     mypy = [sys.executable, "-m", "mypy", "--strict", "--follow-imports=silent", "--config-file="]
     checked = subprocess.run(

@@ -45,7 +45,7 @@ async def test_a_wrong_option_is_refused_and_nothing_is_submitted(
     assert (await app.engine.execute(ListExecutionsArgs())).executions == ()
 
 
-async def test_it_is_refused_inside_a_transaction_too_which_can_go_on(tmp_path: Path) -> None:
+async def test_an_unknown_option_is_refused_inside_a_transaction_which_can_continue(tmp_path: Path) -> None:
     async with FlowFabric(f"sqlite:///{tmp_path}/work.db") as app:
         connection = apsw.Connection(f"{tmp_path}/work.db")
         connection.execute("BEGIN IMMEDIATE")
@@ -57,12 +57,12 @@ async def test_it_is_refused_inside_a_transaction_too_which_can_go_on(tmp_path: 
         assert (await app.engine.execute(ListExecutionsArgs())).executions == (run.execution_id,)
 
 
-def test_it_is_refused_by_code_that_blocks() -> None:
+def test_an_unknown_option_is_refused_by_the_blocking_app() -> None:
     with SyncFlowFabric("memory://") as app, pytest.raises(TypeError, match="no option 'lanes'"):
         app.submit("greet", lanes="slow")  # type: ignore[call-overload]
 
 
-async def test_what_is_no_handler_is_refused_by_its_name(app: FlowFabric) -> None:
+async def test_an_undecorated_function_is_refused_with_advice(app: FlowFabric) -> None:
     async def forgotten() -> None: ...
 
     for wrong in (forgotten, None):
@@ -131,7 +131,7 @@ def test_members_may_be_given_one_by_one_or_in_a_list() -> None:
             impossible()
 
 
-def test_an_app_is_told_what_is_wrong_with_its_times() -> None:
+def test_an_invalid_duration_of_an_app_is_refused_with_its_name() -> None:
     for name in ("retention", "reclaim_grace"):
         with pytest.raises(InvalidInput, match=f"{name}: seconds or a timedelta, 0 or more, got '7d'"):
             FlowFabric("memory://", **{name: "7d"})  # type: ignore[arg-type]

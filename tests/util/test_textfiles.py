@@ -28,9 +28,7 @@ def test_a_file_is_read_in_the_encoding_that_it_names(tmp_path: Path, encoding: 
         (b"\r\n ", "is empty, perhaps because of a full disk or a failed template"),
     ],
 )
-def test_what_is_wrong_with_a_file_is_said_with_its_name_and_line(
-    tmp_path: Path, data: bytes, told: str
-) -> None:
+def test_an_invalid_file_is_reported_with_its_name_and_line(tmp_path: Path, data: bytes, told: str) -> None:
     file = tmp_path / "settings.toml"
     file.write_bytes(data)
     with pytest.raises(InvalidInput, match=told) as refused:

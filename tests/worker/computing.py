@@ -1,4 +1,4 @@
-"""What the tests of the process pool run in other processes."""
+"""Functions that the tests of the process pool run in other processes."""
 
 import logging
 import os

@@ -1,4 +1,4 @@
-"""Running a worker in the test's process, and waiting for what it does."""
+"""Running a worker in the test's process, and waiting for its results."""
 
 import asyncio
 import threading

@@ -49,7 +49,9 @@ async def test_a_late_turn_reads_as_many_entries_as_an_early_one(simulating):
 
 
 @pytest.mark.parametrize("style", ["resident", "sync"])
-async def test_so_it_does_if_the_handler_is_resident_or_sync(simulating, style):
+async def test_a_late_turn_of_a_resident_or_sync_handler_reads_as_many_entries_as_an_early_one(
+    simulating, style
+):
     assert await entries_read_by_turn(simulating, style) == [1, 3, 3, 3, 3]
 
 

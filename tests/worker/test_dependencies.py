@@ -1,4 +1,4 @@
-"""What a handler needs is opened before it and closed behind it."""
+"""A handler's dependencies are opened before it and closed after it."""
 
 import asyncio
 import sqlite3
@@ -183,7 +183,7 @@ async def test_an_override_takes_the_place_of_a_provider_and_may_wrap_it(ff, sim
     assert await (await ff.submit(greet)).result() == "HELLO"
 
 
-def test_what_cannot_be_provided_is_refused_where_it_is_written():
+def test_an_invalid_dependency_is_refused_where_it_is_declared():
     with pytest.raises(TypeError, match="same scope"):
         Depends(lambda word=Depends(greeting): word, scope="worker")
     with pytest.raises(TypeError, match="nothing provides 'url'"):

@@ -363,7 +363,7 @@ async def test_time_spent_waiting_does_not_count_against_the_attempt(ff, sim) ->
     assert await (await ff.submit(waiting)).result() == "in time"
 
 
-async def test_a_lease_that_nobody_renewed_is_not_kept_by_its_old_holder(app: FlowFabric) -> None:
+async def test_a_lease_that_was_not_renewed_is_not_kept_by_its_old_holder(app: FlowFabric) -> None:
     """What a worker sends after its lease was taken over is refused."""
     going_on = asyncio.Event()
     refused: list[type[BaseException]] = []

@@ -92,7 +92,7 @@ def on(store: str) -> pytest.MarkDecorator:
 
 
 @pytest.mark.subprocess
-async def test_another_worker_takes_over_from_a_killed_one_and_runs_only_what_was_not_recorded(
+async def test_another_worker_takes_over_from_a_killed_one_and_runs_only_unrecorded_steps(
     processes: Processes,
 ) -> None:
     first = await processes.start()
@@ -105,7 +105,7 @@ async def test_another_worker_takes_over_from_a_killed_one_and_runs_only_what_wa
 
 
 @on("valkey")  # on SQLite it could be stopped with the file's lock in its hands
-async def test_whatever_a_worker_sends_that_was_stopped_past_its_lease_is_refused_and_changes_nothing(
+async def test_every_command_of_a_worker_stopped_past_its_lease_is_refused_and_changes_nothing(
     processes: Processes,
 ) -> None:
     first = await processes.start()
@@ -126,7 +126,9 @@ async def test_whatever_a_worker_sends_that_was_stopped_past_its_lease_is_refuse
 
 
 @on("valkey cluster")
-async def test_a_stopped_worker_cannot_touch_what_another_one_is_running_now(processes: Processes) -> None:
+async def test_a_stopped_worker_cannot_touch_an_execution_that_another_one_now_runs(
+    processes: Processes,
+) -> None:
     first = await processes.start()
     run = await processes.app.submit("zombie", True)
     await until(lambda: "attempt 0" in processes.lines("zombie"))
@@ -143,7 +145,7 @@ async def test_a_stopped_worker_cannot_touch_what_another_one_is_running_now(pro
 
 
 @on("valkey")
-async def test_a_worker_that_was_stopped_past_its_lease_goes_on_if_nobody_took_its_work(
+async def test_a_worker_stopped_past_its_lease_continues_if_no_other_took_its_work(
     processes: Processes,
 ) -> None:
     worker = await processes.start()

@@ -1,4 +1,4 @@
-"""A place in a quota is taken until the handler's code has stopped, whatever has stopped it."""
+"""A slot in a quota is taken until the handler's code has stopped, for any reason."""
 
 import asyncio
 import threading

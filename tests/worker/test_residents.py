@@ -42,7 +42,7 @@ def chat_on(ff, starts, **options):
 
 
 @everywhere
-async def test_a_resident_handler_starts_once_whatever_it_waits_for(simulating):
+async def test_a_resident_handler_starts_once_across_every_kind_of_wait(simulating):
     ff, starts, tries = FlowFabric(), [], []
     user = contextvars.ContextVar("user")
 

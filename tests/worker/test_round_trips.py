@@ -1,4 +1,4 @@
-"""What a signal and the run that it resumes ask of the store, and that the short cuts lose nothing."""
+"""The store calls of a signal and of the run that it resumes; the short cuts lose nothing."""
 
 import asyncio
 import gc

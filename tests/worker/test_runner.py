@@ -1,4 +1,4 @@
-"""What a handler returns or raises decides how its attempt ends."""
+"""A handler's return value or exception decides how its attempt ends."""
 
 import asyncio
 import json
@@ -57,7 +57,7 @@ FAILURES: list[tuple[BaseException, str, str]] = [
 @pytest.mark.parametrize(("raised", "category", "words"), FAILURES, ids=lambda value: type(value).__name__)
 @pytest.mark.parametrize("is_async", [True, False], ids=["async", "sync"])
 @pytest.mark.scenario("RETRY-008")
-async def test_whatever_a_handler_raises_fails_its_attempt_and_not_the_worker(
+async def test_any_exception_of_a_handler_fails_its_attempt_and_not_the_worker(
     raised: BaseException, category: str, words: str, is_async: bool, caplog
 ) -> None:
     caplog.set_level("CRITICAL")  # xdist cannot send a report whose log has half a surrogate pair

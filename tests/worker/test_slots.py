@@ -106,7 +106,7 @@ async def test_flows_streams_and_plain_handlers_leave_room_too(tmp_path: Path) -
     assert found == [{"n0": 0, "n1": 1}, ["7"], 5]
 
 
-async def test_whoever_comes_back_goes_before_new_work_and_a_cancelled_one_takes_no_place() -> None:
+async def test_a_returning_handler_goes_before_new_work_and_a_cancelled_one_takes_no_slot() -> None:
     slots = Slots(1, lambda: None)
     parents = []
     for _ in range(2):
@@ -140,7 +140,7 @@ async def test_a_place_is_kept_for_work_that_is_being_claimed() -> None:
     await back
 
 
-async def test_too_many_who_wait_are_told_what_to_do() -> None:
+async def test_too_many_waiting_handlers_raise_with_advice() -> None:
     slots = Slots(1, lambda: None)
     for _ in range(LENT_MAX):
         slots.take().lend()

@@ -33,7 +33,7 @@ def no_polls(monkeypatch):
 
 
 @pytest.mark.scenario("LIFE-036")
-async def test_what_is_submitted_is_completed_by_the_worker_loop(app: FlowFabric) -> None:
+async def test_submitted_work_is_completed_by_the_worker_loop(app: FlowFabric) -> None:
     @app.handler
     async def double(number: int) -> int:
         return 2 * number
@@ -87,7 +87,7 @@ async def test_a_follower_sees_all_frames_in_order_and_then_the_end(app: FlowFab
             assert await following == [b"0", b"1", b"2", b"3"]
 
 
-async def test_who_comes_late_is_told_how_many_frames_are_gone(app: FlowFabric) -> None:
+async def test_a_late_reader_gets_the_number_of_removed_frames(app: FlowFabric) -> None:
     @app.handler(max_frames=2)
     async def talkative(task: Task) -> None:
         for number in range(5):
@@ -248,7 +248,7 @@ async def test_a_stopped_worker_lets_its_handlers_finish(app: FlowFabric) -> Non
 
 
 @pytest.mark.parametrize("how", ["drained", "at once", "cancelled"])
-async def test_what_does_not_finish_is_given_back_and_goes_on_elsewhere(app: FlowFabric, how: str) -> None:
+async def test_unfinished_work_is_released_and_continues_on_another_worker(app: FlowFabric, how: str) -> None:
     runs: list[tuple[int, bool]] = []
 
     @app.handler
@@ -277,7 +277,7 @@ async def test_what_does_not_finish_is_given_back_and_goes_on_elsewhere(app: Flo
     assert runs == [(0, False), (0, False), (0, True)]
 
 
-async def test_what_was_claimed_while_the_worker_stopped_goes_back_unstarted(app: FlowFabric) -> None:
+async def test_work_claimed_while_the_worker_stopped_is_released_unstarted(app: FlowFabric) -> None:
     started: list[int] = []
 
     @app.handler

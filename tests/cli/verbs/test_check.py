@@ -41,7 +41,7 @@ def waiting(shell, monkeypatch):
     return asyncio.run(begin(apps["same"]))
 
 
-def test_what_would_be_held_back_is_listed_and_fails_the_check(shell, waiting):
+def test_an_execution_that_would_be_held_back_is_listed_and_fails_the_check(shell, waiting):
     assert shell.run("check", "releases:same") == (0, "")
     assert shell.run("check", "releases:renamed")[0] == 1
     found = shell.json("check", "releases:renamed")
@@ -50,7 +50,7 @@ def test_what_would_be_held_back_is_listed_and_fails_the_check(shell, waiting):
     assert shell.state(waiting) == "suspended"
 
 
-def test_what_cannot_be_checked_is_named(shell, waiting):
+def test_executions_that_cannot_be_checked_are_named(shell, waiting):
     shell.submit("other")
     assert shell.run("check", "releases:broken") == (0, "")
     assert f"not checked: {waiting}" in shell.err

@@ -53,7 +53,7 @@ def greet(shell):
 @pytest.mark.server
 @pytest.mark.realtime
 @pytest.mark.slow
-def test_dev_runs_what_was_saved_last_and_outlives_broken_code(shell, dev):
+def test_dev_runs_the_last_saved_code_and_outlives_broken_code(shell, dev):
     app, log = shell.folder / "app.py", shell.folder / "dev.log"
     code = app.read_text()
     assert "Hello, Ada!" in greet(shell)
@@ -91,7 +91,7 @@ def test_the_worker_drains_when_dev_is_killed(shell, dev):
         ("1 / 0", 'tried.py", line 1'),
     ],
 )
-def test_dev_says_what_is_wrong_with_a_file(shell, code, advice):
+def test_dev_explains_why_a_file_is_unusable(shell, code, advice):
     (shell.folder / "tried.py").write_text(code)
     assert shell.run("dev", "tried.py")[0] != 0
     assert advice in shell.err

@@ -36,6 +36,6 @@ async def test_a_server_that_is_away_is_waited_for_and_told_of_once(
     assert capsys.readouterr().err == "gone. Retrying until it responds.\n"
 
 
-async def test_what_waiting_cannot_mend_ends_it() -> None:
+async def test_a_permanent_error_ends_following() -> None:
     with pytest.raises(errors.StoreCorrupt):
         await events.next_event(Feed(errors.StoreCorrupt()))

@@ -139,7 +139,7 @@ def test_a_file_that_holds_no_flow_is_refused(shell: Shell, members: Any, words:
 
 
 @pytest.mark.parametrize("words", [["submit"], ["show"], ["list", "something"]])
-def test_an_action_says_what_it_needs(shell: Shell, words: list[str]) -> None:
+def test_an_action_without_its_arguments_is_a_usage_error(shell: Shell, words: list[str]) -> None:
     code, _ = shell.run("flow", *words)
     assert code == 2
     assert f"'flow {words[0]}'" in shell.err

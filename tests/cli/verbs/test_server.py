@@ -1,4 +1,4 @@
-"""What `server` and `new-token` do before the first request."""
+"""The start-up of `server`, and `new-token`."""
 
 import sys
 import tomllib
@@ -47,7 +47,7 @@ def test_a_server_does_every_duty(begun: list[str], monkeypatch: pytest.MonkeyPa
     assert begun == [duty.name for duty in DUTIES]
 
 
-def test_a_server_keeps_what_has_ended_for_as_long_as_its_workers_do(
+def test_a_server_uses_the_same_retention_setting_as_workers(
     begun: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("FF_RETENTION", "off")
@@ -87,7 +87,7 @@ def test_a_variable_that_means_another_store_keeps_the_server_from_starting(
     assert begun == []
 
 
-def test_metrics_without_their_library_say_what_to_install(
+def test_metrics_without_their_library_name_the_extra_to_install(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], begun: list[str]
 ) -> None:
     monkeypatch.setitem(sys.modules, "prometheus_client", None)
@@ -98,7 +98,7 @@ def test_metrics_without_their_library_say_what_to_install(
     assert begun == []
 
 
-def test_the_entry_of_a_new_token_is_toml_whatever_its_name(capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_entry_of_a_new_token_is_valid_toml_for_any_name(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["new-token", 'ana "the boss" 🦊', "--role", "read", "--namespace", "demo"]) == 0
     printed = capsys.readouterr()
     [entry] = tomllib.loads(printed.err)["token"]

@@ -30,7 +30,7 @@ def open_waitpoint(shell: Shell, execution_id: str) -> dict[str, Any]:
     return found
 
 
-def test_a_worker_says_where_it_works_runs_what_is_there_and_drains(
+def test_a_worker_logs_its_store_runs_waiting_work_and_drains(
     shell: Shell, start_worker: StartWorker
 ) -> None:
     worker = start_worker("--json", "--lanes", "default,slow")
@@ -142,7 +142,7 @@ def test_the_tail_shows_frames_and_ends_by_itself(shell: Shell, start_worker: St
     assert [frame["fields"]["payload"] for frame in frames] == ["hello", "\x1b[31m"]
 
 
-def test_an_operator_approves_what_waits(shell: Shell, start_worker: StartWorker) -> None:
+def test_an_operator_answers_a_waiting_execution(shell: Shell, start_worker: StartWorker) -> None:
     start_worker()
     execution_id = shell.submit("ask", "ada")
     open_waitpoint(shell, execution_id)
@@ -189,7 +189,7 @@ def test_show_keeps_tokens_to_itself(shell: Shell, start_worker: StartWorker) ->
     assert json.dumps(list(mac.encode()))[1:-1] not in shown
 
 
-def test_a_link_holds_what_the_page_needs_to_answer(shell: Shell, start_worker: StartWorker) -> None:
+def test_a_link_holds_the_token_the_question_and_the_choices(shell: Shell, start_worker: StartWorker) -> None:
     start_worker()
     execution_id = shell.submit("ask", "ada")
     open_waitpoint(shell, execution_id)

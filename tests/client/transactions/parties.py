@@ -1,4 +1,4 @@
-"""Apps over a store, and the user's own connections to its database, whatever the driver.
+"""Apps over a store, and the user's own connections to its database, for every driver.
 
 A party's methods are awaited for every driver, so that one test serves them all.
 """

@@ -1,4 +1,4 @@
-"""What is submitted or signalled in the user's transaction takes place if it commits, and only then."""
+"""Submissions and signals in the user's transaction take effect only if it commits."""
 
 import asyncio
 from typing import Any
@@ -52,7 +52,7 @@ async def test_a_rollback_leaves_neither_the_execution_nor_the_users_change(part
     assert not await exists(run)
 
 
-async def test_nobody_else_sees_the_execution_before_the_commit(party: Party) -> None:
+async def test_other_connections_do_not_see_the_execution_before_the_commit(party: Party) -> None:
     await party.begin()
     run = await party.submit("double", 7)
     assert not await exists(run)

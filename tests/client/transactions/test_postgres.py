@@ -1,4 +1,4 @@
-"""What is particular to connections of asyncpg and psycopg."""
+"""Transactions on connections of asyncpg and psycopg."""
 
 import asyncio
 from collections.abc import AsyncIterator

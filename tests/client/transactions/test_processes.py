@@ -1,4 +1,4 @@
-"""Other processes: a worker that runs what was submitted, and a submitter that is killed."""
+"""Other processes: a worker that runs the submitted work, and a submitter that is killed."""
 
 import asyncio
 import os

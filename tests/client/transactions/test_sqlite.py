@@ -1,4 +1,4 @@
-"""What is particular to connections of sqlite3 and apsw."""
+"""Transactions on connections of sqlite3 and apsw."""
 
 import sqlite3
 from collections.abc import AsyncIterator, Iterator

@@ -33,7 +33,7 @@ class TestPriority:
         assert place(book, execution_id) < place(book, other)
 
     @pytest.mark.scenario("PRIO-001")
-    def test_one_event_tells_who_did_it(self, book):
+    def test_one_event_names_the_actor(self, book):
         execution_id = book.create()
         book.run(requests.prioritise(execution_id, 500), actor="ann")
         [event] = [event for event in book.events if event.family is Family.OPERATOR]
@@ -42,7 +42,7 @@ class TestPriority:
 
     @pytest.mark.scenario("PRIO-002")
     @pytest.mark.parametrize(("asked", "stored"), [(10_000, 9_000), (-5, 0), (50, 50)])
-    def test_it_is_clamped(self, book, asked, stored):
+    def test_the_priority_is_clamped(self, book, asked, stored):
         execution_id = book.create(priority=1)
         book.run(requests.prioritise(execution_id, asked))
         assert book.execution(execution_id).priority == stored
@@ -73,7 +73,7 @@ class TestPriority:
             assert book.execution(execution_id).priority == 5
 
     @pytest.mark.scenario("PRIO-003")
-    def test_what_does_not_wait_cannot_be_moved(self, book):
+    def test_the_priority_of_an_execution_that_is_not_waiting_cannot_be_changed(self, book):
         running, _ = book.start()
         suspended, _ = book.start()
         book.suspend(suspended)
@@ -99,7 +99,7 @@ class TestProgress:
         return execution.progress_pct, execution.progress_message
 
     @pytest.mark.scenario("LIFE-021")
-    def test_what_is_not_given_keeps_its_value(self, book):
+    def test_an_omitted_progress_field_keeps_its_value(self, book):
         execution_id, fence = book.start()
         assert self.progress(book, execution_id) == (None, None)
         book.run(requests.progress(execution_id, fence, progress_pct=10, progress_message="starting"))
@@ -114,7 +114,7 @@ class TestProgress:
         with book.unchanged():
             book.run(requests.progress(execution_id, fence))
 
-    def test_it_is_no_heartbeat(self, book):
+    def test_progress_does_not_renew_the_lease(self, book):
         execution_id, fence = book.start()
         rows = book.rows(execution_id)
         book.advance(1)
@@ -177,7 +177,7 @@ class TestTags:
         with book.refuses(errors.InvalidInput):
             book.run(SetExecutionTagsArgs(execution_id=execution_id, tags={}))
 
-    def test_the_limit_counts_what_is_there_already(self, book):
+    def test_the_limit_counts_existing_tags(self, book):
         execution_id = book.create(tags={f"a.t{number}": "" for number in range(64)})
         book.run(SetExecutionTagArgs(execution_id=execution_id, key="a.t0", value="new"))
         with book.refuses(errors.InvalidInput):

@@ -83,7 +83,7 @@ def test_any_of_several_waits_can_be_answered_first_and_the_others_stay_open(boo
     assert suspend(book, execution_id, book.claim(execution_id), waits[0], waits[2]) == [("legal", b"no")]
 
 
-def test_each_open_wait_is_named_to_those_who_look(book):
+def test_the_blocking_detail_names_each_open_wait(book):
     execution_id, fence = book.start()
     suspend(book, execution_id, fence, wait_for("legal"), wait_for("finance"))
     detail = book.run(ReadExecutionInfoArgs(execution_id=execution_id)).blocking_detail
@@ -95,7 +95,7 @@ def test_each_open_wait_is_named_to_those_who_look(book):
     assert "'finance'" in detail
 
 
-def test_what_came_before_or_between_the_runs_is_there_for_its_wait(book):
+def test_signals_that_arrived_before_or_between_runs_reach_their_waits(book):
     execution_id, fence = book.start()
     send(book, execution_id, "legal", b"1")
     waits = (
@@ -174,7 +174,7 @@ def test_a_wait_that_was_given_up_is_asked_for_no_more(book):
     assert open_names(book, execution_id) == ["more"]
 
 
-def test_a_waitpoint_that_was_closed_is_opened_anew(book):
+def test_a_closed_waitpoint_is_reopened_after_a_replay(book):
     execution_id, fence = book.start()
     wait = wait_for("go")
     suspend(book, execution_id, fence, wait, keep_lease=True)

@@ -1,4 +1,4 @@
-"""The journal: what was done is found again, and never recorded twice."""
+"""The journal: a recorded entry is found again, and never recorded twice."""
 
 import pytest
 from hypothesis import given
@@ -52,7 +52,7 @@ class TestSteps:
         values = [recorded(book, execution_id, name, ordinal).value for name, ordinal in places]
         assert values == [b"a0", b"a1", b"b0", b"a/10"]
 
-    def test_a_retry_finds_what_the_first_attempt_recorded(self, book):
+    def test_a_retry_finds_the_entry_of_the_first_attempt(self, book):
         execution_id, fence = book.start()
         first = book.run(step(execution_id, fence, b"first"))
         execution = book.execution(execution_id)
@@ -288,7 +288,7 @@ class TestPointer:
         st.integers(0, U32_MAX),
         st.text(st.characters(blacklist_categories=("Cc", "Cs")), min_size=1, max_size=256),
     )
-    def test_it_is_read_back_as_it_was_written(self, kind, ordinal, name):
+    def test_a_journal_pointer_survives_a_round_trip(self, kind, ordinal, name):
         assert parse_journal_pointer(journal_pointer(kind, ordinal, name)) == (kind, ordinal, name)
 
     @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""The key ring: seeding it, rotating it, and what it never forgets."""
+"""The key ring: seeding, rotation, and the keys that it keeps."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the state of a lane lets through, and what is shown of work in it."""
+"""Lane states: the commands that each permits, and the displayed state of the lane's executions."""
 
 import pytest
 
@@ -31,12 +31,12 @@ def set_state(book, state, **fields):
 
 
 class TestSet:
-    def test_a_lane_is_active_until_somebody_says_otherwise(self, book):
+    def test_a_lane_is_active_by_default(self, book):
         found = book.run(DescribeLaneArgs(namespace=NAMESPACE, lane_id=LANE))
         assert (found.state, found.changed_at, found.changed_by) == (LaneState.ACTIVE, None, "")
 
     @pytest.mark.parametrize("state", [state for state in LaneState if state is not LaneState.ACTIVE])
-    def test_the_new_state_is_kept_with_who_set_it_when_and_why(self, book, state):
+    def test_the_new_state_is_kept_with_its_actor_time_and_reason(self, book, state):
         previous = LaneState.ACTIVE
         expected = LaneStateSet(namespace=NAMESPACE, lane_id=LANE, state=state, previous=previous)
         assert set_state(book, state) == expected
@@ -50,11 +50,11 @@ class TestSet:
             answer = set_state(book, LaneState.PAUSED)
         assert answer == LaneStateUnchanged(namespace=NAMESPACE, lane_id=LANE, state=LaneState.PAUSED)
 
-    def test_an_active_lane_that_nobody_has_set_stays_without_a_record(self, book):
+    def test_activating_a_lane_without_a_record_creates_none(self, book):
         with book.unchanged():
             set_state(book, LaneState.ACTIVE)
 
-    def test_it_is_told_to_operators(self, book):
+    def test_a_change_of_state_is_written_to_the_operator_log(self, book):
         set_state(book, LaneState.PAUSED)
         [event] = [event for event in book.events if event.family is Family.OPERATOR]
         assert (event.name, event.namespace, event.execution_id) == ("lane_state_set", NAMESPACE, "")
@@ -72,7 +72,7 @@ class TestSet:
         with book.refuses(errors.InvalidInput):
             book.run(command(namespace="other", lane_id=LANE, **fields))
 
-    def test_it_changes_one_record_however_much_waits(self, book):
+    def test_a_change_of_state_writes_one_record_for_any_backlog(self, book):
         waiting = [book.create() for _ in range(20)]
         before = dict(book.data)
         set_state(book, LaneState.PAUSED)
@@ -138,7 +138,7 @@ class TestClaims:
         assert refusals[0].details["lane_state"] == "paused"
 
     @pytest.mark.parametrize("state", LaneState)
-    def test_what_runs_goes_on(self, book, state):
+    def test_a_running_execution_continues(self, book, state):
         execution_id, fence = book.start()
         set_state(book, state)
         book.run(requests.renew(execution_id, fence))
@@ -174,7 +174,7 @@ class TestSubmissions:
         set_state(book, state)
         book.create()
 
-    def test_what_has_ended_may_be_replayed_in_a_draining_lane(self, book):
+    def test_an_ended_execution_may_be_replayed_in_a_draining_lane(self, book):
         execution_id, fence = book.start()
         book.run(requests.complete(execution_id, fence))
         set_state(book, LaneState.DRAINING)
@@ -184,7 +184,7 @@ class TestSubmissions:
 
 class TestViews:
     @pytest.mark.parametrize("state", CLOSED)
-    def test_what_waits_is_shown_as_blocked_by_its_lane(self, book, state):
+    def test_a_waiting_execution_is_shown_as_blocked_by_its_lane(self, book, state):
         execution_id = book.create()
         set_state(book, state)
         vector = book.run(ReadStateVectorArgs(execution_id=execution_id)).state_vector
@@ -220,7 +220,7 @@ class TestViews:
         )
         assert created.public_state is PublicState.WAITING
 
-    def test_what_runs_and_what_has_ended_is_shown_as_ever(self, book):
+    def test_running_and_ended_executions_are_not_shown_as_blocked(self, book):
         running, _ = book.start()
         ended, fence = book.start()
         book.run(requests.complete(ended, fence))

@@ -49,7 +49,7 @@ def test_a_lease_that_was_revoked_does_not_count_against_the_next_one(book):
 
 
 @pytest.mark.scenario("REPLAY-003")
-def test_one_event_tells_who_did_it(book):
+def test_one_event_names_the_actor(book):
     execution_id = completed(book)
     book.run(requests.replay(execution_id), actor="ann")
     [event] = [event for event in book.events if event.family is Family.OPERATOR]
@@ -124,7 +124,7 @@ def test_each_generation_has_one_completion_event(book):
     assert [event.data["generation"] for event in completions] == [0, 1]
 
 
-def test_it_has_all_its_retries_and_reclaims_again(book):
+def test_a_replay_resets_the_counts_of_retries_and_reclaims(book):
     execution_id, fence = book.start(policy=requests.retries(1))
     book.run(requests.fail(execution_id, fence))
     book.advance(requests.DELAY_MS)

@@ -1,4 +1,4 @@
-"""What may be removed, and in which steps, decided by the rules alone."""
+"""The rules of retention: the records that may be removed, and the steps of a removal."""
 
 from flowfabric.contracts.ids import flow_partition
 from flowfabric.contracts.limits import DAY_MS
@@ -84,7 +84,7 @@ async def test_a_member_that_has_ended_waits_for_its_flow():
         assert key_for(Execution, graph.ids["a"]) in (await bed.dump())["records"]
 
 
-async def test_records_of_something_else_are_not_removed():
+async def test_records_of_another_execution_are_not_removed():
     async with Bed(MemoryStore()) as bed:
         claim = await bed.start()
         await bed.complete(claim)

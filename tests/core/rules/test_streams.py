@@ -1,4 +1,4 @@
-"""Appending frames: who may, what is kept, and what the summary becomes."""
+"""Appending frames: permission, retained frames, and the summary."""
 
 import json
 
@@ -108,7 +108,7 @@ class TestOwner:
         with book.refuses(StreamClosed):
             book.run(frame(execution_id, fence))
 
-    def test_nobody_writes_before_the_first_claim(self, book):
+    def test_a_frame_before_the_first_claim_is_refused(self, book):
         _, fence = book.start()
         waiting = book.create()
         with book.refuses(StreamClosed):
@@ -158,7 +158,7 @@ class TestAppending:
         assert book.run(frame(execution_id, fence, mode=LIVE)).entry_id == f"{before + 100}-0"
 
     @pytest.mark.scenario("STREAM-005")
-    def test_a_frame_says_what_it_is(self, book):
+    def test_a_frame_carries_its_type_encoding_mode_source_and_time(self, book):
         execution_id, fence = book.start()
         book.run(frame(execution_id, fence, timestamp=5))
         read = decode_frame(book.frames[0])
@@ -234,7 +234,7 @@ class TestSummary:
         assert "summary_version" not in decode_frame(book.frames[0]).fields
         assert decode_frame(book.frames[2]).fields["summary_version"] == "2"
 
-    def test_it_tells_when_it_was_first_and_last_patched(self, book):
+    def test_a_summary_has_the_times_of_its_first_and_last_patch(self, book):
         execution_id, fence = book.start()
         first = book.now
         book.run(patch(execution_id, fence, {"a": 1}))
@@ -337,7 +337,7 @@ class TestRetention:
 
 
 class TestLive:
-    def test_the_first_rate_is_what_fills_the_floor(self, book):
+    def test_the_initial_rate_is_the_one_that_fills_the_floor(self, book):
         execution_id, fence = book.start()
         book.run(frame(execution_id, fence, mode=LIVE))
         assert stream(book, execution_id).live_rate_hz == 64 / 2
@@ -388,7 +388,7 @@ class TestLive:
         book.run(frame(execution_id, fence, mode=BestEffortMode(ttl_ms=1)))
         assert stream(book, execution_id).live_expires_at == book.now + 2_000
 
-    def test_a_frame_after_the_expiry_begins_anew(self, book):
+    def test_a_frame_after_the_expiry_restarts_the_live_window(self, book):
         execution_id, fence = book.start()
         for _ in range(3):
             book.run(frame(execution_id, fence, mode=LIVE))

@@ -187,7 +187,7 @@ class TestReservation:
         }
         assert len(identities) == 4
 
-    def test_a_key_that_is_bound_to_something_else_meanwhile_creates_nothing(self, book):
+    def test_a_key_that_was_reserved_for_another_execution_meanwhile_creates_nothing(self, book):
         book.run(reserve("key"))
         with book.refuses(errors.Contention):
             book.run(create(new_execution_id(), idempotency_key="key"))
@@ -285,13 +285,13 @@ class TestReservation:
         assert book.find(Execution, execution_id) is None
         assert book.run(reserve("key", digest=b"other")).execution_id != execution_id
 
-    def test_the_digest_ignores_what_a_repeated_request_mints_anew(self):
+    def test_the_digest_ignores_the_ids_that_a_repeated_request_generates(self):
         one, other = create(new_execution_id()), create(new_execution_id())
         assert request_digest(one) == request_digest(other)
 
     @pytest.mark.parametrize(
         "change", [{"input_payload": b"x"}, {"lane_id": "x"}, {"priority": 1}, {"tags": {"a.b": "c"}}]
     )
-    def test_the_digest_covers_what_is_asked_for(self, change):
+    def test_the_digest_covers_the_requested_fields(self, change):
         execution_id = new_execution_id()
         assert request_digest(create(execution_id)) != request_digest(create(execution_id, **change))

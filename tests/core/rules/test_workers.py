@@ -1,4 +1,4 @@
-"""The registry's rules: what is on record, what a death leaves behind, and whose leases it reaches."""
+"""The rules of the worker registry: registrations, deaths, and the leases that a death affects."""
 
 from typing import Any
 
@@ -74,7 +74,7 @@ def test_a_worker_is_silent_from_its_expiry_on(book, waited_ms, action):
     assert book.run(ExpireWorkerArgs(worker_identity=IDENTITY)).action == action
 
 
-def test_who_registers_after_a_silence_is_new_and_the_silent_one_is_dead(book):
+def test_registering_after_a_silence_records_a_death_and_a_new_worker(book):
     register(book)
     book.advance(TTL_MS)
     assert book.run(HeartbeatWorkerArgs(**NAMED)) == WorkerNotRegistered()

@@ -105,7 +105,7 @@ async def test_more_work_than_is_followed_is_found(start):
     assert sorted(await ran(ff, len(numbers))) == numbers
 
 
-async def test_what_arrives_together_runs_by_priority(start):
+async def test_work_that_arrives_together_runs_by_priority(start):
     ff = await start(MemoryStore(), concurrency=1)
     await asyncio.gather(*(ff.submit("job", number, priority=number) for number in (1, 9, 5)))
     assert await ran(ff, 3) == [9, 5, 1]
@@ -138,7 +138,7 @@ async def test_a_conflict_repeats_the_submission_and_its_claim(start):
     assert (view.total_attempt_count, ff.ran.qsize(), store.conflicts) == (1, 1, 0)
 
 
-async def test_a_poll_finds_what_no_notice_has_named(start, monkeypatch):
+async def test_a_poll_finds_work_that_no_notice_has_named(start, monkeypatch):
     monkeypatch.setattr(worker, "SAFETY_POLL_MS", 5)
     store = MemoryStore()
     ff, client = await start(store), await start(store, works=False)
@@ -146,7 +146,7 @@ async def test_a_poll_finds_what_no_notice_has_named(start, monkeypatch):
     assert await ran(ff) == [1]
 
 
-async def test_what_several_others_have_reserved_is_left_to_them_and_looked_at_again(start):
+async def test_work_that_several_other_workers_have_reserved_is_left_to_them_and_checked_again(start):
     class Reserved(MemoryStore):
         takers = ()
 

@@ -69,7 +69,7 @@ async def claim_at_once(app: FlowFabric, *limits: int) -> list[list[str]]:
 
 
 @pytest.mark.parametrize("limits", [(1,) * 16, (1, 5, 20), (7, 7, 7, 7)])
-async def test_claims_at_the_same_time_all_get_what_they_want(
+async def test_concurrent_claims_each_get_their_full_limit(
     app: FlowFabric, tries: Tries, limits: tuple[int, ...]
 ) -> None:
     runs = await app.submit_many("resize", [None] * sum(limits))
@@ -80,7 +80,7 @@ async def test_claims_at_the_same_time_all_get_what_they_want(
     assert {outcome for _, outcome in tries.found} == {"ok"}
 
 
-async def test_the_most_urgent_work_goes_first_whoever_gets_it(app: FlowFabric) -> None:
+async def test_the_most_urgent_work_goes_first_across_concurrent_claims(app: FlowFabric) -> None:
     later = await app.submit_many("resize", [None] * 8)
     urgent = await app.submit_many("resize", [None] * 4, priority=9_000)
     found = await claim_at_once(app, 1, 1, 1, 1)
@@ -95,9 +95,7 @@ async def test_where_there_is_less_than_all_want_some_get_nothing(app: FlowFabri
     assert await claim_at_once(app, 2) == [[]]
 
 
-async def test_what_was_not_claimed_after_all_is_found_by_the_next_claim(
-    app: FlowFabric, store: Breaking
-) -> None:
+async def test_work_whose_claim_failed_is_found_by_the_next_claim(app: FlowFabric, store: Breaking) -> None:
     run = await app.submit("resize")
     store.broken = True
     with pytest.raises(errors.StoreUnreachable):

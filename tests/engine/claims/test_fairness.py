@@ -1,4 +1,4 @@
-"""Nobody waits for ever: many lanes, namespaces, priorities and capabilities, over days of a set clock."""
+"""No execution starves: many lanes, namespaces, priorities and capabilities, over days of a set clock."""
 
 import random
 from typing import Any
@@ -56,7 +56,7 @@ async def test_low_priority_work_is_claimed_under_a_stream_of_urgent_work_that_t
         assert bed.clock.now_ms - begun <= HEAD_START_MS_MAX + TICK_MS
 
 
-async def test_what_a_quota_policy_lets_go_is_not_overtaken_by_those_who_came_later():
+async def test_work_that_a_quota_policy_unblocks_is_not_overtaken_by_later_work():
     """A free worker looks at all that waits while there is no room; others come before there is some."""
     async with Bed(MemoryStore()) as bed:
         await new_quota(bed, cap=1)

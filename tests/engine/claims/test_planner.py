@@ -1,4 +1,4 @@
-"""Finding work behind what others have taken or keep for themselves."""
+"""Finding work behind the candidates that other workers have claimed or reserved."""
 
 from typing import Any
 
@@ -104,7 +104,7 @@ async def test_work_is_found_behind_more_scopes_than_one_page_has(bed, monkeypat
     assert len((await bed.execute(ClaimBatchArgs(**args))).claims) == 1
 
 
-async def test_what_was_claimed_before_a_fault_is_handed_out_and_the_fault_comes_next(monkeypatch):
+async def test_claims_made_before_a_fault_are_returned_and_the_next_call_raises(monkeypatch):
     store = FaultyStore(MemoryStore())
     async with Bed(store) as bed:
         await grant_to_another(bed, await bed.create())
@@ -143,7 +143,7 @@ async def test_a_busy_worker_claims_without_reading(busy):
     assert bed.store.index_reads == 0
 
 
-async def test_urgent_work_of_this_engine_goes_before_what_was_read_ahead(busy):
+async def test_urgent_work_of_this_engine_goes_before_candidates_that_were_read_ahead(busy):
     bed, waiting = busy
     urgent = await bed.create(priority=5, execution_kind="another")
     assert await claim_batch(bed, 1) == [urgent]
@@ -151,7 +151,7 @@ async def test_urgent_work_of_this_engine_goes_before_what_was_read_ahead(busy):
     assert await claim_batch(bed, 1) == waiting[-1:]
 
 
-async def test_what_another_engine_took_of_what_was_read_ahead_is_passed_over(busy):
+async def test_candidates_that_were_read_ahead_are_skipped_if_another_engine_took_them(busy):
     bed, waiting = busy
     async with Bed(bed.store, clock=bed.clock) as other:
         assert await claim_batch(other, 2) == waiting[:2]

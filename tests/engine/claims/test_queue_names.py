@@ -87,7 +87,7 @@ def test_ten_thousand_kinds_of_others_cost_one_read_more():
     assert (found, reads) == ([own], 2)
 
 
-def test_ten_thousand_scopes_that_need_something_else_cost_one_read_more():
+def test_ten_thousand_scopes_that_need_other_capabilities_cost_one_more_read():
     others = [spelled("a", "x", (f"can-{number:05}",)) for number in range(10_000)]
     own = spelled("a", "x", ("gpu",))
     found, reads = walk([*others, own], QueueMatcher("a", ["x"], ["gpu"]), 32)

@@ -70,7 +70,7 @@ def test_one_lane_alone_uses_up_no_turn():
     assert shared.choose(WORKER, {"a": (5, "x"), "b": (1, "y")}) == "b"
 
 
-def test_what_is_remembered_is_bounded(monkeypatch):
+def test_the_number_of_remembered_plans_is_bounded(monkeypatch):
     monkeypatch.setattr(planner, "REMEMBERED_MAX", 3)
     shared = Turns()
     for number in range(50):

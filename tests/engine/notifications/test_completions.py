@@ -1,4 +1,4 @@
-"""Many who wait for ends are woken by the end that they wait for, and not by all that happens elsewhere."""
+"""Each of many waiters is woken by the end of its own execution, and not by every foreign change."""
 
 import asyncio
 from contextlib import ExitStack
@@ -46,7 +46,7 @@ async def test_more_than_one_load_has_are_looked_at_all_the_same(beds, waiting):
     assert await last.wait(5_000)
 
 
-async def test_few_are_woken_by_whatever_happens(beds, waiting):
+async def test_a_few_waiters_are_woken_by_any_foreign_change(beds, waiting):
     bed, _ = beds
     found = waiting(bed, [await bed.create() for _ in range(FEW)])
     assert not bed.engine.completions.handle_foreign_change()
@@ -54,14 +54,14 @@ async def test_few_are_woken_by_whatever_happens(beds, waiting):
     assert all(one.event.is_set() for one in found)
 
 
-async def test_who_waits_for_an_execution_that_is_not_there_is_woken(beds, waiting):
+async def test_a_waiter_for_a_missing_execution_is_woken(beds, waiting):
     bed, _ = beds
     *_, missing = waiting(bed, [*[await bed.create() for _ in range(FEW)], bed.new_execution_id()])
     bed.engine.completions.handle_foreign_change()
     assert await missing.wait(5_000)
 
 
-async def test_all_look_for_themselves_when_nobody_can_look_for_them(waiting, caplog):
+async def test_all_waiters_are_woken_when_the_shared_lookup_fails(waiting, caplog):
     store = FaultyStore(MemoryStore())
     async with Bed(store) as bed:
         found = waiting(bed, [await bed.create() for _ in range(FEW + 1)])

@@ -1,4 +1,4 @@
-"""Wake-ups: they say «look again», and nobody is woken for nothing."""
+"""The notifier: a wake-up asks a subscriber to read again, and unrelated changes cause none."""
 
 import asyncio
 
@@ -33,7 +33,7 @@ async def test_work_that_becomes_claimable_wakes_its_lane(bed):
     assert await woken(bed, claimable_topic(NAMESPACE, LANE), bed.create())
 
 
-async def test_work_in_another_lane_or_namespace_wakes_nobody_here(bed):
+async def test_work_in_another_lane_or_namespace_wakes_no_subscriber(bed):
     assert not await woken(bed, claimable_topic(NAMESPACE, LANE), bed.create(lane_id="other"))
     assert not await woken(bed, claimable_topic(NAMESPACE, LANE), bed.create(namespace="other"))
 
@@ -44,7 +44,7 @@ async def test_delayed_work_wakes_the_promoter_and_not_the_lane(bed):
     assert not await woken(bed, claimable_topic(NAMESPACE, LANE), bed.create(delay_until=later))
 
 
-async def test_whatever_happens_to_an_execution_wakes_those_who_follow_it(bed):
+async def test_every_change_of_an_execution_wakes_its_subscribers(bed):
     claim = await bed.start()
     topic = execution_topic(claim.execution_id)
     assert await woken(bed, topic, bed.execute(frame(claim)))
@@ -52,7 +52,7 @@ async def test_whatever_happens_to_an_execution_wakes_those_who_follow_it(bed):
     assert not await woken(bed, topic, bed.create())
 
 
-async def test_events_wake_those_who_follow_the_log(bed):
+async def test_events_wake_the_subscribers_of_the_log(bed):
     assert await woken(bed, EVENTS, bed.create())
 
 
@@ -63,13 +63,13 @@ async def test_a_wake_up_before_the_wait_is_not_lost(bed):
         assert not await changes.wait(0)
 
 
-async def test_who_has_left_is_forgotten(bed):
+async def test_a_closed_subscription_is_forgotten(bed):
     with bed.engine.notifier.subscribe(EVENTS):
         pass
     assert bed.engine.notifier._waiters == {}
 
 
-async def test_closing_wakes_everyone_for_the_last_time(bed):
+async def test_closing_wakes_current_and_later_subscribers(bed):
     with bed.engine.notifier.subscribe("nothing") as changes:
         bed.engine.notifier.close()
         assert await changes.wait(0)
@@ -94,13 +94,13 @@ async def end_of_a_member(bed):
     await bed.complete(claim)
 
 
-async def test_what_is_delivered_at_once_wakes_no_duty(bed, monkeypatch):
+async def test_a_message_that_is_delivered_at_once_wakes_no_duty(bed, monkeypatch):
     monkeypatch.setattr(outbox, "local_deliveries", lambda _batch, _now: [])
     assert not await woken(bed, due_topic(indexes.DUE_MESSAGE), end_of_a_member(bed))
     assert not await bed.store.read_index(indexes.DUE_MESSAGE, "")
 
 
-async def test_what_could_not_be_delivered_wakes_the_duty(bed, monkeypatch):
+async def test_a_message_that_could_not_be_delivered_wakes_the_duty(bed, monkeypatch):
     async def fails(_dispatcher, commands, **_options):
         return [errors.Contention(record="edge_group/x", tries=8) for _ in commands]
 
@@ -110,7 +110,7 @@ async def test_what_could_not_be_delivered_wakes_the_duty(bed, monkeypatch):
     assert await bed.store.read_index(indexes.DUE_MESSAGE, "")
 
 
-async def test_work_wakes_only_those_who_serve_its_queue(bed):
+async def test_work_wakes_only_the_subscribers_that_serve_its_queue(bed):
     with bed.engine.notifier.subscribe(claimable_topic(NAMESPACE, LANE)) as changes:
         changes.serves = lambda scope: "mail" in scope
         await bed.create(execution_kind="fax")

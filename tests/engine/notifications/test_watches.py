@@ -1,4 +1,4 @@
-"""What another process commits wakes those who wait in this one, and not the background duties."""
+"""Another process's commit wakes the waiters in this one, and not the background duties."""
 
 import asyncio
 
@@ -24,7 +24,7 @@ class SharedStore(MemoryStore):
         return True
 
 
-async def test_a_change_by_another_process_wakes_who_waits() -> None:
+async def test_a_change_by_another_process_wakes_subscribers() -> None:
     store = SharedStore()
     async with Engine(store) as engine:
         with engine.notifier.subscribe(execution_topic("x")) as changes:
@@ -52,7 +52,7 @@ async def test_the_watch_goes_on_after_an_unexpected_fault(monkeypatch) -> None:
             assert await changes.wait(5_000)
 
 
-async def test_what_commits_survive_is_asked_for_again(monkeypatch, caplog) -> None:
+async def test_the_durability_level_is_attested_periodically(monkeypatch, caplog) -> None:
     monkeypatch.setattr("flowfabric.engine.notifications.watches.ATTEST_S", 0.001)
     store = WeakenedStore()
     async with Engine(store) as engine:

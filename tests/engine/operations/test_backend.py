@@ -1,4 +1,4 @@
-"""What the engine says about itself."""
+"""The operations that describe the engine itself."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Bulk actions: each execution is acted on once, whoever does the rounds and wherever they stop."""
+"""Bulk actions: each execution is acted on once, even if rounds run concurrently or are interrupted."""
 
 import asyncio
 
@@ -71,7 +71,7 @@ async def test_the_duty_finishes_it_and_replays_nothing_twice_that_has_failed_ag
     assert (view.state, view.done, view.refused, await replays(bed, ids)) == (BulkState.DONE, 3, 0, [1, 1, 1])
 
 
-async def test_what_somebody_else_has_mended_meanwhile_is_not_run_again(bed, monkeypatch):
+async def test_an_execution_that_has_succeeded_meanwhile_is_not_replayed(bed, monkeypatch):
     [chosen] = await failures(bed, 1)
     await die_after_commit(bed, monkeypatch, 2)
     await bed.execute(c.ReplayExecutionArgs(execution_id=chosen))
@@ -80,7 +80,7 @@ async def test_what_somebody_else_has_mended_meanwhile_is_not_run_again(bed, mon
     assert (await bed.state(chosen), (await bed.execute(DESCRIBE)).refused) == (PublicState.COMPLETED, 1)
 
 
-async def test_several_who_do_rounds_at_once_count_each_execution_once(bed):
+async def test_concurrent_rounds_count_each_execution_once(bed):
     await failures(bed, 7)
     views = await asyncio.gather(*(complete_bulk(bed.engine, REPLAY) for _ in range(3)))
     assert {(view.done, view.refused) for view in views} == {(7, 0)}
@@ -115,7 +115,7 @@ async def test_a_refusal_is_named_and_keeps_no_other_from_being_replayed(bed):
     ]
 
 
-async def test_what_fails_after_the_preview_is_left_out(bed):
+async def test_an_execution_that_fails_after_the_preview_is_left_out(bed):
     await failures(bed, 4)
     preview, then = (
         await bed.unchanging(c.PreviewBulkArgs(act=REPLAY.act, filter=REPLAY.filter)),
@@ -142,7 +142,7 @@ async def test_a_preview_adds_up_its_batches_and_continues_after_its_last_row(be
     assert (second.count, second.exact, second.oldest_at) == (5, True, began)
 
 
-async def test_only_what_an_act_changes_is_counted(bed):
+async def test_only_the_executions_that_an_action_changes_are_counted(bed):
     await failures(bed, 1)
     await bed.start()
     ids = [await bed.create() for _ in range(4)]
@@ -163,12 +163,12 @@ async def test_work_that_is_claimed_behind_the_cursor_is_cancelled_too(bed):
     assert {await bed.state(one) for one in ids} == {PublicState.CANCELLED}
 
 
-async def test_its_id_cannot_start_another(bed):
+async def test_the_id_of_a_bulk_action_cannot_start_another(bed):
     await bed.execute(REPLAY)
     assert isinstance(await bed.refused(replace(REPLAY, keep_journal=True)), errors.IdempotencyConflict)
 
 
-async def test_it_is_forgotten_a_week_after_its_end(bed):
+async def test_a_bulk_action_is_forgotten_a_week_after_its_end(bed):
     await bed.execute(REPLAY)
     await bed.advance(KEPT_MS - 1)
     assert await bed.unchanging(c.AdvanceBulkArgs(bulk_id=BULK_ID)) is not None

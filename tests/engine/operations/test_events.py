@@ -1,4 +1,4 @@
-"""What a look at the log costs, and what a feed does when the store fails."""
+"""Event feeds: the cost of reading the log, and their behaviour when the store fails."""
 
 import asyncio
 
@@ -42,7 +42,7 @@ def tail(after=FROM_START, **fields):
     return TailEventsArgs(**{"families": COMPLETIONS, "after": after, **fields})
 
 
-async def test_nothing_is_read_for_a_feed_that_nobody_asks(bed):
+async def test_a_feed_that_is_not_iterated_reads_nothing(bed):
     async with bed.engine.subscribe_completion():
         looks = bed.store.looks
         for _ in range(5):

@@ -1,4 +1,4 @@
-"""The one reason why an execution does not run, and what would change it."""
+"""Explanations: the one reason why an execution does not run, and its remedy."""
 
 import pytest
 
@@ -50,7 +50,7 @@ async def why(bed, execution_id):
     return await bed.unchanging(ExplainExecutionArgs(execution_id=execution_id))
 
 
-async def test_what_does_not_exist_or_is_of_another_namespace_has_no_explanation(bed):
+async def test_a_missing_or_foreign_execution_has_no_explanation(bed):
     assert await why(bed, bed.new_execution_id()) is None
     ask = ExplainExecutionArgs(execution_id=await bed.create())
     assert await bed.execute(ask, namespace="other") is None
@@ -65,7 +65,7 @@ async def test_every_situation_is_explained(bed, situation):
     assert bool(found.would_change_it) is (found.code is not WaitingReason.RUNNING)
 
 
-async def test_what_was_skipped_names_what_failed_before_it(bed):
+async def test_a_skipped_member_names_the_upstream_failure(bed):
     """Also if that is several members away."""
     chain = await graph(bed, "abc")
     await bed.execute(chain.adding_edges("ab bc"))
@@ -127,7 +127,7 @@ async def test_the_next_in_line_waits_for_a_free_worker(bed):
     assert found.code is WaitingReason.CLAIMABLE
 
 
-async def test_what_is_more_urgent_or_older_comes_first(bed):
+async def test_more_urgent_and_older_executions_count_as_ahead(bed):
     await bed.execute(registering(capabilities=frozenset({"big", "gpu"})))
     await bed.create(priority=5)
     await bed.create(policy=GPU)
@@ -152,7 +152,7 @@ async def test_the_queue_is_counted_up_to_a_bound(bed, monkeypatch):
     assert "2 or more" in found.sentence
 
 
-async def test_a_grant_names_who_has_it(bed):
+async def test_a_grant_names_its_worker(bed):
     execution_id = await bed.create()
     grant = IssueClaimGrantArgs(
         execution_id=execution_id,
@@ -237,7 +237,7 @@ async def test_a_grace_tells_when_it_ends(bed):
     assert found.would_change_it.startswith("Its grace period ends")
 
 
-async def test_how_it_ended_and_by_whom(bed):
+async def test_an_ended_execution_names_its_outcome_and_reason(bed):
     execution_id = await bed.create()
     await bed.execute(CancelExecutionArgs(execution_id=execution_id, reason="not needed"))
     found = await why(bed, execution_id)
@@ -257,7 +257,7 @@ async def test_how_it_ended_and_by_whom(bed):
         ),
     ],
 )
-async def test_a_suspension_tells_what_is_missing(bed, condition, words):
+async def test_a_suspension_names_the_missing_signals(bed, condition, words):
     [place] = await bring(bed, "running", 1)
     deadline = bed.clock.now_ms + 1_000
     waitpoint = FreshWaitpoint(waitpoint_id=bed.new_id(), waitpoint_key="wpk:a")
@@ -270,7 +270,7 @@ async def test_a_suspension_tells_what_is_missing(bed, condition, words):
     assert found.details["timeout_at"] == deadline
 
 
-async def test_a_suspension_names_what_has_come_and_is_not_waited_for(bed):
+async def test_a_suspension_names_received_signals_that_it_does_not_wait_for(bed):
     """A name that was mistyped is accepted, since the wait for it may still begin."""
     [place] = await bring(bed, "running", 1)
     await bed.execute(
@@ -304,7 +304,7 @@ async def test_every_blocker_has_its_words(bed, kind, code):
     assert found.would_change_it
 
 
-async def test_what_was_put_aside_for_want_of_a_worker_tells_when_one_is_there(bed):
+async def test_an_execution_blocked_for_lack_of_a_worker_reports_when_one_is_available(bed):
     await bed.execute(registering())
     execution_id = await bed.create()
     execution = await bed.execution(execution_id)
@@ -323,7 +323,7 @@ async def test_what_was_put_aside_for_want_of_a_worker_tells_when_one_is_there(b
         if kind not in (BlockerKind.OPERATOR, BlockerKind.ROUTE)
     ],
 )
-async def test_what_was_blocked_by_hand_is_unblocked_by_hand(bed, reason):
+async def test_an_execution_blocked_by_hand_must_be_unblocked_by_hand(bed, reason):
     """Neither returning headroom nor an opened lane unblocks it."""
     execution_id = await bed.create()
     await bed.execute(BlockExecutionArgs(execution_id=execution_id, blocking_reason=str(reason)))

@@ -1,4 +1,4 @@
-"""What flows do when records are damaged, and how far one commit reaches."""
+"""Flows with damaged records, and the reach of one commit."""
 
 import asyncio
 

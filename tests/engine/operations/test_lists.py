@@ -1,4 +1,4 @@
-"""Lists: what is on a page, in which order, and how pages follow each other."""
+"""Lists: the contents and order of a page, and pagination."""
 
 from collections.abc import Callable
 
@@ -225,7 +225,7 @@ class TestSummaries:
                 assert [one for page in pages for one in page] == whole
                 assert all(len(page) == limit for page in pages[:-1])
 
-    async def test_a_summary_shows_what_the_record_holds(self, bed):
+    async def test_a_summary_shows_the_fields_of_the_record(self, bed):
         execution_id = await bed.create(priority=3)
         [found] = (await bed.execute(ListExecutionSummariesArgs())).executions
         assert (found.execution_id, found.namespace, found.lane_id) == (execution_id, NAMESPACE, LANE)
@@ -266,7 +266,7 @@ class TestSummaries:
         pages = await summaries(bed, public_state=PublicState.CANCELLED, limit=2)
         assert pages == [[first, third], [second]]
 
-    async def test_what_has_changed_its_state_between_two_pages_is_left_out(self, bed):
+    async def test_an_execution_that_changes_its_state_between_two_pages_is_left_out(self, bed):
         first, second, third = await create_later(bed, 3)
         args = ListExecutionSummariesArgs(public_state=PublicState.WAITING, limit=1)
         page = await bed.execute(args)
@@ -394,7 +394,7 @@ class TestLanes:
     async def lanes(self, bed, **fields):
         return [list(page.lanes) for page in await pages_of(bed, ListLanesArgs(**fields))]
 
-    async def test_each_lane_is_named_once_in_order_whatever_its_executions_do(self, bed):
+    async def test_each_lane_is_listed_once_in_order_for_executions_in_any_state(self, bed):
         for situation in ("eligible", "delayed", "blocked", "running", "suspended", "completed"):
             await bring(bed, situation, 2)
         ended = await bed.create(lane_id="ended")
@@ -443,7 +443,7 @@ class TestEligible:
         assert await self.scan(bed) == created
         assert await self.scan(bed, limit=2) == created[:2]
 
-    async def test_only_what_waits_for_a_worker_is_there(self, bed):
+    async def test_only_executions_that_wait_for_a_worker_are_listed(self, bed):
         for situation in ("delayed", "blocked", "running", "suspended", "completed"):
             await bring(bed, situation, 1)
         waiting = await bed.create()

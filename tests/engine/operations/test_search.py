@@ -57,7 +57,7 @@ async def as_of_an_earlier_release(bed, ids):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_old", [False, True])
-async def test_whichever_index_is_chosen_lists_and_counts_have_what_fits_once(bed, is_old):
+async def test_lists_and_counts_have_each_match_once_with_any_index(bed, is_old):
     ids, began = [], bed.clock.now_ms
     for kind, tags in itertools.product("ab", ({}, ACME)):
         fields = {"execution_kind": kind, "tags": tags}
@@ -100,7 +100,7 @@ async def test_since_counts_from_the_end_or_else_from_the_submission(bed):
     assert set(await listed(bed, Filter(since="1s"))) == {ends_late.execution_id, fresh}
 
 
-async def test_open_work_comes_newest_first_whatever_its_priority(bed):
+async def test_open_work_comes_newest_first_regardless_of_priority(bed):
     ids = []
     for priority in (5, 0, 9, 1, 3):
         bed.clock.now_ms += 1
@@ -141,7 +141,7 @@ async def test_success_pays_no_row_also_when_it_is_traced(bed):
     assert not await bed.indexes_of(claim.execution_id) & {indexes.TAGGED, indexes.FAILED, indexes.REASONS}
 
 
-async def test_the_backfill_indexes_what_an_earlier_release_has_stored(bed, monkeypatch):
+async def test_the_backfill_indexes_the_records_of_an_earlier_release(bed, monkeypatch):
     monkeypatch.setattr(reindex, "PAGE", 3)
     ids = [await fail(bed, tags=ACME) for _ in range(6)]
     await as_of_an_earlier_release(bed, ids[:5])
@@ -153,7 +153,9 @@ async def test_the_backfill_indexes_what_an_earlier_release_has_stored(bed, monk
 
 
 @pytest.mark.parametrize("reasons_max", [100, 1])
-async def test_failures_are_grouped_by_kind_step_and_what_their_reasons_share(bed, monkeypatch, reasons_max):
+async def test_failures_are_grouped_by_kind_step_and_the_common_part_of_their_reasons(
+    bed, monkeypatch, reasons_max
+):
     monkeypatch.setattr(counts, "REASONS_MAX", reasons_max)
     await fail(bed, "long ago")
     bed.clock.now_ms += 5_000
@@ -177,7 +179,7 @@ async def test_a_count_that_stops_says_so_and_can_be_continued(bed, monkeypatch)
     assert (first.count, rest) == (2, c.ExecutionCount(count=1))
 
 
-async def test_a_lane_shows_what_waits_since_when_and_what_runs(bed):
+async def test_a_lane_shows_its_waiting_and_active_counts_and_its_oldest_wait(bed):
     began = bed.clock.now_ms
     await bed.create(lane_id="mail")
     bed.clock.now_ms += 10

@@ -431,7 +431,7 @@ class TestTailing:
         assert (page.frames, page.closed_reason) == ((), "attempt_success")
         assert (await read(stage, execution_id)).closed_reason == "attempt_success"
 
-    async def test_what_is_there_already_is_returned_at_once(self, stage):
+    async def test_existing_frames_are_returned_at_once(self, stage):
         execution_id, fence = await stage.start_execution()
         first, _ = await append_all(stage, [frame(execution_id, fence, text) for text in (b"one", b"two")])
         assert payloads(await stage.engine.execute(tail(execution_id))) == [b"one", b"two"]
@@ -466,7 +466,7 @@ class TestTailing:
         await stage.engine.execute(frame(execution_id, fence, b"new"))
         assert [payloads(page) for page in await asyncio.gather(*readers)] == [[b"new"]] * 8
 
-    async def test_news_of_something_else_is_not_the_end_of_waiting(self, stage):
+    async def test_a_frame_that_the_reader_excludes_does_not_end_its_wait(self, stage):
         execution_id, fence = await stage.start_execution()
         hidden = tail(execution_id, visibility=StreamVisibility.EXCLUDE_BEST_EFFORT)
         [reader] = await waiting(stage, hidden)

@@ -1,4 +1,4 @@
-"""Creating with an idempotency key: two commits, and what a crash between them leaves behind."""
+"""Creating with an idempotency key: two commits, and a crash between them."""
 
 import asyncio
 
@@ -66,7 +66,7 @@ async def test_of_many_at_once_one_creates(bed):
     assert len({answer.execution_id for answer in answers}) == 1
 
 
-async def test_repeating_the_request_finishes_what_a_crash_interrupted(bed):
+async def test_repeating_the_request_finishes_a_submission_that_a_crash_interrupted(bed):
     """Under the id that the key was bound to."""
     args = await reserved(bed)
     answer = await bed.execute(bed.creation(idempotency_key="once"))

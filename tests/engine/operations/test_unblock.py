@@ -1,4 +1,4 @@
-"""Budgets and quota policies when something goes wrong: damage, faults, and crashes in between."""
+"""Budgets and quota policies under damage, faults, and crashes between commits."""
 
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
@@ -246,7 +246,7 @@ async def test_an_end_that_the_policy_was_not_told_of_is_told_by_a_duty(bed):
     assert await claim_some(bed) == [waiting]
 
 
-async def test_headroom_that_nobody_was_told_of_is_told_by_a_duty(bed):
+async def test_a_duty_announces_headroom_whose_message_was_not_delivered(bed):
     budget_id = await new_budget(bed, hard=1)
     waiting = await attached(bed, budget_id)
     await spend(bed, budget_id, 1)
@@ -415,7 +415,7 @@ class GappyStore(StoreAround):
 
 
 @pytest.mark.parametrize("asking", [claim_some, lambda bed: bed.execute(grant_request())])
-async def test_a_budget_that_opens_in_the_gap_keeps_nobody_waiting(asking):
+async def test_a_budget_that_opens_in_the_gap_leaves_no_execution_blocked(asking):
     store = GappyStore(MemoryStore())
     async with Bed(store) as bed, Bed(store.inner, clock=bed.clock) as other:
         budget_id = await new_budget(bed, hard=1)
@@ -428,7 +428,7 @@ async def test_a_budget_that_opens_in_the_gap_keeps_nobody_waiting(asking):
         assert await claim_some(bed) == [execution_id]
 
 
-async def test_a_place_that_is_given_back_in_the_gap_keeps_nobody_waiting():
+async def test_a_slot_that_is_released_in_the_gap_leaves_no_execution_blocked():
     store = GappyStore(MemoryStore())
     async with Bed(store) as bed, Bed(store.inner, clock=bed.clock) as other:
         await new_quota(bed, cap=1)

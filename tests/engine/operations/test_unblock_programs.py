@@ -1,4 +1,4 @@
-"""Whatever goes wrong on the way, in the end nothing waits for headroom that is there.
+"""Random programs with faults: in the end no execution waits for headroom that exists.
 
 Random programs over budgets and quota policies, on a store that loses calls and reports conflicts,
 by an engine that now and then dies before it has done what its commits owe.

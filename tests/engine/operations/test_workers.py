@@ -1,4 +1,4 @@
-"""The death of a worker: what was promised is done, whoever crashes in between."""
+"""The death of a worker is handled completely, even if a process crashes in between."""
 
 import pytest
 
@@ -95,7 +95,7 @@ async def test_an_audit_of_one_namespace_counts_its_workers_only(bed):
     assert report.checked["worker"] == 1
 
 
-async def test_a_worker_registered_with_the_last_lease_time_stays_within_what_can_be_stored(bed):
+async def test_a_worker_registered_with_the_longest_ttl_has_a_storable_expiry(bed):
     await bed.execute(registering(ttl_ms=86_400_000))
     [worker] = (await bed.execute(ListWorkersArgs())).workers
     assert worker.expires_at_ms == bed.clock.now_ms + 86_400_000

@@ -1,4 +1,4 @@
-"""Whatever Pydantic AI's tasks do when their handler leaves, nothing of it may reach the log."""
+"""Pydantic AI's tasks must log no warning when their handler leaves the worker."""
 
 import logging
 

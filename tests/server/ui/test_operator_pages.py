@@ -154,7 +154,7 @@ async def test_a_search_for_a_tag_drops_an_earlier_term_only_if_it_found_nothing
         assert (found["tag"], found["kind"], found.get("reason")) == (f"customer={tag}", "send", kept)
 
 
-async def test_a_search_without_matches_says_what_it_covers_and_offers_a_kind_of_that_name(client, ran):
+async def test_a_search_without_matches_explains_its_coverage_and_offers_a_kind_of_that_name(client, ran):
     await ran("send", Letter("x"))
     assert "search-help" not in await read(client, "/ui/search?q=503")
     page = await read(client, "/ui/search?q=4711")

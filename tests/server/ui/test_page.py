@@ -1,4 +1,4 @@
-"""The web page over HTTP: sessions, roles, actions and streams. What needs a browser is in tests/browser."""
+"""The web page over HTTP: sessions, roles, actions and streams. Browser tests are in tests/browser."""
 
 import asyncio
 import html
@@ -172,7 +172,7 @@ async def test_another_namespace_sees_nothing(client, shop):
         ), address
 
 
-async def test_who_may_only_signal_answers_in_their_own_name(client, shop):
+async def test_the_signal_role_answers_only_in_its_own_name(client, shop):
     await shop.question("refund")
     await sign_in(client, "signal")
     address = addresses(await read(client, "/"), "action")[-1]
@@ -207,7 +207,7 @@ async def test_pages_outlive_the_executions_that_they_link_to(client, shop):
         await read(client, pages[name])
 
 
-async def test_an_empty_page_says_what_fills_it(client):
+async def test_an_empty_list_page_shows_a_hint(client):
     for address in LISTS.values():
         assert '<div class="empty">' in await read(client, address)
 
@@ -357,7 +357,7 @@ async def test_a_form_that_is_sent_twice_acts_once(client, shop):
     assert shop.rendered == 2
 
 
-async def test_a_bulk_action_leaves_out_what_came_after_its_dialog(client, shop):
+async def test_a_bulk_action_leaves_out_executions_that_came_after_its_dialog(client, shop):
     [seen] = await shop.invoices(1)
     target, fields = await dialog(client, "/ui/replay?state=failed")
     [later] = await shop.invoices(3)
@@ -413,7 +413,7 @@ def follow(service, client, page):
     [lambda task: task.step("next", str), lambda task: task.note(page=2), lambda task: task.progress(5)],
     ids=["step", "note", "progress"],
 )
-async def test_the_stream_of_an_execution_tells_of_what_has_no_event(client, shop, service, act):
+async def test_the_stream_of_an_execution_reports_changes_that_have_no_event(client, shop, service, act):
     go_on, done = asyncio.Event(), asyncio.Event()
 
     @shop.ff.handler(lane="slow")

@@ -1,4 +1,4 @@
-"""What the web page computes by itself: boxes of graphs, the axis of timelines, and words."""
+"""The web page's own calculations: boxes of graphs, the axis of timelines, and labels."""
 
 import hashlib
 from importlib.resources import files

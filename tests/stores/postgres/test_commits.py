@@ -1,4 +1,4 @@
-"""Many processes on one database: what they commit at once, and how they hear of each other."""
+"""Many processes on one database: concurrent commits and change notifications."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -53,7 +53,9 @@ class TestAtOnce:
         await asyncio.gather(*map(work, stores))
         assert (await record_of(stores[0], counter().key)).frame_count == 40
 
-    async def test_of_two_that_rely_on_what_the_other_changes_one_fails(self, open_store: OpenStore) -> None:
+    async def test_of_two_commits_that_each_rely_on_the_others_record_one_fails(
+        self, open_store: OpenStore
+    ) -> None:
         one, two = await open_store(), await open_store()
         await one.commit(creation(counter(1), counter(2)))
         for _ in range(ROUNDS):
@@ -74,7 +76,7 @@ class TestAtOnce:
             )
             assert found.count(None) == 1
 
-    async def test_of_two_that_rely_on_the_absence_of_what_the_other_creates_one_fails(
+    async def test_of_two_commits_that_each_rely_on_the_absence_of_the_others_record_one_fails(
         self, open_store: OpenStore
     ) -> None:
         one, two = await open_store(), await open_store()
@@ -157,7 +159,7 @@ async def test_tables_that_were_analysed_while_tiny_are_still_reached_by_key(ope
 
 class TestFaults:
     @pytest.mark.slow
-    async def test_whoever_keeps_the_lock_too_long_makes_others_time_out_and_nothing_is_committed(
+    async def test_a_lock_that_is_held_too_long_times_a_commit_out_and_nothing_is_committed(
         self, open_store: OpenStore
     ) -> None:
         store = await open_store(timeout_ms=1_500)
@@ -181,7 +183,7 @@ class TestFaults:
         ],
         ids=["a row that is not there", "a row that is there", "a frame that is there"],
     )
-    async def test_what_cannot_be_is_corruption_and_nothing_is_committed(
+    async def test_an_impossible_commit_is_reported_as_corruption_and_nothing_is_committed(
         self, open_store: OpenStore, broken: Commit
     ) -> None:
         store = await open_store()
@@ -280,7 +282,7 @@ class TestConnections:
 
 class TestHearing:
     @pytest.mark.parametrize("options", [{}, {"listen": False}, {"pooler": True}], ids=str)
-    async def test_a_commit_of_another_store_wakes_who_waits(
+    async def test_a_commit_of_another_store_wakes_a_waiter(
         self, open_store: OpenStore, options: dict[str, bool]
     ) -> None:
         waiting, other = await open_store(**options), await open_store(**options)
@@ -291,12 +293,12 @@ class TestHearing:
             assert await woken
 
     @pytest.mark.parametrize("listen", [True, False])
-    async def test_a_commit_of_ones_own_wakes_nobody(self, open_store: OpenStore, listen: bool) -> None:
+    async def test_a_stores_own_commit_does_not_wake_it(self, open_store: OpenStore, listen: bool) -> None:
         store = await open_store(listen=listen)
         await store.commit(creation(counter()))
         assert await store.wait_for_change(30) is False
 
-    async def test_what_was_committed_before_waiting_is_noticed_too(self, open_store: OpenStore) -> None:
+    async def test_a_commit_before_the_wait_began_is_noticed(self, open_store: OpenStore) -> None:
         waiting, other = await open_store(listen=False), await open_store()
         await other.commit(creation(counter()))
         assert await waiting.wait_for_change(5_000) is True

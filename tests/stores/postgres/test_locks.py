@@ -166,7 +166,7 @@ class TestOpenTransactions:
 
 
 class TestLog:
-    async def test_it_continues_past_an_open_transaction_whose_events_come_later(self, open_store):
+    async def test_the_log_continues_past_an_open_transaction_whose_events_come_later(self, open_store):
         store = await open_store()
         async with transaction(store, commit(events=[event(1)]), commit(events=[event(2)])):
             for number in (3, 4):

@@ -1,4 +1,4 @@
-"""What the owner of a server, or its network, may do to a store that is open."""
+"""Interference with an open store by the server's owner or by the network."""
 
 import asyncio
 import json
@@ -197,7 +197,7 @@ class TestListening:
         await waiting.close()
         await other.close()
 
-    async def test_who_cannot_listen_any_more_looks_instead(
+    async def test_a_store_that_can_no_longer_listen_polls_instead(
         self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
     ) -> None:
         waiting, other = server().store(tmp_path), server().store(tmp_path)

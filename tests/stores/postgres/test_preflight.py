@@ -1,4 +1,4 @@
-"""Which databases are opened, which are refused, and what is told about them."""
+"""Opening a database: accepted and refused ones, and the reported durability."""
 
 import asyncio
 import re
@@ -137,7 +137,7 @@ class TestDurability:
             ),
         ],
     )
-    async def test_what_is_hidden_or_stops_at_the_drive_is_not_promised(
+    async def test_hidden_settings_or_a_drives_write_cache_lower_the_attested_level(
         self, told: dict[str, str], level: str
     ) -> None:
         assert (await attest(telling(**told), "D0")).level == level
@@ -289,7 +289,7 @@ class TestMigrations:
     NEXT = Migration(len(MIGRATIONS) + 1, "one more table", "CREATE TABLE {schema}.more (a integer);")
 
     @pytest.mark.server
-    async def test_migrating_says_what_it_applied_and_what_is_pending(self, tmp_path: Path) -> None:
+    async def test_migrating_reports_the_applied_and_the_pending_migrations(self, tmp_path: Path) -> None:
         settings = server().store(tmp_path).settings
         assert await pending(settings) == list(MIGRATIONS)
         assert await migrate(settings) == list(MIGRATIONS)

@@ -1,4 +1,4 @@
-"""Which URLs name a PostgreSQL store, and what they choose."""
+"""The URLs of PostgreSQL stores, and their options."""
 
 import re
 from pathlib import Path
@@ -140,7 +140,9 @@ class TestLinksInClear:
         warn_of_risks(settings_of("postgresql:///work"))
         assert len(caplog.messages) == 1
 
-    async def test_it_is_said_when_the_store_is_opened(self, caplog: pytest.LogCaptureFixture) -> None:
+    async def test_an_unencrypted_link_is_logged_when_the_store_is_opened(
+        self, caplog: pytest.LogCaptureFixture
+    ) -> None:
         with pytest.raises(StoreUnreachable):
             await store_for("postgresql://0.0.0.0:1/work").open()
         assert "traffic to PostgreSQL at 0.0.0.0" in caplog.text

@@ -1,4 +1,4 @@
-"""A process that increments one counter in a file, and says so after each commit.
+"""A process that increments one counter in a file, and prints a line after each commit.
 
 Run as ``python incrementer.py FILE KEY TIMES``; it writes one ``+`` per acknowledged increment.
 """

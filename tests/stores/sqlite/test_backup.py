@@ -1,4 +1,4 @@
-"""Copying a file that is in use, and what happens when another file takes its place."""
+"""Copying a file that is in use, and replacing the file of an open store."""
 
 import asyncio
 import shutil
@@ -55,7 +55,7 @@ def driver(request: pytest.FixtureRequest) -> Driver:
 
 
 class TestBackup:
-    async def test_it_is_one_moment_of_a_file_that_others_write(
+    async def test_a_backup_is_a_snapshot_of_a_file_that_is_being_written(
         self, open_store: Any, path: str, tmp_path: Path, driver: Driver
     ) -> None:
         store = await open_store(driver=driver)
@@ -78,7 +78,7 @@ class TestBackup:
         assert kept < 2 * written
         await copy.close()
 
-    async def test_it_overwrites_nothing(self, open_store: Any, path: str, tmp_path: Path) -> None:
+    async def test_a_backup_overwrites_no_file(self, open_store: Any, path: str, tmp_path: Path) -> None:
         await open_store()
         target = tmp_path / "copy.db"
         target.write_text("mine")
@@ -94,7 +94,7 @@ class TestBackup:
         assert target.read_text() == "mine"
         assert names(tmp_path, "*partial*") == []
 
-    async def test_what_is_interrupted_leaves_nothing(
+    async def test_an_interrupted_backup_leaves_no_file(
         self, open_store: Any, path: str, tmp_path: Path
     ) -> None:
         store = await open_store()
@@ -116,13 +116,13 @@ class TestBackup:
             back_up(path, str(tmp_path / "copy.db"), silent)
         assert names(tmp_path, "copy*") == []
 
-    def test_it_is_as_secret_as_the_original(self, path: str, tmp_path: Path) -> None:
+    def test_a_backup_has_the_permissions_of_the_original(self, path: str, tmp_path: Path) -> None:
         migrate(path)
         Path(path).chmod(0o600)
         back_up(path, str(tmp_path / "copy.db"), silent)
         assert (tmp_path / "copy.db").stat().st_mode & 0o777 == 0o600
 
-    async def test_after_a_restore_no_number_stands_for_something_else(
+    async def test_after_a_restore_no_version_or_event_number_is_reused(
         self, open_store: Any, path: str, tmp_path: Path
     ) -> None:
         store = await open_store()
@@ -142,7 +142,7 @@ class TestAnotherFileOfThatName:
     """It is put there while the store is open."""
 
     @pytest.mark.parametrize("how", ["moved", "removed", "overwritten"])
-    async def test_it_is_noticed_and_left_alone(
+    async def test_a_replaced_file_is_noticed_and_left_unchanged(
         self, open_store: Any, path: str, tmp_path: Path, how: str
     ) -> None:
         store = await open_store()
@@ -190,7 +190,7 @@ class TestAnotherFileOfThatName:
         await store.commit(creation(counter()))
         await store.close()
 
-    async def test_whoever_only_waits_notices_it_too(self, open_store: Any, path: str) -> None:
+    async def test_a_store_that_only_waits_notices_a_removed_file(self, open_store: Any, path: str) -> None:
         store = await open_store()
         remove(path)
         with pytest.raises(errors.StoreReplaced, match="removed"):

@@ -1,4 +1,4 @@
-"""The SQLite store's commits: cancelled, blocked, failing, and what they cost."""
+"""The SQLite store's commits: cancelled, blocked and failing ones, and their cost."""
 
 import asyncio
 import errno
@@ -109,7 +109,7 @@ class TestWhileACommitIsInFlight:
         reopened = await open_store(driver=driver)
         assert (await record_of(reopened, counter().key)).frame_count == 1
 
-    async def test_what_comes_after_the_closing_is_refused(self, file_store: Any, gate: Gate) -> None:
+    async def test_calls_after_closing_are_refused(self, file_store: Any, gate: Gate) -> None:
         committing = asyncio.ensure_future(file_store.commit(creation(counter(1))))
         await gate.reached.wait()
         calls = [file_store.close(), file_store.commit(creation(counter(2))), file_store.wait_for_change(1)]
@@ -256,7 +256,7 @@ class TestCost:
             await store.commit(creation(payload(number, b"x" * 8_000)))
         assert log_size(path) < 50 * 4_096
 
-    async def test_it_counts_what_it_does(self, open_store: Any) -> None:
+    async def test_the_store_counts_its_commits_conflicts_and_pages(self, open_store: Any) -> None:
         store = await open_store()
         await store.commit(creation(counter()))
         with pytest.raises(Conflict):

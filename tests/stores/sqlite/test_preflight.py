@@ -1,4 +1,4 @@
-"""Opening a file: what is promised, and what is refused."""
+"""Opening a file: the attested durability, and the refusals."""
 
 import asyncio
 import os
@@ -121,7 +121,7 @@ class TestDurability:
 
 
 class TestLifecycle:
-    async def test_what_was_committed_is_there_after_reopening(self, path: str, driver: Driver) -> None:
+    async def test_committed_data_survives_reopening(self, path: str, driver: Driver) -> None:
         store = SqliteStore(path, driver=driver)
         await store.open()
         await store.commit(creation(counter(count=7)))
@@ -250,7 +250,7 @@ class TestMigrations:
         len(MIGRATIONS) + 1, "one more table", "CREATE TABLE more (a);\nCREATE TABLE most (a);\n"
     )
 
-    def test_migrating_says_what_it_applied(self, path: str, driver: Driver) -> None:
+    def test_migrating_returns_the_applied_migrations(self, path: str, driver: Driver) -> None:
         assert migrate(path, driver) == list(MIGRATIONS)
         assert migrate(path, driver) == []
 

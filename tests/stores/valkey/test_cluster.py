@@ -84,7 +84,7 @@ class TestPlaces:
                 partition % SHARDS
             }
 
-    def test_what_has_no_partition_has_a_shard_too_and_keeps_it(self) -> None:
+    def test_a_record_without_a_partition_has_a_stable_shard(self) -> None:
         shards = Shards("tasks", SHARDS)
         places = [shards.of_record(f"lane/tenant/{number}").shard for number in range(100)]
         assert set(places) == set(range(SHARDS))
@@ -189,7 +189,7 @@ class TestLog:
         assert seen == list(range(1, 61))
 
     @pytest.mark.server
-    async def test_who_commits_reads_its_own_events_at_once(self, open_store: OpenStore) -> None:
+    async def test_a_store_reads_its_own_events_at_once(self, open_store: OpenStore) -> None:
         store = await open_store(shards=SHARDS)
         for number in range(1, 6):
             record = counter(number, tag=tagged(number))
@@ -197,7 +197,7 @@ class TestLog:
             assert [one.event for one in await store.read_events(number - 1)] == [event(number)]
 
     @pytest.mark.server
-    async def test_what_a_process_left_in_an_outbox_is_carried_by_another_once(
+    async def test_events_that_a_process_left_in_an_outbox_are_relayed_once_by_another(
         self, open_store: OpenStore, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         one, *others = [await open_store(shards=SHARDS) for _ in range(3)]
@@ -239,7 +239,7 @@ class TestLog:
 
     @pytest.mark.server
     @pytest.mark.parametrize("at_once", [2, event_relay.RELAYED_AT_ONCE])
-    async def test_what_a_process_commits_is_told_in_that_order(
+    async def test_the_events_of_one_process_are_logged_in_commit_order(
         self, open_store: OpenStore, monkeypatch: pytest.MonkeyPatch, at_once: int
     ) -> None:
         """Whichever shards it is in, and also if much waits to be carried."""
@@ -256,7 +256,7 @@ class TestLog:
         assert [found.event for found in await store.read_events(0)] == told
 
     @pytest.mark.server
-    async def test_who_reads_the_log_does_not_wait_for_what_is_committed_meanwhile(
+    async def test_a_reader_of_the_log_does_not_wait_for_later_commits(
         self, open_store: OpenStore, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         store = await open_store(shards=SHARDS)
@@ -340,7 +340,7 @@ class TestLog:
 
 class TestHearing:
     @pytest.mark.server
-    async def test_a_commit_at_any_server_wakes_who_waits_at_another(self, open_store: OpenStore) -> None:
+    async def test_a_commit_at_any_server_wakes_a_waiter_at_another(self, open_store: OpenStore) -> None:
         one, two = await open_store(shards=SHARDS), await open_store()
         for number in range(SHARDS):
             waiting = asyncio.create_task(one.wait_for_change(90_000))
@@ -545,7 +545,7 @@ class TestKeys:
     """An idempotency key lives in another shard than what was created under it."""
 
     @pytest.mark.server
-    async def test_a_key_is_not_freed_while_what_it_is_for_is_on_its_way(
+    async def test_an_idempotency_key_is_not_freed_while_its_execution_is_being_committed(
         self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         """The scanner looks at it after the comparison and before the commit, when its grace is over."""
@@ -576,7 +576,7 @@ class TestKeys:
 
 
 @pytest.mark.server
-async def test_the_time_is_never_before_what_was_read_of_a_shard_whose_clock_is_ahead(open_store):
+async def test_the_time_is_never_before_a_reading_of_a_shard_whose_clock_is_ahead(open_store):
     writer, reader = await open_store(shards=SHARDS), await open_store(shards=SHARDS)
     record, ahead = counter(tag=tagged(1)), writer._shards.all[1]
     await writer._client.write(ahead.slot, ("HSET", ahead.state, "clock_offset_ms", 30_000))

@@ -1,4 +1,4 @@
-"""Many processes on one server: what they commit at once, what is refused, how they hear of each other."""
+"""Many processes on one server: concurrent commits, refusals and change notifications."""
 
 import asyncio
 import signal
@@ -65,7 +65,9 @@ class TestAtOnce:
         assert (await record_of(stores[0], counter().key)).frame_count == 40
 
     @pytest.mark.server
-    async def test_of_two_that_rely_on_what_the_other_changes_one_fails(self, open_store: OpenStore) -> None:
+    async def test_of_two_commits_that_each_rely_on_the_others_record_one_fails(
+        self, open_store: OpenStore
+    ) -> None:
         one, two = await open_store(), await open_store()
         await one.commit(creation(counter(1), counter(2)))
         first, second = [await version_of(one, counter(number).key) for number in (1, 2)]
@@ -186,7 +188,7 @@ class TestFullMemory:
             creation(PendingRelease(execution_id=execution_id(), quota_policy_id="q", round=1, due_at=0))
         )
 
-    def test_what_brings_something_new_that_stays_does_not_free_memory(self) -> None:
+    def test_a_commit_that_adds_lasting_data_does_not_free_memory(self) -> None:
         change = Change(counter().key, 7, counter())
         assert frees_memory(commit(changes=[change, Change(f"{PastAttempt.KIND}/x", 0, None)]))
         assert not frees_memory(creation(payload()))
@@ -212,7 +214,7 @@ class TestReplicas:
 
 class TestHearing:
     @pytest.mark.server
-    async def test_a_commit_of_another_store_wakes_who_waits(self, open_store: OpenStore) -> None:
+    async def test_a_commit_of_another_store_wakes_a_waiter(self, open_store: OpenStore) -> None:
         one, two = await open_store(), await open_store()
         waiting = asyncio.create_task(one.wait_for_change(10_000))
         await asyncio.sleep(0)
@@ -222,7 +224,7 @@ class TestHearing:
         assert time.monotonic() - begun < 5
 
     @pytest.mark.server
-    async def test_a_commit_of_ones_own_wakes_nobody(self, open_store: OpenStore) -> None:
+    async def test_a_stores_own_commit_does_not_wake_it(self, open_store: OpenStore) -> None:
         store = await open_store()
         await store.commit(creation(counter()))
         assert not await store.wait_for_change(20)

@@ -1,4 +1,4 @@
-"""The connection: what is sent together, what is lost with it, and that nothing is sent twice."""
+"""The connection: pipelining, lost commands, and that nothing is sent twice."""
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -77,7 +77,7 @@ async def test_commands_of_one_turn_leave_in_one_write(client: Client, listener:
 
 
 @pytest.mark.server
-async def test_what_is_read_does_not_wait_behind_what_is_written(client: Client, listener: Listener) -> None:
+async def test_a_read_does_not_wait_behind_a_write(client: Client, listener: Listener) -> None:
     listener.answers = [b""]
     writing = asyncio.create_task(client.invoke(0, "commit", ["key"], []))
     async with asyncio.timeout(60):
@@ -92,7 +92,9 @@ async def test_what_is_read_does_not_wait_behind_what_is_written(client: Client,
 
 
 @pytest.mark.server
-async def test_answers_go_to_who_asked_even_when_some_have_gone(client: Client, listener: Listener) -> None:
+async def test_answers_reach_their_callers_even_if_some_were_cancelled(
+    client: Client, listener: Listener
+) -> None:
     await client.read(0, ("PING",))
     listener.answers = [b"+one\r\n+two\r\n+three\r\n"]
     tasks = [asyncio.create_task(client.read(0, ("GET", name))) for name in "abc"]
@@ -102,7 +104,7 @@ async def test_answers_go_to_who_asked_even_when_some_have_gone(client: Client, 
 
 
 @pytest.mark.server
-async def test_what_was_in_flight_when_the_connection_broke_fails_and_is_not_sent_again(
+async def test_commands_in_flight_when_the_connection_broke_fail_and_are_not_sent_again(
     client: Client, listener: Listener
 ) -> None:
     await client.read(0, ("PING",))
@@ -185,7 +187,7 @@ async def test_a_large_command_leaves_at_once() -> None:
     await asyncio.gather(*sent, return_exceptions=True)
 
 
-async def test_what_cannot_be_written_waits_for_no_answer() -> None:
+async def test_an_unencodable_command_waits_for_no_answer() -> None:
     """It would get that of the next command, and all behind it one too early."""
     connection = Connection(timeout_ms=10_000)
     connection.connection_made(cast("asyncio.Transport", SimpleNamespace(write=print, abort=print)))
@@ -236,7 +238,7 @@ async def test_an_answer_that_is_long_takes_its_time(
 
 
 @pytest.mark.server
-async def test_an_answer_that_is_late_counts_though_nobody_waits_for_it(
+async def test_a_late_answer_times_out_even_if_its_caller_was_cancelled(
     timed: tuple[Connection, Timers], listener: Listener
 ) -> None:
     """Those that were sent behind it get no answer before it."""
@@ -255,7 +257,7 @@ async def test_an_answer_that_is_late_counts_though_nobody_waits_for_it(
 
 
 @pytest.mark.server
-async def test_words_that_nobody_asked_for_end_the_connection(client: Client, listener: Listener) -> None:
+async def test_an_unsolicited_answer_ends_the_connection(client: Client, listener: Listener) -> None:
     listener.answers = [b"+OK\r\n-ERR too many clients\r\n"]
     assert await client.read(0, ("PING",)) == [b"OK"]
     await client.read(0, ("PING",))
@@ -284,7 +286,7 @@ async def test_a_function_that_is_missing_is_called_again_once_and_no_other_faul
 
 
 @pytest.mark.server
-async def test_whoever_still_waits_for_a_connection_is_told_when_the_client_is_closed(
+async def test_closing_the_client_fails_a_caller_that_waits_for_a_connection(
     client: Client, listener: Listener, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A cancellation that nobody asked for would end a task without a word."""

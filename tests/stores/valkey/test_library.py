@@ -1,4 +1,4 @@
-"""What holds for the functions on the server."""
+"""The library of functions on the server."""
 
 from collections.abc import AsyncIterator
 from importlib.resources import files

@@ -20,7 +20,7 @@ KEPT = ["{}", "{a}", "}{", "{fp:9}", "a:b", "*", "\u2028", "é" * 100, "\U0001f6
 
 
 @given(NAMES, st.integers(0, 300))
-def test_all_keys_of_a_shard_share_one_slot_whatever_they_are_named_after(name: str, shard: int) -> None:
+def test_all_keys_of_a_shard_share_one_slot_for_any_name(name: str, shard: int) -> None:
     keys = Keys("ff", shard)
     made = [
         keys.state,

@@ -1,4 +1,4 @@
-"""Which servers are opened, which are refused, and what is told about them."""
+"""Opening a server: accepted and refused ones, and the reported durability."""
 
 import re
 import signal
@@ -79,7 +79,7 @@ class TestDurability:
         await refused(spare.store(tmp_path), errors.StoreUnusable, "level D0, but D1 is required")
 
     @pytest.mark.server
-    async def test_a_server_that_evicts_is_refused_whatever_is_asked_for(
+    async def test_a_server_that_evicts_is_refused_even_at_the_lowest_level(
         self, spare: Server, tmp_path: Path
     ) -> None:
         spare.configure("maxmemory-policy", "allkeys-lru")
@@ -111,7 +111,9 @@ class TestHiddenConfig:
             yield start
 
     @pytest.mark.server
-    async def test_it_opens_with_the_level_that_the_url_states(self, hiding: Callable[..., Server]) -> None:
+    async def test_a_server_that_hides_its_settings_opens_with_the_level_in_the_url(
+        self, hiding: Callable[..., Server]
+    ) -> None:
         made = hiding()
         await refused(store_for(made.url()), errors.StoreUnusable, r"CONFIG GET, or state .*durability=D1")
         for level in ("D0", "D1", "D2"):
@@ -123,7 +125,7 @@ class TestHiddenConfig:
             await store.close()
 
     @pytest.mark.server
-    async def test_what_info_shows_still_counts(self, hiding: Callable[..., Server]) -> None:
+    async def test_settings_that_info_shows_are_still_checked(self, hiding: Callable[..., Server]) -> None:
         evicting, forgetful = hiding(maxmemory_policy="volatile-lru"), hiding(appendonly="no")
         await refused(store_for(evicting.url(durability="D0")), errors.StoreUnusable, "evicts keys")
         await refused(store_for(forgetful.url(durability="D1")), errors.StoreUnusable, "gives .* level D0")
@@ -355,7 +357,7 @@ class TestLibrary:
         assert old._client.reloads == 0
         await old.close()
 
-    def test_whatever_counts_on_leaps_over_what_may_be_lost(self) -> None:
+    def test_every_script_that_writes_a_counter_skips_lost_numbers(self) -> None:
         """A counter that is written without it would repeat numbers after a failover."""
         counting = re.compile(r"'HSET'[^)]*'(commits|events|put_out)'(?!, retired)", re.DOTALL)
         texts = [path.read_text() for path in Path(library_module.__file__).parent.rglob("*.lua")]
@@ -363,7 +365,7 @@ class TestLibrary:
         assert found
         assert [text for text in found if "skip_lost_numbers(" not in text] == []
 
-    def test_its_name_follows_from_its_text(self) -> None:
+    def test_the_librarys_name_follows_from_its_text(self) -> None:
         assert f"#!lua name={library().name}\n" in library().source
         assert library().function("commit") == f"ff_commit_{library().digest}"
 

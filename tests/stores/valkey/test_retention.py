@@ -1,4 +1,4 @@
-"""Retention gives the memory back: afterwards there are as many keys as before, whatever has run."""
+"""Retention gives the memory back: after any workload there are as many keys as before."""
 
 from pathlib import Path
 from typing import Any, cast
@@ -69,7 +69,7 @@ async def retire_everything(bed: Bed) -> None:
 
 class KeysOfValkey(StoreSuite):
     @pytest.mark.slow
-    async def test_what_has_run_leaves_not_one_key(self, bed: Bed) -> None:
+    async def test_retention_leaves_no_key_of_ended_work(self, bed: Bed) -> None:
         await seed_key(bed)
         budget_id = await new_budget(bed, hard=1_000_000, reset_interval_ms=DAY_MS)
         await run_everything(bed, budget_id, -1)

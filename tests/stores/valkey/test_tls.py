@@ -1,4 +1,4 @@
-"""TLS: who is trusted, who is refused, and what is said about it."""
+"""TLS: trusted and refused certificates, and the error messages."""
 
 import asyncio
 import contextlib
@@ -101,7 +101,7 @@ async def test_a_server_whose_authority_is_named_is_trusted(
     await store.close()
 
 
-async def test_an_authority_of_ones_own_need_not_say_what_its_key_is_for(
+async def test_a_private_authority_needs_no_key_usage_extension(
     terminate: Callable[..., Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Python 3.13 and newer refuse that unless they are told otherwise."""
@@ -160,7 +160,7 @@ async def test_a_certificate_for_another_host_is_refused(
         await store.open()
 
 
-async def test_a_server_that_asks_who_we_are_is_told(
+async def test_a_client_certificate_is_sent_if_the_server_requires_one(
     terminate: Callable[..., Any], authority: trustme.CA, ca_file: str, tmp_path: Path
 ) -> None:
     terminator = await terminate(ask=True)

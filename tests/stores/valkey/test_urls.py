@@ -1,4 +1,4 @@
-"""Which URLs name a Valkey store, and what they choose."""
+"""The URLs of Valkey stores, and their options."""
 
 from pathlib import Path
 from typing import cast
@@ -84,7 +84,7 @@ def test_a_url_chooses_server_database_and_options(url: str, settings: Settings)
         ("valkey://host:99999", "the port must be a number"),
     ],
 )
-def test_what_cannot_be_is_refused_without_showing_the_password(url: str, rule: str) -> None:
+def test_an_invalid_url_is_refused_without_showing_the_password(url: str, rule: str) -> None:
     with pytest.raises(InvalidInput, match=rule) as raised:
         store_for(url.replace("://", "://ann:s3cret@"))
     assert "s3cret" not in str(raised.value)

@@ -1,4 +1,4 @@
-"""The users of ``deploy/valkey-users.acl``: what they need they have, and nothing else."""
+"""The users of ``deploy/valkey-users.acl`` have the permissions that they need, and no others."""
 
 import shlex
 from collections.abc import Iterator
@@ -75,7 +75,9 @@ async def test_a_cluster_needs_no_other_rights(tmp_path: Path) -> None:
         cluster.remove()
 
 
-async def test_a_worker_without_the_functions_says_who_has_to_do_what(spare: Server, tmp_path: Path) -> None:
+async def test_a_worker_without_the_functions_advises_migrating_as_a_privileged_user(
+    spare: Server, tmp_path: Path
+) -> None:
     with pytest.raises(errors.StoreUnusable, match="Run `flowfabric migrate` as a user who may"):
         await spare.store(tmp_path, **WORKER).open()
 
@@ -103,5 +105,7 @@ def test_a_deployer_loads_the_functions(spare: Server, tmp_path: Path) -> None:
         ("deployer", ("FUNCTION", "FLUSH")),
     ],
 )
-def test_nobody_may_do_more_than_is_needed(guarded: Server, user: str, command: tuple[str, ...]) -> None:
+def test_no_user_has_more_permissions_than_it_needs(
+    guarded: Server, user: str, command: tuple[str, ...]
+) -> None:
     assert b"no permissions" in guarded.ask_all("ACL", "DRYRUN", user, *command)

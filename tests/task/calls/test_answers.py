@@ -1,4 +1,4 @@
-"""Answers that come when they like: what was accepted reaches the handler."""
+"""Answers that arrive at any time: every accepted answer reaches the handler."""
 
 import asyncio
 from typing import Any

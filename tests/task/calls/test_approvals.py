@@ -188,7 +188,7 @@ async def test_the_deadline_holds_while_no_worker_runs_the_handler(ask, ff, sim)
     assert await inbox(ff) == []
 
 
-async def test_who_is_revoked_loses_their_answer_and_their_say(ask):
+async def test_a_revoked_person_loses_their_answer_and_may_not_answer_again(ask):
     run = await ask(of=THREE, quorum=2)
     await run.approve(by="ada")
     with pytest.raises(errors.InvalidInput, match="ada, bob, eve"):
@@ -314,7 +314,7 @@ async def test_an_approval_is_closed_as_soon_as_its_run_begins_to_roll_back(ff, 
     assert ((await run.wait()).public_state, undone) == ("cancelled", ["stock"])
 
 
-async def test_the_explanation_says_who_is_missing(ask, ff):
+async def test_the_explanation_names_the_people_without_an_answer(ask, ff):
     run = await ask(of=THREE, quorum=2)
     await run.approve(by="bob")
     explanation = await ff.engine.execute(ExplainExecutionArgs(execution_id=run.execution_id))

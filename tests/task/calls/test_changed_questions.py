@@ -217,7 +217,7 @@ async def test_such_a_retry_asks_only_the_last_round_of_a_loop_again(shop, sim):
 
 
 @pytest.mark.parametrize("wording", ["Pay {}?", "May we pay {}?"])
-async def test_an_earlier_deployment_does_not_excuse_what_a_retry_changes(shop, sim, wording):
+async def test_an_earlier_deployment_does_not_excuse_a_question_that_a_retry_changes(shop, sim, wording):
     shop.error = ConnectionError()
     await shop.start(with_a_step_between)
     await shop.answer()

@@ -76,7 +76,7 @@ async def states(run):
     return Counter(child.public_state for child in await children_of(run))
 
 
-async def test_a_parent_waits_without_a_worker_and_says_for_whom(sim):
+async def test_a_parent_waits_without_a_worker_and_its_explanation_names_the_child(sim):
     run = await start(lambda task: task.call(slowly, 3))
     await sim.settle()
     [child] = await children_of(run)
@@ -141,7 +141,7 @@ async def test_errors_stand_in_their_places_if_they_are_asked_for(sim):
     assert await (await start(body)).result() == ["int", "RunFailed"]
 
 
-async def test_a_replay_with_the_journal_runs_only_what_has_not_succeeded(sim):
+async def test_a_replay_with_the_journal_runs_only_the_children_that_have_not_succeeded(sim):
     async def body(task):
         await task.submit(slowly, 9)
         await task.step("between", int)
@@ -307,7 +307,7 @@ async def test_a_plain_handler_with_a_version_has_children_too(sim):
         (lambda task: task.map(square, range(CHILDREN_MAX + 1)), "InvalidInput.*items"),
     ],
 )
-async def test_what_is_wrong_submits_nothing(sim, body, words):
+async def test_an_invalid_call_submits_no_child(sim, body, words):
     run = await start(body)
     with pytest.raises(RunFailed, match=words):
         await run.result()

@@ -162,7 +162,7 @@ async def test_races_in_a_loop_get_every_signal_in_the_order_of_arrival(simulati
 
 
 @pytest.mark.parametrize(("signal_after", "winner"), [(1, "signal"), (3, 2)])
-async def test_what_happened_first_wins_although_the_worker_comes_late(ff, signal_after, winner):
+async def test_the_earliest_event_wins_although_the_worker_comes_late(ff, signal_after, winner):
     async def timer(task, hours):
         await task.sleep(hours * HOUR)
         return hours
@@ -237,7 +237,7 @@ async def test_the_state_is_that_of_a_signal_then_of_children_then_of_a_time(ff)
     assert states == ["suspended", "waiting_children", "delayed", "completed"]
 
 
-async def test_the_handler_stays_for_a_branch_that_awaits_something_else(ff):
+async def test_the_handler_stays_for_a_branch_that_awaits_plain_asyncio(ff):
     @ff.handler
     async def handler(task: Task):
         return await task.race(task.sleep(HOUR), asyncio.sleep(0.05, "stayed"))

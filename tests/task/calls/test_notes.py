@@ -16,7 +16,7 @@ async def named(name, updates):
     return [update.content async for update in updates if update.name == name]
 
 
-async def test_a_note_outside_of_steps_is_written_once_whatever_crashes():
+async def test_a_note_outside_of_steps_is_written_once_despite_a_crash_at_any_point():
     ff = FlowFabric()
 
     @ff.handler(retries=1)
@@ -33,7 +33,7 @@ async def test_a_note_outside_of_steps_is_written_once_whatever_crashes():
 
 
 @everywhere
-async def test_followers_get_what_has_changed_in_the_notes(ff, sim):
+async def test_followers_get_the_changed_notes(ff, sim):
     @ff.handler
     async def report(task: Task):
         await task.note(phase="drafting", pages=1, title="Tides")
@@ -91,7 +91,7 @@ async def test_every_cursor_leads_to_the_later_frames_once_also_across_attempts(
     assert frames == []
 
 
-async def test_removed_frames_are_an_error_for_who_comes_back_but_not_for_a_newcomer(ff, sim):
+async def test_removed_frames_are_an_error_for_a_resuming_follower_but_not_for_a_new_one(ff, sim):
     @ff.handler(max_frames=2)
     async def report(task: Task):
         for number in range(5):

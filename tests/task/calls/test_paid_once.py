@@ -1,4 +1,4 @@
-"""What budgets count, compared with a ledger of what was really paid."""
+"""The usage that budgets count, compared with a ledger of the real payments."""
 
 import asyncio
 from contextlib import suppress
@@ -276,7 +276,7 @@ async def test_a_step_that_a_stopping_worker_cuts_off_counts_as_reserved(ff, sim
 
 
 @pytest.mark.parametrize(("step", "more"), [("draft", 60), ("review", 40), ("save", 0), ("send", 0)])
-async def test_a_fork_counts_what_it_pays_itself(ff, sim, paid, step, more):
+async def test_a_fork_counts_only_its_own_payments(ff, sim, paid, step, more):
     async def body(task):
         async with task.reserve(tokens=100) as spent:
             spent.settle(tokens=(first := await task.step("draft", paid.pay, 20)))
@@ -449,7 +449,9 @@ async def test_a_pause_repeats_no_call_outside_steps(ff, sim, paid):
         ("deny", 60, 10, ["failed"] * 3),
     ],
 )
-async def test_a_budget_cancels_only_for_what_is_spent(ff, sim, paid, *, action, reserved, cost, ends):
+async def test_a_budget_cancels_only_for_spent_amounts_and_not_for_reserved_ones(
+    ff, sim, paid, *, action, reserved, cost, ends
+):
     @ff.handler(budgets=["team"])
     async def agent(task: Task):
         async with task.reserve(tokens=reserved) as spent:

@@ -79,7 +79,9 @@ async def test_a_reservation_counts_until_it_is_settled(sim):
 @pytest.mark.parametrize(
     ("settled", "raises", "counts"), [(None, False, 50), (None, True, 0), (20, True, 20)]
 )
-async def test_what_counts_when_the_block_is_left(sim, settled, raises, counts):
+async def test_leaving_the_block_counts_the_settled_amount_or_the_reserved_one_unless_it_raises(
+    sim, settled, raises, counts
+):
     async def body(task):
         with suppress(ConnectionError):
             async with task.reserve(tokens=50) as spent:
@@ -126,7 +128,7 @@ async def test_a_hundred_spenders_whose_workers_die_never_pass_the_limit(sim, bo
     assert reserved == 0
 
 
-async def test_what_a_dead_worker_has_reserved_becomes_spent_without_another_run(sim):
+async def test_a_dead_workers_reservation_becomes_spent_without_another_run(sim):
     budget = await team()
     await start(lambda task: pay(task, 100, 1, sim.crash))
     await sim.advance(120)
@@ -145,7 +147,7 @@ async def test_a_call_that_is_cut_off_by_a_cancellation_counts_in_full(sim):
     assert await counted(budget) == (40, 0)
 
 
-async def test_a_refusal_frees_what_other_accounts_had_granted(sim):
+async def test_a_refusal_frees_the_amounts_that_other_accounts_had_granted(sim):
     budget = await team()
     await (await start(lambda task: pay(task, 50), limits={"tokens": 0})).wait()
     assert (billed, await counted(budget)) == ([], (0, 0))
@@ -184,7 +186,7 @@ async def test_a_pause_holds_one_execution_until_its_amount_fits(sim, relief):
     assert billed == [60, 10, 50]
 
 
-async def test_what_a_settlement_frees_lets_the_paused_go_on(sim):
+async def test_an_amount_that_a_settlement_frees_resumes_paused_work(sim):
     async def until_another_waits():
         runs.append(await ff.submit(ask, 60, budgets=["team"]))
         while await runs[0].state() != "rate_limited":
@@ -275,7 +277,7 @@ async def test_an_amount_that_is_no_count_is_refused(sim, tokens):
     assert (billed, await counted(budget)) == ([], (0, 0))
 
 
-async def test_spenders_are_ranked_by_the_scarcest_dimension_and_anew_in_each_period(sim):
+async def test_spenders_are_ranked_by_the_scarcest_dimension_and_separately_in_each_period(sim):
     budget = await ff.create_budget("team", hard={"tokens": 1_000, "cents": 10})
     await start(lambda task: task.report_usage(tokens=90, cents=1))
     dear = await start(lambda task: task.report_usage(tokens=10, cents=5))

@@ -127,7 +127,7 @@ async def test_each_attempt_and_each_replay_has_all_tries_and_a_death_uses_none(
 
 
 @pytest.mark.parametrize("backoff", [0, 5])
-async def test_inside_of_a_retried_step_results_stay_and_tries_and_usage_count_anew(ff, backoff):
+async def test_inside_of_a_retried_step_results_stay_and_tries_and_usage_count_again(ff, backoff):
     done, provider = [], Provider(*[OSError()] * 3)
 
     @ff.handler
@@ -213,7 +213,7 @@ async def test_a_handler_names_the_time_of_its_next_attempt_while_it_has_one(ff)
 
 
 @everywhere
-async def test_the_explanation_names_the_step_the_time_and_who_asked_for_it(simulating, ff):
+async def test_the_explanation_names_the_step_the_time_and_the_source_of_the_delay(simulating, ff):
     provider = Provider(too_many("240"))
     handler = asking(ff, provider, retries=1)
     async with simulating(ff, now=NOON) as provider.sim:

@@ -237,7 +237,7 @@ async def test_a_compensation_that_fails_for_good_stops_no_other_and_a_replay_go
     assert agency.log[14:] == ["-b"]
 
 
-async def test_what_was_rolled_back_is_replayed_only_from_the_beginning(ff, agency, failing):
+async def test_a_run_that_was_rolled_back_is_replayed_only_from_the_beginning(ff, agency, failing):
     async with simulate(ff):
         run = await ff.submit(failing)
         await run.wait()
@@ -310,7 +310,7 @@ async def test_a_step_that_ends_just_as_another_branch_fails_is_undone(ff, agenc
 
 
 @pytest.mark.parametrize("source", ["step", "group", "child"])
-async def test_what_is_registered_while_the_last_failure_is_handled_is_found_again(ff, agency, source):
+async def test_a_compensation_registered_while_the_last_failure_is_handled_is_found_again(ff, agency, source):
     child = ff.handler(sold_out)
 
     @ff.handler

@@ -1,4 +1,4 @@
-"""Budgets and limits that are used up hold no rollback back. What it spends still counts."""
+"""Exhausted budgets and limits hold no rollback back. Its usage still counts."""
 
 from datetime import timedelta
 
@@ -19,7 +19,7 @@ async def spend(task, undone):
 
 @pytest.mark.parametrize("levels", [0, 1, 2], ids=["step", "child", "grandchild"])
 @pytest.mark.parametrize("account", ACCOUNTS)
-async def test_a_compensation_spends_beyond_what_is_used_up(ff, sim, account, levels):
+async def test_a_compensation_spends_beyond_an_exhausted_limit(ff, sim, account, levels):
     undone = []
 
     @ff.handler

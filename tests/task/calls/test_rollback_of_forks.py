@@ -75,7 +75,7 @@ async def test_runs_that_are_cancelled_together_refund_once_and_last(ff, sim, ba
     assert (await audit(sim.engine)).violations == ()
 
 
-async def test_a_fork_of_a_fork_shares_what_each_of_them_has_registered(ff, sim, bank):
+async def test_a_fork_of_a_fork_shares_the_compensations_of_both_ancestors(ff, sim, bank):
     original, fork, of_fork = await family(ff, sim, "label", "pack")
     await end(sim, fork, "cancel")
     assert bank == ["charge"]
@@ -93,7 +93,7 @@ async def test_a_fork_from_before_a_compensation_has_one_of_its_own(ff, sim, ban
 
 
 @pytest.mark.parametrize("then", ["is removed", "is replayed", "was the original"])
-async def test_what_a_completed_run_rests_on_is_never_undone(ff, sim, bank, then):
+async def test_steps_that_a_completed_run_rests_on_are_never_undone(ff, sim, bank, then):
     if then == "was the original":
         [completed] = await family(ff, sim)
         await end(sim, completed, "complete")
@@ -106,7 +106,7 @@ async def test_what_a_completed_run_rests_on_is_never_undone(ff, sim, bank, then
     assert (await other.state(), bank.count("refund")) == ("cancelled", 0)
 
 
-async def test_a_run_that_was_dropped_cannot_go_on_from_what_its_fork_has_undone(ff, sim, bank):
+async def test_a_dropped_run_cannot_continue_from_steps_that_its_fork_has_undone(ff, sim, bank):
     original, fork = await family(ff, sim, "label")
     await end(sim, original, "drop")
     await sim.advance(timedelta(days=3))

@@ -379,7 +379,7 @@ async def test_a_flow_that_is_cancelled_without_its_members_ends_the_wait(ff, si
 
 @on("memory", "http")
 @pytest.mark.parametrize("handle", ["detached", "id"])
-async def test_the_largest_result_is_recorded_whatever_a_crash_has_left_of_it(ff, sim, handle):
+async def test_the_largest_result_is_recorded_after_a_crash_between_its_parts(ff, sim, handle):
     def crash_behind_the_first_part(command, is_done):
         if is_done and getattr(command, "name", "").endswith(" part") and not done["crashes"]:
             done["crashes"] += 1
@@ -407,7 +407,7 @@ async def test_a_run_that_a_step_has_found_by_its_key_is_known_after_retention(f
     assert await (await start(ff, body)).result() == 1
 
 
-async def test_submissions_keep_their_order_and_a_fresh_replay_makes_them_anew(ff, simulating):
+async def test_submissions_keep_their_order_and_a_fresh_replay_repeats_them(ff, simulating):
     @ff.handler
     async def count(number: int) -> None:
         order.append(number)
@@ -464,7 +464,7 @@ async def test_an_answer_that_the_store_loses_reaches_no_handler_and_doubles_not
 
 
 @pytest.mark.parametrize("handle", HANDLES)
-async def test_a_retry_waits_again_for_what_has_timed_out(ff, sim, handle):
+async def test_a_retry_waits_again_for_a_result_that_timed_out(ff, sim, handle):
     async def body(task):
         return await (await HANDLES[handle](ff, task, "job", 3)).result(timeout=2 * HOUR)
 
@@ -703,7 +703,7 @@ async def test_an_execution_of_an_earlier_release_goes_on_and_rolls_back(ff, sim
     assert bool(view.rollback) == (end == "cancelled")
 
 
-async def test_a_fork_signals_the_child_that_it_has_submitted_anew(ff, sim):
+async def test_a_fork_signals_the_child_that_it_has_submitted_again(ff, sim):
     async def body(task):
         child = await task.submit("listener")
         await child.signal("word", "a")

@@ -11,7 +11,7 @@ from tests.simulations import everywhere
 
 
 @everywhere
-async def test_it_differs_by_round_branch_nesting_and_execution(ff, sim):
+async def test_the_step_key_differs_by_round_branch_nesting_and_execution(ff, sim):
     @ff.handler
     async def order(task: Task):
         def key(*_):
@@ -82,7 +82,7 @@ async def test_only_a_fresh_replay_and_a_fork_get_a_new_one(ff, sim):
     assert len(set(keys)) == 3
 
 
-async def test_it_is_refused_outside_of_a_step(ff, sim):
+async def test_the_step_key_is_refused_outside_of_a_step(ff, sim):
     @ff.handler
     async def order(task: Task):
         await task.step("charge", str, task.step_key)

@@ -1,4 +1,4 @@
-"""Handlers run again; what they have recorded is not done again."""
+"""Handlers run again; their recorded steps do not."""
 
 import asyncio
 import functools
@@ -120,7 +120,7 @@ CALLS: list[tuple[Any, tuple[Any, ...], Any]] = [
 
 
 @pytest.mark.parametrize(("function", "arguments", "expected"), CALLS)
-async def test_the_first_run_gets_what_later_runs_will_get(
+async def test_the_first_run_gets_the_same_value_as_later_runs(
     function: Any, arguments: tuple[Any, ...], expected: Any
 ) -> None:
     seen: list[Any] = []
@@ -342,7 +342,7 @@ async def test_a_wait_that_times_out_raises_in_every_run(ff, sim) -> None:
     assert runs == ["no signal 'go' came before the wait ended"] * 2
 
 
-async def test_an_operator_who_resumes_ends_the_wait_without_a_signal(ff, sim) -> None:
+async def test_an_operators_resume_ends_the_wait_without_a_signal(ff, sim) -> None:
     @ff.handler
     async def waiting(task: Task) -> str:
         try:

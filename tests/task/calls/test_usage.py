@@ -1,4 +1,4 @@
-"""Handlers report what they spend, and feel the limits."""
+"""Handlers report their usage, and meet the limits."""
 
 from typing import Any
 
@@ -20,7 +20,7 @@ async def used(app: FlowFabric, name: str = "team") -> int:
     return (await app.budget(name).status()).usage.get("tokens", 0)
 
 
-async def test_a_report_counts_and_says_what_it_passed(app):
+async def test_a_report_counts_and_returns_the_limit_that_it_passed(app):
     await app.create_budget("team", soft={"tokens": 5})
     answers = []
 
@@ -111,7 +111,7 @@ async def test_a_report_whose_answer_was_lost_counts_once():
         assert await used(app) == 3
 
 
-async def test_a_hard_limit_raises_in_the_handler_and_what_was_spent_counts(app):
+async def test_a_hard_limit_raises_in_the_handler_and_the_usage_still_counts(app):
     await app.create_budget("team", hard={"tokens": 5})
 
     @app.handler
@@ -127,7 +127,7 @@ async def test_a_hard_limit_raises_in_the_handler_and_what_was_spent_counts(app)
     assert await used(app) == 7
 
 
-async def test_what_concerns_several_budgets_counts_in_all_of_them(app):
+async def test_a_report_for_several_budgets_counts_in_all_of_them(app):
     """Although the first one has had enough."""
     for name, limit in (("team", 5), ("customer", 100)):
         await app.create_budget(name, hard={"tokens": limit})
@@ -177,7 +177,7 @@ async def test_a_budget_that_pauses_puts_the_execution_aside_until_there_is_head
 
 
 @pytest.mark.parametrize("is_async", [True, False], ids=["async", "plain"])
-async def test_what_a_step_has_paid_for_is_kept_when_its_budget_pauses(app, is_async):
+async def test_the_result_of_a_paid_step_is_kept_when_its_budget_pauses(app, is_async):
     budget = await app.create_budget("team", hard={"tokens": 5}, on_hard_limit="pause")
     calls = []
 
@@ -227,7 +227,7 @@ async def test_a_breach_that_was_caught_is_raised_again_when_the_handler_runs_ag
         assert await run.result() == "saved at 6"
 
 
-async def test_a_budget_that_pauses_something_else_raises(app):
+async def test_a_pausing_budget_raises_in_an_execution_that_is_not_attached_to_it(app):
     """An execution that the budget is not attached to would be claimed again at once."""
     await app.create_budget("team", hard={"tokens": 5}, on_hard_limit="pause")
 
@@ -277,7 +277,7 @@ async def test_a_submission_may_name_its_own_budgets(app):
         await ended(run)
 
 
-async def test_what_the_app_says_of_budgets_that_are_not_as_asked_for(app):
+async def test_conflicting_invalid_and_missing_budgets_raise_their_errors(app):
     await app.create_budget("team", hard={"tokens": 1})
     await app.create_budget("team", hard={"tokens": 1})
     with pytest.raises(BudgetConflict):
@@ -289,7 +289,7 @@ async def test_what_the_app_says_of_budgets_that_are_not_as_asked_for(app):
     assert repr(app.budget("team")) == f"<Budget 'team' in {app.namespace!r}>"
 
 
-async def test_what_an_execution_spent_can_be_taken_back(app):
+async def test_an_executions_usage_can_be_released(app):
     budget = await app.create_budget("team")
 
     @app.handler

@@ -119,7 +119,7 @@ async def test_a_failure_that_ends_the_attempt_is_tried_again(ff, sim, how: str)
     assert bank.asked == {"bad": 2}
 
 
-async def test_a_replay_that_keeps_the_journal_begins_only_what_has_ended_the_work(ff, sim) -> None:
+async def test_a_replay_that_keeps_the_journal_repeats_only_the_step_that_ended_the_run(ff, sim) -> None:
     bank = Bank()
 
     @ff.handler
@@ -201,9 +201,7 @@ async def test_a_failure_whose_class_has_no_name_is_raised_again(ff, sim) -> Non
     assert runs == [0]
 
 
-async def test_an_attribute_that_was_not_stored_is_warned_of_and_holds_back_who_uses_it(
-    ff, sim, caplog
-) -> None:
+async def test_an_unstored_attribute_is_logged_and_using_it_holds_the_execution_back(ff, sim, caplog) -> None:
     def failing() -> None:
         error = CardDeclined("bad", code=51)
         error.lock = threading.Lock()
@@ -227,7 +225,7 @@ async def test_an_attribute_that_was_not_stored_is_warned_of_and_holds_back_who_
     assert "the handler uses lock.locked" in caplog.text
 
 
-async def test_what_the_handler_adds_to_a_caught_exception_is_not_added_twice(ff, sim) -> None:
+async def test_a_note_that_the_handler_adds_to_a_caught_exception_is_not_added_twice(ff, sim) -> None:
     @ff.handler
     async def catching(task: Task) -> list[str]:
         with pytest.raises(ValueError, match="invalid literal") as caught:

@@ -1,4 +1,4 @@
-"""Code changes while work waits: what goes on, what is held back, and what a dry run says beforehand."""
+"""Code changes while work waits: compatible changes, held-back work, and the dry run."""
 
 import asyncio
 import time
@@ -148,7 +148,7 @@ async def test_without_a_version_a_renamed_step_runs_and_one_warning_names_both(
 
 
 @pytest.mark.parametrize("error", [OSError, type("Nameless", (Exception,), {})])
-async def test_what_a_failed_attempt_did_about_its_failure_holds_no_retry_back(sim, did, error):
+async def test_steps_that_handled_an_attempts_failure_do_not_hold_the_retry_back(sim, did, error):
     def charge(attempt):
         if not attempt:
             raise error

@@ -156,7 +156,7 @@ async def test_a_wait_beside_others_keeps_its_first_deadline(ff, sim) -> None:
     assert (sim.now - begun).total_seconds() == 300
 
 
-async def test_the_handler_does_not_go_on_with_what_ends_its_branches(ff, sim) -> None:
+async def test_the_handler_does_not_receive_the_exception_that_suspends_its_branches(ff, sim) -> None:
     seen: list[Any] = []
 
     @ff.handler
@@ -219,7 +219,7 @@ async def test_a_failed_attempt_leaves_no_step_behind_that_the_next_one_repeats(
     assert charged == [0]
 
 
-async def test_what_runs_in_the_background_does_not_keep_a_waiting_handler(ff, sim) -> None:
+async def test_a_background_task_does_not_keep_a_waiting_handler_in_the_worker(ff, sim) -> None:
     @ff.handler
     async def ticking(task: Task) -> str:
         async def tick() -> None:

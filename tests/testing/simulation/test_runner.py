@@ -83,7 +83,7 @@ async def test_the_clock_stands_while_a_handler_takes_real_time(ff, sleeper, sim
     assert await (await ff.submit(slow)).result()
 
 
-async def test_all_who_wait_get_their_results_however_long_it_takes(ff, sleeper, sim):
+async def test_all_waiters_get_their_results_after_any_simulated_time(ff, sleeper, sim):
     runs = await ff.submit_many(sleeper, [3_000, 1, 500])
     assert await asyncio.gather(*(run.result() for run in runs)) == [3_000, 1, 500]
     assert sim.now == START + 3_000 * DAY
@@ -242,7 +242,7 @@ async def test_a_simulation_removes_its_own_store_and_no_other(ff, sleeper, sim,
             assert await reopened.runs().count() == 0
 
 
-async def test_what_cannot_be_simulated_is_refused(ff, sim, tmp_path):
+async def test_an_invalid_use_of_a_simulation_is_refused(ff, sim, tmp_path):
     with pytest.raises(RuntimeError, match="another simulation"):
         await simulate(ff).__aenter__()
     with pytest.raises(errors.InvalidInput, match="zone"):

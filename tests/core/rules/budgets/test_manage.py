@@ -1,4 +1,4 @@
-"""Budgets: what is counted, when a budget is closed, and when it opens again."""
+"""Budgets: counting usage, closing at the limit, and opening again."""
 
 import pytest
 
@@ -118,7 +118,7 @@ def test_a_sum_that_cannot_be_kept_exactly_is_refused():
         spend(book, 1)
 
 
-def test_what_nobody_names_a_namespace_for_is_in_the_default_one():
+def test_a_budget_without_a_namespace_is_in_the_default_one():
     book, budget_id = Rulebook(), new_id()
     book.run(creation(budget_id=budget_id, name=""), namespace=None)
     assert book.get(Budget, budget_identity(budget_id)).namespace == DEFAULT_NAMESPACE

@@ -69,7 +69,7 @@ def test_a_revoked_lease_tells_when_and_why(book):
 
 
 @pytest.mark.parametrize("namespace", ["other", NAMESPACE])
-def test_what_does_not_exist_or_is_of_another_namespace_has_no_fields(book, namespace):
+def test_a_missing_or_foreign_execution_has_no_fields(book, namespace):
     execution_id = book.create() if namespace == "other" else new_execution_id()
     ask = ReadExecCoreFieldsArgs(execution_id=execution_id, fields=("lane_id",))
     assert book.run(ask, namespace=namespace) is None

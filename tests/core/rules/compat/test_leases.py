@@ -115,7 +115,7 @@ class TestClaim:
         execution = book.execution(execution_id)
         assert (execution.policy.max_replay_count, execution.attempt.policy_json) == (3, text)
 
-    def test_a_cap_that_comes_late_is_not_below_what_was_used_before(self, book):
+    def test_a_late_replay_cap_is_not_below_the_replays_already_used(self, book):
         execution_id = book.create()
         for _ in range(2):
             book.run(requests.cancel(execution_id))

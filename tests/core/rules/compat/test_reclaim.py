@@ -187,7 +187,7 @@ class TestReclaim:
         book.run(requests.cancel(execution_id))
         self.assert_not_reclaimable(book, execution_id, "execution_not_reclaimable")
 
-    def test_one_that_does_not_match_what_the_caller_expects(self, book):
+    def test_a_reclaim_with_another_lane_or_worker_is_refused(self, book):
         execution_id = granted(book)
         self.assert_not_reclaimable(book, execution_id, "lane_mismatch: lane", lane_id="other")
         self.assert_not_reclaimable(

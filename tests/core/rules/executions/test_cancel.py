@@ -199,7 +199,7 @@ class TestDeadline:
             book.run(requests.deadline(execution_id))
             assert book.situation(execution_id) is Situation.EXPIRED
 
-    def test_what_is_not_due_changes_nothing(self, book):
+    def test_a_deadline_that_is_not_due_changes_nothing(self, book):
         early = book.create(execution_deadline_at=START_MS + 1)
         without = book.create()
         ended = book.create(execution_deadline_at=START_MS)
@@ -281,7 +281,7 @@ class TestAttemptTimeout:
         with book.unchanged():
             assert book.run(requests.timeout(execution_id)) == ExecutionAlreadyTerminal()
 
-    def test_it_does_not_strike_after_a_lease_that_lapsed_unseen(self, book):
+    def test_a_timeout_does_not_fire_after_a_lease_that_lapsed_unseen(self, book):
         """As after an outage: both instants have passed, and only leased time counts."""
         execution_id, _ = book.start(policy=ExecutionPolicy(timeout_policy=TIMEOUT_AFTER_LEASE))
         book.advance(TTL_MS * 10)
@@ -290,14 +290,14 @@ class TestAttemptTimeout:
         book.run(requests.mark_expired(execution_id))
         book.claim(execution_id)
 
-    def test_it_strikes_at_the_instant_at_which_the_lease_ends(self, book):
+    def test_a_timeout_fires_at_the_instant_at_which_the_lease_ends(self, book):
         timeouts = TimeoutPolicy(attempt_timeout_ms=TTL_MS)
         execution_id, _ = book.start(policy=ExecutionPolicy(timeout_policy=timeouts))
         book.advance(TTL_MS)
         book.run(requests.timeout(execution_id))
         assert book.situation(execution_id) is Situation.EXPIRED
 
-    def test_it_does_not_strike_while_nobody_holds_the_lease(self, book):
+    def test_a_timeout_does_not_fire_without_a_lease_holder(self, book):
         delayed, fence = self.running(book)
         lapsed, _ = self.running(book)
         book.run(requests.delay(delayed, fence, 0))

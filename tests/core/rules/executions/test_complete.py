@@ -142,7 +142,7 @@ class TestFail:
         execution_id, fence = book.start(policy=requests.retries(0))
         assert book.run(requests.fail(execution_id, fence)) == TerminalFailed()
 
-    def test_so_many_retries_mean_one_attempt_more(self, book):
+    def test_two_retries_allow_three_attempts(self, book):
         execution_id = book.create(policy=requests.retries(2))
         outcomes = []
         for index in range(3):

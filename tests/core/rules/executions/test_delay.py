@@ -184,7 +184,7 @@ class TestPromote:
         assert book.vector(execution_id)[2:4] == ("eligible_now", "waiting_for_worker")
         assert book.indexes(execution_id) == {"created", "eligible"}
 
-    def test_what_the_next_claim_does_is_kept(self, book):
+    def test_the_claim_after_a_delay_continues_the_same_attempt(self, book):
         execution_id, fence = book.start()
         book.run(requests.delay(execution_id, fence, START_MS + 5))
         book.advance(5)
@@ -205,7 +205,7 @@ class TestPromote:
         assert book.execution(execution_id).blockers == (paused,)
         assert book.indexes(execution_id) == {"created", "blocked"}
 
-    def test_what_is_not_due_changes_nothing(self, book):
+    def test_promoting_an_execution_that_is_not_due_changes_nothing(self, book):
         running, _ = book.start()
         for execution_id, reason in [
             (book.create(delay_until=START_MS + 1), "not_yet_due"),

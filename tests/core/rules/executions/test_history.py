@@ -1,4 +1,4 @@
-"""What has happened to one execution, page by page."""
+"""The history of one execution, page by page."""
 
 import pytest
 
@@ -54,7 +54,7 @@ def test_a_cursor_behind_the_last_attempt_gives_none(book):
 
 
 @pytest.mark.parametrize("command", [ListAttemptsArgs, ListSignalsArgs])
-def test_what_does_not_exist_or_is_of_another_namespace_is_refused(book, command):
+def test_a_missing_or_foreign_execution_is_refused(book, command):
     foreign, _ = book.start()
     with book.refuses(errors.ExecutionNotFound):
         book.run(command(execution_id=new_execution_id()))
@@ -62,7 +62,7 @@ def test_what_does_not_exist_or_is_of_another_namespace_is_refused(book, command
         book.run(command(execution_id=foreign), namespace="other")
 
 
-def test_what_has_no_history_gives_empty_pages(book):
+def test_an_execution_without_history_gives_empty_pages(book):
     execution_id = book.create()
     assert book.run(ListAttemptsArgs(execution_id=execution_id)).attempts == ()
     assert book.run(ListSignalsArgs(execution_id=execution_id)).signals == ()

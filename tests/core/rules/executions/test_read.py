@@ -1,4 +1,4 @@
-"""What the reads say about one execution."""
+"""The commands that read one execution."""
 
 import pytest
 
@@ -41,7 +41,7 @@ REQUIRED = (
 
 
 @pytest.mark.parametrize("command", OPTIONAL)
-def test_what_does_not_exist_or_is_of_another_namespace_reads_as_nothing(book, command):
+def test_a_missing_or_foreign_execution_reads_as_none(book, command):
     assert book.run(command(execution_id=new_execution_id())) is None
     assert book.run(command(execution_id=book.create()), namespace="other") is None
 
@@ -81,7 +81,7 @@ def test_a_snapshot_shows_the_attempt_and_the_lease(book):
     assert (snapshot.tags, snapshot.total_attempt_count) == ({"team.name": "blue"}, 1)
 
 
-def test_a_snapshot_of_waiting_work_has_neither_and_says_what_it_waits_for(book):
+def test_a_snapshot_of_waiting_work_has_a_blocking_reason_and_no_attempt_or_lease(book):
     execution_id = book.create()
     snapshot = book.run(DescribeExecutionArgs(execution_id=execution_id))
     assert (snapshot.current_attempt, snapshot.current_lease) == (None, None)
@@ -140,7 +140,7 @@ def test_a_result_of_no_bytes_is_a_result(book):
     assert book.run(GetExecutionResultArgs(execution_id=execution_id)) == b""
 
 
-def test_the_context_is_what_the_execution_was_created_with(book):
+def test_the_context_has_the_input_kind_and_tags_of_the_creation(book):
     execution_id = book.create(input_payload=b"\x00in", tags={"team.name": "blue"})
     context = book.run(ReadExecutionContextArgs(execution_id=execution_id))
     assert context == ExecutionContext(

@@ -1,4 +1,4 @@
-"""The rules of flows, one command at a time. What needs an engine is played through on every store."""
+"""The rules of flows, one command at a time. Scenarios that need an engine are in the conformance suite."""
 
 from itertools import pairwise
 

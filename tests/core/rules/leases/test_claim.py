@@ -1,4 +1,4 @@
-"""Claiming what an index offered: new, resumed and lapsed work alike."""
+"""Claiming a candidate from an index: new, resumed and lapsed work alike."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Claim grants: who gets one, and what it is worth."""
+"""Claim grants: the conditions for getting one, and the claims that it permits."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Work whose workers fall silent again and again: it may be what ends them."""
+"""Lost leases: an execution whose workers keep dying is suspected of killing them."""
 
 import pytest
 
@@ -31,7 +31,7 @@ def test_from_the_third_death_on_it_waits_twice_as_long_each_time(book: Rulebook
     assert [lose(book, execution_id) for _ in range(6)] == [0, 0, 5_000, 10_000, 20_000, 40_000]
 
 
-def test_it_ends_after_five_deaths_of_processes_that_ran_nothing_else(book: Rulebook) -> None:
+def test_an_execution_fails_after_five_deaths_of_processes_that_ran_nothing_else(book: Rulebook) -> None:
     execution_id = book.create()
     for _ in range(7):
         lose(book, execution_id)
@@ -45,7 +45,7 @@ def test_it_ends_after_five_deaths_of_processes_that_ran_nothing_else(book: Rule
 
 
 @pytest.mark.parametrize("how", ["a new step", "a failure"])
-def test_whoever_gets_further_is_no_suspect_any_more(book: Rulebook, how: str) -> None:
+def test_progress_resets_the_counts_of_lost_leases(book: Rulebook, how: str) -> None:
     execution_id = book.create(policy=requests.retries(1))
     for _ in range(3):
         lose(book, execution_id, alone=True)
@@ -58,7 +58,7 @@ def test_whoever_gets_further_is_no_suspect_any_more(book: Rulebook, how: str) -
     assert (execution.lost_leases, execution.lost_alone) == (0, 0)
 
 
-def test_what_is_given_back_taken_away_or_held_again_counts_for_nothing(book: Rulebook) -> None:
+def test_a_released_revoked_or_regained_lease_does_not_count_as_lost(book: Rulebook) -> None:
     execution_id = book.create()
     lose(book, execution_id, alone=True)
     fence = book.claim(execution_id)

@@ -49,7 +49,7 @@ class TestRenew:
         assert outcome.expires_at == START_MS + TTL_MS
 
     @pytest.mark.parametrize("marked", [False, True])
-    def test_a_lease_that_has_run_out_is_renewed_while_nobody_else_has_one(self, book, marked):
+    def test_an_expired_lease_is_renewed_while_no_other_worker_has_one(self, book, marked):
         execution_id, fence = book.start()
         book.advance(TTL_MS)
         if marked:
@@ -58,7 +58,7 @@ class TestRenew:
         assert book.situation(execution_id) is Situation.RUNNING
         assert book.indexes(execution_id) == {"created", "active", "due_execution", "worker_leases"}
 
-    def test_what_is_held_again_has_its_stream_and_its_time_limit(self, book):
+    def test_a_regained_lease_keeps_its_stream_and_its_time_limit(self, book):
         execution_id, fence = book.start(policy=TIMEOUT)
         book.advance(TTL_MS + 5_000)
         book.run(requests.mark_expired(execution_id))
@@ -105,7 +105,7 @@ class TestExpire:
         assert book.execution(execution_id).lease.ended_at == book.now
         assert book.names(Family.LEASE) == ["acquired", "expired"]
 
-    def test_it_is_claimable_before_what_was_not_begun_and_stays_active(self, book):
+    def test_an_execution_with_an_expired_lease_stays_active_and_is_claimed_before_new_work(self, book):
         execution_id, _ = book.start()
         book.advance(TTL_MS)
         [waiting] = [row for row in book.rows(book.create()) if row[0] == "eligible"]
@@ -134,7 +134,7 @@ class TestExpire:
             ("revoked", "already_revoked"),
         ],
     )
-    def test_what_is_not_due_changes_nothing(self, book, prepare, reason):
+    def test_marking_a_lease_that_has_not_expired_changes_nothing(self, book, prepare, reason):
         execution_id = self.prepare(book, prepare)
         with book.unchanged():
             outcome = book.run(requests.mark_expired(execution_id))
@@ -193,13 +193,13 @@ class TestRevoke:
         with book.refuses(errors.LeaseRevoked):
             book.run(requests.renew(execution_id, fence))
 
-    def test_it_is_claimable_at_once_and_its_stream_stays_open(self, book):
+    def test_a_revoked_execution_is_claimable_at_once_and_its_stream_stays_open(self, book):
         execution_id, _ = book.start()
         book.run(requests.revoke(execution_id))
         assert book.indexes(execution_id) == {"created", "active", "lapsed", "eligible"}
         assert book.execution(execution_id).attempt.stream_closed_at is None
 
-    def test_who_did_it_is_told(self, book):
+    def test_the_event_of_a_revocation_names_the_actor(self, book):
         execution_id, _ = book.start()
         book.run(requests.revoke(execution_id), actor="ann")
         assert book.names(Family.LEASE) == ["acquired", "revoked"]
@@ -211,14 +211,14 @@ class TestRevoke:
         execution_id, _ = book.start()
         book.run(requests.revoke(execution_id, expected_lease_id=expected))
 
-    def test_what_is_expected_has_to_be_so(self, book):
+    def test_a_revocation_requires_the_expected_lease_and_worker(self, book):
         execution_id, fence = book.start()
         for wrong in ({"expected_lease_id": new_id()}, {"worker_instance_id": "other"}):
             with book.refuses(errors.StaleLease):
                 book.run(requests.revoke(execution_id, **wrong))
         book.run(requests.revoke(execution_id, expected_lease_id=fence.lease_id, worker_instance_id=INSTANCE))
 
-    def test_nobody_has_a_lease_any_more(self, book):
+    def test_revoking_without_an_active_lease_changes_nothing(self, book):
         waiting, (ended, fence) = book.create(), book.start()
         book.run(requests.complete(ended, fence))
         for execution_id in (waiting, ended):

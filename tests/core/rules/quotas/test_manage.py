@@ -1,4 +1,4 @@
-"""Quota policies: the window as a plain list says what the ring has to say."""
+"""Quota policies: the ring of admissions agrees with a plain list."""
 
 import pytest
 from hypothesis import given
@@ -48,7 +48,7 @@ def active(book):
     rate=st.integers(1, 5),
     pauses=st.lists(st.sampled_from([0, 1, 1_000, WINDOW_MS // 2, WINDOW_MS - 1, WINDOW_MS]), max_size=40),
 )
-def test_the_ring_admits_what_a_list_of_all_admissions_would(rate, pauses):
+def test_the_ring_admits_the_same_requests_as_a_list_of_all_admissions(rate, pauses):
     book = policy(rate=rate)
     admitted: list[int] = []
     for pause in pauses:
@@ -62,7 +62,7 @@ def test_the_ring_admits_what_a_list_of_all_admissions_would(rate, pauses):
             assert answer == AdmissionRateExceeded(retry_after_ms=recent[-rate] + WINDOW_MS - book.now)
 
 
-def test_chance_spreads_those_who_are_to_come_back():
+def test_jitter_spreads_the_retry_times_of_refused_requests():
     book = policy(rate=1)
     ask(book, book.create())
     asking = CheckAdmissionArgs(quota_policy_id=QUOTA, execution_id=book.create(), jitter_ms=1_000)

@@ -1,4 +1,4 @@
-"""What was remembered is removed once its window is over, and not before."""
+"""A dedup record is removed once its window is over, and not before."""
 
 import pytest
 
@@ -16,19 +16,19 @@ def dedup(book):
     return found
 
 
-def test_it_is_kept_while_its_window_is_open(book, dedup):
+def test_a_dedup_record_is_kept_while_its_window_is_open(book, dedup):
     book.advance(9)
     with book.unchanged():
         assert book.run(ForgetDedupArgs(dedup_id=dedup.identity)) == Settled(action="kept")
 
 
-def test_it_is_removed_when_its_window_is_over(book, dedup):
+def test_a_dedup_record_is_removed_when_its_window_is_over(book, dedup):
     book.advance(10)
     assert book.run(ForgetDedupArgs(dedup_id=dedup.identity)) == Settled(action="forgotten")
     assert book.find(Dedup, dedup.identity) is None
 
 
-def test_one_that_is_gone_is_nobodys_fault(book, dedup):
+def test_forgetting_a_missing_dedup_record_changes_nothing(book, dedup):
     book.advance(10)
     book.run(ForgetDedupArgs(dedup_id=dedup.identity))
     with book.unchanged():

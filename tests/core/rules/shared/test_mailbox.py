@@ -87,7 +87,7 @@ def test_a_second_vote_of_the_same_person_counts_for_no_later_wait(book):
     assert wait(book, execution_id, book.claim(execution_id), "yes") is None
 
 
-def test_whoever_takes_any_signal_gets_it_by_key_or_alone(book):
+def test_a_wildcard_waitpoint_gets_a_signal_by_its_key_or_as_the_only_open_one(book):
     waitpoints, condition = (fresh("a"), fresh("b")), all_of_waitpoints(["a", "b"])
     execution_id, _ = suspended(book, waitpoints=waitpoints, resume_condition=condition)
     with book.refuses(errors.InvalidInput) as caught:
@@ -113,7 +113,7 @@ def test_early_signals_go_where_their_key_says_and_else_to_the_first(book):
     assert (first.waitpoint_key, second.waitpoint_key) == ("b", "a")
 
 
-def test_what_is_sent_by_name_and_with_a_token_counts_in_its_order(book):
+def test_signals_by_name_and_by_token_count_in_the_order_of_their_arrival(book):
     execution_id, fence = book.start()
     ahead = pending(book, execution_id, fence)
     send(book, execution_id, payload=b"by name")
@@ -141,7 +141,7 @@ def test_a_known_key_is_answered_as_the_first_time_also_after_the_wait_and_the_e
         send(book, execution_id, idempotency_key="payment 2")
 
 
-def test_a_key_is_bound_to_what_was_said_with_it(book):
+def test_an_idempotency_key_is_bound_to_the_payload(book):
     execution_id = book.create()
     send(book, execution_id, idempotency_key="payment 1", payload=b"3")
     with book.refuses(errors.IdempotencyConflict):
@@ -161,7 +161,7 @@ def test_only_a_replay_with_its_journal_finds_the_signals_and_their_keys(book, k
     assert wait(book, execution_id, fence) is None
 
 
-def test_the_mailbox_is_bounded_and_says_what_to_do(book, monkeypatch):
+def test_the_mailbox_is_bounded_and_its_error_names_the_unread_signals(book, monkeypatch):
     monkeypatch.setattr("flowfabric.core.rules.signals.deliver.SIGNAL_STREAM_LENGTH", 2)
     execution_id, fence = book.start()
     for _ in range(2):
@@ -191,7 +191,7 @@ def test_unknown_and_foreign_executions_take_no_signal(book):
         book.run(args, namespace="other")
 
 
-def test_a_wildcard_takes_what_has_come_early(book):
+def test_a_wildcard_takes_a_signal_that_arrived_early(book):
     execution_id, fence = book.start()
     send(book, execution_id, "whatever")
     outcome = suspend(book, execution_id, fence, resume_condition=anything())

@@ -1,4 +1,4 @@
-"""Signals: who may send them, what they do, and that none is lost or counted twice."""
+"""Signals: their authorisation and effects. None is lost or counted twice."""
 
 from __future__ import annotations
 
@@ -213,7 +213,7 @@ def test_a_refusal_shows_no_token(book):
 
 
 @pytest.mark.scenario("SUSP-016")
-def test_all_of_needs_every_name_and_says_what_each_signal_did(book):
+def test_all_of_needs_every_name_and_reports_the_effect_of_each_signal(book):
     execution_id, details = suspended(book, resume_condition=TWO_NAMES)
     assert signal(book, execution_id, details, "alpha") is APPENDED
     assert signal(book, execution_id, details, "alpha") is SignalEffect.APPENDED_TO_WAITPOINT_DUPLICATE
@@ -285,7 +285,7 @@ def test_all_signals_that_helped_are_recorded_and_shown_to_the_resumed_worker(bo
     assert suspension_of(book, execution_id, details).satisfier_signals == (2, 3)
 
 
-def test_nobody_else_observes_the_signals(book):
+def test_only_the_current_attempt_observes_the_signals(book):
     execution_id, details = suspended(book)
     signal(book, execution_id, details)
     fence = book.claim(execution_id)
@@ -500,7 +500,7 @@ def test_a_buffered_duplicate_is_kept_once(book):
     assert outcome == SignalDuplicate(existing_signal_id=first.signal_id)
 
 
-def test_what_a_pending_waitpoint_keeps_is_bounded_and_nothing_accepted_is_dropped(book):
+def test_the_buffer_of_a_pending_waitpoint_is_bounded_and_drops_no_accepted_signal(book):
     execution_id, fence = book.start()
     ahead = pending(book, execution_id, fence)
     for _ in range(3):
@@ -509,7 +509,7 @@ def test_what_a_pending_waitpoint_keeps_is_bounded_and_nothing_accepted_is_dropp
         signal(book, execution_id, ahead, signal_maxlen=3)
 
 
-def test_what_a_waitpoint_keeps_for_its_next_suspension_is_bounded_too(book):
+def test_the_buffer_that_a_waitpoint_keeps_for_its_next_suspension_is_bounded(book):
     policy = ResumePolicy(close_waitpoint_on_resume=False, retain_signal_buffer_until_closed=True)
     execution_id, details = suspended(book, resume_policy=policy, resume_condition=named("go"))
     signal(book, execution_id, details, "other", signal_maxlen=1)
@@ -536,7 +536,7 @@ def test_an_operator_approves_without_a_token(book):
 
 
 @pytest.mark.scenario("SUSP-024")
-def test_a_rejection_resumes_only_what_takes_every_name(book):
+def test_a_rejection_resumes_only_a_wait_that_accepts_every_name(book):
     execution_id, details = suspended(book, resume_condition=named("approved"))
     outcome = approve(book, execution_id, details.waitpoint_id, signal_name="rejected")
     assert outcome.effect is SignalEffect.NO_OP

@@ -79,7 +79,7 @@ def test_after_a_fatal_deadline_nothing_is_left_open(book, behavior):
 
 @pytest.mark.scenario("SUSP-003")
 @pytest.mark.scenario("SUSP-025")
-def test_an_auto_resume_tells_the_worker_that_nobody_answered(book):
+def test_an_auto_resume_gives_the_worker_a_timeout_signal(book):
     execution_id, details = overdue(book, TimeoutBehavior.AUTO_RESUME_WITH_TIMEOUT_SIGNAL)
     expire(book, execution_id)
     assert book.situation(execution_id) is Situation.ELIGIBLE

@@ -1,4 +1,4 @@
-"""Payloads of the wrong type: whoever sends one is told, and the wait goes on."""
+"""A payload of the wrong type is refused to its sender, and the wait continues."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def test_a_wrong_payload_is_refused_with_its_path_whichever_way_it_comes(book):
     assert send(book, execution_id, b"3", idempotency_key="payment 1") is SATISFIED
 
 
-def test_the_type_concerns_only_what_is_waited_for(book):
+def test_the_payload_type_applies_only_to_the_awaited_signal(book):
     execution_id, details = suspended(book, **typed())
     assert signal(book, execution_id, details, "other", payload=b'"text"') is SignalEffect.NO_OP
 
@@ -92,7 +92,7 @@ def test_behind_a_wrong_early_payload_the_next_one_counts(book):
     assert isinstance(suspend(book, execution_id, fence, **typed()), SuspendAlreadySatisfied)
 
 
-def test_what_only_the_handler_finds_wrong_is_put_aside_and_its_wait_keeps_its_deadline(book):
+def test_a_payload_that_only_the_handler_rejects_is_put_aside_and_the_wait_keeps_its_deadline(book):
     deadline = book.now + 9_000
     as_handler = {
         "timeout_at": deadline,

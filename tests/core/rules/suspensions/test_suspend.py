@@ -1,4 +1,4 @@
-"""Suspending and resuming: what is given up, what is kept, and what is refused."""
+"""Suspending and resuming: the changes to the execution and its lease, and the refusals."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ def observed(book: Rulebook, execution_id: ExecutionId, **fields) -> list[str]:
 
 @pytest.mark.scenario("SUSP-001")
 @pytest.mark.scenario("SUSP-014")
-def test_a_suspended_execution_has_no_lease_and_says_what_it_waits_for(book):
+def test_a_suspended_execution_has_no_lease_and_names_its_waitpoint(book):
     execution_id, fence = book.start()
     outcome = suspend(book, execution_id, fence, reason_code=SuspensionReasonCode.WAITING_FOR_APPROVAL)
     assert isinstance(outcome, ExecutionSuspended)
@@ -186,7 +186,7 @@ def test_a_deadline_of_its_own_wins_over_the_policy(book):
 # Refusals
 
 
-def test_without_a_fence_nobody_suspends(book):
+def test_a_suspension_without_a_fence_is_refused(book):
     execution_id, _ = book.start()
     with book.refuses(errors.FenceRequired):
         suspend(book, execution_id, None)
@@ -350,7 +350,7 @@ def test_the_first_outcome_is_given_even_after_the_resume(book):
         assert book.run(args) == first
 
 
-def test_who_asks_again_with_new_ids_and_a_new_deadline_gets_the_first_answer(book):
+def test_a_repeated_suspension_with_new_ids_and_a_new_deadline_gets_the_first_result(book):
     execution_id, fence = book.start()
     fields = {"idempotency_key": "wait-1", "resume_condition": named("approve")}
     first = suspend(book, execution_id, fence, timeout_at=book.now + 5_000, **fields)
@@ -647,7 +647,7 @@ def test_an_operator_resumes_after_a_delay(book):
 
 
 @pytest.mark.scenario("TIME-007")
-def test_what_is_not_suspended_is_not_resumed(book):
+def test_resuming_an_execution_that_is_not_suspended_is_refused(book):
     execution_id, _ = book.start()
     with book.refuses(errors.ExecutionNotSuspended):
         book.run(ResumeExecutionArgs(execution_id=execution_id))
@@ -711,7 +711,7 @@ def detail(book: Rulebook, execution_id: ExecutionId) -> str:
     return info.blocking_detail
 
 
-def test_what_waits_names_each_open_waitpoint_and_what_it_waits_for(book):
+def test_the_blocking_detail_names_each_open_waitpoint_and_its_signal(book):
     both = Composite(body=AllOf(members=(named("legal", "a"), named("money", "b"))))
     first, second = fresh("a"), fresh("b")
     execution_id, details = suspended(book, waitpoints=(first, second), resume_condition=both)
@@ -737,7 +737,7 @@ def test_what_waits_names_each_open_waitpoint_and_what_it_waits_for(book):
     ],
     ids=["any", "operator", "time", "votes"],
 )
-def test_what_waits_says_whom_or_what_it_waits_for(book, condition, words):
+def test_the_blocking_detail_describes_the_resume_condition(book, condition, words):
     execution_id, details = suspended(book, resume_condition=condition, timeout_at=book.now + 1)
     assert (
         detail(book, execution_id)

@@ -258,7 +258,7 @@ def test_a_pending_waitpoint_past_its_time_takes_no_signal_and_is_not_shown(book
     assert read_token(book, execution_id, created.waitpoint_id) is None
 
 
-def test_what_has_an_accepted_answer_does_not_expire(book):
+def test_a_waitpoint_with_an_accepted_answer_does_not_expire(book):
     execution_id, fence = book.start()
     created = pending(book, execution_id, fence, expires_in_ms=1_000)
     signal(book, execution_id, created)
@@ -332,7 +332,7 @@ def test_publishing_and_its_place_in_the_journal_are_one_commit(book):
         assert publish(book, execution_id, fence) == created
 
 
-def test_a_place_that_something_else_has_takes_no_waitpoint(book):
+def test_a_waitpoint_is_refused_at_a_journal_position_that_holds_another_entry(book):
     execution_id, fence = book.start()
     step = RecordStepArgs(
         execution_id=execution_id, fence=fence, attempt_index=0, name="waitpoint review", ordinal=0, value=b""
@@ -342,7 +342,7 @@ def test_a_place_that_something_else_has_takes_no_waitpoint(book):
         publish(book, execution_id, fence)
 
 
-def test_if_nobody_has_answered_in_time_the_wait_says_so(book):
+def test_a_wait_at_an_expired_waitpoint_times_out(book):
     execution_id, fence = book.start()
     created = publish(book, execution_id, fence, expires_in_ms=1_000)
     book.advance(1_000)
@@ -362,7 +362,7 @@ def test_after_its_wait_nothing_waits_at_a_waitpoint_again(book):
 
 
 @pytest.mark.parametrize("has_waited", [False, True])
-def test_a_replay_with_its_journal_opens_the_waitpoint_again_for_those_who_have_its_token(book, has_waited):
+def test_a_replay_with_its_journal_reopens_the_waitpoint_for_its_old_token(book, has_waited):
     execution_id, fence = book.start()
     created = publish(book, execution_id, fence, expires_in_ms=5_000)
     if has_waited:
@@ -376,7 +376,7 @@ def test_a_replay_with_its_journal_opens_the_waitpoint_again_for_those_who_have_
     assert isinstance(outcome, SuspendAlreadySatisfied)
 
 
-def test_a_replay_of_what_an_earlier_program_has_ended_can_wait_again(book):
+def test_an_execution_that_an_earlier_release_ended_can_wait_again_after_a_replay(book):
     execution_id, fence = book.start()
     created = publish(book, execution_id, fence)
     execution = book.execution(execution_id)

@@ -1,4 +1,4 @@
-"""Exceptions of libraries keep what handlers read from them, and none of the credentials."""
+"""Exceptions of libraries keep the attributes that handlers read, and none of the credentials."""
 
 import dataclasses
 import gzip
@@ -218,7 +218,7 @@ def test_other_credentials_are_not_stored(error):
     ],
     ids=str,
 )
-def test_what_only_mentions_credentials_is_not_masked(value):
+def test_text_that_only_mentions_credentials_is_not_masked(value):
     assert rebuilt(ValueError(value)).args == (value,)
 
 

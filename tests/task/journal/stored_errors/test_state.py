@@ -259,7 +259,7 @@ def test_a_library_object_keeps_its_public_data_and_holds_back_at_its_methods():
             made.value.start()
 
 
-def test_a_message_that_needs_what_was_not_stored_is_the_same():
+def test_a_message_that_needs_an_unstored_attribute_is_the_same():
     made = rebuilt(Described(threading.Lock()))
     assert (made.__class__, type(made).__name__, str(made)) == (Described, "Described", "locked: False")
     with pytest.raises(HeldBack):
@@ -300,7 +300,7 @@ def test_an_extreme_exception_is_stored_within_the_limit_and_keeps_its_class(nam
     assert bool(failure_of(error).lost) == (name != "failing str")
 
 
-def test_a_member_beyond_the_budget_holds_back_who_reads_it():
+def test_reading_a_member_beyond_the_size_limit_holds_the_execution_back():
     made = rebuilt(ExceptionGroup("all", [OSError(5, "x" * 500) for _ in range(2_000)]))
     assert len(made.subgroup(OSError).exceptions) == 2_000
     assert made.exceptions[0].errno == 5
