@@ -61,6 +61,7 @@ async def test_sqlite_fails_the_loads_and_commits_of_a_running_format_3_process(
                 older.execute(statement)
 
 
+@pytest.mark.server
 async def test_postgres_fails_a_format_3_commit_that_waits_for_the_upgrade_and_all_later_ones(tmp_path):
     store = await store_of_format_3("postgres", tmp_path)
     commit = """SELECT apply_changes('{"lock_timeout_ms": 20000}', '')"""
@@ -81,6 +82,7 @@ async def test_postgres_fails_a_format_3_commit_that_waits_for_the_upgrade_and_a
     await asyncio.gather(holder.close(), older.close())
 
 
+@pytest.mark.server
 async def test_postgres_keeps_the_rights_to_its_functions(tmp_path):
     store = await store_of_format_3("postgres", tmp_path)
     schema = store.settings.schema
@@ -108,6 +110,7 @@ async def test_valkey_fails_the_commits_of_a_running_format_3_process_in_every_s
             assert (layout, commits.isdigit()) == (b"7", False)
 
 
+@pytest.mark.server
 async def test_a_new_valkey_store_shows_format_3_a_layout_that_it_refuses(tmp_path):
     async with Bed(store_for(url_of("valkey", tmp_path))) as bed:
         home = Shards(bed.store.settings.prefix, 1).home
@@ -115,6 +118,7 @@ async def test_a_new_valkey_store_shows_format_3_a_layout_that_it_refuses(tmp_pa
 
 
 @pytest.mark.parametrize("calls", [4, 7, 8, 16])
+@pytest.mark.server
 async def test_an_interrupted_upgrade_of_a_cluster_is_resumed(calls, tmp_path, monkeypatch):
     url, invoke, made = url_of("cluster", tmp_path), Client.invoke, []
     async with Bed(store_for(url)) as bed:
@@ -156,6 +160,7 @@ async def error_of(call):
     return error
 
 
+@pytest.mark.server
 async def test_a_postgres_role_that_may_not_upgrade_is_told_to_migrate(tmp_path):
     store = await store_of_format_3("postgres", tmp_path)
     role = schema = store.settings.schema
@@ -174,6 +179,7 @@ async def test_a_postgres_role_that_may_not_upgrade_is_told_to_migrate(tmp_path)
     postgres.server().run(f"DROP OWNED BY {role}; DROP ROLE {role}")
 
 
+@pytest.mark.server
 async def test_a_valkey_user_without_access_to_the_data_is_told_that_migrate_left_the_format(
     spare, tmp_path, caplog
 ):
