@@ -1,6 +1,7 @@
 """No name that a user chooses is mistaken for one of the engine's entries."""
 
 import asyncio
+import enum
 import hashlib
 from contextlib import suppress
 
@@ -171,3 +172,15 @@ async def test_the_store_refuses_a_role_that_does_not_fit_and_changes_nothing(ff
     run = await ff.submit(order)
     await run.result()
     assert [entry.role for entry in await entries_of(sim, run)] == ["step"]
+
+
+async def test_a_refused_enum_member_does_not_spoil_the_equal_name(ff, sim):
+    class Step(enum.StrEnum):
+        PAY = "pay the enum's bill"
+
+    @ff.handler
+    async def job(task: Task, as_text: bool) -> int:
+        return await task.step(Step.PAY.value if as_text else Step.PAY, int)
+
+    await (await ff.submit(job, input=False)).wait()
+    assert await (await ff.submit(job, input=True)).result() == 0

@@ -563,7 +563,7 @@ def waits_label(journal_key: JournalKey) -> str:
     return shortened(label_of(journal_key))
 
 
-@lru_cache(maxsize=4_096)
+@lru_cache(maxsize=4_096, typed=True)
 def _stored_name(path: str, name: Any, journal_format: int) -> tuple[str, str]:
     """Return the name of a call's entry and, if that has the form of a digest, its full name.
 
