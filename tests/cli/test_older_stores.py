@@ -12,7 +12,7 @@ from flowfabric.cli.reference import verb_parsers
 from tests.stores.formats import KINDS, format_marks, lower, url_of
 
 APP = """
-from flowfabric import FlowFabric, Task
+from flowfabric import Depends, FlowFabric, Task
 
 ff = FlowFabric()
 
@@ -33,6 +33,16 @@ renamed = FlowFabric()
 @renamed.handler(name="ask", version=1)
 async def ask_renamed(task: Task) -> None:
     await task.step("another", nothing)
+
+opening = FlowFabric()
+
+async def client():
+    async with FlowFabric() as opened:
+        yield opened
+
+@opening.handler(name="ask", version=1)
+async def ask_with_client(task: Task, opened=Depends(client)) -> None:
+    await ask.function(task)
 """
 
 READERS = {
@@ -185,3 +195,13 @@ def test_a_command_that_writes_upgrades_the_store(kind, line, shell, filled):
     filled(kind, 3)
     shell.out(*line.split())
     assert shell.out("migrate", "--check") == "the schema is up to date"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_check_upgrades_no_store_that_a_dependency_opens(kind, shell, filled):
+    filled(kind, 3)
+    before = asyncio.run(format_marks(shell.url))
+    assert shell.run("check", "older_app:opening")[0] == 0
+    assert "1 open executions checked" in shell.err
+    assert asyncio.run(format_marks(shell.url)) == before

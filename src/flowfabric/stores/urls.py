@@ -32,6 +32,7 @@ from __future__ import annotations
 import asyncio
 import re
 import shlex
+from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Literal, cast
 from urllib.parse import SplitResult, parse_qsl, quote, unquote, urlencode
@@ -79,6 +80,22 @@ _PREFIX: Final = re.compile(r"[a-z][a-z0-9_]{0,47}")
 _SCHEMA: Final = re.compile(r"(?!pg_)[a-z_][a-z0-9_]{0,47}")
 
 
+_readers: Final[list[object]] = []
+
+
+@contextmanager
+def without_upgrades() -> Iterator[None]:
+    """Keep the stores that any thread creates during the block from being upgraded.
+
+    This is for a command that only reads, but runs an application's code, which may open stores itself.
+    """
+    _readers.append(reader := object())
+    try:
+        yield
+    finally:
+        _readers.remove(reader)
+
+
 def store_for(url: str, *, upgrade: bool = True) -> Store:
     """Create the store for a URL, without opening it.
 
@@ -91,6 +108,7 @@ def store_for(url: str, *, upgrade: bool = True) -> Store:
         InvalidInput: the URL is not a valid store URL, or has an unknown option.
         StoreUnusable: the store's driver is not installed.
     """
+    upgrade = upgrade and not _readers
     scheme, separator, rest = url.partition("://")
     if not separator:
         raise _invalid_url(url, "must look like sqlite:///work.db")

@@ -20,6 +20,7 @@ from flowfabric.cli.verbs.worker import load_app
 from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.reads import ListExecutionSummariesArgs
 from flowfabric.errors import ExecutionNotFound
+from flowfabric.stores.urls import without_upgrades
 from flowfabric.worker.dry_run import Finding, dry_run
 
 if TYPE_CHECKING:
@@ -35,10 +36,11 @@ CONCURRENCY: Final = 16
 
 def check(arguments: Namespace) -> int:
     """Run ``flowfabric check``. The app is not started, because starting it writes to the store."""
-    app = load_app(arguments.app)
-    arguments.url = arguments.url_given or app.url
-    arguments.namespace = arguments.namespace_given or app.namespace
-    return run(_check_all(app, arguments))
+    with without_upgrades():
+        app = load_app(arguments.app)
+        arguments.url = arguments.url_given or app.url
+        arguments.namespace = arguments.namespace_given or app.namespace
+        return run(_check_all(app, arguments))
 
 
 async def _check_all(app: FlowFabric, arguments: Namespace) -> int:
