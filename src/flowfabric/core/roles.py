@@ -9,12 +9,16 @@ An entry's key is a *name* and an *ordinal*, which counts the earlier uses of th
 | an *attachment* to a call | the call's name and ordinal, then a suffix | ``map[0]/3 > fetch[0] failed`` |
 | a fact about the whole run | fixed | ``flowfabric order of the handler`` |
 
+An attachment's own ordinal tells several of its role apart, such as the failed tries of one step. A step that
+has the name of another sort of call, such as ``race``, only takes the next ordinal of that name.
+
 A path has one segment for each enclosing step (``charge[0] > ``), member of a group (``race[0]/1 > ``) and
 asyncio task (``fetch/0 > ``). A name that is too long is replaced by its digest, and kept in ``full_name``.
 
 In journals of format 4, a user's name that could equal one of the engine's keys gets a backslash, as in
 ``fetch[0] \failed``, so two calls never share an entry and every name splits in exactly one way.
-Entries that releases before format 4 have written store no role. Only for them, ``role_of`` reads the name.
+A journal of an earlier format stays unescaped, but its new entries store their role too. Only for an entry
+that an earlier release has written does ``role_of`` read the name.
 """
 
 from __future__ import annotations
@@ -159,9 +163,9 @@ CALLS: Final = frozenset(Role) - SUFFIXES.keys() - RUN_FACTS
 REQUIRED: Final = CALLS - {Role.SLEEP, Role.WAIT, Role.RUN_CALL, Role.NOTES, Role.TAGS}
 """The calls that a re-run must reach before it begins a new call. Otherwise the code has changed."""
 ADDABLE: Final = frozenset({Role.NOTES, Role.TAGS, Role.USAGE, Role.RESERVATION, Role.COMPENSATION})
-"""The calls that a deployment may add anywhere."""
+"""The calls that a deployment may add anywhere. Once recorded, those in ``REQUIRED`` must be reached too."""
 ACTIONS: Final = CALLS - (ADDABLE - {Role.TAGS}) - {Role.SLEEP, Role.WAIT, Role.WINNERS, Role.WAITPOINT}
-"""The calls with which a handler acts on an answer."""
+"""The calls that show that a handler has accepted a person's answer, if they follow it in the journal."""
 
 _TIMES: Final = (
     Role.SLEEP,
@@ -337,7 +341,7 @@ def shown_parts(name: str) -> tuple[str, str]:
 
 
 def attachment_role(name: str) -> Role | None:
-    """Return the role that a name's suffix stands for, in a name that an earlier release has stored."""
+    """Return the role that a name's suffix stands for. This serves keys that are stored without a role."""
     attachment = _ATTACHMENT.fullmatch(name)
     return None if attachment is None else _BY_SUFFIX.get(attachment[3])
 

@@ -133,7 +133,8 @@ def _calls_in(entry: JournalRecord) -> list[roles.JournalKey]:
     if role in roles.CALLS:
         return [(name, entry.ordinal) for name in (entry.name, entry.full_name) if name]
     if role in roles.SUFFIXES:
-        return _with_owners((entry.name, entry.ordinal))[role is not Role.UNDO :]
+        own, *owners = _with_owners((entry.name, entry.ordinal))
+        return [own, *owners] if role is Role.UNDO else owners
     events = decode_splice(entry.value).events if role is Role.ORDER and entry.value else []
     keys = (
         roles.key_of_label(event.key) for event in events if not event.flags & (Flag.SEQUENTIAL | Flag.HINT)
