@@ -199,7 +199,7 @@ async def test_a_task_that_outlives_its_run_can_submit_and_wait(ff, sim, did):
 
     @ff.handler
     async def signup(task: Task):
-        await task.step("start", lambda: senders.append(asyncio.create_task(send_all())))
+        senders.append(asyncio.create_task(send_all()))
         await task.wait_for_signal("never")
 
     await ff.submit(signup)

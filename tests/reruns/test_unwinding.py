@@ -1,70 +1,18 @@
 """A handler that is suspended, handed over or held back starts no call, writes nothing and leaves no task."""
 
 import asyncio
-import importlib.util
 import threading
 from contextlib import suppress
 
 import pytest
 
-from flowfabric import Depends, SyncTask, Task
+from flowfabric import Depends, SyncTask, Task, errors
 from flowfabric.contracts import ReadJournalArgs, RevokeLeaseArgs
-from flowfabric.contracts.states import PublicState
 from flowfabric.reruns import unwinding
 from flowfabric.task.base import runtime_of
 from flowfabric.task.leases.lease import Stop
+from tests.reruns.endings import Ending, tick
 from tests.worker.stage import until, working
-
-ENDINGS = ("suspended", "handed over", "held back")
-
-
-class Ending:
-    """One of the ways in which a run ends although its attempt continues."""
-
-    def __init__(self, app, name):
-        self.app, self.name = app, name
-        self.is_reached, self.has_unwound = asyncio.Event(), asyncio.Event()
-
-    async def reach(self, task):
-        self.is_reached.set()
-        if self.name == "suspended":
-            await task.wait_for_signal("never")
-        elif self.name == "held back":
-            runtime_of(task).leased.hold_back("the code does not fit")
-        else:
-            await task.step("long", asyncio.Event().wait)
-
-    async def run(self, body):
-        """Run ``body(task)`` as a handler until this ending has been reported. Return the run."""
-
-        async def watch():
-            try:
-                yield
-            finally:
-                self.has_unwound.set()
-
-        @self.app.handler
-        async def job(task: Task, _: None = Depends(watch)):
-            return await body(task)
-
-        @self.app.handler
-        async def other():
-            pass
-
-        async with working(self.app) as worker:
-            run = await self.app.submit(job)
-            await self.is_reached.wait()
-            if self.name != "handed over":
-                await until(lambda: self.has_unwound.is_set() and not worker.leases)
-        assert self.has_unwound.is_set()
-        expected = PublicState.SUSPENDED if self.name == "suspended" else PublicState.WAITING
-        assert await run.state() in (expected, PublicState.DELAYED)
-        return run
-
-
-@pytest.fixture(params=ENDINGS)
-def ending(app, request):
-    return Ending(app, request.param)
 
 
 async def names_in(app, run):
@@ -178,11 +126,6 @@ async def test_a_step_that_ends_in_its_thread_during_a_hand_over_is_recorded(app
     assert (await names_in(app, run), did) == (["charge"], [])
 
 
-async def tick():
-    while True:
-        await asyncio.sleep(0.01)
-
-
 async def swallow_once():
     with suppress(asyncio.CancelledError):
         await asyncio.sleep(3_600)
@@ -229,6 +172,7 @@ async def test_a_handler_without_a_task_parameter_leaves_no_task_when_it_is_hand
 @pytest.mark.parametrize("how", ["directly", "as_completed", "finally"])
 async def test_a_loop_that_takes_interrupts_for_results_ends(ending, how, monkeypatch):
     monkeypatch.setattr(unwinding, "REPEATS_S", 0.01)
+    monkeypatch.setattr(unwinding, "CLEANUP_S", 0.02)
     tasks = []
 
     async def repeat(task):
@@ -249,7 +193,7 @@ async def test_a_loop_that_takes_interrupts_for_results_ends(ending, how, monkey
     await until(lambda: all(task.done() for task in tasks))
 
 
-async def test_cleanup_code_runs_to_its_end_before_the_dependencies_close(ending, did, monkeypatch):
+async def test_cleanup_code_runs_to_its_end(ending, did, monkeypatch):
     monkeypatch.setattr(unwinding, "AWAITED_S", 60)
     monkeypatch.setattr("flowfabric.worker.worker.HAND_OVER_S", 60)
     tasks, flushed = [], asyncio.Queue()
@@ -257,7 +201,7 @@ async def test_cleanup_code_runs_to_its_end_before_the_dependencies_close(ending
     async def close(name):
         for _ in range(10):
             await asyncio.sleep(0)
-        did.append((name, ending.has_unwound.is_set()))
+        did.append(name)
 
     async def closing(name, make):
         try:
@@ -289,39 +233,7 @@ async def test_cleanup_code_runs_to_its_end_before_the_dependencies_close(ending
 
     await ending.run(body)
     await asyncio.gather(*tasks, return_exceptions=True)
-    assert (len(did), {was_closed for _, was_closed in did}) == (5, {False})
-
-
-POOL = """
-import asyncio
-
-
-class Pool:
-    def open(self):
-        self.task = asyncio.create_task(self._maintain())
-
-    async def _maintain(self):
-        await asyncio.Event().wait()
-"""
-
-
-async def test_the_tasks_of_libraries_and_finished_steps_continue(ending, tmp_path):
-    path = tmp_path / "site-packages" / "pools.py"
-    path.parent.mkdir()
-    path.write_text(POOL)
-    spec = importlib.util.spec_from_file_location("pools", path)
-    spec.loader.exec_module(pools := importlib.util.module_from_spec(spec))
-    pool, tasks = pools.Pool(), []
-
-    async def body(task):
-        pool.open()
-        await task.step("start", lambda: tasks.extend([pool.task, asyncio.create_task(tick())]))
-        await ending.reach(task)
-
-    await ending.run(body)
-    assert [task.done() or task.cancelling() for task in tasks] == [0, 0]
-    for task in tasks:
-        task.cancel()
+    assert len(set(did)) == 5
 
 
 @pytest.mark.parametrize(
@@ -359,3 +271,191 @@ async def test_a_finally_block_runs_its_step_only_if_the_attempt_really_ends(app
         await worker._heartbeat._renew([lease] if stop != "timeout" else [])
         await has_unwound.wait()
     assert did == ["deleted"] * runs_step
+
+
+async def close_slowly(did):
+    await asyncio.sleep(0.03)
+    did.append("closed")
+
+
+@pytest.mark.parametrize("awaiting", ["gather", "wait", "nested gather"])
+async def test_a_held_back_branch_finishes_its_cleanup(app, did, awaiting, monkeypatch):
+    monkeypatch.setattr(unwinding, "AWAITED_S", 0)
+    ending = Ending(app, "held back")
+
+    async def part(task):
+        try:
+            await task.step("fits", int)
+            async with runtime_of(task).journal.unjournalled("misfit"):
+                await ending.reach(task)
+        finally:
+            await close_slowly(did)
+
+    async def outer(task):
+        await asyncio.gather(part(task))
+
+    async def body(task):
+        if awaiting == "wait":
+            [ended], _ = await asyncio.wait([asyncio.create_task(part(task))])
+            ended.result()
+        await asyncio.gather(part(task) if awaiting == "gather" else outer(task))
+
+    await ending.run(body)
+    assert did == ["closed"]
+
+
+async def test_a_handler_that_ignores_its_held_back_branch_is_cancelled(app, monkeypatch):
+    monkeypatch.setattr(unwinding, "CLEANUP_S", 0.01)
+    ending, tasks = Ending(app, "held back"), []
+
+    async def part(task):
+        async with runtime_of(task).journal.unjournalled("misfit"):
+            await ending.reach(task)
+
+    async def body(task):
+        tasks.append(asyncio.create_task(part(task)))
+        await asyncio.Event().wait()
+
+    await ending.run(body)
+    await asyncio.gather(*tasks, return_exceptions=True)
+
+
+@pytest.mark.parametrize("place", ["handler", "background task"])
+async def test_a_refused_call_in_a_finally_block_cuts_no_other_cleanup_short(ending, did, place, monkeypatch):
+    monkeypatch.setattr(unwinding, "REPEATS_S", 0)
+    tasks = []
+
+    async def closing(task, awaitable):
+        try:
+            await awaitable
+        finally:
+            for _ in range(2):
+                await asyncio.gather(task.emit("status", "bye"), close_slowly(did), return_exceptions=True)
+
+    async def body(task):
+        if place == "handler":
+            await closing(task, ending.reach(task))
+        tasks.append(asyncio.create_task(closing(task, tick())))
+        await ending.reach(task)
+
+    await ending.run(body)
+    await asyncio.gather(*tasks, return_exceptions=True)
+    assert did == ["closed"] * 2
+
+
+async def test_a_dependency_closes_while_the_tasks_that_it_needs_still_run(ending, did):
+    tasks = []
+
+    async def audit():
+        lines = asyncio.Queue()
+        try:
+            yield lambda: write_all(lines)
+        finally:
+            lines.put_nowait("last")
+            await lines.join()
+
+    async def write_all(lines):
+        while True:
+            did.append(await lines.get())
+            lines.task_done()
+
+    async def body(task, writer):
+        tasks.append(asyncio.create_task(writer()))
+        await ending.reach(task)
+
+    await ending.run(body, Depends(audit))
+    assert (did, tasks[0].cancelled()) == (["last"], True)
+
+
+@pytest.mark.parametrize("is_sync", [False, True])
+async def test_a_step_that_ends_during_a_hand_over_gets_its_compensation(app, did, is_sync):
+    is_running, may_end = threading.Event(), threading.Event()
+
+    def charge():
+        is_running.set()
+        may_end.wait()
+
+    def sync_job(task: SyncTask):
+        task.step("charge", charge)
+        task.on_rollback("refund", did.append, "refunded")
+        try:
+            task.step("ship", did.append, "shipped")
+        finally:
+            task.on_rollback("early", did.append, "early")
+
+    async def async_job(task: Task):
+        async def pay():
+            await task.step("charge", asyncio.to_thread, charge)
+            await task.on_rollback("refund", did.append, "refunded")
+            try:
+                await task.step("ship", did.append, "shipped")
+            finally:
+                await task.on_rollback("early", did.append, "early")
+
+        paying = asyncio.create_task(pay())
+        try:
+            await asyncio.shield(paying)
+        finally:
+            await paying
+
+    job = app.handler(sync_job if is_sync else async_job)
+    async with working(app) as worker:
+        run = await app.submit(job)
+        await until(is_running.is_set)
+        [lease] = worker.leases
+        worker.stop()
+        await until(lambda: lease.stop_reason)
+        may_end.set()
+    names = [name.rpartition(" > ")[2] for name in await names_in(app, run)]
+    assert (sorted(names), did) == (["charge", "on_rollback refund"], [])
+    await run.cancel()
+    async with working(app):
+        await run.wait()
+    assert did == ["refunded"]
+
+
+async def test_the_usage_of_a_step_that_a_hand_over_cuts_short_is_counted(app):
+    ending, budget = Ending(app, "handed over"), await app.create_budget("llm", hard={"tokens": 1_000})
+
+    async def body(task):
+        async def ask():
+            try:
+                ending.is_reached.set()
+                await asyncio.Event().wait()
+            finally:
+                await task.report_usage("llm", tokens=100)
+
+        await task.step("ask", ask)
+
+    await ending.run(body)
+    assert (await budget.status()).usage == {"tokens": 100}
+
+
+@pytest.mark.parametrize("first", ["the worker", "the store"])
+async def test_a_finally_block_runs_its_step_after_a_timeout_with_a_retry(app, did, first):
+    is_running, may_clean_up, has_unwound = asyncio.Event(), asyncio.Event(), asyncio.Event()
+
+    @app.handler(timeout=3_600, retries=1, backoff=3_600)
+    async def job(task: Task):
+        try:
+            is_running.set()
+            await asyncio.Event().wait()
+        finally:
+            await may_clean_up.wait()
+            try:
+                await task.step("delete", did.append, "deleted")
+            finally:
+                has_unwound.set()
+
+    async with working(app) as worker:
+        run = await app.submit(job)
+        await is_running.wait()
+        [lease] = worker.leases
+        lease.limit_at = 0
+        if first == "the worker":
+            lease.stop(Stop.ATTEMPT_TIMEOUT)
+        lease.refuse_renewal(errors.ExecutionNotActive(lifecycle_phase="runnable"))
+        may_clean_up.set()
+        await has_unwound.wait()
+        await run.cancel()
+    assert did == ["deleted"]

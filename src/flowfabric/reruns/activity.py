@@ -74,9 +74,6 @@ class Participant(Protocol):
     path: str
     is_in_step: bool
     is_member: bool
-    is_shared: bool
-    is_unwinding: bool
-    begun_at: int
 
     @property
     def is_framework_owned(self) -> bool:
@@ -153,16 +150,13 @@ class HandlerRun(ABC):
         changed: an event that is set when a branch ends. None until the first waiter needs it.
         is_over: whether the handler has ended.
         left_with: the interrupt for which the handler's task was cancelled, or None.
-        first_interrupt: the value of ``next_tick`` and the monotonic time at the first interrupted call.
-        has_ended_tasks: whether the run has cancelled its remaining tasks; see ``unwinding``.
         run_calls: the ``RunCalls`` that journals calls to other runs, or None if they are not journalled.
     """
 
     package = ""
     salt = moves = 0
-    has_old_names = has_pool_threads = has_lent = is_over = has_ended_tasks = False
+    has_old_names = has_pool_threads = has_lent = is_over = False
     left_with: BaseException | None = None
-    first_interrupt: tuple[int, float] | None = None
     framework: Framework | None = None
     changed: asyncio.Event | None = None
     run_calls: Any = None
@@ -202,6 +196,10 @@ class HandlerRun(ABC):
         """Unregister a branch that has ended."""
         self._branches.pop(task, None)
         self.notify()
+
+    def has_task(self, task: object) -> bool:
+        """Return whether an asyncio task runs the handler function or one of its branches."""
+        return task is self.task or task in self._branches
 
     def leave_behind(self, gate: object, *, has_failed: bool) -> None:
         """Stop tracking the asyncio tasks that a step leaves running, such as those of a connection pool.

@@ -31,6 +31,7 @@ if TYPE_CHECKING:
 
     from flowfabric.reruns.awaits import Framework
     from flowfabric.reruns.gate import Gate
+    from flowfabric.reruns.unwinding import Unwinding
 
 
 T = TypeVar("T")
@@ -126,7 +127,10 @@ class Branch:
             no ``task`` parameter.
         cancel_scopes: the group members and step tries that enclose the branch, outermost first.
         framework: a predicate for the modules of the framework that the branch runs in, if any.
-        is_shared: whether an installed library runs the branch for itself, as a connection pool does.
+        is_shared: whether the branch was started for other runs too; see ``services``.
+        creator_globals: the global variables of the code that started the branch's asyncio task, or None.
+        is_cleaning_up: whether the branch started its latest task while an interrupt or a cancellation was
+            passing through it, as in a ``finally`` block.
         is_unwinding: whether the branch has got, or is about to get, an interrupt from a call.
         begun_at: the value of ``next_tick`` when the branch was started.
         continued_at: the value of ``next_tick`` when the branch last made a journalled call, or last started
@@ -140,8 +144,10 @@ class Branch:
         "caller",
         "cancel_scopes",
         "continued_at",
+        "creator_globals",
         "framework",
         "gate",
+        "is_cleaning_up",
         "is_in_step",
         "is_member",
         "is_shared",
@@ -157,10 +163,11 @@ class Branch:
         self.begun_by = begun_by
         self.gate: Gate | None = None if begun_by is None else begun_by.gate
         self.is_in_step: bool = begun_by is not None and begun_by.is_in_step
-        self.is_member = self.is_unwinding = False
+        self.is_member = self.is_unwinding = self.is_cleaning_up = False
         self.is_shared: bool = begun_by is not None and begun_by.is_shared
         self.framework: Framework | None = None if begun_by is None else begun_by.framework
         self.cancel_scopes: tuple[CancelScope, ...] = () if begun_by is None else begun_by.cancel_scopes
+        self.creator_globals: dict[str, Any] | None = None
         self.begun_at = next_tick()
         self.continued_at = 0
         self.begun: dict[str, int] = begun_by.begun if begun_by and begun_by.path == path else {}
@@ -315,7 +322,12 @@ class BranchingRun(HandlerRun):
 
     Attributes:
         root: the branch of the handler function's own calls.
+        function: the handler function.
+        unwinding: the state of the run since it was first interrupted, or None.
     """
+
+    function: Any = None
+    unwinding: Unwinding | None = None
 
     def __enter__(self) -> Self:
         self.root = Branch(self, "", self.caller)
@@ -333,6 +345,12 @@ class BranchingRun(HandlerRun):
             self.task.uncancel()
             if isinstance(error, asyncio.CancelledError):
                 raise interrupt from None
+
+    @property
+    def may_have_tasks(self) -> bool:
+        """Whether one of the handler's asyncio tasks is running, or has yet to start."""
+        gate = self.root.gate
+        return gate is None or bool(gate.code.branches or self.own_branches())
 
     def _calling_branch(self, task: asyncio.Task[Any]) -> Branch | None:
         context = context_of(task)

@@ -23,6 +23,7 @@ from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import Context, ContextVar, copy_context
 from functools import partial
+from types import NoneType
 from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric.reruns.activity import NoSlot
@@ -37,6 +38,7 @@ from flowfabric.reruns.branches import (
 )
 from flowfabric.reruns.calls import ANYIO, ENGINE, SLEEP, TIMEOUT, Timer, current_call
 from flowfabric.reruns.gate import Gate
+from flowfabric.reruns.services import module_of, note_start
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
@@ -173,11 +175,14 @@ class BranchTaskFactory:
     def __call__(self, loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> Any:
         """Create an asyncio task."""
         parent, token = active_branch.get(), None
-        is_handlers = parent is not None and not parent.run.is_over and current_call.get() is None
-        if parent is not None and is_handlers and not _is_branch(coroutine):
-            if (wrapped := _as_branch(parent, coroutine, sys._getframe(1))) is None:
-                token = current_call.set(ENGINE)
-            coroutine = wrapped or coroutine
+        if parent is not None and current_call.get() is None:
+            # After the handler has ended, a branch's new tasks share it, and must not reset the flag.
+            is_cleaning_up = not isinstance(sys.exception(), (Exception, NoneType))
+            parent.is_cleaning_up = is_cleaning_up or (parent.run.is_over and parent.is_cleaning_up)
+            if not (parent.run.is_over or _is_branch(coroutine)):
+                if (wrapped := _as_branch(parent, coroutine, sys._getframe(1))) is None:
+                    token = current_call.set(ENGINE)
+                coroutine = wrapped or coroutine
         try:
             if self._make is None:
                 return new_task(coroutine, loop=loop, **options)
@@ -199,25 +204,22 @@ def _is_branch(coroutine: Any) -> bool:
 def _as_branch(parent: Branch, coroutine: Any, creator: FrameType | None) -> BranchCoroutine | None:
     """Wrap the coroutine of a task that handler code creates. Return None for the engine's own tasks."""
     frame = getattr(coroutine, "cr_frame", None)
-    module = "" if frame is None else _module_of(frame)
-    is_wait_for = False
-    while creator is not None and _module_of(creator).startswith("asyncio."):
+    module = "" if frame is None else module_of(frame)
+    is_wait_for, caller_of_factory = False, creator
+    while creator is not None and module_of(creator).startswith("asyncio."):
         is_wait_for |= creator.f_code.co_name == "wait_for"
         creator = creator.f_back
     is_ours = module.startswith("flowfabric.")
-    if is_ours and not is_wait_for and creator and _module_of(creator).startswith("flowfabric."):
+    if is_ours and not is_wait_for and creator and module_of(creator).startswith("flowfabric."):
         return None
 
-    while creator is not None and _module_of(creator).startswith(("asyncio.", "anyio.")):
+    while creator is not None and module_of(creator).startswith(("asyncio.", "anyio.")):
         creator = creator.f_back
     package = parent.run.package
-    is_shared = _is_library(creator, package) and (
-        module.startswith("asyncio.") or _is_library(frame, package)
-    )
-    if parent.framework is not None and creator is not None and parent.framework(_module_of(creator)):
+    if parent.framework is not None and creator is not None and parent.framework(module_of(creator)):
         caller = UNORDERED if parent.caller is UNORDERED else FRAMEWORK
         branch = Branch(parent.run, parent.path, caller, parent)
-        branch.is_shared |= is_shared
+        note_start(branch, frame, caller_of_factory)
         return BranchCoroutine(coroutine, branch, is_concurrent=True)
 
     path, is_in_order = parent.path, parent.is_calling
@@ -235,18 +237,8 @@ def _as_branch(parent: Branch, coroutine: Any, creator: FrameType | None) -> Bra
         if is_in_order:
             path = parent.path_below(_label(function, module, package))
     branch = Branch(parent.run, path, None if is_in_order else UNORDERED, parent)
-    branch.is_shared |= is_shared
+    note_start(branch, frame, caller_of_factory)
     return BranchCoroutine(coroutine, branch, is_concurrent=not is_wait_for)
-
-
-def _is_library(frame: FrameType | None, own_package: str) -> bool:
-    """Return whether a frame runs the code of an installed package other than the handler's and ours.
-
-    Other packages of an installed application count too. That only lets their tasks outlive a suspension.
-    """
-    if frame is None or _module_of(frame).partition(".")[0] in (own_package, "flowfabric"):
-        return False
-    return any(folder in frame.f_code.co_filename for folder in ("site-packages", "dist-packages"))
 
 
 def _label(function: str, module: str, own_package: str) -> str:
@@ -259,10 +251,6 @@ def _label(function: str, module: str, own_package: str) -> str:
     if package in (own_package, "__main__", ""):
         return function if module else "task"
     return package if any(name.startswith("_") for name in (function, *inner)) else function
-
-
-def _module_of(frame: FrameType) -> str:
-    return str(frame.f_globals.get("__name__"))
 
 
 # Callbacks

@@ -1,13 +1,11 @@
 """Ending the asyncio tasks of a handler that is suspended, handed over or held back.
 
-A re-run starts those tasks again, so none of them may keep running.
+A re-run starts those tasks again, so none of them may keep running, except those that ``services`` spares.
 
-- The handler function unwinds first, because its cleanup may need its tasks. They are cancelled afterwards.
+- The handler function and its dependencies unwind first, because their cleanup may need the tasks.
 - A task that is already unwinding is not cancelled again, unless it takes longer than ``CLEANUP_S``.
 - Code that takes an interrupt for a result and calls again, as a loop around ``gather(...,
   return_exceptions=True)`` does, is cancelled at that call.
-- Tasks that a finished step has left running, and those that a library runs for itself, may serve other runs.
-  They belong to the process, and continue.
 """
 
 from __future__ import annotations
@@ -15,73 +13,100 @@ from __future__ import annotations
 import asyncio
 import time
 from contextvars import Context
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from flowfabric.reruns.awaits import State
 from flowfabric.reruns.calls import engine_code, next_tick
 from flowfabric.reruns.interrupts import HeldBackInterrupt, Interrupt
+from flowfabric.reruns.services import serves_process
 
 if TYPE_CHECKING:
     from flowfabric.reruns.branches import Branch, BranchingRun
 
 AWAITED_S: Final = 0.5
-"""How long the run's dependencies stay open, and its worker slot taken, for its cancelled tasks."""
+"""How long the run keeps its worker slot for its cancelled tasks, and at a hand-over for a step's thread."""
 CLEANUP_S: Final = 5.0
-"""How long a task may take to unwind after the handler function has done so."""
+"""How long cleanup code may go on once it is in the way: after the handler has ended, or while it calls."""
 REPEATS_S: Final = 1.0
-"""How long after its first interrupt the handler function may make further calls without being cancelled.
-
-Its ``finally`` blocks may make calls too, which are refused, and must then be able to go on with their work.
-"""
+"""How long after its first interrupt the handler function may make further calls outside cleanup code."""
 
 
-def note_interrupt(branch: Branch, error: BaseException) -> None:
-    """Record that a branch's call has ended with an interrupt or a cancellation, in a run that is ending."""
-    run, current, now = branch.run, asyncio.current_task(), time.monotonic()
-    if not run.first_interrupt:
-        run.first_interrupt = next_tick(), now
-    tick, since = run.first_interrupt
-    branch.is_unwinding = True
-    if isinstance(error, HeldBackInterrupt) and run.is_branch(current) and not run.task.cancelling():
-        # The handler function may not be waiting for this branch, or may swallow its error.
-        run.leave(error)
-    # A task that is created after the handler has ended gets no branch of its own.
-    is_new_task = branch.begun_at > tick or (run.is_over and branch.caller is not current)
-    is_repeat = is_new_task and isinstance(error, Interrupt)
-    own = run.own_branches()
-    for outer in branch.lineage():
-        task = outer.caller
-        if not isinstance(task, asyncio.Task) or task is current:
-            continue
-        if task in own:
-            outer.is_unwinding |= run.state_of(task) is State.IDLE
-            if is_repeat and (run.is_over or now - since > REPEATS_S):
-                task.cancel()
-        elif task is run.task and is_repeat and now - since > REPEATS_S:
-            run.leave(error, again=True)
+class Unwinding:
+    """The state of a handler run from its first interrupt on.
+
+    Attributes:
+        is_handler_over: whether the handler function has unwound, so that its remaining tasks are to end.
+    """
+
+    is_handler_over = _has_held_back_branch = False
+    _cleanup_calls_since: float | None = None
+
+    def __init__(self) -> None:
+        self._first_tick, self._since = next_tick(), time.monotonic()
+
+    def note_interrupt(self, branch: Branch, error: BaseException) -> None:
+        """Record that a branch's call has ended with an interrupt or a cancellation."""
+        run, current = branch.run, asyncio.current_task()
+        branch.is_unwinding = True
+        own = run.own_branches()
+        enclosing = [outer for outer in branch.lineage() if outer.caller is not current]
+        for outer in enclosing:
+            if outer.caller in own:
+                outer.is_unwinding |= run.state_of(outer.caller) is State.IDLE
+        if isinstance(error, HeldBackInterrupt) and run.is_branch(current):
+            self._end_handler_later(run, error.reason)
+        # A task that is created after the handler has ended gets no branch of its own.
+        is_new_task = branch.begun_at > self._first_tick or (run.is_over and branch.caller is not current)
+        if is_new_task and isinstance(error, Interrupt):
+            self._stop_repeats(run, enclosing, error)
+
+    def _end_handler_later(self, run: BranchingRun, reason: str) -> None:
+        """Cancel the handler function in case it does not wait for its held-back branch."""
+        if not self._has_held_back_branch:
+            self._has_held_back_branch = True
+            run.loop.call_later(CLEANUP_S, run.leave, HeldBackInterrupt(reason), context=Context())
+
+    def _stop_repeats(self, run: BranchingRun, enclosing: list[Branch], interrupt: Interrupt) -> None:
+        """Cancel the tasks that have started a call after the first interrupt, once their time is up."""
+        now = time.monotonic()
+        if any(outer.is_cleaning_up for outer in enclosing):
+            self._cleanup_calls_since = self._cleanup_calls_since or now
+            is_time_up = now - self._cleanup_calls_since > CLEANUP_S
+        else:
+            is_time_up = run.is_over or now - self._since > REPEATS_S
+        own = run.own_branches()
+        for outer in enclosing if is_time_up else ():
+            if outer.caller is run.task:
+                run.leave(type(interrupt)(*interrupt.args), again=True)
+            elif isinstance(outer.caller, asyncio.Task) and outer.caller in own:
+                outer.caller.cancel()
+
+
+def unwinding_of(run: BranchingRun) -> Unwinding:
+    """Return a run's ``Unwinding``, which begins with the first call of this function."""
+    if run.unwinding is None:
+        run.unwinding = Unwinding()
+    return run.unwinding
 
 
 async def end_tasks(run: BranchingRun, interrupted_at: int) -> None:
-    """Cancel the tasks of a handler function that has unwound, and wait briefly for them.
+    """Cancel the tasks of a handler that has unwound, and wait briefly for them.
 
     Args:
         run: the handler run.
         interrupted_at: the value of ``next_tick`` when the run was interrupted. Later tasks are cleanup.
     """
-    run.is_over = run.has_ended_tasks = True
-    gate = run.root.gate
     if run.loop.is_closed():
         return  # The garbage collector is closing the handler.
-    if not (run.own_branches() or (gate is not None and gate.code.branches)):
-        return
     tasks: list[asyncio.Task[Any]] = []
 
     def cancel() -> None:
-        for task, branch in list(run.own_branches().items()):
-            if not branch.is_shared:
-                tasks.append(task)
-                if branch.begun_at < interrupted_at and not (branch.is_unwinding or task.cancelling()):
-                    task.cancel()
+        branches = cast("dict[asyncio.Task[Any], Branch]", run.own_branches())
+        ending = {task: branch for task, branch in branches.items() if not serves_process(branch)}
+        for task, branch in ending.items():
+            if branch.begun_at < interrupted_at and not (branch.is_unwinding or task.cancelling()):
+                task.cancel()
+        tasks.extend(ending)
         if tasks:
             run.loop.call_later(CLEANUP_S, lambda: [task.cancel() for task in tasks], context=Context())
 

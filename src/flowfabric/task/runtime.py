@@ -23,7 +23,7 @@ from flowfabric.task.journal.entries import label_of
 from flowfabric.task.journal.journal import Journal
 from flowfabric.task.journal.reserved_blocks import enclosing_reservations
 from flowfabric.task.journal.waits import Wait, Waits
-from flowfabric.task.leases.lease import Stop
+from flowfabric.task.leases.lease import LEASE_HOLDER, Stop
 from flowfabric.task.leases.window import Window
 from flowfabric.task.state import RunState
 
@@ -208,7 +208,7 @@ class Runtime:
 
     async def restart(self) -> None:
         """Release the lease and end this run. The execution is resumed at once, in the same attempt."""
-        delay = DelayExecutionArgs(**self.journal.work, delay_until=0, source="lease_holder")
+        delay = DelayExecutionArgs(**self.journal.work, delay_until=0, source=LEASE_HOLDER)
         await self.waits.until_over(Wait(command=delay))
 
     def call_from_thread(self, make: Callable[[CallingThread], Awaitable[T]]) -> T:

@@ -107,7 +107,9 @@ class RunState:
         )
         if (name, 0) not in journal.recorded:
             stored = b"null" if data is None else (await journal.leased.encode(data, encoding))[0]
-            journal.keep(await journal.record_bytes((name, 0), Role.STATE_COPY, stored))
+            journal.keep(
+                await journal.record_bytes((name, 0), Role.STATE_COPY, stored, is_finished_work=True)
+            )
 
     async def write(self, value: Any) -> None:
         """Implement ``Task.set_state``."""

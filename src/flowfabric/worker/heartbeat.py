@@ -164,5 +164,6 @@ async def renew(engine: AnyEngine, namespace: str, leases: Sequence[Lease]) -> l
 def _stop_at(lease: Lease, instant: int, reason: Stop) -> None:
     """Stop a handler at a time on the store's clock, measured from the time of the claim on that clock."""
     claimed_at = lease.claim.lease_expires_at - lease.claim.lease_ttl_ms
-    left_s = (instant - claimed_at) / 1_000 + LIMIT_SLACK_S
-    lease.timer = asyncio.get_running_loop().call_later(left_s, lease.stop, reason)
+    left_s = (instant - claimed_at) / 1_000
+    lease.limit_at = lease.asked_at + left_s
+    lease.timer = asyncio.get_running_loop().call_later(left_s + LIMIT_SLACK_S, lease.stop, reason)

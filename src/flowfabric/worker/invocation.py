@@ -19,16 +19,16 @@ from flowfabric.reruns.activity import STEPS_S
 from flowfabric.reruns.branches import BranchingRun, call_as_branch_owner
 from flowfabric.reruns.interrupts import Interrupt
 from flowfabric.reruns.threads import HandlerThread, run_in_thread
-from flowfabric.reruns.unwinding import end_tasks
+from flowfabric.reruns.unwinding import AWAITED_S, end_tasks, unwinding_of
 from flowfabric.task import SyncTask, Task
 from flowfabric.task.base import runtime_of
 from flowfabric.task.calls.rollback import roll_back
 from flowfabric.task.calls.run_calls import JournalledCalls
 from flowfabric.task.calls.steps import call_in_process
 from flowfabric.task.journal.deployment import Deployment
-from flowfabric.task.leases.lease import Phase
+from flowfabric.task.leases.lease import LEASE_HOLDER, Phase
 from flowfabric.worker.failures import printable, printable_name
-from flowfabric.worker.outcomes import LEASE_HOLDER, Outcome, outcome_of
+from flowfabric.worker.outcomes import Outcome, outcome_of
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -74,6 +74,7 @@ class Invocation:
     """
 
     runtime: Runtime | None = None
+    _run_with_tasks: BranchingRun | None = None
     _has_begun = True
     _failed_step = _unreached_steps = ""
     _new_state: tuple[bytes | None, str | None] | None = None
@@ -101,10 +102,14 @@ class Invocation:
             except Undecodable as error:
                 self._has_begun = bool(self._entries)
                 leased.lease.hold_back(f"{INPUT_MISFIT}: {error}")
-            if handler.dependencies or worker.providers.common:
-                value = await self._call_with_dependencies(arguments, named)
-            else:
-                value = await self._call(arguments, named)
+            try:
+                if handler.dependencies or worker.providers.common:
+                    value = await self._call_with_dependencies(arguments, named)
+                else:
+                    value = await self._call(arguments, named)
+            finally:
+                if self._run_with_tasks is not None:
+                    await end_tasks(self._run_with_tasks, leased.lease.interrupted_at)
             return outcome_of(leased.lease, await self._completion(value))
         except BaseException as error:  # noqa: BLE001 - no exception from a handler may stop the worker
             if leased.resident is not None and isinstance(error, Interrupt):
@@ -124,9 +129,10 @@ class Invocation:
                         self.leased.lease.end()  # A refused renewal must not cancel the closing providers.
 
     async def _call(self, arguments: list[Any], named: dict[str, Any]) -> Any:
-        """Call the handler with its asyncio tasks as branches, and end them if a re-run will follow."""
+        """Call the handler with its asyncio tasks as branches."""
         handler, leased, lease = self.handler, self.leased, self.leased.lease
         with BranchingRun(self._slot, lease.task, lease.threads) as run:
+            run.function = handler.function
             run.package = str(getattr(handler.function, "__module__", "")).partition(".")[0]
             try:
                 if handler.takes_task or handler.process or lease.claim.rollback:
@@ -139,7 +145,8 @@ class Invocation:
             finally:
                 leased.lease.finish()
                 if leased.lease.is_continued_later:
-                    await end_tasks(run, leased.lease.interrupted_at)
+                    unwinding_of(run).is_handler_over = True
+                    self._run_with_tasks = run if run.may_have_tasks else None
 
     async def _call_with_task(self, run: BranchingRun, arguments: list[Any], named: dict[str, Any]) -> Any:
         handler, worker, claim = self.handler, self._worker, self.leased.lease.claim
@@ -197,8 +204,10 @@ class Invocation:
         # A rollback must not start before the steps have ended. A stopped handler's lease is no longer
         # renewed, so there is no point in waiting for longer than its TTL.
         threads_s = lease.claim.lease_ttl_ms / 1_000 if is_stopped else STEPS_S
+        if not lease.has_compensations:
+            threads_s = AWAITED_S if lease.phase is Phase.HANDING_OVER else 0.0
         lease.finish()
-        await runtime.run.end(threads_s=threads_s if lease.has_compensations else 0.0)
+        await runtime.run.end(threads_s=threads_s)
         if not isinstance(error, Interrupt) and runtime.has("journal"):
             self._failed_step = printable_name(runtime.journal.step_of(error))
             await runtime.journal.end_attempt(runtime.journal.root_log, error)

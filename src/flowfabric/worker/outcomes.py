@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 from flowfabric import errors
 from flowfabric.contracts.executions import (
@@ -26,7 +26,7 @@ from flowfabric.reruns.interrupts import HeldBackInterrupt, Interrupt
 from flowfabric.task.calls.backoff import timed_retry, wait_ms_of
 from flowfabric.task.journal.failures import is_out_of_budget
 from flowfabric.task.leases.engine import LEASE_LOST
-from flowfabric.task.leases.lease import Phase, Stop
+from flowfabric.task.leases.lease import LEASE_HOLDER, Phase, Stop
 from flowfabric.worker.failures import (
     category_of,
     describe,
@@ -43,8 +43,6 @@ if TYPE_CHECKING:
     from flowfabric.task.leases.lease import Lease
 
 log = logging.getLogger("flowfabric.worker")
-
-LEASE_HOLDER: Final = "lease_holder"
 
 
 class Failed(NamedTuple):

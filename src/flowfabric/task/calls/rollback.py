@@ -30,6 +30,7 @@ from flowfabric.task.calls.steps import require_recordable, run_step
 from flowfabric.task.journal.compensations import Compensation
 from flowfabric.task.journal.entries import attachment_key
 from flowfabric.task.journal.exceptions import summary
+from flowfabric.task.leases.lease import Phase
 from flowfabric.util import arguments
 
 if TYPE_CHECKING:
@@ -70,7 +71,10 @@ async def on_rollback(
         if compensations.replay is not None and compensations.replay.is_stopped:
             raise asyncio.CancelledError
         require_recordable(runtime, journal_key, int)
-        runtime.leased.lease.require_write()
+        follows_step = journal_call.branch.path in compensations.after_finished_step
+        runtime.leased.lease.require_write(
+            is_finished_work=follows_step and not journal_call.task.cancelling()
+        )
         compensations.unstored[journal_key] = Compensation(name, 0, options, call)
         if compensations.replay is not None:
             return
@@ -89,14 +93,21 @@ async def _register(runtime: Runtime, log: GateLog | None) -> None:
     unstored, compensations.unstored, compensations.before_new_call = compensations.unstored, {}, None
 
     async def store() -> None:
-        await journal.save(log)
+        # During a hand-over, the events include its own cancellations, which a re-run must not repeat.
+        if runtime.leased.lease.phase is not Phase.HANDING_OVER:
+            await journal.save(log)
         if runtime.claim.lock is not None:
             await runtime.state.copy_to_journal()
         for journal_key, new in unstored.items():
             compensations.registered.add(journal_key)
             number = len(compensations.registered)
             await journal.record_value(
-                journal_key, Role.COMPENSATION, number, int, compensation=CompensationState.REGISTERED
+                journal_key,
+                Role.COMPENSATION,
+                number,
+                int,
+                compensation=CompensationState.REGISTERED,
+                is_finished_work=True,
             )
             compensations.found[journal_key] = new._replace(number=number)
 

@@ -34,6 +34,7 @@ from flowfabric.reruns.awaits import has_other_work
 from flowfabric.reruns.branches import UNORDERED, Branch, BranchCoroutine
 from flowfabric.reruns.calls import current_call, engine_code
 from flowfabric.reruns.interrupts import LeaseLostInterrupt
+from flowfabric.reruns.services import serves_process
 from flowfabric.task.calls.deadlines import Deadline
 from flowfabric.task.journal.entries import attachment_key
 from flowfabric.task.journal.fingerprints import digest_of
@@ -169,11 +170,11 @@ class JournalledCalls:
     def _is_left_behind(self) -> bool:
         """Return whether the caller is an asyncio task that has outlived the handler run.
 
-        Such a task may be a background service that the whole process depends on. A task that the run has
-        cancelled is not one; see ``reruns.unwinding``.
+        Such a task may be a background service that the whole process depends on. After an interrupt, only
+        the tasks that ``reruns.services`` spares count.
         """
         run, branch = self._runtime.run, self._journal.branch()
-        if run.has_ended_tasks and not branch.is_shared and not run.is_left_behind(branch):
+        if run.unwinding is not None and run.unwinding.is_handler_over and not serves_process(branch):
             return False
         return run.is_over and not branch.is_member and run.is_branch(branch.caller)
 

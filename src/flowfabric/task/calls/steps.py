@@ -41,6 +41,7 @@ from flowfabric.task.journal.fingerprints import fingerprint_of
 from flowfabric.task.journal.journal import JournalCall, waits_label
 from flowfabric.task.journal.step_options import NO_OPTIONS, StepOptions
 from flowfabric.task.journal.step_values import return_type
+from flowfabric.task.leases.lease import Phase
 
 if TYPE_CHECKING:
     from flowfabric.task.runtime import Runtime
@@ -113,6 +114,8 @@ async def run_step(
             fingerprint=fingerprint,
             given_up=(waits_label(journal_key),) if tries.has_made_calls else (),
         )
+        if journal.leased.lease.phase is Phase.HANDING_OVER:
+            journal.compensations.after_finished_step.add(call.branch.path)
         del value  # It may be large, and the caller gets a decoded copy.
         return journal.value_of(entry, returns)
 

@@ -25,6 +25,7 @@ from flowfabric.task.calls.reservations import current_step, exceeded
 from flowfabric.task.calls.steps import run_step
 from flowfabric.task.journal.entries import attachment_key
 from flowfabric.task.journal.reserved_blocks import reservations_around
+from flowfabric.task.leases.lease import Phase
 from flowfabric.task.runtime import Runtime
 
 
@@ -36,7 +37,9 @@ async def report_usage(
     journal_key = journal.next_key(f"usage {' '.join(budgets)}", alike=str(sorted(amounts.items())))
     if is_inside_step():
         async with journal.unjournalled("usage"):
-            await runtime.begin()
+            # A try that a hand-over cuts short has spent its usage, and no re-run will report that.
+            if runtime.leased.lease.phase is not Phase.HANDING_OVER:
+                await runtime.begin()
             runtime.spending.note_payment()
             return await _report_spent(runtime, budgets, amounts, journal_key, is_again=True)
     is_new = journal_key not in journal.recorded
@@ -96,7 +99,8 @@ async def _report_spent(
             amounts=amounts,
             dedup_key=_usage_key(runtime, journal_key, runtime.claim.fence.lease_epoch if is_again else None),
             step=current_step(),
-        )
+        ),
+        is_finished_work=is_again,
     )
     if isinstance(own_cost, OverLimit):
         raise exceeded(own_cost, is_own=True)
@@ -151,7 +155,7 @@ async def _count_spent(
         known_dimensions_only=not is_named,
     )
     try:
-        return await runtime.leased.execute(report)
+        return await runtime.leased.execute(report, is_finished_work=is_again)
     except errors.IdempotencyConflict:
         if is_again:
             raise

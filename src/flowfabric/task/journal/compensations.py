@@ -35,6 +35,8 @@ class Compensations:
         found: the registered compensations that this run has reached.
         unstored: the compensations that this run has reached, and that no run has registered yet.
         before_new_call: a function that registers ``unstored``, if that is put off until the next new call.
+        after_finished_step: the paths of the branches whose last call was a step that was recorded during a
+            hand-over. They may still register its compensation.
         is_caught_up: whether this run has begun a step or another call that a re-run must repeat.
         replay: the cancel scope in which a rollback re-runs the handler. None outside a rollback.
         undoing: the cancel scope in which a rollback runs the compensations. None outside a rollback.
@@ -51,6 +53,7 @@ class Compensations:
         }
         self.found: dict[JournalKey, Compensation] = {}
         self.unstored: dict[JournalKey, Compensation] = {}
+        self.after_finished_step: set[str] = set()
         self.replay = Member("rollback", 0) if is_rollback else None
         self.undoing = CancelScope() if is_rollback else None
 

@@ -41,7 +41,7 @@ from flowfabric.reruns.branches import Member, Try, current_cancel_scopes
 from flowfabric.reruns.calls import ENGINE, SLEEP, Timer, current_call
 from flowfabric.reruns.interrupts import ExecutionSuspendedInterrupt, Interrupt
 from flowfabric.task.journal.journal import JournalCall, waits_label
-from flowfabric.task.leases.lease import Phase
+from flowfabric.task.leases.lease import LEASE_HOLDER, Phase
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
@@ -277,7 +277,7 @@ class Waits:
                     DelayExecutionArgs(
                         **self._journal.work,
                         delay_until=min(instants),
-                        source="lease_holder",
+                        source=LEASE_HOLDER,
                         is_cached=self._leased.lease.is_cached,
                     )
                 )

@@ -4,16 +4,22 @@ The state is a ``Phase`` and a ``Stop`` reason, and only the methods of ``Lease`
 
 | phase | may a call begin? | may a running call write? | the worker then reports |
 | --- | --- | --- | --- |
-| ``HELD`` | yes, unless a rollback is pending | yes | |
+| ``HELD`` | yes, unless the stop reason is ``ROLLBACK`` | yes | |
 | ``RELEASING`` | it waits for the next phase | yes | |
 | ``FINISHING`` | no | yes | the result, the failure or the expiry |
-| ``HANDING_OVER`` | no | only the result of finished work | that any worker may continue |
+| ``HANDING_OVER`` | no | only finished work | that any worker may continue |
 | ``HELD_BACK`` | no | no | the reason |
 | ``SUSPENDED``, ``LOST``, ``ENDED`` | no | no | nothing |
 
-``require_call`` answers the first question, and ``require_write`` the second. The lease is the only authority
-that refuses a call for good. An admitted call may still wait: for the gate, for a budget, for
-the worker's slot, or for the cancellation of a branch that may only repeat recorded calls.
+``require_call`` answers the first question, and ``require_write`` the second. An admitted call may still
+wait: for the gate, for a budget, for the worker's slot, or for the cancellation of a branch that may only
+repeat recorded calls.
+
+- *Finished work* is what would otherwise be repeated or lost: the result of a step or of a call to another
+  run, the ``on_rollback`` that directly follows such a step, and the usage that a running step has spent.
+- A rollback has a lease of its own, under which compensations begin like any other step.
+- A task that serves the whole process (``reruns.services``) is no longer part of the handler once that has
+  ended, so its calls to other runs need no lease.
 
 A handler is never stopped by the local clock alone: a lease that may have expired is renewed before new work.
 """
@@ -22,6 +28,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import time
 from contextlib import asynccontextmanager
 from enum import Enum, StrEnum, auto
@@ -42,6 +49,9 @@ if TYPE_CHECKING:
     from flowfabric.contracts.leases import ClaimedWork
     from flowfabric.reruns.branches import Try
     from flowfabric.task.leases.logs import LogBuffer
+
+LEASE_HOLDER: Final = "lease_holder"
+"""The ``source`` of the commands that a worker sends under a lease."""
 
 log = logging.getLogger("flowfabric.worker")
 
@@ -78,7 +88,7 @@ class Stop(StrEnum):
     ATTEMPT_TIMEOUT = ExpireReason.ATTEMPT_TIMEOUT.value
     EXECUTION_DEADLINE = ExpireReason.EXECUTION_DEADLINE.value
     CANCELLED = "cancelled"
-    """A renewal has found the execution cancelled, expired or deleted."""
+    """A renewal has found that the attempt is over: cancelled, timed out or deleted."""
     ROLLBACK = "rollback"
     """The store has recorded a step, and answered that a rollback waits for the handler to stop."""
     LOST = "lost"
@@ -107,6 +117,7 @@ class Lease:
         cancellations: how often the lease has cancelled that task: 0 or 1.
         asked_at: the monotonic time at which the claim or the last renewal was sent.
         timer: the timer that stops the handler at its attempt timeout or deadline.
+        limit_at: the monotonic time of that limit.
         alone: whether this execution is the only one running in the process.
         has_compensations: whether the execution may need a rollback.
         is_cached: whether the worker keeps the execution's journal after the lease is released.
@@ -122,6 +133,7 @@ class Lease:
     interrupted_at = cancellations = 0
     task: asyncio.Task[Any] | None = None
     timer: asyncio.TimerHandle | None = None
+    limit_at = math.inf
     alone = is_cached = is_outlived = False
     logs: LogBuffer | None = None
     _reported_steps: tuple[Try, ...] = ()
@@ -137,7 +149,7 @@ class Lease:
     # What the handler may do
 
     def require_call(self) -> None:
-        """Raise unless a new call may begin. The caller has waited in ``until_release_is_answered``.
+        """Raise unless a new call may begin. In ``RELEASING``, first await ``until_release_is_answered``.
 
         Raises:
             LeaseLostInterrupt: the lease is not simply held.
@@ -152,7 +164,7 @@ class Lease:
         """Raise ``LeaseLostInterrupt`` unless a running call may send a command under the lease.
 
         Args:
-            is_finished_work: whether the command records work that the next worker would otherwise repeat.
+            is_finished_work: whether the command records finished work; see the module's docstring.
         """
         if self.phase not in _OPEN or (self.phase is Phase.HANDING_OVER and not is_finished_work):
             raise self._refusal()
@@ -256,11 +268,13 @@ class Lease:
         if self.phase is Phase.RELEASING:
             return  # The handler's own release may be the cause. If not, the release is refused too.
         outcome = refusal.details.get("terminal_outcome")
-        has_ended = outcome in (TerminalOutcome.CANCELLED, TerminalOutcome.EXPIRED)
-        is_cancelled = (
-            has_ended or "awaits_rollback" in refusal.details or isinstance(refusal, errors.NotFound)
+        is_attempt_over = (
+            outcome in (TerminalOutcome.CANCELLED, TerminalOutcome.EXPIRED)
+            or "awaits_rollback" in refusal.details
+            or isinstance(refusal, errors.NotFound)
+            or time.monotonic() >= self.limit_at
         )
-        self.stop(Stop.CANCELLED if is_cancelled else Stop.LOST)
+        self.stop(Stop.CANCELLED if is_attempt_over else Stop.LOST)
 
     def _close(self, phase: Phase) -> None:
         if self.phase in _OPEN:
