@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
     from flowfabric.reruns.awaits import Framework
     from flowfabric.reruns.gate import Gate
-    from flowfabric.reruns.unwinding import Unwinding
+    from flowfabric.reruns.interrupts import Unwinding
 
 
 T = TypeVar("T")

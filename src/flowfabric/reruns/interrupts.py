@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 import threading
+from dataclasses import dataclass
 
 
 class Interrupt(BaseException):
@@ -30,6 +31,25 @@ class HeldBackInterrupt(Interrupt):
 
 class LeaseLostInterrupt(Interrupt):
     """The lease is lost, so another worker may be running the execution. No outcome may be reported."""
+
+
+@dataclass(slots=True)
+class Unwinding:
+    """The state of a handler run from its first interrupt on; see ``unwinding``.
+
+    Attributes:
+        first_tick: the value of ``next_tick`` at that interrupt.
+        since: its monotonic time.
+        is_handler_over: whether the handler function has unwound, so that its remaining tasks are to end.
+        has_held_back_branch: whether a branch was held back, so that the handler function has a time limit.
+        cleanup_calls_since: the monotonic time of the first call from a task that cleanup code has started.
+    """
+
+    first_tick: int
+    since: float
+    is_handler_over: bool = False
+    has_held_back_branch: bool = False
+    cleanup_calls_since: float | None = None
 
 
 def freeze_thread() -> None:

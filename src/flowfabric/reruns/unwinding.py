@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from flowfabric.reruns.awaits import State
 from flowfabric.reruns.calls import engine_code, next_tick
-from flowfabric.reruns.interrupts import HeldBackInterrupt, Interrupt
+from flowfabric.reruns.interrupts import HeldBackInterrupt, Interrupt, Unwinding
 from flowfabric.reruns.services import serves_process
 
 if TYPE_CHECKING:
@@ -31,61 +31,46 @@ REPEATS_S: Final = 1.0
 """How long after its first interrupt the handler function may make further calls outside cleanup code."""
 
 
-class Unwinding:
-    """The state of a handler run from its first interrupt on.
+def note_interrupt(branch: Branch, error: BaseException) -> None:
+    """Record that a branch's call has ended with an interrupt or a cancellation."""
+    run, current = branch.run, asyncio.current_task()
+    unwinding = unwinding_of(run)
+    branch.is_unwinding = True
+    own = run.own_branches()
+    enclosing = [outer for outer in branch.lineage() if outer.caller is not current]
+    for outer in enclosing:
+        if outer.caller in own:
+            outer.is_unwinding |= run.state_of(outer.caller) is State.IDLE
+    if isinstance(error, HeldBackInterrupt) and run.is_branch(current) and not unwinding.has_held_back_branch:
+        # The handler function may not be waiting for this branch.
+        unwinding.has_held_back_branch = True
+        run.loop.call_later(CLEANUP_S, run.leave, HeldBackInterrupt(error.reason), context=Context())
+    # A task that is created after the handler has ended gets no branch of its own.
+    is_new_task = branch.begun_at > unwinding.first_tick or (run.is_over and branch.caller is not current)
+    if is_new_task and isinstance(error, Interrupt):
+        _stop_repeats(run, enclosing, error)
 
-    Attributes:
-        is_handler_over: whether the handler function has unwound, so that its remaining tasks are to end.
-    """
 
-    is_handler_over = _has_held_back_branch = False
-    _cleanup_calls_since: float | None = None
-
-    def __init__(self) -> None:
-        self._first_tick, self._since = next_tick(), time.monotonic()
-
-    def note_interrupt(self, branch: Branch, error: BaseException) -> None:
-        """Record that a branch's call has ended with an interrupt or a cancellation."""
-        run, current = branch.run, asyncio.current_task()
-        branch.is_unwinding = True
-        own = run.own_branches()
-        enclosing = [outer for outer in branch.lineage() if outer.caller is not current]
-        for outer in enclosing:
-            if outer.caller in own:
-                outer.is_unwinding |= run.state_of(outer.caller) is State.IDLE
-        if isinstance(error, HeldBackInterrupt) and run.is_branch(current):
-            self._end_handler_later(run, error.reason)
-        # A task that is created after the handler has ended gets no branch of its own.
-        is_new_task = branch.begun_at > self._first_tick or (run.is_over and branch.caller is not current)
-        if is_new_task and isinstance(error, Interrupt):
-            self._stop_repeats(run, enclosing, error)
-
-    def _end_handler_later(self, run: BranchingRun, reason: str) -> None:
-        """Cancel the handler function in case it does not wait for its held-back branch."""
-        if not self._has_held_back_branch:
-            self._has_held_back_branch = True
-            run.loop.call_later(CLEANUP_S, run.leave, HeldBackInterrupt(reason), context=Context())
-
-    def _stop_repeats(self, run: BranchingRun, enclosing: list[Branch], interrupt: Interrupt) -> None:
-        """Cancel the tasks that have started a call after the first interrupt, once their time is up."""
-        now = time.monotonic()
-        if any(outer.is_cleaning_up for outer in enclosing):
-            self._cleanup_calls_since = self._cleanup_calls_since or now
-            is_time_up = now - self._cleanup_calls_since > CLEANUP_S
-        else:
-            is_time_up = run.is_over or now - self._since > REPEATS_S
-        own = run.own_branches()
-        for outer in enclosing if is_time_up else ():
-            if outer.caller is run.task:
-                run.leave(type(interrupt)(*interrupt.args), again=True)
-            elif isinstance(outer.caller, asyncio.Task) and outer.caller in own:
-                outer.caller.cancel()
+def _stop_repeats(run: BranchingRun, enclosing: list[Branch], interrupt: Interrupt) -> None:
+    """Cancel the tasks that have started a call after the first interrupt, once their time is up."""
+    unwinding, now = unwinding_of(run), time.monotonic()
+    if any(outer.is_cleaning_up for outer in enclosing):
+        unwinding.cleanup_calls_since = unwinding.cleanup_calls_since or now
+        is_time_up = now - unwinding.cleanup_calls_since > CLEANUP_S
+    else:
+        is_time_up = run.is_over or now - unwinding.since > REPEATS_S
+    own = run.own_branches()
+    for outer in enclosing if is_time_up else ():
+        if outer.caller is run.task:
+            run.leave(type(interrupt)(*interrupt.args), again=True)
+        elif isinstance(outer.caller, asyncio.Task) and outer.caller in own:
+            outer.caller.cancel()
 
 
 def unwinding_of(run: BranchingRun) -> Unwinding:
     """Return a run's ``Unwinding``, which begins with the first call of this function."""
     if run.unwinding is None:
-        run.unwinding = Unwinding()
+        run.unwinding = Unwinding(next_tick(), time.monotonic())
     return run.unwinding
 
 

@@ -29,7 +29,7 @@ from flowfabric.reruns.branches import UNORDERED, Branch, Member, Try, active_br
 from flowfabric.reruns.calls import Call, current_call, engine_code, next_tick, shortened
 from flowfabric.reruns.gate import Gate
 from flowfabric.reruns.interrupts import Interrupt
-from flowfabric.reruns.unwinding import unwinding_of
+from flowfabric.reruns.unwinding import note_interrupt
 from flowfabric.task.journal.compensations import Compensations, park
 from flowfabric.task.journal.entries import Entries, attachment_key, label_of
 from flowfabric.task.journal.exceptions import StepFailure, error_of, failure_of
@@ -444,7 +444,7 @@ class JournalCall(Call):
 
     def _note_unwinding(self, error: BaseException) -> None:
         if isinstance(error, Interrupt) or self._journal.leased.lease.is_continued_later:
-            unwinding_of(self._journal.run).note_interrupt(self.branch, error)
+            note_interrupt(self.branch, error)
             self._journal.compensations.after_finished_step.discard(self.branch.path)
 
     def deliver(self) -> None:
