@@ -2,6 +2,7 @@
 
 import asyncio
 import importlib.util
+from collections import OrderedDict
 
 import anyio
 import pytest
@@ -47,22 +48,52 @@ class Batcher:
         self.task = asyncio.create_task(self._send())
         return self.task
 
+    def start_pool(self):
+        self.tasks = [asyncio.create_task(self._send()) for _ in range(1)]
+        return self.tasks[0]
+
+    async def connect(self):
+        await asyncio.sleep(0)
+        return asyncio.create_task(self._send())
+
     async def _send(self):
         await asyncio.gather(tick())
 
 
-FLUSHER, REFRESHES, OUTBOX = None, {}, asyncio.Queue()
+@pytest.mark.parametrize("start", ["start", "start_pool", "connect"])
+async def test_a_task_continues_if_the_function_that_started_it_has_returned(ending, start):
+    tasks = []
+
+    async def body(task):
+        started = getattr(Batcher(), start)()
+        tasks.append(await started if start == "connect" else started)
+        await asyncio.sleep(0)
+        await ending.reach(task)
+
+    await ending.run(body)
+    assert not (tasks[0].done() or tasks[0].cancelling())
+    tasks[0].cancel()
 
 
-def start_flusher():
-    global FLUSHER  # noqa: PLW0603 - the pattern under test
-    FLUSHER = asyncio.create_task(tick())
-    return FLUSHER
+class Slotted:
+    __slots__ = ("task", "tasks")
+
+    def __getattr__(self, name):
+        raise AssertionError(f"the search has asked for {name}")
 
 
-def start_refresh():
-    REFRESHES["token"] = asyncio.create_task(tick())
-    return REFRESHES["token"]
+class Holder:
+    task = None
+
+
+FLUSHER, REFRESHES, KEPT, OUTBOX, STATE = None, OrderedDict(), set(), asyncio.Queue(), Slotted()
+STATE.tasks = {}
+
+
+def spawn(coroutine):
+    KEPT.add(started := asyncio.create_task(coroutine))
+    started.add_done_callback(KEPT.discard)
+    return started
 
 
 async def drain(queue):
@@ -70,28 +101,92 @@ async def drain(queue):
     await queue.get()
 
 
-@pytest.mark.parametrize(
-    ("start", "continues"),
-    [
-        pytest.param(lambda: Batcher().start(), True, id="kept by its object"),
-        pytest.param(start_flusher, True, id="kept in a global"),
-        pytest.param(start_refresh, True, id="kept in a global dict"),
-        pytest.param(lambda: asyncio.create_task(drain(OUTBOX)), True, id="serves a global queue"),
-        pytest.param(lambda: asyncio.create_task(drain(asyncio.Queue())), False, id="serves its own queue"),
-        pytest.param(lambda: asyncio.create_task(Batcher()._send()), False, id="a method"),
-    ],
-)
-async def test_a_task_continues_if_other_runs_can_use_it(ending, start, continues):
+async def drain_outbox():
+    await tick()
+    await OUTBOX.get()
+
+
+STARTS = {
+    "FLUSHER = started = create_task(tick())": True,
+    "REFRESHES['token'] = started = create_task(tick())": True,
+    "STATE.task = started = create_task(tick())": True,
+    "STATE.tasks['token'] = started = create_task(tick())": True,
+    "Holder.task = started = create_task(tick())": True,
+    "STATE.task = started = spawn(tick())": True,
+    "started = create_task(drain(OUTBOX))": True,
+    "started = create_task(drain_outbox())": True,
+    "started = create_task(drain(asyncio.Queue()))": False,
+    "started = create_task(Batcher()._send())": False,
+    "started = spawn(tick())": False,
+    "KEPT.add(started := create_task(tick()))": False,
+    "[started] = [create_task(tick()) for _ in 'a']": False,
+    "[started] = (create_task(tick()) for _ in 'a')": False,
+    "[started] = [spawn(tick()) for _ in 'a']": False,
+    "own = {}; own['token'] = started = create_task(tick())": False,
+}
+BODY = """
+async def body(task):
+    global FLUSHER
+    {}
+    tasks.append(started)
+    await asyncio.sleep(0)
+    await ending.reach(task)
+"""
+
+
+@pytest.mark.parametrize("start", STARTS)
+async def test_a_task_of_a_function_that_is_cut_off_continues_only_if_others_can_use_it(ending, start):
     tasks = []
+    module = globals() | {"tasks": tasks, "ending": ending, "create_task": asyncio.create_task}
+    exec(BODY.format(start), module)  # noqa: S102 - the statement must stand in the function that is cut off
+    await ending.run(module["body"])
+    assert (not tasks[0].done()) == STARTS[start]
+    tasks[0].cancel()
+
+
+async def test_a_fetch_that_other_runs_share_survives_the_branch_that_started_it(ending):
+    class Client:
+        def __init__(self):
+            self.in_flight = {}
+
+        async def get(self):
+            self.in_flight["token"] = asyncio.create_task(tick())
+            await asyncio.shield(self.in_flight["token"])
 
     async def body(task):
-        tasks.append(start())
+        prefetches.append(asyncio.create_task(client.get()))
         await asyncio.sleep(0)
         await ending.reach(task)
 
+    client, prefetches = Client(), []
     await ending.run(body)
-    assert (not tasks[0].done()) == continues
-    tasks[0].cancel()
+    assert [prefetches[0].done(), client.in_flight["token"].done()] == [True, False]
+    client.in_flight["token"].cancel()
+
+
+async def test_a_spared_task_that_the_handler_cancels_submits_nothing(app, ending):
+    class Session:
+        def __init__(self):
+            self.task = asyncio.create_task(self.keep_alive())
+
+        async def keep_alive(self):
+            try:
+                await tick()
+            finally:
+                await app.submit("other")
+
+    async def body(task):
+        sessions.append(Session())
+        try:
+            await asyncio.sleep(0)
+            await ending.reach(task)
+        finally:
+            sessions[0].task.cancel()
+
+    sessions = []
+    run = await ending.run(body)
+    await asyncio.gather(sessions[0].task, return_exceptions=True)
+    assert [found.execution_id async for found in app.runs()] == [run.execution_id]
 
 
 async def test_a_kept_task_that_works_for_the_run_submits_nothing_while_it_unwinds(app, ending):

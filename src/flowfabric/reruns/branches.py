@@ -20,7 +20,7 @@ from abc import abstractmethod
 from collections.abc import Coroutine
 from contextlib import asynccontextmanager, contextmanager, suppress
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Self, TypeVar, cast
 
 from flowfabric.reruns.activity import HandlerRun
 from flowfabric.reruns.awaits import context_of
@@ -28,6 +28,7 @@ from flowfabric.reruns.calls import current_call, engine_code, next_tick, shorte
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterator
+    from types import FrameType
 
     from flowfabric.reruns.awaits import Framework
     from flowfabric.reruns.gate import Gate
@@ -128,7 +129,8 @@ class Branch:
         cancel_scopes: the group members and step tries that enclose the branch, outermost first.
         framework: a predicate for the modules of the framework that the branch runs in, if any.
         is_shared: whether the branch was started for other runs too; see ``services``.
-        creator_globals: the global variables of the code that started the branch's asyncio task, or None.
+        starter: the frame that started the branch's asyncio task, while ``services`` may need it.
+        is_spared: whether the task outlives an interrupted handler, if there is no ``starter`` to ask.
         is_cleaning_up: whether the branch started its latest task while an interrupt or a cancellation was
             passing through it, as in a ``finally`` block.
         is_unwinding: whether the branch has got, or is about to get, an interrupt from a call.
@@ -144,16 +146,17 @@ class Branch:
         "caller",
         "cancel_scopes",
         "continued_at",
-        "creator_globals",
         "framework",
         "gate",
         "is_cleaning_up",
         "is_in_step",
         "is_member",
         "is_shared",
+        "is_spared",
         "is_unwinding",
         "path",
         "run",
+        "starter",
     )
 
     def __init__(self, run: BranchingRun, path: str, caller: object, begun_by: Branch | None = None) -> None:
@@ -163,11 +166,11 @@ class Branch:
         self.begun_by = begun_by
         self.gate: Gate | None = None if begun_by is None else begun_by.gate
         self.is_in_step: bool = begun_by is not None and begun_by.is_in_step
-        self.is_member = self.is_unwinding = self.is_cleaning_up = False
+        self.is_member = self.is_unwinding = self.is_cleaning_up = self.is_spared = False
         self.is_shared: bool = begun_by is not None and begun_by.is_shared
         self.framework: Framework | None = None if begun_by is None else begun_by.framework
         self.cancel_scopes: tuple[CancelScope, ...] = () if begun_by is None else begun_by.cancel_scopes
-        self.creator_globals: dict[str, Any] | None = None
+        self.starter: FrameType | None = None
         self.begun_at = next_tick()
         self.continued_at = 0
         self.begun: dict[str, int] = begun_by.begun if begun_by and begun_by.path == path else {}
@@ -306,7 +309,7 @@ class BranchCoroutine(CoroutineWrapper):
             raise
 
     def _end(self) -> None:
-        gate, self._gate = self._gate, None
+        gate, self._gate, self._branch.starter = self._gate, None, None
         if self._task is not None:
             self._branch.run.remove(self._task)
         if gate is not None:
@@ -340,6 +343,9 @@ class BranchingRun(HandlerRun):
         if self.root.gate is not None:
             self.root.gate.close()
         del self.root
+        if self.unwinding is None:
+            for branch in self._branches.values():
+                cast("Branch", branch).starter = None  # It would keep the handler's variables alive.
         if self.left_with is not None:
             interrupt, self.left_with = self.left_with, None
             self.task.uncancel()

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 from flowfabric.reruns.awaits import State
 from flowfabric.reruns.calls import engine_code, next_tick
 from flowfabric.reruns.interrupts import HeldBackInterrupt, Interrupt, Unwinding
-from flowfabric.reruns.services import serves_process
+from flowfabric.reruns.services import Services
 
 if TYPE_CHECKING:
     from flowfabric.reruns.branches import Branch, BranchingRun
@@ -74,6 +74,18 @@ def unwinding_of(run: BranchingRun) -> Unwinding:
     return run.unwinding
 
 
+def is_ending(branch: Branch) -> bool:
+    """Return whether a branch ends with its interrupted handler, and so may make no call to other runs."""
+    unwinding = branch.run.unwinding
+    if unwinding is None or not unwinding.is_handler_over:
+        return False
+    # The handler's cleanup may have cancelled a task that would otherwise be spared.
+    is_cancelled = isinstance(branch.caller, asyncio.Task) and branch.caller.cancelling()
+    if is_cancelled and time.monotonic() - unwinding.since < CLEANUP_S:
+        return True
+    return branch not in Services(branch.run)
+
+
 async def end_tasks(run: BranchingRun, interrupted_at: int) -> None:
     """Cancel the tasks of a handler that has unwound, and wait briefly for them.
 
@@ -87,7 +99,10 @@ async def end_tasks(run: BranchingRun, interrupted_at: int) -> None:
 
     def cancel() -> None:
         branches = cast("dict[asyncio.Task[Any], Branch]", run.own_branches())
-        ending = {task: branch for task, branch in branches.items() if not serves_process(branch)}
+        services = Services(run)
+        ending = {task: branch for task, branch in branches.items() if branch not in services}
+        for task, branch in branches.items():
+            branch.starter, branch.is_spared = None, task not in ending
         for task, branch in ending.items():
             if branch.begun_at < interrupted_at and not (branch.is_unwinding or task.cancelling()):
                 task.cancel()

@@ -34,7 +34,7 @@ from flowfabric.reruns.awaits import has_other_work
 from flowfabric.reruns.branches import UNORDERED, Branch, BranchCoroutine
 from flowfabric.reruns.calls import current_call, engine_code
 from flowfabric.reruns.interrupts import LeaseLostInterrupt
-from flowfabric.reruns.services import serves_process
+from flowfabric.reruns.unwinding import is_ending
 from flowfabric.task.calls.deadlines import Deadline
 from flowfabric.task.journal.entries import attachment_key
 from flowfabric.task.journal.fingerprints import digest_of
@@ -174,9 +174,7 @@ class JournalledCalls:
         the tasks that ``reruns.services`` spares count.
         """
         run, branch = self._runtime.run, self._journal.branch()
-        if run.unwinding is not None and run.unwinding.is_handler_over and not serves_process(branch):
-            return False
-        return run.is_over and not branch.is_member and run.is_branch(branch.caller)
+        return run.is_over and not branch.is_member and run.is_branch(branch.caller) and not is_ending(branch)
 
     async def wait_at(
         self,
