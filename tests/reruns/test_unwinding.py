@@ -126,6 +126,22 @@ async def test_a_step_that_ends_in_its_thread_during_a_hand_over_is_recorded(app
     assert (await names_in(app, run), did) == (["charge"], [])
 
 
+async def test_a_run_is_handed_over_although_its_step_never_ends_in_its_thread(app):
+    is_running, may_end = threading.Event(), threading.Event()
+
+    @app.handler
+    def job(task: SyncTask):
+        task.step("export", lambda: (is_running.set(), may_end.wait()))
+
+    try:
+        async with working(app):
+            run = await app.submit(job)
+            await until(is_running.is_set)
+        assert await run.state() == "waiting"
+    finally:
+        may_end.set()
+
+
 async def swallow_once():
     with suppress(asyncio.CancelledError):
         await asyncio.sleep(3_600)

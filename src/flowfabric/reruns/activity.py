@@ -326,7 +326,8 @@ class HandlerRun(ABC):
             self.changed = self.changed or asyncio.Event()
             self.changed.clear()
             with suppress(TimeoutError):
-                async with asyncio.timeout(POLL_S):
+                limit_s = threads_s if waited_s < threads_s else steps_s
+                async with asyncio.timeout(min(POLL_S, limit_s - waited_s)):
                     await self.changed.wait()
 
     # Lending the worker slot

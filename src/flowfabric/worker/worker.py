@@ -30,6 +30,7 @@ from flowfabric.engine.claims.queue_names import QueueMatcher
 from flowfabric.engine.event_loop import running_loop
 from flowfabric.engine.ids import new_uuid4
 from flowfabric.engine.notifications.topics import claimable_topic
+from flowfabric.reruns.unwinding import AWAITED_S
 from flowfabric.task.leases.lease import Lease, Stop
 from flowfabric.task.leases.outages import Outage
 from flowfabric.util import constants
@@ -447,7 +448,8 @@ class Worker:
             lease.stop(Stop.HAND_OVER)
         self._runner.cache.close()
         if ending := {*self._running, *self._runner.cache.evicted}:
-            await asyncio.wait(ending, timeout=HAND_OVER_S)
+            # A run also waits for its steps' threads, and then for its cancelled tasks.
+            await asyncio.wait(ending, timeout=HAND_OVER_S + 2 * AWAITED_S)
         for task in self._running:
             log.warning(
                 "%s did not end when it was stopped; it is left behind, and the worker is shutting down "
