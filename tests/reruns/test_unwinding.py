@@ -142,6 +142,30 @@ async def test_a_run_is_handed_over_although_its_step_never_ends_in_its_thread(a
         may_end.set()
 
 
+async def test_a_branch_submits_nothing_while_a_hand_over_waits_for_a_thread(app):
+    is_running, may_end = threading.Event(), threading.Event()
+
+    @app.handler
+    async def job(task: Task):
+        async def train():
+            try:
+                await task.step("train", asyncio.Event().wait)
+            finally:
+                try:
+                    await asyncio.sleep(0.01)
+                    await app.submit("cleanup")
+                finally:
+                    may_end.set()
+
+        export = task.step("export", asyncio.to_thread, lambda: (is_running.set(), may_end.wait()))
+        await asyncio.gather(train(), export)
+
+    async with working(app):
+        run = await app.submit(job)
+        await until(is_running.is_set)
+    assert [found.execution_id async for found in app.runs()] == [run.execution_id]
+
+
 async def swallow_once():
     with suppress(asyncio.CancelledError):
         await asyncio.sleep(3_600)

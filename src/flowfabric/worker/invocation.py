@@ -207,6 +207,8 @@ class Invocation:
         if not lease.has_compensations:
             threads_s = AWAITED_S if lease.phase is Phase.HANDING_OVER else 0.0
         lease.finish()
+        if lease.is_continued_later:
+            unwinding_of(runtime.run).is_handler_over = True
         await runtime.run.end(threads_s=threads_s)
         if not isinstance(error, Interrupt) and runtime.has("journal"):
             self._failed_step = printable_name(runtime.journal.step_of(error))
