@@ -68,7 +68,7 @@ async def test_a_take_inside_a_commit_gives_the_result_of_a_separate_take(bed):
 
 @pytest.mark.parametrize("bed", ["valkey"], indirect=True)
 async def test_a_commit_stands_if_the_server_refuses_its_take(bed):
-    valkey.server().ask("HSET", bed.store._shards.home.reservations(bed.scope), "of another", "type")
+    valkey.server().ask("HSET", bed.store._shards.home.row_reservations(bed.scope), "of another", "type")
     before = await bed.store.last_event()
     taking = commit(events=[event()], takes=[Take(bed.scope, None, 3, 2, "a", reserves=True)])
     await bed.store.commit(taking)
