@@ -387,20 +387,21 @@ async def test_a_dependency_closes_while_the_tasks_that_it_needs_still_run(endin
     tasks = []
 
     async def audit():
-        lines = asyncio.Queue()
+        queues = []
         try:
-            yield lambda: write_all(lines)
+            yield queues
         finally:
-            lines.put_nowait("last")
-            await lines.join()
+            queues[0].put_nowait("last")
+            await queues[0].join()
 
     async def write_all(lines):
         while True:
             did.append(await lines.get())
             lines.task_done()
 
-    async def body(task, writer):
-        tasks.append(asyncio.create_task(writer()))
+    async def body(task, queues):
+        queues.append(lines := asyncio.Queue())
+        tasks.append(asyncio.create_task(write_all(lines)))
         await ending.reach(task)
 
     await ending.run(body, Depends(audit))

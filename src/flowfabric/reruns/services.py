@@ -20,7 +20,7 @@ import dis
 import gc
 import inspect
 from collections import deque
-from types import ModuleType
+from types import FunctionType, ModuleType
 from typing import TYPE_CHECKING, Any, Final
 
 if TYPE_CHECKING:
@@ -165,7 +165,7 @@ def _tasks_and_queues_in(root: object) -> set[int] | None:
     """
     found: set[int] = set()
     seen: set[int] = set()
-    level = list(vars(root).values()) if issubclass(type(root), type) else [root]
+    level: list[Any] = list(vars(root).values()) if issubclass(type(root), type) else [root]
     for _ in range(SEARCH_DEPTH + 1):
         holders = []
         for value in filter(gc.is_tracked, level):
@@ -174,8 +174,10 @@ def _tasks_and_queues_in(root: object) -> set[int] | None:
                 found.add(id(value))
             elif id(value) not in seen and not issubclass(kind, type):
                 seen.add(id(value))
-                is_container = kind is dict or kind in _COLLECTIONS
-                if is_container or str(kind.__module__).partition(".")[0] not in _UNSEARCHED_PACKAGES:
+                package = str(kind.__module__).partition(".")[0]
+                if kind is FunctionType:
+                    holders += value.__closure__ or ()
+                elif kind is dict or kind in _COLLECTIONS or package not in _UNSEARCHED_PACKAGES:
                     holders.append(value)
             if len(seen) > SEARCHED_MAX:
                 return None
