@@ -47,9 +47,10 @@ async def test_the_pages_of_a_timeline_show_each_step_once(client, ff, steps_per
     assert pages == [NAMES[max(0, end - 4) : end] for end in range(len(NAMES), 0, -4)]
 
 
-async def test_the_page_loads_only_the_end_of_the_journal(client, ff, engine, monkeypatch):
+async def test_the_page_loads_only_the_end_of_the_journal(client, ff, sim, engine, monkeypatch):
     run = await ff.submit("long", 1)
     await run.result()
+    await sim.settle()  # A duty reads the whole journal of a run that has ended.
     engine.cache.clear()
     load, loaded = engine.store.load, []
 
