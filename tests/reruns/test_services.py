@@ -56,12 +56,15 @@ class Batcher:
         await asyncio.sleep(0)
         return asyncio.create_task(self._send())
 
+    async def report_to(self, task):
+        await tick()
+
     async def _send(self):
         await asyncio.gather(tick())
 
 
 @pytest.mark.parametrize("start", ["start", "start_pool", "connect"])
-async def test_a_task_continues_if_the_function_that_started_it_has_returned(ending, start):
+async def test_a_task_continues_if_a_function_outside_the_handler_has_started_it(ending, start):
     tasks = []
 
     async def body(task):
@@ -71,12 +74,12 @@ async def test_a_task_continues_if_the_function_that_started_it_has_returned(end
         await ending.reach(task)
 
     await ending.run(body)
-    assert not (tasks[0].done() or tasks[0].cancelling())
+    assert (tasks[0].done(), tasks[0].cancelling()) == (False, 0)
     tasks[0].cancel()
 
 
 class Slotted:
-    __slots__ = ("task", "tasks")
+    __slots__ = ("queue", "task", "tasks")
 
     def __getattr__(self, name):
         raise AssertionError(f"the search has asked for {name}")
@@ -87,7 +90,7 @@ class Holder:
 
 
 FLUSHER, REFRESHES, KEPT, OUTBOX, STATE = None, OrderedDict(), set(), asyncio.Queue(), Slotted()
-STATE.tasks = {}
+STATE.tasks, STATE.queue = {}, asyncio.Queue()
 
 
 def spawn(coroutine):
@@ -106,6 +109,15 @@ async def drain_outbox():
     await OUTBOX.get()
 
 
+async def drain_state(state):
+    await tick()
+    await state.queue.get()
+
+
+def start_for(task):
+    return asyncio.create_task(tick())
+
+
 STARTS = {
     "FLUSHER = started = create_task(tick())": True,
     "REFRESHES['token'] = started = create_task(tick())": True,
@@ -115,8 +127,13 @@ STARTS = {
     "STATE.task = started = spawn(tick())": True,
     "started = create_task(drain(OUTBOX))": True,
     "started = create_task(drain_outbox())": True,
-    "started = create_task(drain(asyncio.Queue()))": False,
-    "started = create_task(Batcher()._send())": False,
+    "own = asyncio.Queue(); started = create_task(drain(own))": False,
+    "started = create_task(Batcher()._send())": True,
+    "alias = STATE; alias.task = started = create_task(tick())": True,
+    "alias = OUTBOX; started = create_task(drain(alias))": True,
+    "started = create_task(drain_state(STATE))": True,
+    "started = start_for(task)": False,
+    "started = create_task(Batcher().report_to(task))": False,
     "started = spawn(tick())": False,
     "KEPT.add(started := create_task(tick()))": False,
     "[started] = [create_task(tick()) for _ in 'a']": False,
@@ -135,10 +152,10 @@ async def body(task):
 
 
 @pytest.mark.parametrize("start", STARTS)
-async def test_a_task_of_a_function_that_is_cut_off_continues_only_if_others_can_use_it(ending, start):
+async def test_a_task_that_handler_code_starts_continues_only_if_others_can_use_it(ending, start):
     tasks = []
     module = globals() | {"tasks": tasks, "ending": ending, "create_task": asyncio.create_task}
-    exec(BODY.format(start), module)  # noqa: S102 - the statement must stand in the function that is cut off
+    exec(BODY.format(start), module)  # noqa: S102 - the statement must stand in the handler's own code
     await ending.run(module["body"])
     assert (not tasks[0].done()) == STARTS[start]
     tasks[0].cancel()
@@ -154,7 +171,10 @@ async def test_a_fetch_that_other_runs_share_survives_the_branch_that_started_it
             await asyncio.shield(self.in_flight["token"])
 
     async def body(task):
-        prefetches.append(asyncio.create_task(client.get()))
+        async def prefetch():
+            await client.get()
+
+        prefetches.append(asyncio.create_task(prefetch()))
         await asyncio.sleep(0)
         await ending.reach(task)
 
@@ -162,6 +182,23 @@ async def test_a_fetch_that_other_runs_share_survives_the_branch_that_started_it
     await ending.run(body)
     assert [prefetches[0].done(), client.in_flight["token"].done()] == [True, False]
     client.in_flight["token"].cancel()
+
+
+async def test_a_task_that_a_callback_starts_continues(ending):
+    tasks = []
+
+    async def body(task):
+        asyncio.get_running_loop().call_soon(asyncio.create_task, serve())
+        await until(lambda: tasks)
+        await ending.reach(task)
+
+    async def serve():
+        tasks.append(asyncio.current_task())
+        await tick()
+
+    await ending.run(body)
+    assert (tasks[0].done(), tasks[0].cancelling()) == (False, 0)
+    tasks[0].cancel()
 
 
 async def test_a_spared_task_that_the_handler_cancels_submits_nothing(app, ending):

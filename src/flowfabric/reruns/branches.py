@@ -129,8 +129,9 @@ class Branch:
         cancel_scopes: the group members and step tries that enclose the branch, outermost first.
         framework: a predicate for the modules of the framework that the branch runs in, if any.
         is_shared: whether the branch was started for other runs too; see ``services``.
-        starter: the frame that started the branch's asyncio task, while ``services`` may need it.
-        is_spared: whether the task outlives an interrupted handler, if there is no ``starter`` to ask.
+        start: the frame that started the branch's asyncio task, and its coroutine, while ``services`` may
+            need them.
+        is_own: whether ``services`` has found that the task ends with its interrupted handler.
         is_cleaning_up: whether the branch started its latest task while an interrupt or a cancellation was
             passing through it, as in a ``finally`` block.
         is_unwinding: whether the branch has got, or is about to get, an interrupt from a call.
@@ -151,12 +152,12 @@ class Branch:
         "is_cleaning_up",
         "is_in_step",
         "is_member",
+        "is_own",
         "is_shared",
-        "is_spared",
         "is_unwinding",
         "path",
         "run",
-        "starter",
+        "start",
     )
 
     def __init__(self, run: BranchingRun, path: str, caller: object, begun_by: Branch | None = None) -> None:
@@ -166,11 +167,11 @@ class Branch:
         self.begun_by = begun_by
         self.gate: Gate | None = None if begun_by is None else begun_by.gate
         self.is_in_step: bool = begun_by is not None and begun_by.is_in_step
-        self.is_member = self.is_unwinding = self.is_cleaning_up = self.is_spared = False
+        self.is_member = self.is_unwinding = self.is_cleaning_up = self.is_own = False
         self.is_shared: bool = begun_by is not None and begun_by.is_shared
         self.framework: Framework | None = None if begun_by is None else begun_by.framework
         self.cancel_scopes: tuple[CancelScope, ...] = () if begun_by is None else begun_by.cancel_scopes
-        self.starter: FrameType | None = None
+        self.start: tuple[FrameType, object] | None = None
         self.begun_at = next_tick()
         self.continued_at = 0
         self.begun: dict[str, int] = begun_by.begun if begun_by and begun_by.path == path else {}
@@ -309,7 +310,7 @@ class BranchCoroutine(CoroutineWrapper):
             raise
 
     def _end(self) -> None:
-        gate, self._gate, self._branch.starter = self._gate, None, None
+        gate, self._gate, self._branch.start = self._gate, None, None
         if self._task is not None:
             self._branch.run.remove(self._task)
         if gate is not None:
@@ -343,20 +344,24 @@ class BranchingRun(HandlerRun):
         if self.root.gate is not None:
             self.root.gate.close()
         del self.root
-        if self.unwinding is None:
-            for branch in self._branches.values():
-                cast("Branch", branch).starter = None  # It would keep the handler's variables alive.
+        if self._branches and self.unwinding is None:
+            self.forget_starts()
         if self.left_with is not None:
             interrupt, self.left_with = self.left_with, None
             self.task.uncancel()
             if isinstance(error, asyncio.CancelledError):
                 raise interrupt from None
 
+    def forget_starts(self) -> None:
+        """Drop the frames that started the running branches, which keep the handler's variables alive."""
+        for branch in self._branches.values():
+            cast("Branch", branch).start = None
+
     @property
     def may_have_tasks(self) -> bool:
         """Whether one of the handler's asyncio tasks is running, or has yet to start."""
         gate = self.root.gate
-        return gate is None or bool(gate.code.branches or self.own_branches())
+        return gate is None or bool(gate.code.branches or self._branches)
 
     def _calling_branch(self, task: asyncio.Task[Any]) -> Branch | None:
         context = context_of(task)

@@ -219,7 +219,7 @@ def _as_branch(parent: Branch, coroutine: Any, creator: FrameType | None) -> Bra
     if parent.framework is not None and creator is not None and parent.framework(module_of(creator)):
         caller = UNORDERED if parent.caller is UNORDERED else FRAMEWORK
         branch = Branch(parent.run, parent.path, caller, parent)
-        note_start(branch, caller_of_factory)
+        note_start(branch, coroutine, caller_of_factory)
         return BranchCoroutine(coroutine, branch, is_concurrent=True)
 
     path, is_in_order = parent.path, parent.is_calling
@@ -237,7 +237,7 @@ def _as_branch(parent: Branch, coroutine: Any, creator: FrameType | None) -> Bra
         if is_in_order:
             path = parent.path_below(_label(function, module, package))
     branch = Branch(parent.run, path, None if is_in_order else UNORDERED, parent)
-    note_start(branch, caller_of_factory)
+    note_start(branch, coroutine, caller_of_factory)
     return BranchCoroutine(coroutine, branch, is_concurrent=not is_wait_for)
 
 

@@ -1,104 +1,128 @@
 """Telling an interrupted handler's own asyncio tasks from those that may serve the whole process.
 
 The handler's own tasks are cancelled; see ``unwinding``. Cancelling a task that other runs use would break
-those runs, while sparing a task only lets it run on. So a task is spared unless it is known to be the
-handler's own:
+those runs, while sparing a task only lets it run on. So a task is the handler's own only if:
 
-- it has got an interrupt from a call, or it is a member of a group such as ``task.gather``;
-- or the interrupt has cut off the function that started it. A function that has returned, such as
-  ``batcher.start()``, has left its task running on purpose, as a finished step does.
+- it has got an interrupt from a call, it is a member of a group such as ``task.gather``, or its function has
+  the handler's ``task``;
+- or *handler code* has started it: the handler function, a function inside it, or one that has its ``task``.
+  A task that any other function starts, such as ``batcher.start()`` or a library, is spared.
 
-The second reason does not apply to a function of an installed library, to one that runs in a spared task, or
-to one that has stored the task or its queue outside its local variables. Neither reason applies to the tasks
-of a finished step, or of a task group outside the handler.
+Handler code may start a service too. So the second reason does not apply to a method, to a task that uses a
+queue from outside, to one that is stored in a global variable, an attribute or a shared dictionary, or to the
+tasks that these start. Neither reason applies in a finished step, or in a task group outside the handler.
 """
 
 from __future__ import annotations
 
 import asyncio
-import dis
-import gc
 import inspect
-from collections import deque
-from types import FunctionType, ModuleType
+from contextlib import suppress
+from itertools import islice
+from types import MemberDescriptorType, ModuleType
 from typing import TYPE_CHECKING, Any, Final
 
 if TYPE_CHECKING:
-    from types import FrameType
+    from collections.abc import Iterable
+    from types import CodeType, FrameType
 
     from flowfabric.reruns.branches import Branch, BranchingRun
 
-SEARCH_DEPTH: Final = 5
-"""How many references are followed from a variable to a stored task, as in ``app.state.tasks[key]``."""
-SEARCHED_MAX: Final = 20_000
-"""How many objects are searched below one variable. Beyond that, the variable may hold any task."""
+SEARCH_DEPTH: Final = 4
+"""How many attributes and keys are followed from a variable, as in ``app.state.tasks[key]``."""
+NEWEST_ENTRIES: Final = 100
+"""How many of a dictionary's entries are searched for a task that handler code has just stored."""
 
 _GROUP_MODULES: Final = ("asyncio.taskgroups", "anyio._backends._asyncio")
 _COMPREHENSIONS: Final = ("<listcomp>", "<setcomp>", "<dictcomp>", "<genexpr>")
-_COLLECTIONS: Final = (list, set, tuple, deque)
-_UNSEARCHED_PACKAGES: Final = ("builtins", "flowfabric", "asyncio", "_asyncio", "anyio", "uvloop")
+_UNSEARCHED_PACKAGES: Final = ("builtins", "flowfabric", "asyncio", "_asyncio")
+_TASK_MODULES: Final = ("flowfabric.task.task", "flowfabric.task.sync")
 
 
-def note_start(branch: Branch, creator: FrameType | None) -> None:
+def note_start(branch: Branch, coroutine: object, creator: FrameType | None) -> None:
     """Record where a new branch comes from, which only the stack at its creation shows.
 
     Args:
         branch: the new branch.
+        coroutine: its coroutine.
         creator: the frame that has called the task factory.
     """
-    run = branch.run
     while creator is not None and (module := module_of(creator)).startswith(("asyncio.", "anyio.")):
+        if creator.f_code.co_qualname == "Handle._run":
+            return  # A callback has started it. The outer frames only run the event loop.
         host = _host_of(creator.f_locals.get("self")) if module in _GROUP_MODULES else None
-        branch.is_shared |= host is not None and not run.has_task(host)
+        branch.is_shared |= host is not None and not branch.run.has_task(host)
         creator = creator.f_back
-    if creator is not None and _is_library(creator, run.package):
-        branch.is_spared = True
-    else:
-        branch.starter = _outside_comprehensions(creator)
+    if (starter := _outside_comprehensions(creator)) is not None:
+        branch.start = starter, coroutine
 
 
-class Services:
-    """One look at the branches of an interrupted handler, in which each variable is searched once."""
+class OwnTasks:
+    """The branches that end with an interrupted handler. An instance serves one look at them."""
 
     def __init__(self, run: BranchingRun) -> None:
         self._run = run
-        self._stored: dict[int, set[int] | None] = {}
+        self._found: dict[tuple[int, CodeType, int], set[int]] = {}
+        self._searched: list[object] = []
+        """The objects whose ids are keys of ``_found``, so that no id is used again."""
 
     def __contains__(self, branch: Branch) -> bool:
-        """Return whether a branch is spared."""
         if branch.is_shared or self._run.is_left_behind(branch):
-            return True
-        if branch.is_unwinding or branch.is_member:
             return False
-        return any(self._outlives_starter(outer) for outer in branch.lineage() if not outer.is_unwinding)
+        if branch.is_unwinding or branch.is_member:
+            return True
+        starters = [outer for outer in branch.lineage() if outer.start is not None and not outer.is_unwinding]
+        return branch.is_own or (branch.start is not None and all(map(self._is_started_for_run, starters)))
 
-    def _outlives_starter(self, branch: Branch) -> bool:
-        """Return whether the function that started a branch has left it running, or offered it to others."""
-        task, frame = branch.caller, branch.starter
-        if frame is None or not isinstance(task, asyncio.Task):
-            return branch.is_spared
-        coroutine = getattr(task.get_coro(), "wrapped", None)
-        roots = _outer_values(frame)
-        handler_code = getattr(inspect.unwrap(self._run.function), "__code__", None)
-        while _has_returned(frame) and frame.f_code is not handler_code:
+    def _is_started_for_run(self, branch: Branch) -> bool:
+        """Return whether handler code has started a branch, and has not offered it to other runs."""
+        assert branch.start is not None
+        starter, coroutine = branch.start
+        frame: FrameType | None = getattr(coroutine, "cr_frame", None)
+        if frame is not None and _has_task(frame):
+            return True
+        if not _is_method(starter) and any(value is coroutine for value in _arguments(starter)):
             # A helper such as `spawn(coroutine)` starts the task on behalf of its caller.
-            is_helper = any(value is coroutine for value in _arguments(frame))
-            frame = _outside_comprehensions(frame.f_back) if is_helper else None
-            if frame is None or _is_library(frame, self._run.package):
-                return True
-            roots += _outer_values(frame)
+            starter = _outside_comprehensions(starter.f_back) or starter
+        if not self._is_handler_code(starter):
+            return False
+        code, variables = starter.f_code, starter.f_locals
+        outside = [*_arguments(starter), *map(variables.get, code.co_freevars), *_globals(starter)]
+        # A local variable may refer to a shared object, but a local queue or dictionary is the run's.
+        objects = [
+            value for value in variables.values() if not _is_a(value, dict, asyncio.Queue, asyncio.Task)
+        ]
+        shared = self._tasks_and_queues(outside + objects, code)
+        if id(branch.caller) in shared:
+            return False
+        if frame is None or module_of(frame).startswith(("asyncio.", "flowfabric.")):
+            return True
+        used = [
+            value for value in (*frame.f_locals.values(), *_globals(frame)) if not _is_a(value, asyncio.Task)
+        ]
+        queues = self._tasks_and_queues(used, frame.f_code)
+        return not _is_method(frame) and queues <= set(map(id, variables.values())) - shared
 
-        wanted = {id(task)}
-        if (own_frame := getattr(coroutine, "cr_frame", None)) is not None:
-            if any(issubclass(type(value), asyncio.Queue) for value in _globals(own_frame)):
+    def _is_handler_code(self, frame: FrameType) -> bool:
+        handler, code = getattr(inspect.unwrap(self._run.function), "__code__", None), frame.f_code
+        if handler is not None and code.co_filename == handler.co_filename:
+            name = handler.co_qualname
+            if code.co_qualname == name or code.co_qualname.startswith(f"{name}.<locals>."):
                 return True
-            wanted |= {id(one) for one in own_frame.f_locals.values() if issubclass(type(one), asyncio.Queue)}
-        for root in roots:
-            if id(root) not in self._stored:
-                self._stored[id(root)] = _tasks_and_queues_in(root)
-            if (stored := self._stored[id(root)]) is None or not wanted.isdisjoint(stored):
-                return True
-        return False
+        return _has_task(frame)
+
+    def _tasks_and_queues(self, values: Iterable[object], code: CodeType, depth: int = 0) -> set[int]:
+        """Return the ids of the tasks and queues that some code can reach from these values."""
+        found: set[int] = set()
+        for value in values:
+            if _is_a(value, asyncio.Task, asyncio.Queue):
+                found.add(id(value))
+            elif depth < SEARCH_DEPTH and _has_parts(value):
+                if (key := (id(value), code, depth)) not in self._found:
+                    self._searched.append(value)
+                    self._found[key] = self._tasks_and_queues(_parts(value, code), code, depth + 1)
+                found |= self._found[key]
+        return found
 
 
 def module_of(frame: FrameType) -> str:
@@ -112,25 +136,21 @@ def _host_of(group: Any) -> object:
     return getattr(group, "_parent_task", None) or getattr(scope, "_host_task", None)
 
 
-def _is_library(frame: FrameType, own_package: str) -> bool:
-    """Return whether a frame runs the code of an installed package other than the handler's and ours.
-
-    Other packages of an installed application count too.
-    """
-    if module_of(frame).partition(".")[0] in (own_package, "flowfabric"):
-        return False
-    return any(folder in frame.f_code.co_filename for folder in ("site-packages", "dist-packages"))
-
-
 def _outside_comprehensions(frame: FrameType | None) -> FrameType | None:
     while frame is not None and frame.f_code.co_name in _COMPREHENSIONS:
         frame = frame.f_back
     return frame
 
 
-def _has_returned(frame: FrameType) -> bool:
-    """Return whether a frame's last instruction was a return, so that it is neither running nor cut off."""
-    return dis.opname[frame.f_code.co_code[frame.f_lasti]] in ("RETURN_VALUE", "RETURN_CONST")
+def _has_task(frame: FrameType) -> bool:
+    """Return whether one of a frame's variables is a ``Task`` or a ``SyncTask``."""
+    return any(type(value).__module__ in _TASK_MODULES for value in frame.f_locals.values())
+
+
+def _is_method(frame: FrameType) -> bool:
+    """Return whether a frame runs a function that is defined in a class."""
+    *outer, _ = frame.f_code.co_qualname.split(".")
+    return bool(outer) and outer[-1] != "<locals>"
 
 
 def _arguments(frame: FrameType) -> list[object]:
@@ -139,47 +159,26 @@ def _arguments(frame: FrameType) -> list[object]:
 
 
 def _globals(frame: FrameType) -> list[object]:
-    """Return the global values that a frame's code names, and the module attributes that it names."""
-    names = frame.f_code.co_names
-    values = [frame.f_globals[name] for name in names if name in frame.f_globals]
-    modules = [vars(value) for value in values if type(value) is ModuleType]
-    return values + [module[name] for module in modules for name in names if name in module]
+    return [frame.f_globals[name] for name in frame.f_code.co_names if name in frame.f_globals]
 
 
-def _outer_values(frame: FrameType) -> list[object]:
-    """Return the values that a function has not created itself: arguments, enclosed values and globals.
-
-    A list or a set of tasks only keeps them alive, so it is left out.
-    """
-    variables = frame.f_locals
-    enclosed = [variables.get(name) for name in frame.f_code.co_freevars]
-    return [
-        value for value in _arguments(frame) + enclosed + _globals(frame) if type(value) not in _COLLECTIONS
-    ]
+def _is_a(value: object, *kinds: type) -> bool:
+    """Act as ``isinstance``, but without asking a proxy for its class."""
+    return issubclass(type(value), kinds)
 
 
-def _tasks_and_queues_in(root: object) -> set[int] | None:
-    """Return the ids of the tasks and queues that an object holds, or None if it is too large to search.
+def _has_parts(value: object) -> bool:
+    package = str(type(value).__module__).partition(".")[0]
+    return _is_a(value, dict, ModuleType, type) or package not in _UNSEARCHED_PACKAGES
 
-    The search runs none of the objects' code, so it wakes no proxy.
-    """
-    found: set[int] = set()
-    seen: set[int] = set()
-    level: list[Any] = list(vars(root).values()) if issubclass(type(root), type) else [root]
-    for _ in range(SEARCH_DEPTH + 1):
-        holders = []
-        for value in filter(gc.is_tracked, level):
-            kind = type(value)
-            if issubclass(kind, (asyncio.Task, asyncio.Queue)):
-                found.add(id(value))
-            elif id(value) not in seen and not issubclass(kind, type):
-                seen.add(id(value))
-                package = str(kind.__module__).partition(".")[0]
-                if kind is FunctionType:
-                    holders += value.__closure__ or ()
-                elif kind is dict or kind in _COLLECTIONS or package not in _UNSEARCHED_PACKAGES:
-                    holders.append(value)
-            if len(seen) > SEARCHED_MAX:
-                return None
-        level = gc.get_referents(*holders)
-    return found
+
+def _parts(value: Any, code: CodeType) -> list[object]:
+    """Return a dictionary's newest values, or the attributes that some code names. No proxy is woken."""
+    if _is_a(value, dict):
+        return list(islice(reversed(dict.values(value)), NEWEST_ENTRIES))
+    parts = []
+    for name in code.co_names:
+        with suppress(AttributeError, TypeError):
+            part = inspect.getattr_static(value, name)
+            parts.append(part.__get__(value) if type(part) is MemberDescriptorType else part)
+    return parts

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 from flowfabric.reruns.awaits import State
 from flowfabric.reruns.calls import engine_code, next_tick
 from flowfabric.reruns.interrupts import HeldBackInterrupt, Interrupt, Unwinding
-from flowfabric.reruns.services import Services
+from flowfabric.reruns.services import OwnTasks
 
 if TYPE_CHECKING:
     from flowfabric.reruns.branches import Branch, BranchingRun
@@ -83,7 +83,7 @@ def is_ending(branch: Branch) -> bool:
     is_cancelled = isinstance(branch.caller, asyncio.Task) and branch.caller.cancelling()
     if is_cancelled and time.monotonic() - unwinding.since < CLEANUP_S:
         return True
-    return branch not in Services(branch.run)
+    return branch in OwnTasks(branch.run)
 
 
 async def end_tasks(run: BranchingRun, interrupted_at: int) -> None:
@@ -99,11 +99,11 @@ async def end_tasks(run: BranchingRun, interrupted_at: int) -> None:
 
     def cancel() -> None:
         branches = cast("dict[asyncio.Task[Any], Branch]", run.own_branches())
-        services = Services(run)
-        ending = {task: branch for task, branch in branches.items() if branch not in services}
-        for task, branch in branches.items():
-            branch.starter, branch.is_spared = None, task not in ending
+        own = OwnTasks(run)
+        ending = {task: branch for task, branch in branches.items() if branch in own}
+        run.forget_starts()
         for task, branch in ending.items():
+            branch.is_own = True
             if branch.begun_at < interrupted_at and not (branch.is_unwinding or task.cancelling()):
                 task.cancel()
         tasks.extend(ending)
