@@ -500,3 +500,25 @@ async def test_a_finally_block_runs_its_step_after_a_timeout_with_a_retry(app, d
         await has_unwound.wait()
         await run.cancel()
     assert did == ["deleted"]
+
+
+@pytest.mark.parametrize("hangs", [False, True])
+async def test_a_renewal_that_a_suspension_has_overtaken_cancels_only_cleanup_that_hangs(
+    app, did, hangs, monkeypatch
+):
+    monkeypatch.setattr("flowfabric.task.leases.lease.UNWIND_S", 0.01 if hangs else 3_600)
+
+    @app.handler
+    async def job(task: Task):
+        try:
+            await task.wait_for_signal("never")
+        finally:
+            runtime_of(task).leased.lease.refuse_renewal(errors.ExecutionNotActive())
+            did.append("closing")
+            await asyncio.sleep(3_600 if hangs else 0)
+            did.append("closed")
+
+    async with working(app) as worker:
+        await app.submit(job)
+        await until(lambda: did and not worker.leases)
+    assert did == (["closing"] if hangs else ["closing", "closed"])

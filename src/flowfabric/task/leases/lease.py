@@ -31,6 +31,7 @@ import logging
 import math
 import time
 from contextlib import asynccontextmanager
+from contextvars import Context
 from enum import Enum, StrEnum, auto
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, NoReturn
@@ -52,6 +53,9 @@ if TYPE_CHECKING:
 
 LEASE_HOLDER: Final = "lease_holder"
 """The ``source`` of the commands that a worker sends under a lease."""
+
+UNWIND_S: Final = 1.0
+"""How long a suspended handler may go on unwinding after a renewal of its released lease was refused."""
 
 log = logging.getLogger("flowfabric.worker")
 
@@ -274,7 +278,16 @@ class Lease:
             or isinstance(refusal, errors.NotFound)
             or time.monotonic() >= self.limit_at
         )
-        self.stop(Stop.CANCELLED if is_attempt_over else Stop.LOST)
+        reason = Stop.CANCELLED if is_attempt_over else Stop.LOST
+        if self.phase is Phase.SUSPENDED and self.task is not None:
+            # The renewal may have been on its way when the lease was released, so the cleanup has just begun.
+            self.task.get_loop().call_later(UNWIND_S, self._stop_unwinding, reason, context=Context())
+        else:
+            self.stop(reason)
+
+    def _stop_unwinding(self, reason: Stop) -> None:
+        if self.task is not None:
+            self.stop(reason)
 
     def _close(self, phase: Phase) -> None:
         if self.phase in _OPEN:
