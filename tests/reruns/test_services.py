@@ -1,6 +1,7 @@
 """A task that serves the whole process continues when the handler that started it is interrupted."""
 
 import asyncio
+import functools
 import importlib.util
 from collections import OrderedDict
 
@@ -43,6 +44,14 @@ async def test_the_tasks_of_libraries_and_finished_steps_continue(ending, tmp_pa
         task.cancel()
 
 
+def logged(function):
+    @functools.wraps(function)
+    async def wrapper(*arguments):
+        return await function(*arguments)
+
+    return wrapper
+
+
 class Batcher:
     def start(self):
         self.task = asyncio.create_task(self._send())
@@ -55,6 +64,14 @@ class Batcher:
     async def connect(self):
         await asyncio.sleep(0)
         return asyncio.create_task(self._send())
+
+    @logged
+    async def retried(self):
+        await tick()
+
+    async def audit(self, tasks):
+        _latest = tasks.pop()
+        await tick()
 
     async def report_to(self, task):
         await tick()
@@ -114,6 +131,14 @@ async def drain_state(state):
     await state.queue.get()
 
 
+def outbox():
+    return OUTBOX
+
+
+def refreshes():
+    return REFRESHES
+
+
 def start_for(task):
     return asyncio.create_task(tick())
 
@@ -139,7 +164,13 @@ STARTS = {
     "[started] = [create_task(tick()) for _ in 'a']": False,
     "[started] = (create_task(tick()) for _ in 'a')": False,
     "[started] = [spawn(tick()) for _ in 'a']": False,
-    "own = {}; own['token'] = started = create_task(tick())": False,
+    "alias = refreshes(); alias['token'] = started = create_task(tick())": True,
+    "REFRESHES['token'] = (60, started := create_task(tick()))": True,
+    "alias = outbox(); started = create_task(drain(alias))": True,
+    "own = {'a': asyncio.Queue()}; started = create_task(drain(own['a']))": False,
+    "started = create_task(Batcher().retried())": True,
+    "started = create_task(Batcher().audit([task]))": True,
+    "started = create_task(asyncio.Event().wait())": False,
 }
 BODY = """
 async def body(task):

@@ -9,7 +9,7 @@ those runs, while sparing a task only lets it run on. So a task is the handler's
   A task that any other function starts, such as ``batcher.start()`` or a library, is spared.
 
 Handler code may start a service too. So the second reason does not apply to a method, to a task that uses a
-queue from outside, to one that is stored in a global variable, an attribute or a shared dictionary, or to the
+queue from outside, to one that is stored in a global variable, an attribute or a dictionary, or to the
 tasks that these start. Neither reason applies in a finished step, or in a task group outside the handler.
 """
 
@@ -30,12 +30,13 @@ if TYPE_CHECKING:
 
 SEARCH_DEPTH: Final = 4
 """How many attributes and keys are followed from a variable, as in ``app.state.tasks[key]``."""
-NEWEST_ENTRIES: Final = 100
-"""How many of a dictionary's entries are searched for a task that handler code has just stored."""
+NEWEST_ENTRIES: Final = 1_000
+"""How many of a container's entries are searched for a task that handler code has just stored."""
 
 _GROUP_MODULES: Final = ("asyncio.taskgroups", "anyio._backends._asyncio")
 _COMPREHENSIONS: Final = ("<listcomp>", "<setcomp>", "<dictcomp>", "<genexpr>")
 _UNSEARCHED_PACKAGES: Final = ("builtins", "flowfabric", "asyncio", "_asyncio")
+_WAITING_MODULES: Final = ("asyncio.tasks", "asyncio.locks", "asyncio.queues", "flowfabric.")
 _TASK_MODULES: Final = ("flowfabric.task.task", "flowfabric.task.sync")
 
 
@@ -81,27 +82,29 @@ class OwnTasks:
         frame: FrameType | None = getattr(coroutine, "cr_frame", None)
         if frame is not None and _has_task(frame):
             return True
-        if not _is_method(starter) and any(value is coroutine for value in _arguments(starter)):
-            # A helper such as `spawn(coroutine)` starts the task on behalf of its caller.
+        is_helper = any(value is coroutine for value in _arguments(starter))
+        if is_helper and not _is_method(starter.f_code.co_qualname):
+            # A function such as `spawn(coroutine)` starts the task on behalf of its caller.
             starter = _outside_comprehensions(starter.f_back) or starter
         if not self._is_handler_code(starter):
             return False
-        code, variables = starter.f_code, starter.f_locals
-        outside = [*_arguments(starter), *map(variables.get, code.co_freevars), *_globals(starter)]
-        # A local variable may refer to a shared object, but a local queue or dictionary is the run's.
-        objects = [
-            value for value in variables.values() if not _is_a(value, dict, asyncio.Queue, asyncio.Task)
-        ]
-        shared = self._tasks_and_queues(outside + objects, code)
-        if id(branch.caller) in shared:
+
+        # A local variable may refer to a shared object too, so only the task itself does not count.
+        code, variables = starter.f_code, _without_tasks(starter.f_locals.values())
+        if id(branch.caller) in self._tasks_and_queues([*variables, *_globals(starter)], code):
             return False
-        if frame is None or module_of(frame).startswith(("asyncio.", "flowfabric.")):
+        if frame is None or module_of(frame).startswith(_WAITING_MODULES):
             return True
-        used = [
-            value for value in (*frame.f_locals.values(), *_globals(frame)) if not _is_a(value, asyncio.Task)
-        ]
+        if _is_method(getattr(coroutine, "__qualname__", "")):
+            return False
+        used = _without_tasks([*frame.f_locals.values(), *_globals(frame)])
         queues = self._tasks_and_queues(used, frame.f_code)
-        return not _is_method(frame) and queues <= set(map(id, variables.values())) - shared
+        creates_queues = any(name.endswith("Queue") for name in code.co_names + frame.f_code.co_names)
+        outside = self._tasks_and_queues([*_given(starter), *_globals(starter)], code)
+        outside |= self._tasks_and_queues([*_globals(frame)], frame.f_code)
+        enclosed = [name for name in frame.f_code.co_freevars if name not in code.co_cellvars]
+        outside |= self._tasks_and_queues(map(frame.f_locals.get, enclosed), frame.f_code)
+        return not queues or (creates_queues and queues.isdisjoint(outside))
 
     def _is_handler_code(self, frame: FrameType) -> bool:
         handler, code = getattr(inspect.unwrap(self._run.function), "__code__", None), frame.f_code
@@ -117,7 +120,8 @@ class OwnTasks:
         for value in values:
             if _is_a(value, asyncio.Task, asyncio.Queue):
                 found.add(id(value))
-            elif depth < SEARCH_DEPTH and _has_parts(value):
+            # A variable that is a list or a set of tasks only keeps them alive.
+            elif depth < SEARCH_DEPTH and (_has_parts(value) or (depth and _is_a(value, list, tuple))):
                 if (key := (id(value), code, depth)) not in self._found:
                     self._searched.append(value)
                     self._found[key] = self._tasks_and_queues(_parts(value, code), code, depth + 1)
@@ -143,14 +147,22 @@ def _outside_comprehensions(frame: FrameType | None) -> FrameType | None:
 
 
 def _has_task(frame: FrameType) -> bool:
-    """Return whether one of a frame's variables is a ``Task`` or a ``SyncTask``."""
-    return any(type(value).__module__ in _TASK_MODULES for value in frame.f_locals.values())
+    """Return whether a function was given a ``Task`` or a ``SyncTask``."""
+    return any(type(value).__module__ in _TASK_MODULES for value in _given(frame))
 
 
-def _is_method(frame: FrameType) -> bool:
-    """Return whether a frame runs a function that is defined in a class."""
-    *outer, _ = frame.f_code.co_qualname.split(".")
+def _is_method(qualified_name: str) -> bool:
+    *outer, _ = qualified_name.split(".")
     return bool(outer) and outer[-1] != "<locals>"
+
+
+def _without_tasks(values: Iterable[object]) -> list[object]:
+    return [value for value in values if not _is_a(value, asyncio.Task)]
+
+
+def _given(frame: FrameType) -> list[object]:
+    """Return a function's arguments and the values of its closure."""
+    return [*_arguments(frame), *map(frame.f_locals.get, frame.f_code.co_freevars)]
 
 
 def _arguments(frame: FrameType) -> list[object]:
@@ -173,9 +185,11 @@ def _has_parts(value: object) -> bool:
 
 
 def _parts(value: Any, code: CodeType) -> list[object]:
-    """Return a dictionary's newest values, or the attributes that some code names. No proxy is woken."""
+    """Return a container's newest values, or the attributes that some code names. No proxy is woken."""
     if _is_a(value, dict):
         return list(islice(reversed(dict.values(value)), NEWEST_ENTRIES))
+    if _is_a(value, list, tuple):
+        return list(value[-NEWEST_ENTRIES:])
     parts = []
     for name in code.co_names:
         with suppress(AttributeError, TypeError):
