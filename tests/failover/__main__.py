@@ -16,13 +16,13 @@ from flowfabric.stores.valkey import ValkeyStore
 from tests.failover.rounds import (
     SHARDS,
     Counts,
-    held_back,
     in_background,
     kill_and_return,
     move_slot,
     place_for,
     primary_of,
     under_load,
+    unreplicated,
 )
 from tests.valkey import Cluster
 
@@ -89,7 +89,7 @@ def _run_held(cluster: Cluster, rounds: int) -> int:
     for number in range(rounds):
         place = place_for(cluster, f"held{number}{time.time_ns()}", apart=number % 2 == 0)
         store = cluster.store(place, shards=SHARDS, timeout_ms=5_000)
-        stale = asyncio.run(held_back(store, cluster, HELD))
+        stale = asyncio.run(unreplicated(store, cluster, HELD))
         cluster.heal()
         sent, repeated, twice = (
             sent + stale.sent,

@@ -10,13 +10,13 @@ from flowfabric.stores.valkey.library import library
 from tests.failover.rounds import (
     SHARDS,
     Counts,
-    held_back,
     in_background,
     kill_and_return,
     move_slot,
     place_for,
     primary_of,
     under_load,
+    unreplicated,
 )
 from tests.valkey import Cluster, Server
 
@@ -55,7 +55,7 @@ async def test_a_lease_that_a_failover_lost_is_refused_though_its_epoch_was_gran
     cluster: Cluster, tmp_path: Path, apart: bool
 ) -> None:
     place = place_for(cluster, str(tmp_path), apart=apart)
-    stale = await held_back(cluster.store(place, shards=SHARDS, timeout_ms=5_000), cluster, 20)
+    stale = await unreplicated(cluster.store(place, shards=SHARDS, timeout_ms=5_000), cluster, 20)
     assert stale.epochs_repeated == 20
     assert sum(stale.refused.values()) == stale.sent == 7 * 20
     assert stale.accepted_twice == 0
