@@ -35,6 +35,10 @@ LEAVES = {
     "task.map of children": "return await task.map('child', [f'{at}{i}.' for i in range(2)])",
     "task.now": "return await task.now(), await step(at)",
     "task.note": "await task.note(at=at)\nreturn await step(at)",
+    "compensation": """
+        value = await step(at)
+        await task.on_rollback('undo', int)
+        return value, await step(at + 'z.')""",
 }
 NODES = {
     "sequence": "first = await A(at + 'a.')\nbuild_on(at + 'a.')\nreturn first, await B(at + 'b.')",
@@ -160,6 +164,68 @@ NODES = {
             return await step(at + 'a.'), await step(at + 'b.')
         finally:
             ticker.cancel()""",
+    "wait in a TaskGroup's body": """
+        async def later():
+            await asyncio.sleep(MS)
+            return await A(at + 'a.')
+        async with asyncio.TaskGroup() as group:
+            other = group.create_task(later())
+            answer = (await task.wait_for_signal(at + 'b.')).payload
+        return other.result(), answer""",
+    "background task beside a wait": """
+        async def later():
+            await asyncio.sleep(MS)
+            await task.step('mark', int)
+        other = asyncio.create_task(later())
+        try:
+            await task.sleep(hours(at))
+            return other.done(), await A(at + 'a.')
+        finally:
+            other.cancel()""",
+    "wait over futures": """
+        futures = [keep(asyncio.gather(A(f'{at}{i}.'), step(f'{at}{i}z.'))) for i in range(3)]
+        try:
+            done, _ = await asyncio.wait(futures)
+            return [one.result() for one in done]
+        finally:
+            for one in futures:
+                one.cancel()""",
+    "AnyIO group": """
+        found, one_at_a_time = {}, anyio.CapacityLimiter(1)
+        async def one(i):
+            async with one_at_a_time:
+                found[i] = await A(f'{at}{i}.')
+        async with anyio.create_task_group() as group:
+            for i in range(2):
+                group.start_soon(one, i)
+        return sorted(found.items())""",
+    "AnyIO stream": """
+        send, receive = anyio.create_memory_object_stream(0)
+        async def produce():
+            with send:
+                await send.send(await A(at + 'a.'))
+                await send.send(await B(at + 'b.'))
+        with receive:
+            async with anyio.create_task_group() as group:
+                group.start_soon(produce)
+                return [value async for value in receive]""",
+    "AnyIO timeout": """
+        with anyio.move_on_after(MS):
+            return await asyncio.wait_for(A(at + 'a.'), 1000 * 3600), await B(at + 'b.')
+        return 'late'""",
+    "async generator": """
+        async def values():
+            yield await A(at + 'a.')
+            yield await B(at + 'b.')
+        found = []
+        async for value in values():
+            found.append((value, await step(f'{at}c{len(found)}.')))
+        return found""",
+    "step in finally": """
+        try:
+            return await A(at + 'a.')
+        finally:
+            await step(at + 'z.')""",
 }
 
 PLAIN_LEAVES = {
@@ -211,3 +277,14 @@ PLAIN_NODES = {
         return found""",
     "inside a step": "return task.step('block', lambda: repr(A(at + 'a.')))",
 }
+
+OUTSIDE_STEPS = {"task.now", "thread pool", "compensation"}
+"""In a step the clock is not recorded, a pool's threads do not know that they are in one, and no compensation
+can be registered."""
+TIMED = {
+    *("except, typed", "task.now", "thread pool", "task.race", "task.quorum", "task.gather that fails"),
+    *("TaskGroup that fails", "wait for the first", "wait with a timeout", "wait over futures"),
+    *("as_completed", "timeout", "wait_for", "timeout of hours", "AnyIO timeout", "create_task, cancel"),
+}
+"""The constructs whose values depend on timing, so that plain asyncio may give others."""
+PLAIN_TIMED = TIMED | {"shared list", "Semaphore"}

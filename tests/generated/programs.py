@@ -4,7 +4,15 @@ import dataclasses
 import random
 import textwrap
 
-from tests.generated.constructs import LEAVES, NODES, PLAIN_LEAVES, PLAIN_NODES
+from tests.generated.constructs import (
+    LEAVES,
+    NODES,
+    OUTSIDE_STEPS,
+    PLAIN_LEAVES,
+    PLAIN_NODES,
+    PLAIN_TIMED,
+    TIMED,
+)
 
 DISTURBANCES = ("nothing", "crash", "crash", "fresh workers", "deployments", "late workers", "retry")
 
@@ -19,6 +27,8 @@ class Program:
     at_step: int
     """The number of the step in which the worker dies, or that fails the attempt."""
     is_rolled_back: bool
+    timed: frozenset[str]
+    """The functions whose values depend on timing."""
 
     def __str__(self):
         ending = "a rollback" if self.is_rolled_back else "a signal"
@@ -29,12 +39,12 @@ def generate(seed, number):
     chance = random.Random(f"{seed}/{number}")
     is_plain = number % 4 == 3
     leaves, nodes = (PLAIN_LEAVES, PLAIN_NODES) if is_plain else (LEAVES, NODES)
-    functions = []
+    functions, timed = [], set()
 
     def build(depth, *, in_step=False):
         names = [*nodes, "sequence", "sequence"] if depth else [*leaves, *["step"] * 5, "task.sleep"]
-        # In a step the clock is not recorded, and a pool's threads do not know that they are in one.
-        name = chance.choice([one for one in names if not (in_step and one in ("task.now", "thread pool"))])
+        name = chance.choice([one for one in names if not (in_step and one in OUTSIDE_STEPS)])
+        timed_before = len(timed)
         body = textwrap.dedent((nodes if depth else leaves)[name]).strip()
         body = body.replace("MS", str(chance.randint(6, 24) / 1000))
         for hole in ("A(", "B("):
@@ -44,6 +54,8 @@ def generate(seed, number):
                     hole, build(inner_depth, in_step=in_step or name == "inside a step") + "("
                 )
         own = f"n{len(functions) + 1}"
+        if name in (PLAIN_TIMED if is_plain else TIMED) or len(timed) > timed_before:
+            timed.add(own)
         head = f"{'' if is_plain else 'async '}def {own}(at):  # {name}"
         functions.append(f"@watched\n{head}\n{textwrap.indent(body, '    ')}\n")
         return own
@@ -57,4 +69,5 @@ def generate(seed, number):
         disturbance=chance.choice(DISTURBANCES),
         at_step=chance.randint(1, len(functions) + 1),
         is_rolled_back=chance.random() < 0.2,
+        timed=frozenset(timed),
     )

@@ -1,7 +1,8 @@
 """Running a generated handler through its disturbance and a last re-run, and comparing each run's values.
 
 A value counts once the code behind it has begun a step. So the mere interleaving of independent branches is
-not compared, and a step that a crash cuts off may run again.
+not compared, and a step that a crash cuts off may run again. The values that do not depend on timing are
+also compared with those of a run on plain asyncio.
 """
 
 import asyncio
@@ -11,6 +12,7 @@ import enum
 import functools
 import inspect
 import random
+import re
 import subprocess
 import threading
 import time
@@ -20,12 +22,16 @@ from contextlib import contextmanager, suppress
 from datetime import date
 from decimal import Decimal
 
+import anyio
+
 from flowfabric import FlowFabric, SyncTask, Task, errors
 from flowfabric.contracts import ExplainExecutionArgs
 from flowfabric.testing import simulate
 from tests.caches import cache_options
+from tests.generated.reference import TrivialSyncTask, TrivialTask
 
 HOUR = 3_600
+NUMBER = r"#\d+|, \d+(?=\))"
 
 
 class Why(enum.Enum):
@@ -63,6 +69,8 @@ class Trial:
         self.faults = []
         self.binding = {}
         """The values that were seen and built on."""
+        self.values = {}
+        """The latest value of each call."""
         self.before_outage = None
         self.returned = set()
         """The steps whose results the handler has had."""
@@ -75,7 +83,21 @@ class Trial:
     async def play(self, url="memory://"):
         """Returns the faults."""
         with cache_options(self.cache, self.program.seed) as options:
-            return await self.play_with(url, options)
+            await self.play_with(url, options)
+        if not self.faults:
+            await self.compare_with_plain_asyncio()
+        return self.faults
+
+    async def compare_with_plain_asyncio(self):
+        plain = Trial(dataclasses.replace(self.program, disturbance="nothing"))
+        with plain.running(TrivialSyncTask() if self.program.is_plain else TrivialTask()) as names:
+            await (asyncio.to_thread(names["main"], ".") if self.program.is_plain else names["main"]("."))
+        for key, expected in list(plain.values.items()):
+            shown = self.values.get(key, expected)
+            # The numbers say in which order the steps began.
+            is_same = re.sub(NUMBER, "", shown) == re.sub(NUMBER, "", expected)
+            if not (is_same or key.split()[1] in self.program.timed or "Outage" in shown):
+                self.faults.append(f"{key} is {shown}, but {expected} on plain asyncio")
 
     async def play_with(self, url, options):
         ff = self.app()
@@ -89,7 +111,6 @@ class Trial:
             if view.public_state not in ("completed", "cancelled"):
                 why = await self.sim.engine.execute(ExplainExecutionArgs(execution_id=run.execution_id))
                 self.faults.append(f"it is {view.public_state}: {view.failure_reason or why.sentence}")
-        return self.faults
 
     async def disturb(self, run):
         """Answer one wait after the other, and let time pass, until the handler is at its last wait."""
@@ -189,7 +210,7 @@ class HandlerRun:
     def see(self, key, value):
         trial = self.trial
         trial.moves += 1
-        self.seen[key] = shown = repr(value)
+        self.seen[key] = trial.values[key] = shown = repr(value)
         if self.number == trial.runs and trial.binding.get(key, shown) != shown:
             trial.faults.append(f"{key} was {trial.binding[key]}, and is {shown} in run {self.number}")
         return value
@@ -293,6 +314,6 @@ class HandlerRun:
 
 LIBRARIES = {
     "__name__": __name__,
-    **{one.__name__: one for one in (asyncio, random, subprocess, threading, time, uuid)},
+    **{one.__name__: one for one in (anyio, asyncio, random, subprocess, threading, time, uuid)},
     **{one.__name__: one for one in (Declined, ThreadPoolExecutor, as_completed)},
 }
