@@ -95,6 +95,8 @@ class Role(StrEnum):
     """The fact that a retry makes a failed call again, or sets a fired timer again."""
     CLEANUP = "cleanup"
     """The fact that the waits and children of a failed call were closed and cancelled."""
+    FAILED_CLEANUP = "failed_cleanup"
+    """The fact that a call was cleanup code of an attempt that failed, and the call's fingerprint."""
     DEADLINE = "deadline"
     """The time at which a wait times out."""
     RESTART = "restart"
@@ -141,6 +143,7 @@ SUFFIXES: Final = {
     Role.UNSTORED_FAILURE: " not remembered",
     Role.RETRY: " begun anew",
     Role.CLEANUP: " closed",
+    Role.FAILED_CLEANUP: " was cleanup",
     Role.DEADLINE: " timeout",
     Role.RESTART: " waits again",
     Role.QUESTION: " question",

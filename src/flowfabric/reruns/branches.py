@@ -14,6 +14,7 @@ Branches are started by ``asyncio.gather``, ``create_task`` and ``TaskGroup``, a
 from __future__ import annotations
 
 import asyncio
+import sys
 import threading
 import zlib
 from abc import abstractmethod
@@ -132,6 +133,7 @@ class Branch:
         start: the frame that started the branch's asyncio task, and its coroutine, while ``services`` may
             need them.
         is_own: whether ``services`` has found that the task ends with its interrupted handler.
+        exception: the exception that was being handled when the branch was started, while it runs.
         is_cleaning_up: whether the branch started its latest task while an interrupt or a cancellation was
             passing through it, as in a ``finally`` block.
         is_unwinding: whether the branch has got, or is about to get, an interrupt from a call.
@@ -147,6 +149,7 @@ class Branch:
         "caller",
         "cancel_scopes",
         "continued_at",
+        "exception",
         "framework",
         "gate",
         "is_cleaning_up",
@@ -172,6 +175,7 @@ class Branch:
         self.framework: Framework | None = None if begun_by is None else begun_by.framework
         self.cancel_scopes: tuple[CancelScope, ...] = () if begun_by is None else begun_by.cancel_scopes
         self.start: tuple[FrameType, object] | None = None
+        self.exception: BaseException | None = None
         self.begun_at = next_tick()
         self.continued_at = 0
         self.begun: dict[str, int] = begun_by.begun if begun_by and begun_by.path == path else {}
@@ -281,6 +285,7 @@ class BranchCoroutine(CoroutineWrapper):
             self._parent_path, line = branch.begun_by.path, gate.code.line(branch.path)
             gate.code.add_branch(branch.path, self._parent_path)
             line.tasks += 1
+            branch.exception = sys.exception() or branch.begun_by.exception
             checksum = zlib.crc32(f"{branch.path}{line.tasks}".encode(errors="replace"))
             self.task_hash = checksum | branch.run.salt << 48
 
@@ -310,7 +315,8 @@ class BranchCoroutine(CoroutineWrapper):
             raise
 
     def _end(self) -> None:
-        gate, self._gate, self._branch.start = self._gate, None, None
+        gate, self._gate = self._gate, None
+        self._branch.start = self._branch.exception = None
         if self._task is not None:
             self._branch.run.remove(self._task)
         if gate is not None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import sys
 import threading
 from contextlib import suppress
 from queue import SimpleQueue
@@ -123,6 +124,7 @@ class CallingThread:
             self._branch = Branch(run, "", UNORDERED, root)
         else:
             self._branch = Branch(run, parent.path, None if parent.is_calling else UNORDERED, parent)
+        self._branch.exception = sys.exception()
 
     def call(self, make: Callable[[CallingThread], Awaitable[R]]) -> R:
         """Run an async call in the event loop as part of this thread's branch, and return its result."""

@@ -18,6 +18,7 @@ from flowfabric.task.calls.approvals import ApprovalWait, call_approval
 from flowfabric.task.calls.groups import in_order, is_handler, map_items
 from flowfabric.task.calls.reservations import ReserveBlock
 from flowfabric.task.calls.steps import run_step
+from flowfabric.task.journal.fingerprints import fingerprint_of_step
 from flowfabric.task.journal.signals import PublishedWaitpoint, ReceivedSignal
 from flowfabric.task.reservation import SyncReservation
 
@@ -75,7 +76,11 @@ class SyncTask(Claimed):
         runtime, call = self._runtime, functools.partial(function, *args, **kwargs)
         return runtime.call_from_thread(
             lambda thread: run_step(
-                runtime, runtime.journal.next_key(name), call, self._options, invoke=thread.invoke
+                runtime,
+                runtime.journal.next_key(name, fingerprint=fingerprint_of_step, arguments=call),
+                call,
+                self._options,
+                invoke=thread.invoke,
             )
         )
 

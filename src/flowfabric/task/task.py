@@ -48,6 +48,7 @@ from flowfabric.task.calls.notes import write_notes, write_tags
 from flowfabric.task.calls.reservations import ReserveBlock
 from flowfabric.task.calls.steps import run_step
 from flowfabric.task.calls.waitpoints import create_waitpoint
+from flowfabric.task.journal.fingerprints import fingerprint_of_step
 from flowfabric.task.journal.signals import PublishedWaitpoint, ReceivedSignal, prompt_for
 from flowfabric.task.journal.step_options import step_options
 from flowfabric.task.reservation import Reservation
@@ -107,7 +108,10 @@ class Task(Claimed):
             Exception: any exception that the function raises. If the handler catches it and continues,
                 re-runs raise it again without calling the function.
         """
-        return self._step(self._runtime.journal.next_key(name), functools.partial(function, *args, **kwargs))
+        call = functools.partial(function, *args, **kwargs)
+        return self._step(
+            self._runtime.journal.next_key(name, fingerprint=fingerprint_of_step, arguments=call), call
+        )
 
     async def _step(self, journal_key: JournalKey, call: functools.partial[Any]) -> Any:
         """Run a step.

@@ -181,7 +181,9 @@ class Group:
         self._handler, self._inputs, self._options = handler, inputs, options
         self._kind = handler if isinstance(handler, str) else handler.kind
         self._journal_key = runtime.journal.next_key(
-            f"{'child' if is_single else 'children'} {self._kind}"[:NAME_CHARS_MAX]
+            f"{'child' if is_single else 'children'} {self._kind}"[:NAME_CHARS_MAX],
+            fingerprint=fingerprint_of_inputs,
+            arguments=inputs,
         )
         self._result_key = attachment_key(self._journal_key, Role.CHILD_RESULT, 0) if is_single else None
         self._entry_key = self._journal_key

@@ -107,7 +107,9 @@ class JournalledCalls:
         own_name = _name_of(name)
         role = Role.SUBMISSION if str(name[0]).startswith("submit") else Role.RUN_CALL
         fingerprint = digest_of(own_name, arguments)
-        journal_key = journal.next_key(own_name, alike=f"{fingerprint:x}")
+        journal_key = journal.next_key(
+            own_name, alike=f"{fingerprint:x}", fingerprint=digest_of, arguments=arguments
+        )
         if self._is_left_behind():
             # The call can no longer be journalled. Its ids still derive from the journal key, which prevents
             # a re-run from repeating the call's effect.

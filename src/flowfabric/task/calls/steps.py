@@ -200,7 +200,7 @@ class Tries:
                 inner = journal.logs.pop(gate, None)
                 self.has_made_calls |= inner is not None
                 if inner is not None and isinstance(error, Exception):
-                    await journal.end_attempt(inner, error)
+                    await journal.end_attempt(inner, error, step_path(*self._journal_key))
                 if isinstance(error, Exception) and await self._retry_after(error):
                     continue
                 if inner is not None:

@@ -1,7 +1,7 @@
 """Call fingerprints: digests of a call's name and of the plain data among its arguments.
 
 ``JournalGuard`` compares fingerprints to detect a recorded result that is returned to the wrong call.
-Fingerprints are never used to look up a journal entry.
+A fingerprint selects an entry only among those of a failed attempt's cleanup; see ``failed_cleanups``.
 """
 
 from __future__ import annotations
@@ -51,6 +51,11 @@ def fingerprint_of(name: str, function: functools.partial[Any]) -> tuple[int, bo
         closed_over = [value for value in values if type(value) in _SCALARS]
         return digest_of(name, closed_over), bool(closed_over)
     return digest_of(name, [*map(_head, arguments)]), not _SCALARS.issuperset(map(type, arguments))
+
+
+def fingerprint_of_step(name: str, function: functools.partial[Any]) -> int:
+    """Return a step's fingerprint."""
+    return fingerprint_of(name, function)[0]
 
 
 def _head(value: Any) -> Any:

@@ -240,6 +240,10 @@ class GateLog:
     def _timer_key(self, key: str) -> JournalKey:
         return f"{ORDER_PREFIX}timer {_digest(f'{self._series}/{key}')}", 0
 
+    def retried_failures(self, reasons: Sequence[BaseException]) -> list[Failure]:
+        """Return the failures whose calls a retry makes again, if these exceptions have ended the attempt."""
+        return retried_failures(self._failures, reasons)
+
     async def end_attempt(self, reasons: Sequence[BaseException]) -> None:
         """Record which calls and timers must be started again by the next attempt, or the step's next try.
 
@@ -249,7 +253,7 @@ class GateLog:
         was_frozen, self.is_frozen, self._unstored = self.is_frozen, True, []
         if self._saving is not None:
             await asyncio.shield(self._saving)
-        failures = retried_failures(self._failures, reasons)
+        failures = self.retried_failures(reasons)
         timers = retried_timers(self.gate.timers.fired, failures, reasons, self.gate.called_at)
         if (
             timers

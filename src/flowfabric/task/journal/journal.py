@@ -15,6 +15,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import math
+import sys
 from contextlib import suppress
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Self
@@ -33,6 +34,7 @@ from flowfabric.reruns.unwinding import note_interrupt
 from flowfabric.task.journal.compensations import Compensations, park
 from flowfabric.task.journal.entries import Entries, attachment_key, label_of
 from flowfabric.task.journal.exceptions import StepFailure, error_of, failure_of
+from flowfabric.task.journal.failed_cleanups import FailedCleanups
 from flowfabric.task.journal.failures import Cleanup, Failure, leaves, reasons_of
 from flowfabric.task.journal.gate_log import GateLog
 from flowfabric.task.journal.reserved_blocks import reservations_around
@@ -41,7 +43,7 @@ from flowfabric.task.journal.versions import JournalGuard
 from flowfabric.task.leases.lease import Phase
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
     from flowfabric.contracts.journal import JournalEntry
     from flowfabric.reruns.branches import BranchingRun
@@ -85,7 +87,11 @@ class Journal(Entries):
         self.claimed_at = self.now_ms if claim.rollback is None else claim.rollback.requested_at
         self.ordinals: dict[str, int] = {}
         self.valid_names: set[str] = set()
+        markers = entries and [entry for entry in entries if entry.role == Role.FAILED_CLEANUP]
+        self._cleanups = FailedCleanups(self, markers) if markers else None
         self.guard = JournalGuard(self, entries, self.ordinals, version=code.version)
+        if self._cleanups is not None:
+            self.guard.failed_cleanups = self._cleanups.marked
         self.compensations = Compensations(entries, is_rollback=claim.rollback is not None)
         self.logs: dict[Gate, GateLog] = {}
         self._broken_hooks = code.broken_hooks
@@ -143,7 +149,14 @@ class Journal(Entries):
 
     # Journal keys
 
-    def next_key(self, name: str, *, alike: str = "") -> JournalKey:
+    def next_key(
+        self,
+        name: str,
+        *,
+        alike: str = "",
+        fingerprint: Callable[[str, Any], int] | None = None,
+        arguments: Any = None,
+    ) -> JournalKey:
         """Allocate the journal key for the next use of a name in the calling branch.
 
         Args:
@@ -151,6 +164,9 @@ class Journal(Entries):
             alike: a text that is equal for interchangeable uses of the name, such as sleeps of the same
                 duration. If the call has no reproducible order, the text is appended to the name to tell
                 different uses apart.
+            fingerprint: for a call with an effect, the function that hashes its journal name and arguments.
+                It is needed only for cleanup code; see ``failed_cleanups``.
+            arguments: the arguments to hash.
 
         Raises:
             JournalMismatch: the name was already used, and a re-run may make those uses in another order.
@@ -181,17 +197,35 @@ class Journal(Entries):
             )
         if not is_in_order:
             self._used_once.add(stored)
-        self.ordinals[stored] = ordinal + 1
+        count = ordinal + 1
+        if fingerprint is not None:
+            error = sys.exception() or branch.exception
+            if error is not None or (self._cleanups is not None and stored in self._cleanups.marked):
+                ordinal, count = self._cleanup_ordinal(stored, ordinal, fingerprint(stored, arguments), error)
+        self.ordinals[stored] = count
         for scope in branch.cancel_scopes:
             if isinstance(scope, Try):
                 scope.names.add(stored)
         return stored, ordinal
+
+    def _cleanup_ordinal(
+        self, name: str, count: int, fingerprint: int, error: BaseException | None
+    ) -> tuple[int, int]:
+        """Return the ordinal of a call that is cleanup code or has such a call's name, and the new count."""
+        cleanups = self._cleanups = self._cleanups or FailedCleanups(self, ())
+        takes_any = error is not None and self.repeats_failures
+        ordinal, count = cleanups.choose(name, count, fingerprint, takes_any=takes_any)
+        if error is not None and self.claim.journal_format >= FORMAT_4:
+            cleanups.note_call(error, next_tick(), (name, ordinal), fingerprint)
+        return ordinal, count
 
     def rewind(self, names: set[str]) -> None:
         """Reset the use counts of these names, so that a step's next try gets the same journal keys."""
         for name in names:
             self.ordinals.pop(name, None)
             self._used_once.discard(name)
+            if self._cleanups is not None:
+                self._cleanups.rewind(name)
 
     def find(self, journal_key: JournalKey, role: Role) -> JournalEntry | None:
         """Return the current call's journal entry, or None if the call is new.
@@ -321,14 +355,19 @@ class Journal(Entries):
                     return unescape(self._origins[id(raised)][1])
         return ""
 
-    async def end_attempt(self, log: GateLog, error: BaseException) -> None:
+    async def end_attempt(self, log: GateLog, error: BaseException, path: str = "") -> None:
         """Record which calls a retry must execute again.
 
-        This method is called after the handler, or a try of a step, has raised an exception.
+        This method is called after the handler, or a try of a step, has raised an exception. ``path``
+        is the prefix of the names inside that step.
         """
         if not self.leased.lease.is_interrupted:
             with engine_code():
-                await log.end_attempt(reasons_of(error, self._origins))
+                reasons = reasons_of(error, self._origins)
+                if self._cleanups is not None:
+                    # This comes first, because the retry markers let a re-run get further.
+                    await self._cleanups.mark(path, reasons, log.retried_failures(reasons))
+                await log.end_attempt(reasons)
 
     async def end_run(self) -> None:
         """Close the waits of failed calls and cancel their children, once the handler has returned.

@@ -29,7 +29,7 @@ from flowfabric.task.journal.signals import WAIT_ORDINAL_STRIDE
 from flowfabric.task.journal.step_values import step_value
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Container, Mapping, Sequence
 
     from flowfabric.contracts.journal import JournalEntry
     from flowfabric.core.roles import JournalKey
@@ -61,6 +61,7 @@ class JournalGuard:
         has_records: whether there are entries to compare with.
         has_read_run_state: whether the handler has read a value that differs between runs by nature, such as
             ``task.attempt``.
+        failed_cleanups: the ordinals, by name, of the records that need not be reached; see that module.
     """
 
     def __init__(
@@ -73,6 +74,7 @@ class JournalGuard:
     ) -> None:
         self.has_records = bool(entries)
         self.has_read_run_state = False
+        self.failed_cleanups: Mapping[str, Container[int]] = {}
         self._leased, self._full_names = journal.leased, journal.full_names
         self._entries = entries
         self._ordinals = ordinals
@@ -280,6 +282,7 @@ class JournalGuard:
         for entry in self._entries:
             role, own_path = role_of(entry), _path_of(entry)
             is_detour = any(start <= entry.recorded_at <= end for start, end in detours)
+            is_detour = is_detour or entry.ordinal in self.failed_cleanups.get(entry.name, ())
             if role in roles.REQUIRED and own_path is not None and not is_detour:
                 for path, journal_key in _with_groups((entry.name, entry.ordinal), own_path):
                     recorded[path].append((journal_key, role if path == own_path else Role.STEP))
