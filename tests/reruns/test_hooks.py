@@ -6,7 +6,7 @@ import pytest
 import uvloop
 
 from flowfabric import FlowFabric, Task
-from flowfabric.reruns import hooks
+from flowfabric.reruns import hook_checks, hooks
 from flowfabric.testing import simulate
 from tests.project.tree import ROOT
 from tests.worker.reruns import why
@@ -36,7 +36,8 @@ def test_the_hooks_work_and_are_removed_with_the_last_worker(new_loop):
                 async with ff.worker():
                     await run.result()
                 assert internals(loop) != before
-                assert await hooks.verify() == ()
+                assert await hook_checks.verify(hooks._installed[loop]) == ()
+                assert all(passes for (kind, _), passes in hook_checks._results.items() if kind is type(loop))
         assert internals(loop) == before
 
     with asyncio.Runner(loop_factory=new_loop) as runner:
@@ -128,6 +129,45 @@ def test_a_worker_names_a_hook_that_does_not_work_and_holds_back_only_work_that_
         runner.run(main())
 
 
+async def test_a_hook_that_fails_its_check_is_removed_and_breaks_no_other_code(ff, monkeypatch, caplog):
+    def reschedule(self, when):
+        raise AttributeError("an internal has changed")
+
+    before = internals(asyncio.get_running_loop())["patched"]
+    monkeypatch.setattr(hook_checks, "_results", {})
+    monkeypatch.setattr(hooks, "_reschedule", reschedule)
+    loop = asyncio.get_running_loop()
+    try:
+        assert "timeouts" in await hook_checks.verify(hooks.install(loop))
+        assert internals(loop)["patched"][0] == before[0]
+        async with asyncio.timeout(60), asyncio.TaskGroup() as group:
+            group.create_task(asyncio.sleep(0))
+    finally:
+        hooks.uninstall(loop)
+
+
+async def test_an_untested_python_and_a_slower_fallback_get_one_warning_each(ff, monkeypatch, caplog):
+    async def fails(root, gate):
+        return False
+
+    monkeypatch.setattr(hook_checks, "NEWEST_TESTED", (3, 10))
+    monkeypatch.setattr(hook_checks, "_results", {})
+    monkeypatch.setattr(hook_checks, "_warned", set())
+    monkeypatch.setitem(hook_checks.CHECKS, "shield", fails)
+
+    @ff.handler
+    async def both(task: Task):
+        return await asyncio.gather(task.step("a", int), task.step("b", int))
+
+    for _ in range(2):
+        async with simulate(ff):
+            assert await (await ff.submit(both)).result() == [0, 0]
+    assert [("not tested" in text, "shield" in text) for text in caplog.messages] == [
+        (True, False),
+        (False, True),
+    ]
+
+
 def test_the_manual_lists_each():
     text = (ROOT / "docs" / "contributing" / "internals.md").read_text()
-    assert [name for name in hooks.NAMES if f"| {name} |" not in text] == []
+    assert [name for name in hook_checks.CHECKS if f"| {name} |" not in text] == []

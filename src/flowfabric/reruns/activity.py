@@ -136,6 +136,8 @@ class HandlerRun(ABC):
         package: the top-level package of the handler function.
         salt: a number that makes the hashes of this run's asyncio tasks differ from other executions'.
         has_old_names: whether the journal uses the branch names of store formats 1 and 2.
+        has_old_order: whether it has a format before 4, in which branches are named after their outermost
+            coroutine, and ``asyncio.wait`` returns tasks in the order of their hashes.
         framework: a predicate that matches the module names of the framework, such as an agent library, that
             the handler has called. None if there is no such framework.
         has_pool_threads: whether a thread started by the handler itself has called ``task``.
@@ -155,7 +157,7 @@ class HandlerRun(ABC):
 
     package = ""
     salt = moves = 0
-    has_old_names = has_pool_threads = has_lent = is_over = False
+    has_old_names = has_old_order = has_pool_threads = has_lent = is_over = False
     left_with: BaseException | None = None
     framework: Framework | None = None
     changed: asyncio.Event | None = None

@@ -1,7 +1,8 @@
 """Detecting the object that a suspended asyncio task or a thread is blocked on.
 
 Python has no public API for this, so the module reads coroutine frames and private attributes of futures.
-Any unrecognised wait counts as work, which at worst keeps the handler on its worker for longer.
+A task is idle only if everything that it awaits is known to be the handler's own. Any other wait counts as
+work, which at worst keeps the handler on its worker for longer.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ import sys
 import time
 from collections.abc import Callable
 from enum import Enum, auto
+from types import FunctionType, MethodType
 from typing import TYPE_CHECKING, Any, Final, Self
 
 if TYPE_CHECKING:
@@ -26,8 +28,10 @@ THREAD_STILL_S: Final = 0.02
 THREAD_BUSY_S: Final = 1.0
 """The maximum time to wait for a running thread to make its next ``Task`` call."""
 
-_JOINS: Final = frozenset({"_wait", "_wait_for_one", "__aexit__", "_aexit"})
-"""The asyncio functions in which ``wait``, ``as_completed`` and task groups block on other tasks."""
+AWAITED: Final = "_flowfabric_awaited"
+"""The attribute of the queue of ``as_completed`` in which a hook lists the futures that it was given."""
+_ANYIO_LOCKS: Final = ("Event.", "Lock.", "Semaphore.", "CapacityLimiter.", "Condition.", "MemoryObject")
+"""The name prefixes of the AnyIO functions in which a task waits for another task, and not for I/O."""
 GENERATOR_STEPS: Final = frozenset({"async_generator_asend", "async_generator_athrow", "coroutine_wrapper"})
 _HANDOVERS: Final = ("Event.wait", "Queue.get", "MemoryObject", "UnreliableObjectReceiveStream.__anext__")
 """The name prefixes of the asyncio and AnyIO functions in which one task waits for another's message."""
@@ -40,7 +44,10 @@ A framework is a library that runs handler code in its own asyncio tasks.
 
 
 class Join(asyncio.Future[Any]):
-    """A future that FlowFabric resolves for the handler. A task that awaits it counts as idle."""
+    """A future that only the handler's waits, tasks and threads resolve, so a task that awaits it is idle.
+
+    A call that waits for the store or for any other work must use an ordinary future.
+    """
 
     def wake(self) -> None:
         """Resolve the future unless it is already done."""
@@ -76,10 +83,13 @@ def state_of(task: asyncio.Task[Any], is_own: Callable[[Any], bool], is_idle: Ca
         return State.WORK
     if _is_own_future(awaited, is_own) or is_idle(task):
         return State.IDLE
-    frames = [frame for _, frame in _stack(task)][-2:]
+    frames = frames_of(task)[-2:]
     functions = [(str(frame.f_globals.get("__name__")), frame.f_code.co_name) for frame in frames]
-    if any(module.startswith(("asyncio.", "anyio.")) and name in _JOINS for module, name in functions):
-        return State.IDLE
+    if (joined := _joined(frames, functions)) is not None:
+        is_idle_join = all(future.done() or _is_own_future(future, is_own) for future in joined)
+        return State.IDLE if is_idle_join else State.WORK
+    if any(map(_is_anyio_lock, frames)):
+        return State.LOCK
     match functions:
         # On Python 3.11, `wait_for` runs its awaitable in another task.
         case [*_, ("asyncio.tasks", "wait_for")]:
@@ -93,6 +103,24 @@ def state_of(task: asyncio.Task[Any], is_own: Callable[[Any], bool], is_idle: Ca
             is_io = any(module.startswith(("anyio.", "flowfabric.engine.")) for module, _ in outer)
             return State.WORK if is_io else State.LOCK
     return State.WORK
+
+
+def _joined(frames: list[FrameType], functions: list[tuple[str, str]]) -> Iterable[Any] | None:
+    """Return the futures that ``wait``, ``as_completed`` or a task group waits for, if these frames do."""
+    joined: Iterable[Any] | None = None
+    match functions:
+        case [*_, ("asyncio.tasks", "_wait")]:
+            joined = frames[-1].f_locals.get("fs")
+        case [("asyncio.tasks", "_wait_for_one"), ("asyncio.queues", "get")]:
+            joined = getattr(frames[-1].f_locals.get("self"), AWAITED, None)
+        case [*_, ("asyncio.taskgroups" | "anyio._backends._asyncio", "__aexit__" | "_aexit")]:
+            joined = getattr(frames[-1].f_locals.get("self"), "_tasks", None)
+    return joined
+
+
+def _is_anyio_lock(frame: FrameType) -> bool:
+    is_anyio = str(frame.f_globals.get("__name__")).startswith("anyio.")
+    return is_anyio and frame.f_code.co_qualname.startswith(_ANYIO_LOCKS)
 
 
 def waits_for_framework(task: asyncio.Task[Any], framework: Framework, *, is_framework_owned: bool) -> bool:
@@ -133,26 +161,33 @@ def waiting_task(task: asyncio.Task[Any]) -> asyncio.Task[Any]:
 
 def awaited_lock(task: asyncio.Task[Any]) -> object:
     """Return the lock, semaphore, event or queue that a task in state ``LOCK`` is waiting for."""
-    *_, (_, frame) = _stack(waiting_task(task))
-    return frame.f_locals.get("self")
+    frames = frames_of(waiting_task(task))
+    return next(filter(_is_anyio_lock, frames), frames[-1]).f_locals.get("self")
 
 
 def held_locks(tasks: Iterable[asyncio.Task[Any]]) -> set[int]:
     """Return the ids of the locks and semaphores that the asyncio tasks hold through ``async with``."""
-    held, leave = set(), asyncio.Lock.__aexit__
+    held = set()
     for task in tasks:
         for coroutine, frame in _stack(task):
             # An `async with` block keeps the lock's `__aexit__` method on the frame's value stack, even while
             # `__aenter__` is still waiting for the lock.
             values = gc.get_referents(coroutine)
             for value, following in zip(values, [*values[1:], None], strict=True):
-                if getattr(type(value), "__name__", "") == "method" and value.__func__ is leave:
+                if type(value) is MethodType and _is_exit(value.__func__):
                     held.add(id(value.__self__))
-                elif value is leave and frame.f_code is not leave.__code__:
+                elif _is_exit(value) and frame.f_code is not value.__code__:
                     # Since Python 3.14, the frame's value stack holds the unbound `__aexit__`, followed by
                     # the lock.
                     held.add(id(following))
     return held
+
+
+def _is_exit(function: object) -> bool:
+    """Return whether a function is the ``__aexit__`` of a lock of asyncio or AnyIO."""
+    if type(function) is not FunctionType or function.__name__ != "__aexit__":
+        return False
+    return function.__module__ == "asyncio.locks" or function.__module__.startswith("anyio.")
 
 
 def context_of(task: asyncio.Task[Any]) -> Context | None:
@@ -177,14 +212,24 @@ def _is_own_future(future: Any, is_own: Callable[[Any], bool]) -> bool:
     """
     if isinstance(future, Join) or is_own(future):
         return True
+    # A `gather` or `shield` without pending futures resolves in the next loop iteration.
+    pending = [child for child in inner_futures(future) if not child.done()]
+    return bool(pending) and all(_is_own_future(child, is_own) for child in pending)
+
+
+def inner_futures(future: Any) -> list[Any]:
+    """Return the futures inside a ``gather``, or inside a ``shield`` that has not ended."""
     inner = list(getattr(future, "_children", ()))
     for callback, _ in getattr(future, "_callbacks", None) or ():
         if getattr(callback, "__qualname__", "").startswith("shield.<locals>._outer"):
             cells = dict(zip(callback.__code__.co_freevars, callback.__closure__, strict=True))
             inner += [cells["inner"].cell_contents] if "inner" in cells else []
-    # A `gather` or `shield` without pending futures resolves in the next loop iteration.
-    pending = [child for child in inner if not child.done()]
-    return bool(pending) and all(_is_own_future(child, is_own) for child in pending)
+    return inner
+
+
+def frames_of(task: asyncio.Task[Any]) -> list[FrameType]:
+    """Return the frames in which a task is suspended, outermost first."""
+    return [frame for _, frame in _stack(task)]
 
 
 def _stack(task: asyncio.Task[Any]) -> Iterator[tuple[Any, FrameType]]:

@@ -306,13 +306,18 @@ class BranchCoroutine(CoroutineWrapper):
             branch.caller = branch.caller or self._task
             active_branch.set(branch)
         try:
-            return resume(*values)
+            awaited = resume(*values)
         except BaseException as error:
             # This clause also catches the StopIteration that is raised when the coroutine returns.
             self._end()
             if isinstance(error, (SystemExit, KeyboardInterrupt)):
                 raise ExitInBranch(f"{type(error).__name__} was raised in a branch of the handler") from error
             raise
+        if self._parent_path is None and self._gate is not None and self._task.cancelling():
+            # The parent only waits for this task, but a second cancellation ends that wait.
+            self._parent_path = branch.path
+            self._gate.code.add_branch(branch.path, branch.path)
+        return awaited
 
     def _end(self) -> None:
         gate, self._gate = self._gate, None
@@ -379,6 +384,17 @@ class BranchingRun(HandlerRun):
 def current_branch() -> Branch | None:
     """Return the current branch, or None in a thread that has not inherited the handler's context."""
     return active_branch.get()
+
+
+def current_gate() -> tuple[Branch, Gate] | None:
+    """Return the current branch and the ``Gate`` that orders its events.
+
+    Return None if the current code is not handler code, or is inside a ``Task`` method.
+    """
+    branch = active_branch.get()
+    if branch is None or branch.gate is None or branch.run.is_over or current_call.get() is not None:
+        return None
+    return (branch, branch.gate) if branch.run.loop is asyncio._get_running_loop() else None  # noqa: SLF001 - it does not raise
 
 
 def begin_member(

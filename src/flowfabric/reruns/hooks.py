@@ -6,47 +6,36 @@
 | ``callbacks`` | ``call_soon`` and ``call_soon_threadsafe`` count callbacks, to detect quiescent code |
 | ``timers`` | ``loop.call_at`` passes timers to the gate |
 | ``timeouts`` | ``Timeout.reschedule`` sets a timer even for a deadline in the past |
-| ``as_completed`` | coroutines start in argument order, not in the order of their addresses |
+| ``as_completed`` | ``as_completed`` and ``wait`` use the order of creation, not of addresses |
+| ``anyio`` | an AnyIO scope sets a timer even for a deadline in the past |
 | ``task groups`` | before Python 3.13, a failed ``TaskGroup`` undoes the cancellation of its parent task |
 | ``threads`` | ``loop.run_in_executor`` tracks its threads, which outlive a cancellation |
 
-``verify`` tests each hook on the running loop.
+``hook_checks`` tests each hook on the running loop, and a hook that fails its test is removed.
 """
 
 from __future__ import annotations
 
 import asyncio
+import importlib
 import sys
 import threading
 from collections import Counter
-from concurrent.futures import Executor, Future, ThreadPoolExecutor
+from concurrent.futures import Executor, ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import Context, ContextVar, copy_context
 from functools import partial
-from types import NoneType
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from flowfabric.reruns.activity import NoSlot
-from flowfabric.reruns.awaits import State
-from flowfabric.reruns.branches import (
-    FRAMEWORK,
-    UNORDERED,
-    Branch,
-    BranchCoroutine,
-    BranchingRun,
-    active_branch,
-)
-from flowfabric.reruns.calls import ANYIO, ENGINE, SLEEP, TIMEOUT, Timer, current_call
-from flowfabric.reruns.gate import Gate
-from flowfabric.reruns.services import module_of, note_start
+from flowfabric.reruns.branches import active_branch, current_gate
+from flowfabric.reruns.calls import ANYIO, SLEEP, TIMEOUT, Timer, current_call
+from flowfabric.reruns.future_sets import set_in_order
+from flowfabric.reruns.task_factory import BranchTaskFactory
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine
-    from types import FrameType
+    from collections.abc import Callable
 
 # ruff: noqa: SLF001 - these are asyncio's internals
-
-NAMES: Final = ("tasks", "callbacks", "timers", "timeouts", "as_completed", "task groups", "threads")
 
 executor_caller: Final[ContextVar[Context | None]] = ContextVar("flowfabric_executor_caller", default=None)
 """In a thread of ``run_in_executor``, the context of the handler code that has called it."""
@@ -54,19 +43,29 @@ executor_caller: Final[ContextVar[Context | None]] = ContextVar("flowfabric_exec
 _lock: Final = threading.Lock()
 _installed: Final[dict[asyncio.AbstractEventLoop, LoopHooks]] = {}
 _users: Final[Counter[asyncio.AbstractEventLoop]] = Counter()
-_verified: Final[dict[type, tuple[str, ...]]] = {}
-_original_reschedule: Final = asyncio.Timeout.reschedule
-_original_on_task_done: Final = getattr(asyncio.TaskGroup, "_on_task_done", None)
+
+
+class _Patch(NamedTuple):
+    """A hook that replaces an attribute for the whole process. ``original`` is None if there was none."""
+
+    owner: object
+    attribute: str
+    original: Any
+
+
+_patches: Final[dict[str, _Patch]] = {}
+"""The latest patch of each hook. It stays listed when it is undone, since a thread may be in the hook."""
+_patched: Final[set[str]] = set()
 
 
 def install(loop: asyncio.AbstractEventLoop) -> LoopHooks:
     """Install the hooks for a worker on this event loop. Installations are reference-counted."""
     with _lock:
         if not _installed:
-            asyncio.Timeout.reschedule = _reschedule  # type: ignore[method-assign]
-            vars(asyncio.tasks)["set"] = _set_in_order
+            _patch("timeouts", asyncio.Timeout, "reschedule", _reschedule)
+            _patch("as_completed", asyncio.tasks, "set", set_in_order)
             if sys.version_info < (3, 13):
-                asyncio.TaskGroup._on_task_done = _on_task_done  # type: ignore[method-assign]
+                _patch("task groups", asyncio.TaskGroup, "_on_task_done", _on_task_done)
         if loop not in _installed:
             _installed[loop] = LoopHooks(loop)
         _users[loop] += 1
@@ -81,176 +80,98 @@ def uninstall(loop: asyncio.AbstractEventLoop) -> None:
             del _users[loop]
             _installed.pop(loop).remove()
         if not _installed:
-            asyncio.Timeout.reschedule = _original_reschedule  # type: ignore[method-assign]
-            vars(asyncio.tasks).pop("set", None)
-            if sys.version_info < (3, 13):
-                asyncio.TaskGroup._on_task_done = _original_on_task_done  # type: ignore[method-assign,assignment]
+            for name in list(_patched):
+                _unpatch(name)
+
+
+def _patch(name: str, owner: object, attribute: str, hook: object) -> None:
+    _patches[name] = _Patch(owner, attribute, vars(owner).get(attribute))
+    _patched.add(name)
+    setattr(owner, attribute, hook)
+
+
+def _unpatch(name: str) -> None:
+    if name in _patched:
+        _patched.remove(name)
+        owner, attribute, original = _patches[name]
+        delattr(owner, attribute) if original is None else setattr(owner, attribute, original)
 
 
 class LoopHooks:
     """The hooks that are installed on one event loop.
 
     They replace methods of the loop object, not its class.
+
+    Attributes:
+        has_anyio: whether the AnyIO hook has been installed, which waits until the program imports AnyIO.
     """
+
+    has_anyio = False
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
-        self._replaced: dict[str, tuple[Any, Any]] = {}
+        self._replaced: dict[str, tuple[str, Any, Any]] = {}
+        self._factory: BranchTaskFactory | None = None
+        self._has_factory = True
         # asyncio implements call_later with call_at, and uvloop does the reverse.
         timers = "call_at" if isinstance(loop, asyncio.BaseEventLoop) else "call_later"
-        self._replace("call_soon", _counting)
-        self._replace("call_soon_threadsafe", partial(_counting_in_loop, loop))
-        self._replace(timers, partial(_gating, loop, is_absolute=timers == "call_at"))
-        self._replace("run_in_executor", _noting_threads)
+        self._replace("callbacks", "call_soon", _counting)
+        self._replace("callbacks", "call_soon_threadsafe", partial(_counting_in_loop, loop))
+        self._replace("timers", timers, partial(_gating, loop, is_absolute=timers == "call_at"))
+        self._replace("threads", "run_in_executor", _noting_threads)
+        self._replace("tasks", "set_task_factory", lambda original: partial(self._set_factory, original))
         self.keep_factory()
 
-    def _replace(self, name: str, wrap: Callable[[Any], Any]) -> None:
-        # If the method cannot be replaced, `verify` reports the missing hook later.
+    def _replace(self, name: str, method: str, wrap: Callable[[Any], Any]) -> None:
+        # If the method cannot be replaced, its check reports the missing hook later.
         with suppress(AttributeError, TypeError):
-            before, hook = vars(self._loop).get(name), wrap(getattr(self._loop, name))
-            setattr(self._loop, name, hook)
-            self._replaced[name] = before, hook
+            before, hook = vars(self._loop).get(method), wrap(getattr(self._loop, method))
+            setattr(self._loop, method, hook)
+            self._replaced[method] = name, before, hook
 
     def keep_factory(self) -> None:
-        """Reinstall FlowFabric's task factory if the application has replaced it.
-
-        The application's factory is wrapped, so it stays in effect.
-        """
+        """Reinstall FlowFabric's task factory if it was replaced without the loop's knowledge."""
         with suppress(NotImplementedError):
             if not isinstance(factory := self._loop.get_task_factory(), BranchTaskFactory):
-                self._loop.set_task_factory(BranchTaskFactory(factory))
+                self._set_factory(partial(type(self._loop).set_task_factory, self._loop), factory)
 
-    def remove(self) -> None:
-        """Remove the hooks. A hook that other code has since wrapped stays in place, without effect."""
-        for name, (before, hook) in self._replaced.items():
-            if vars(self._loop).get(name) is hook:
-                delattr(self._loop, name) if before is None else setattr(self._loop, name, before)
-        with suppress(NotImplementedError):
-            if isinstance(factory := self._loop.get_task_factory(), BranchTaskFactory):
-                self._loop.set_task_factory(factory.inner)
+    def _set_factory(self, set_factory: Callable[[Any], None], factory: Any) -> None:
+        """Set the application's task factory inside FlowFabric's, whose earlier instance it may call."""
+        if self._has_factory and (factory is None or callable(factory)):
+            if self._factory is not None:
+                self._factory.is_outermost = False
+            self._factory = factory = (
+                factory if isinstance(factory, BranchTaskFactory) else BranchTaskFactory(factory)
+            )
+            factory.is_outermost = True
+        set_factory(factory)
 
+    def add_anyio(self) -> None:
+        """Install the AnyIO hook."""
+        self.has_anyio = True
+        with _lock, suppress(ImportError, AttributeError):
+            scope = importlib.import_module("anyio._backends._asyncio").CancelScope
+            if "anyio" not in _patched and "_timeout" in vars(scope):
+                # A timer's kind, which is part of its key, is the package of its callback.
+                _anyio_timeout.__module__ = scope.__module__
+                _patch("anyio", scope, "_timeout", _anyio_timeout)
 
-def _current_gate() -> tuple[Branch, Gate] | None:
-    """Return the current branch and the ``Gate`` that orders its events.
+    def remove(self, only: str | None = None) -> None:
+        """Remove the loop's hooks, or one hook of any kind.
 
-    Return None if the current code is not handler code, or is inside a ``Task`` method.
-    """
-    branch = active_branch.get()
-    if branch is None or branch.gate is None or branch.run.is_over or current_call.get() is not None:
-        return None
-    return (branch, branch.gate) if branch.run.loop is asyncio._get_running_loop() else None
-
-
-# Tasks
-
-
-class BranchTask(asyncio.Task[Any]):
-    """An asyncio task whose hash is the same in every run.
-
-    This gives the sets of tasks in ``asyncio.wait`` and ``TaskGroup`` a reproducible iteration order.
-    """
-
-    def __init__(self, coroutine: Any, **options: Any) -> None:
-        self._hash: int = coroutine.task_hash
-        super().__init__(coroutine, **options)
-
-    def __hash__(self) -> int:
-        return self._hash
-
-
-def new_task(coroutine: Any, **options: Any) -> asyncio.Task[Any]:
-    """Create a ``BranchTask`` if the coroutine has a stable hash, or else an ordinary asyncio task."""
-    has_hash = getattr(coroutine, "task_hash", None) is not None
-    return (BranchTask if has_hash else asyncio.Task)(coroutine, **options)
-
-
-class BranchTaskFactory:
-    """A task factory that wraps the previous factory and turns a handler's tasks into branches."""
-
-    def __init__(self, inner: Callable[..., Any] | None) -> None:
-        self.inner = self._make = inner
-        if sys.version_info >= (3, 12) and inner is asyncio.eager_task_factory:
-            self._make = asyncio.create_eager_task_factory(new_task)
-
-    def __call__(self, loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> Any:
-        """Create an asyncio task."""
-        parent, token = active_branch.get(), None
-        if parent is not None and current_call.get() is None:
-            # After the handler has ended, a branch's new tasks share it, and must not reset the flag.
-            is_cleaning_up = not isinstance(sys.exception(), (Exception, NoneType))
-            parent.is_cleaning_up = is_cleaning_up or (parent.run.is_over and parent.is_cleaning_up)
-            if not (parent.run.is_over or _is_branch(coroutine)):
-                if (wrapped := _as_branch(parent, coroutine, sys._getframe(1))) is None:
-                    token = current_call.set(ENGINE)
-                coroutine = wrapped or coroutine
-        try:
-            if self._make is None:
-                return new_task(coroutine, loop=loop, **options)
-            return self._make(loop, coroutine, **options)
-        finally:
-            if token is not None:
-                current_call.reset(token)
-
-    def __getattr__(self, name: str) -> Any:
-        # Libraries inspect the factory to detect eager tasks.
-        return getattr(self.inner, name)
-
-
-def _is_branch(coroutine: Any) -> bool:
-    """Return whether a coroutine is already a branch, even inside another task factory's wrapper."""
-    return hasattr(coroutine, "task_hash")
-
-
-def _as_branch(parent: Branch, coroutine: Any, creator: FrameType | None) -> BranchCoroutine | None:
-    """Wrap the coroutine of a task that handler code creates. Return None for the engine's own tasks."""
-    frame = getattr(coroutine, "cr_frame", None)
-    module = "" if frame is None else module_of(frame)
-    is_wait_for, caller_of_factory = False, creator
-    while creator is not None and module_of(creator).startswith("asyncio."):
-        is_wait_for |= creator.f_code.co_name == "wait_for"
-        creator = creator.f_back
-    is_ours = module.startswith("flowfabric.")
-    if is_ours and not is_wait_for and creator and module_of(creator).startswith("flowfabric."):
-        return None
-
-    while creator is not None and module_of(creator).startswith(("asyncio.", "anyio.")):
-        creator = creator.f_back
-    package = parent.run.package
-    if parent.framework is not None and creator is not None and parent.framework(module_of(creator)):
-        caller = UNORDERED if parent.caller is UNORDERED else FRAMEWORK
-        branch = Branch(parent.run, parent.path, caller, parent)
-        note_start(branch, coroutine, caller_of_factory)
-        return BranchCoroutine(coroutine, branch, is_concurrent=True)
-
-    path, is_in_order = parent.path, parent.is_calling
-    function = str(getattr(coroutine, "__name__", type(coroutine).__name__))
-    if parent.run.has_old_names:
-        is_in_order &= not is_ours or module == "flowfabric.task.task"
-        if is_in_order and not is_ours:
-            path = parent.path_below(function)
-    # Two kinds of asyncio task get no branch path of their own. The first kind runs the awaitable of
-    # `wait_for`, and exists only on Python 3.11. The second kind runs a `Task` method, and belongs to the
-    # branch that called the method.
-    elif not (is_wait_for or module.startswith("flowfabric.task.")):
-        # An asyncio task that is created in an event loop callback also has a reproducible order.
-        is_in_order |= parent.caller is not UNORDERED and asyncio.current_task() is None
-        if is_in_order:
-            path = parent.path_below(_label(function, module, package))
-    branch = Branch(parent.run, path, None if is_in_order else UNORDERED, parent)
-    note_start(branch, coroutine, caller_of_factory)
-    return BranchCoroutine(coroutine, branch, is_concurrent=not is_wait_for)
-
-
-def _label(function: str, module: str, own_package: str) -> str:
-    """Return the name for a branch, which is normally the name of its function.
-
-    For a library's private function, the package name is used instead, because private names change between
-    releases.
-    """
-    package, *inner = module.split(".")
-    if package in (own_package, "__main__", ""):
-        return function if module else "task"
-    return package if any(name.startswith("_") for name in (function, *inner)) else function
+        A hook that other code has since wrapped stays in place, without effect.
+        """
+        for method, (name, before, hook) in self._replaced.items():
+            if only in (None, name) and vars(self._loop).get(method) is hook:
+                delattr(self._loop, method) if before is None else setattr(self._loop, method, before)
+        if only in (None, "tasks"):
+            self._has_factory = False
+            with suppress(NotImplementedError):
+                if isinstance(factory := self._loop.get_task_factory(), BranchTaskFactory):
+                    self._loop.set_task_factory(factory.inner)
+        if only is not None:
+            with _lock:
+                _unpatch(only)
 
 
 # Callbacks
@@ -292,7 +213,7 @@ def _gating(
     loop: asyncio.AbstractEventLoop, start: Callable[..., Any], *, is_absolute: bool
 ) -> Callable[..., Any]:
     def gating(when: float, callback: Any, *args: Any, context: Context | None = None) -> Any:
-        current = _current_gate()
+        current = current_gate()
         if current is None or (context is not None and context.get(active_branch) is None):
             return start(when, callback, *args, context=context)
         branch, gate = current
@@ -338,24 +259,29 @@ def _fire(loop: asyncio.AbstractEventLoop, kind: str, context: Context, callback
 
 
 def _reschedule(self: Any, when: float | None) -> None:
-    _original_reschedule(self, when)
-    current = None if when is None or isinstance(self._timeout_handler, Timer) else _current_gate()
-    if when is not None and current is not None:
+    _patches["timeouts"].original(self, when)
+    current = None if when is None else current_gate()
+    if when is not None and current is not None and not isinstance(self._timeout_handler, Timer):
         self._timeout_handler.cancel()
         self._timeout_handler = current[0].run.loop.call_at(when, self._on_timeout)
         current[1].timers.has_missed_one |= not isinstance(self._timeout_handler, Timer)
 
 
-# as_completed
+# AnyIO
 
 
-def _set_in_order(*items: Any) -> Any:
-    """Act as the ``set`` of ``asyncio.tasks``, so that ``as_completed`` keeps its argument order."""
-    if items and active_branch.get() is not None:
-        caller = sys._getframe(1).f_code.co_qualname
-        if caller in ("as_completed", "_AsCompletedIterator.__init__") and _current_gate():
-            return dict.fromkeys(*items)
-    return set(*items)
+def _anyio_timeout(self: Any) -> None:
+    """Set a timer for an AnyIO scope that is overdue when it is entered, instead of cancelling it at once.
+
+    Whether a scope is overdue depends on the machine's speed, and the event order needs the same events.
+    """
+    current = current_gate()
+    if current is not None and self._timeout_handle is None:
+        (branch, gate), deadline = current, self.deadline
+        if deadline <= branch.run.loop.time() and not (branch.is_in_step and gate.log is None):
+            self._timeout_handle = branch.run.loop.call_at(max(deadline, 0), self._timeout)
+            return
+    _patches["anyio"].original(self)
 
 
 # Task groups
@@ -366,11 +292,11 @@ def _on_task_done(self: Any, task: asyncio.Task[Any]) -> None:
 
     Otherwise the leftover cancellation request would make later timeouts misbehave.
     """
-    assert _original_on_task_done is not None
-    was_requested = self._parent_cancel_requested
-    _original_on_task_done(self, task)
-    if self._exiting and self._parent_cancel_requested and not was_requested and active_branch.get():
-        self._parent_task.uncancel()
+    was_requested = getattr(self, "_parent_cancel_requested", True)
+    _patches["task groups"].original(self, task)
+    with suppress(AttributeError):  # The start-up check then fails.
+        if active_branch.get() and not was_requested and self._exiting and self._parent_cancel_requested:
+            self._parent_task.uncancel()
 
 
 # Threads
@@ -403,107 +329,3 @@ def _noting_threads(run_in_executor: Callable[..., Any]) -> Callable[..., Any]:
         return future
 
     return noting
-
-
-# The start-up check
-
-
-async def verify() -> tuple[str, ...]:
-    """Return the names of the installed hooks that do not work with this Python and event loop."""
-    kind = type(asyncio.get_running_loop())
-    if kind not in _verified:
-        checks = (
-            _has_tasks,
-            _has_callbacks,
-            _has_timers,
-            _has_timeouts,
-            _has_as_completed,
-            _has_groups,
-            _has_threads,
-        )
-        _verified[kind] = tuple(
-            [name for name, check in zip(NAMES, checks, strict=True) if not await _passes(check)]
-        )
-    return _verified[kind]
-
-
-async def _passes(check: Callable[[Branch, Gate], Coroutine[Any, Any, bool]]) -> bool:
-    with BranchingRun(NoSlot()) as run:
-        gate = run.root.gate = Gate(run, None)
-        try:
-            return await check(run.root, gate)
-        except Exception:  # noqa: BLE001 - a change in asyncio may cause any error
-            return False
-
-
-async def _has_tasks(root: Branch, gate: Gate) -> bool:
-    """Check that a new task becomes a branch, and that the object it awaits can be detected."""
-    event = asyncio.Event()
-    waiting = asyncio.create_task(event.wait())
-    joining = asyncio.create_task(asyncio.wait([waiting]))
-    await asyncio.sleep(0)
-    seen = gate.code.branches > 0, root.run.state_of(waiting), root.run.state_of(joining)
-    event.set()
-    await joining
-    return seen == (True, State.LOCK, State.IDLE)
-
-
-async def _has_callbacks(root: Branch, gate: Gate) -> bool:
-    """Check that futures and tasks schedule their callbacks through the hook."""
-    future = root.run.loop.create_future()
-    future.add_done_callback(id)
-    future.set_result(None)
-    await asyncio.sleep(0)
-    return gate.code.moves == 2  # noqa: PLR2004 - the future and the task each schedule one callback
-
-
-async def _has_timers(root: Branch, gate: Gate) -> bool:
-    loop = root.run.loop
-    handles = [loop.call_later(60, int), loop.call_at(loop.time() + 60, int)]
-    count = len(gate.timers.pending)
-    sleeping = asyncio.sleep(60)
-    sleeping.send(None)
-    kinds = {timer.kind for timer in gate.timers.pending.values()}
-    sleeping.close()
-    for handle in handles:
-        handle.cancel()
-    return count == len(handles) and SLEEP in kinds
-
-
-async def _has_timeouts(root: Branch, gate: Gate) -> bool:
-    async with asyncio.timeout(-1):  # noqa: ASYNC100 - the block ends before the timeout can fire
-        return bool(gate.timers.pending)
-
-
-async def _has_as_completed(root: Branch, gate: Gate) -> bool:
-    numbers = range(16)
-    coroutines = [asyncio.sleep(0, number) for number in numbers]
-    return [await future for future in asyncio.as_completed(coroutines)] == list(numbers)
-
-
-async def _has_groups(root: Branch, gate: Gate) -> bool:
-    async def fail() -> None:
-        raise LookupError
-
-    async def count_cancellations() -> int:
-        with suppress(ExceptionGroup):
-            async with asyncio.TaskGroup() as group:
-                _ = group.create_task(fail())
-        task = asyncio.current_task()
-        return 1 if task is None else task.cancelling()
-
-    return not (await asyncio.gather(count_cancellations()))[0]
-
-
-class _Unstarted(ThreadPoolExecutor):
-    """An executor that starts no thread."""
-
-    def submit(self, function: Any, /, *args: Any, **kwargs: Any) -> Future[Any]:
-        return Future()
-
-
-async def _has_threads(root: Branch, gate: Gate) -> bool:
-    future = root.run.loop.run_in_executor(_Unstarted(), int)
-    is_noted = bool(root.run.running_threads)
-    future.cancel()
-    return is_noted

@@ -14,6 +14,9 @@ from flowfabric.reruns.awaits import awaited_lock, waiting_task
 
 # ruff: noqa: SLF001 - these are asyncio's internals
 
+is_enabled = True
+"""False once the start-up check has found that this Python's semaphores work differently."""
+
 
 def advance_permit(task: asyncio.Task[Any]) -> bool:
     """Let an asyncio task that is waiting for a semaphore proceed although no permit is free.
@@ -23,6 +26,8 @@ def advance_permit(task: asyncio.Task[Any]) -> bool:
     Returns:
         False if the task is not waiting for a semaphore.
     """
+    if not is_enabled:
+        return False
     semaphore: Any = awaited_lock(task)
     waiter: Any = getattr(waiting_task(task), "_fut_waiter", None)
     if not isinstance(semaphore, asyncio.Semaphore) or waiter not in (semaphore._waiters or ()):

@@ -37,18 +37,23 @@ _GROUP_MODULES: Final = ("asyncio.taskgroups", "anyio._backends._asyncio")
 _COMPREHENSIONS: Final = ("<listcomp>", "<setcomp>", "<dictcomp>", "<genexpr>")
 _UNSEARCHED_PACKAGES: Final = ("builtins", "flowfabric", "asyncio", "_asyncio")
 _WAITING_MODULES: Final = ("asyncio.tasks", "asyncio.locks", "asyncio.queues", "flowfabric.")
-_TASK_MODULES: Final = ("flowfabric.task.task", "flowfabric.task.sync")
+TASK_MODULES: Final = ("flowfabric.task.task", "flowfabric.task.sync")
 
 
-def note_start(branch: Branch, coroutine: object, creator: FrameType | None) -> None:
+def note_start(
+    branch: Branch, coroutine: object, creator: FrameType | None, wrappers: tuple[str, ...]
+) -> None:
     """Record where a new branch comes from, which only the stack at its creation shows.
 
     Args:
         branch: the new branch.
         coroutine: its coroutine.
         creator: the frame that has called the task factory.
+        wrappers: the modules that have wrapped the coroutine, whose frames are passed over.
     """
-    while creator is not None and (module := module_of(creator)).startswith(("asyncio.", "anyio.")):
+    while creator is not None and (module := module_of(creator)).startswith(
+        ("asyncio.", "anyio.", *wrappers)
+    ):
         if creator.f_code.co_qualname == "Handle._run":
             return  # A callback has started it. The outer frames only run the event loop.
         host = _host_of(creator.f_locals.get("self")) if module in _GROUP_MODULES else None
@@ -148,7 +153,7 @@ def _outside_comprehensions(frame: FrameType | None) -> FrameType | None:
 
 def _has_task(frame: FrameType) -> bool:
     """Return whether a function was given a ``Task`` or a ``SyncTask``."""
-    return any(type(value).__module__ in _TASK_MODULES for value in _given(frame))
+    return any(type(value).__module__ in TASK_MODULES for value in _given(frame))
 
 
 def _is_method(qualified_name: str) -> bool:

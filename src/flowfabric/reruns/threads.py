@@ -93,10 +93,15 @@ async def run_branch_in_thread(function: Callable[[], Any], *, is_concurrent: bo
 
 async def uninterrupted(coroutine: Coroutine[Any, Any, R]) -> R:
     """Run a coroutine to completion in its own task, ignoring any cancellation of the caller."""
-    return await _despite_cancellation(asyncio.ensure_future(coroutine))
+    future = asyncio.ensure_future(coroutine)
+    while not future.done():
+        with suppress(asyncio.CancelledError):
+            await asyncio.shield(future)
+    return future.result()
 
 
 async def _despite_cancellation(future: asyncio.Future[R]) -> R:
+    """Wait for a thread, whose activity is tracked separately, ignoring any cancellation of the caller."""
     while not future.done():
         ended = Join()
         future.add_done_callback(lambda _, ended=ended: ended.wake())  # type: ignore[misc]

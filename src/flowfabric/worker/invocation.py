@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from flowfabric.codec import Undecodable, Unencodable, encode_result, encode_value, require_size
 from flowfabric.contracts.executions import INPUT_MISFIT, CompleteExecutionArgs
-from flowfabric.contracts.journal import FORMAT_3
+from flowfabric.contracts.journal import FORMAT_3, FORMAT_4
 from flowfabric.contracts.limits import RESULT_BYTES_MAX
 from flowfabric.reruns.activity import STEPS_S
 from flowfabric.reruns.branches import BranchingRun, call_as_branch_owner
@@ -152,6 +152,7 @@ class Invocation:
         handler, worker, claim = self.handler, self._worker, self.leased.lease.claim
         run.salt = zlib.crc32(claim.execution_id.encode()) & 0xFFF
         run.has_old_names = claim.journal_format < FORMAT_3
+        run.has_old_order = claim.journal_format < FORMAT_4
         task = Task(
             self.leased,
             claim,

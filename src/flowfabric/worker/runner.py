@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import sys
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -18,7 +19,7 @@ from flowfabric.core.rules.shared.transitions import SUSPECT_LOSSES
 from flowfabric.engine.outages import current_guard
 from flowfabric.handlers.carried import CarriedVariables
 from flowfabric.observability.logs import bind
-from flowfabric.reruns import hooks
+from flowfabric.reruns import hook_checks, hooks
 from flowfabric.task.journal.deployment import StepTracing
 from flowfabric.task.leases.engine import LeasedEngine
 from flowfabric.task.leases.lease import Lease
@@ -114,7 +115,12 @@ class Runner:
         self._worker.providers.context = self._carried.context_for({})
         self._hooks = hooks.install(self.loop)
         start_capture(self)
-        if broken_hooks := await hooks.verify():
+        try:
+            broken_hooks = await hook_checks.verify(self._hooks)
+        except BaseException:
+            self.stop()
+            raise
+        if broken_hooks:
             self._worker = self._worker._replace(broken_hooks=broken_hooks)
             log.warning(
                 "these asyncio hooks do not work with this Python version or event loop: %s. Handlers "
@@ -213,6 +219,8 @@ class Runner:
             return outcome
         if self._hooks is not None:
             self._hooks.keep_factory()
+            if not self._hooks.has_anyio and "anyio" in sys.modules:
+                await hook_checks.verify_anyio(self._hooks)
         resident = self.cache.take_resident(claim.execution_id)
         if resident is None or not await self._resume(resident, lease, leased, slot):
             entries, copy = await self.cache.read_journal(leased)

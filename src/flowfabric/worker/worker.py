@@ -280,6 +280,7 @@ class Worker:
         If this call is cancelled, running executions are returned to the queue immediately.
         """
         self._loop = asyncio.get_running_loop()
+        await self._runner.start()  # A worker registers only once it can run handlers.
         topics = [claimable_topic(self._namespace, lane) for lane in self.options.lanes]
         heartbeat = asyncio.create_task(self._heartbeat.run(), name="flowfabric heartbeat")
         registration = asyncio.create_task(self._registration.run(), name="flowfabric registration")
@@ -293,7 +294,6 @@ class Worker:
         # Subscribe to new work of every kind, since handlers may be added while the worker waits.
         serves = QueueMatcher(self._namespace, self.options.lanes, self.options.capabilities).may_serve
         try:
-            await self._runner.start()
             await self._registration.publish()
             with self._engine.notifier.subscribe(
                 *topics, worker=self.instance_id, namespace=self._namespace, serves=serves

@@ -17,7 +17,7 @@ from contextvars import Context, ContextVar, copy_context
 from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric.reruns.branches import CoroutineWrapper
-from flowfabric.reruns.hooks import new_task
+from flowfabric.reruns.task_factory import new_task
 
 if TYPE_CHECKING:
     from flowfabric.contracts.workers import RegisterWorkerArgs
