@@ -8,6 +8,7 @@ import pytest
 from flowfabric import Depends, Task
 from flowfabric.contracts.states import PublicState
 from flowfabric.task.base import runtime_of
+from flowfabric.task.journal import waits
 from tests.worker.stage import until, working
 
 ENDINGS = ("suspended", "handed over", "held back")
@@ -61,7 +62,10 @@ class Ending:
 
 
 @pytest.fixture(params=ENDINGS)
-def ending(app, request):
+def ending(app, request, monkeypatch):
+    # A background task that may make calls delays the suspension.
+    monkeypatch.setattr(waits, "PATIENCE_S", 0.01)
+    monkeypatch.setattr(waits, "SLEEP_FACTOR", 10**6)
     return Ending(app, request.param)
 
 

@@ -19,6 +19,7 @@ async def names_in(app, run):
     return [
         entry.name
         for entry in (await app.engine.execute(ReadJournalArgs(execution_id=run.execution_id))).entries
+        if entry.role != "interruption"
     ]
 
 

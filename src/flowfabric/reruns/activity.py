@@ -471,19 +471,20 @@ class HandlerRun(ABC):
         states = map(self.state_of, self.own_branches())
         return self._threads_at_work(lending=False) or not idle.issuperset(states)
 
-    def busy_branch_names(self) -> list[str]:
+    def busy_branch_names(self, *, with_background: bool) -> list[str]:
         """Return the function names of the busy branches that keep the handler on its worker.
 
-        While the handler function itself waits in a ``Task`` call, only branches in steps are included. A
-        branch that is blocked on a lock is left out if the lock's holder is waiting, because the handler is
+        A branch that is blocked on a lock is left out if the lock's holder is waiting, because the handler is
         resumed when that wait ends.
+
+        Args:
+            with_background: whether the branches outside steps are included; see ``background``.
         """
-        is_waiting = self.waiting[self.caller] or self.caller is not self.task
         states = {task: self.state_of(task) for task in self._tasks()}
         at_work = [
             task
             for task, state in states.items()
-            if state is not State.IDLE and (not is_waiting or self._is_in_step(task))
+            if state is not State.IDLE and (with_background or self._is_in_step(task))
         ]
         if any(states[task] is State.LOCK for task in at_work):
             held = held_locks(task for task, state in states.items() if state is State.IDLE)
@@ -542,6 +543,10 @@ class HandlerRun(ABC):
             return False
         until = self._left_behind.get(branch.gate)
         return until is None or bool(self._steps[task]) or time.monotonic() < until
+
+    def is_in_call(self, task: asyncio.Task[Any]) -> bool:
+        """Return whether an asyncio task is in a journalled call."""
+        return bool(self._steps[task])
 
     def _is_in_step(self, task: asyncio.Task[Any]) -> bool:
         return bool(self._steps[task]) or (task in self._branches and self._branches[task].is_in_step)

@@ -134,6 +134,7 @@ class Branch:
             need them.
         is_own: whether ``services`` has found that the task ends with its interrupted handler.
         exception: the exception that was being handled when the branch was started, while it runs.
+        may_call: whether ``background`` has found that the branch may make calls.
         is_cleaning_up: whether the branch started its latest task while an interrupt or a cancellation was
             passing through it, as in a ``finally`` block.
         is_unwinding: whether the branch has got, or is about to get, an interrupt from a call.
@@ -158,6 +159,7 @@ class Branch:
         "is_own",
         "is_shared",
         "is_unwinding",
+        "may_call",
         "path",
         "run",
         "start",
@@ -170,7 +172,7 @@ class Branch:
         self.begun_by = begun_by
         self.gate: Gate | None = None if begun_by is None else begun_by.gate
         self.is_in_step: bool = begun_by is not None and begun_by.is_in_step
-        self.is_member = self.is_unwinding = self.is_cleaning_up = self.is_own = False
+        self.is_member = self.is_unwinding = self.is_cleaning_up = self.is_own = self.may_call = False
         self.is_shared: bool = begun_by is not None and begun_by.is_shared
         self.framework: Framework | None = None if begun_by is None else begun_by.framework
         self.cancel_scopes: tuple[CancelScope, ...] = () if begun_by is None else begun_by.cancel_scopes

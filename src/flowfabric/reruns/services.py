@@ -57,7 +57,9 @@ def note_start(
         if creator.f_code.co_qualname == "Handle._run":
             return  # A callback has started it. The outer frames only run the event loop.
         host = _host_of(creator.f_locals.get("self")) if module in _GROUP_MODULES else None
-        branch.is_shared |= host is not None and not branch.run.has_task(host)
+        if host is not None:
+            branch.may_call = branch.run.has_task(host)  # The group awaits it, so it is no mere heartbeat.
+            branch.is_shared |= not branch.may_call
         creator = creator.f_back
     if (starter := _outside_comprehensions(creator)) is not None:
         branch.start = starter, coroutine

@@ -24,6 +24,7 @@ from flowfabric.contracts.streams import AppendFrameArgs
 from flowfabric.errors import StaleLease
 from flowfabric.reruns.activity import HandlerRun
 from flowfabric.reruns.awaits import Join
+from flowfabric.reruns.background import busy_branch_names
 from flowfabric.reruns.branches import current_branch
 from flowfabric.task.leases.lease import Lease
 from flowfabric.task.leases.outages import Outage
@@ -114,7 +115,7 @@ async def dry_run(
             if (run := read_only.stopped_in) is not None:
                 until = min(until, time.monotonic() + GRACE_S)
                 await run.settle()
-                if not (run.has_busy_steps() or run.busy_branch_names()):
+                if not (run.has_busy_steps() or busy_branch_names(run)):
                     break
         is_too_slow = not running.done() and read_only.stopped_in is None
     finally:

@@ -37,6 +37,7 @@ from flowfabric.core.topics import children_topic, ended_topic, execution_topic
 from flowfabric.engine.ids import new_suspension_id
 from flowfabric.engine.notifications.topics import FOREIGN
 from flowfabric.reruns.awaits import Join, State
+from flowfabric.reruns.background import busy_branch_names, has_background_calls
 from flowfabric.reruns.branches import Member, Try, current_cancel_scopes
 from flowfabric.reruns.calls import ENGINE, SLEEP, Timer, current_call
 from flowfabric.reruns.interrupts import ExecutionSuspendedInterrupt, Interrupt
@@ -262,7 +263,7 @@ class Waits:
             is_saved = all(gate_log.is_saved for gate_log in self._journal.logs.values())
             if waits != self.pending() or not is_saved or self._patience_s() > 0:
                 return 0.0
-            if interrupted := self._run.busy_branch_names():
+            if interrupted := busy_branch_names(self._run):
                 instants.append(await self._come_back(interrupted, await self._journal.now()))
             alone = next((wait for wait in waits if wait.command is not None), None)
             if alone is not None and alone.command is not None:
@@ -404,7 +405,8 @@ class Waits:
         handler.
         """
         run = self._run
-        states = (State.IDLE,) if run.waiting[run.caller] else (State.IDLE, State.LOCK)
+        is_background = run.waiting[run.caller] and not has_background_calls(run)
+        states = (State.IDLE,) if is_background else (State.IDLE, State.LOCK)
         timers = [
             (gate_log, timer)
             for gate_log, timer in self._timers()
@@ -430,7 +432,7 @@ class Waits:
         # start while such a thread is still running.
         own_threads = len(run.threads) + (run.caller is not run.task)
         has_strays = self._leased.lease.has_compensations and len(run.running_threads) > own_threads
-        if not (has_strays or run.busy_branch_names()):
+        if not (has_strays or busy_branch_names(run)):
             self._patient_since = None
             return 0.0
         if self._patient_since is None:
