@@ -253,7 +253,7 @@ async def test_offloaded_values_go_at_the_following_sweeps(simulating, tmp_path)
     echo = ff.handler(name="echo")(lambda text: text)
     async with simulating(ff) as sim:
         run, kept = await ff.submit(echo, MARKER * 100), await ff.submit(echo, "kept" * 100)
-        await run.result()
+        await sim.settle()  # Sweeps in quick succession would remove a blob that is about to be committed.
         await run.delete()
         for _ in range(2):
             await sweep(sim.engine.store, offload)
