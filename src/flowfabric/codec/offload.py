@@ -7,7 +7,7 @@ import os
 import re
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from flowfabric.codec.errors import Undecodable, Unencodable
 from flowfabric.util.arguments import refusal
@@ -36,17 +36,19 @@ class Offload:
     name = "offload"
 
     def __init__(self, url: str | os.PathLike[str], above: int = 256 * 1024, **options: Any) -> None:
-        try:
-            from fsspec.core import url_to_fs  # type: ignore[import-untyped]  # noqa: PLC0415 - an extra
-        except ImportError as error:
-            raise ImportError("Offload needs fsspec: install flowfabric[offload]") from error
         if type(above) is not int or above < 0:
             raise refusal("above", above, "a number of bytes")
         if not os.fspath(url):
             raise refusal("url", url, "a folder, or the URL of a bucket")
         self._above = above
-        self._files, root = url_to_fs(os.fspath(url), **options)
-        self._root = root.rstrip("/")
+        self._url, self._options = os.fspath(url), options
+        opened = _open(self._url, options)
+        self._root = opened.root
+        self._opened = {os.getpid(): opened}
+        """The file systems by process id.
+
+        A forked child keeps its parent's, because their finalisers would close the parent's connections.
+        """
 
     def encode(self, data: bytes) -> bytes | None:
         """Store a large value durably and return a reference to it. Return None for a small value.
@@ -71,8 +73,14 @@ class Offload:
         if (reference := REFERENCE.fullmatch(data)) is None:
             raise Undecodable("the value is not a reference to a blob")
         name, digest = (part.decode() for part in reference.groups())
+        path, place = f"{self._root}/{name}.blob", self._place()
+        if place.cache is not None:
+            # Another thread may be filling the cache, so only the bucket can say that a blob is bad.
+            with suppress(Exception):
+                if hashlib.sha256(copy := place.cache.cat_file(path)).hexdigest() == digest:
+                    return bytes(copy)
         try:
-            blob: bytes = self._files.cat_file(f"{self._root}/{name}.blob")
+            blob: bytes = place.files.cat_file(path)
         except FileNotFoundError:
             raise Undecodable(f"the blob {name} is missing") from None
         if hashlib.sha256(blob).hexdigest() != digest:
@@ -81,9 +89,8 @@ class Offload:
 
     def names(self) -> set[str]:
         """Return the names of all blobs. Other files in the folder are ignored."""
-        self._files.invalidate_cache()
         try:
-            paths = self._files.ls(self._root, detail=False)
+            paths = self._place().files.ls(self._root, detail=False)
         except FileNotFoundError:
             return set()
         return {match[1] for path in paths if (match := _BLOB_FILE.fullmatch(path.rpartition("/")[2]))}
@@ -92,12 +99,12 @@ class Offload:
         """Delete blobs, unless they are gone already."""
         for name in names:
             with suppress(FileNotFoundError):
-                self._files.rm_file(f"{self._root}/{name}.blob")
+                self._place().files.rm_file(f"{self._root}/{name}.blob")
 
     def read_sweep(self) -> bytes | None:
         """Return the record of the latest sweep, or None if there was none."""
         try:
-            return bytes(self._files.cat_file(f"{self._root}/{_SWEEP_FILE}"))
+            return bytes(self._place().files.cat_file(f"{self._root}/{_SWEEP_FILE}"))
         except FileNotFoundError:
             return None
 
@@ -105,9 +112,14 @@ class Offload:
         """Replace the record of the latest sweep."""
         self._write(_SWEEP_FILE, data)
 
+    def _place(self) -> _Place:
+        """Return this process's file systems. The drivers of buckets do not survive a fork."""
+        pid = os.getpid()
+        return self._opened.get(pid) or self._opened.setdefault(pid, _open(self._url, self._options))
+
     def _write(self, name: str, data: bytes) -> None:
-        if "file" not in self._files.protocol:
-            self._files.pipe_file(f"{self._root}/{name}", data)
+        if not (place := self._place()).is_local:
+            place.files.pipe_file(f"{self._root}/{name}", data)
             return
         # A bucket has stored an object when its upload ends, but fsspec does not flush local files to disk.
         folder = Path(self._root)
@@ -123,3 +135,37 @@ class Offload:
                 os.fsync(descriptor)
             finally:
                 os.close(descriptor)
+
+
+class _Place(NamedTuple):
+    """The file system that holds the blobs, and the cache of files in front of it, if the URL names one.
+
+    The cache is used only to read blobs, which never change.
+    """
+
+    files: Any
+    cache: Any
+    root: str
+    is_local: bool
+
+
+def _open(url: str, options: dict[str, Any]) -> _Place:
+    try:
+        from fsspec import AbstractFileSystem  # noqa: PLC0415 - an extra
+        from fsspec.core import url_to_fs  # noqa: PLC0415
+        from fsspec.dircache import DirCache  # noqa: PLC0415
+        from fsspec.implementations.cached import CachingFileSystem  # noqa: PLC0415
+        from fsspec.implementations.local import LocalFileSystem  # noqa: PLC0415
+    except ImportError as error:
+        raise ImportError("Offload needs fsspec: install flowfabric[offload]") from error
+    outer, root = url_to_fs(url, **options | {"skip_instance_cache": True})
+    chain = [outer]
+    while isinstance(inner := getattr(chain[-1], "fs", None), AbstractFileSystem):
+        chain.append(inner)
+    for files in chain:
+        # A cached listing would hide the blobs that other processes write later. The option of this name is
+        # not passed in the constructor, because some drivers forward all their options to a client library.
+        files.dircache = DirCache(use_listings_cache=False)
+    files = next(files for files in chain if not isinstance(files, CachingFileSystem))
+    cache = None if files is outer else outer
+    return _Place(files, cache, root.rstrip("/"), is_local=isinstance(files, LocalFileSystem))
