@@ -414,9 +414,12 @@ async def test_two_sweeps_remove_only_the_blobs_that_nothing_refers_to(simulatin
         codec.encode(b"never referred to")
         (tmp_path / "blobs" / "notes.txt").write_text("not a blob")
         assert await sweep(store, codec) == Swept(referenced=5, marked=1, removed=0)
+        await sim.advance(3_600)
         assert await sweep(store, codec) == Swept(referenced=5, marked=0, removed=1)
         await sim.advance(3 * 86_400)
-        assert [(await sweep(store, codec)).removed for _ in range(2)] == [0, 4]
+        assert (await sweep(store, codec)).removed == 0
+        await sim.advance(3_600)
+        assert (await sweep(store, codec)).removed == 4
         assert await ff.state("a") == [value] * 2
     assert (tmp_path / "blobs" / "notes.txt").exists()
 
@@ -434,6 +437,7 @@ async def test_workers_sweep_once_a_day_and_never_the_blobs_of_another_store(tmp
                 await sweep(other.engine.store, codec)
         assert len(codec.names()) == 1
         monkeypatch.setattr(blob_sweeps, "DAY_MS", 0)
+        monkeypatch.setattr(blob_sweeps, "AGE_MS_MIN", 0)
         while codec.names():
             await asyncio.sleep(0.01)
 

@@ -257,5 +257,6 @@ async def test_offloaded_values_go_at_the_following_sweeps(simulating, tmp_path)
         await run.delete()
         for _ in range(2):
             await sweep(sim.engine.store, offload)
+            await sim.advance(3_600)
         assert await kept.result() == "kept" * 100
     assert not any(MARKER.encode() in file.read_bytes() for file in tmp_path.rglob("*") if file.is_file())

@@ -1,8 +1,9 @@
 """Removing the blobs of ``Offload`` that no record refers to.
 
 A reference can be copied from record to record, so blobs are not counted but searched for. A search is no
-snapshot, and a blob is written before its record. A blob is therefore removed only if two sweeps in a row
-find no reference to it.
+snapshot, and a blob is written before its record. A blob is therefore removed only if several sweeps in a row
+find no reference to it, the first of them at least ``AGE_MS_MIN`` ago. That age is measured on the store's
+clock, so the bucket's clock does not matter.
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
 
 PAGE: Final = 32
 DAY_MS: Final = 86_400_000
+AGE_MS_MIN: Final = 3_600_000
 CHECK_S: Final = 3_600.0
 
 log = logging.getLogger("flowfabric.worker")
@@ -38,12 +40,14 @@ class LastSweep(msgspec.Struct, frozen=True):
 
     swept_at: int = 0
     store: tuple[str, ...] = ()
-    """The ids and installation times of the store's signing keys, by which the next sweep knows the store."""
+    """The store's id. Earlier releases wrote the ids and installation times of its signing keys."""
     unreferenced: frozenset[str] = frozenset()
+    marked_at: dict[str, int] = {}
+    """When each unreferenced blob was first found so, if that was before ``swept_at``."""
 
 
 class Swept(msgspec.Struct, frozen=True, kw_only=True):
-    """The numbers of blobs that a sweep has kept, has marked for the next sweep, and has removed."""
+    """The numbers of blobs that a sweep has kept, has marked for a later sweep, and has removed."""
 
     referenced: int
     marked: int
@@ -51,27 +55,34 @@ class Swept(msgspec.Struct, frozen=True, kw_only=True):
 
 
 async def sweep(store: Store, offload: Offload) -> Swept:
-    """Remove the blobs that both the previous sweep and this one find unreferenced.
+    """Remove the blobs that this sweep finds unreferenced, as all others have for ``AGE_MS_MIN``.
 
     Raises:
         InvalidInput: the blobs were last swept for another store.
         StoreError: a record could not be read; nothing was removed.
     """
     last, ring = await _last_sweep(offload), await load_one(store, Keyring, KEYRING_ID)
-    identity = () if ring is None else tuple(f"{key.kid}@{key.installed_at}" for key in ring.keys)
-    if not identity or (last.store and set(last.store).isdisjoint(identity)):
+    if ring is None or (last.store and _names_of(ring).isdisjoint(last.store)):
         raise errors.InvalidInput(
             "The blobs seem to belong to another store, so none were removed. Give each store a folder of "
             "its own. If this is the right store, delete sweep.json beside the blobs.",
             field="codec",
         )
     names = await asyncio.to_thread(offload.names)
+    now = await store.now()
     unreferenced = names - await _references(store)
-    removed = unreferenced & last.unreferenced
+    marked_at = {name: last.marked_at.get(name, last.swept_at) for name in unreferenced & last.unreferenced}
+    removed = {name for name, at in marked_at.items() if at + AGE_MS_MIN <= now}
     await asyncio.to_thread(offload.remove, removed)
-    record = LastSweep(await store.now(), identity, frozenset(unreferenced - removed))
+    waiting = {name: at for name, at in marked_at.items() if name not in removed}
+    record = LastSweep(now, (ring.store_id,), frozenset(unreferenced - removed), waiting)
     await asyncio.to_thread(offload.write_sweep, msgspec.json.encode(record))
     return Swept(referenced=len(names - unreferenced), marked=len(record.unreferenced), removed=len(removed))
+
+
+def _names_of(ring: Keyring) -> set[str]:
+    """Return the names under which a sweep may have recorded this store; see ``LastSweep.store``."""
+    return {ring.store_id, *(f"{key.kid}@{key.installed_at}" for key in ring.keys)}
 
 
 async def _last_sweep(offload: Offload) -> LastSweep:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hmac
 from typing import Final
 
 import msgspec
@@ -43,6 +44,15 @@ class Keyring(Record):
     current_kid: str
     keys: tuple[SigningKey, ...]
     retired: tuple[RetiredKey, ...] = ()
+    kept_store_id: str = ""
+    """The store's id, from the first rotation on. Until then, it follows from the oldest key."""
+
+    @property
+    def store_id(self) -> str:
+        """An id that tells this store from others. It never changes, and is no secret."""
+        key = self.keys[0]
+        message = f"flowfabric/store/1 {key.installed_at}".encode()
+        return self.kept_store_id or hmac.digest(key.secret, message, "sha256")[:16].hex()
 
     @property
     def identity(self) -> str:

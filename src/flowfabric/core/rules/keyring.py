@@ -97,6 +97,7 @@ def rotate_secret(work: Work, args: RotateWaitpointHmacSecretArgs) -> RotateWait
     if kid == ring.current_kid:
         return SecretUnchanged(kid=kid)
     ring = work.edit(ring)
+    ring.kept_store_id = ring.store_id
     previous_kid = ring.current_kid
     expired = [key for key in ring.keys if key.kid != kid and not verifies(key, work.now)]
     retired = (*ring.retired, *(RetiredKey(key.kid, _secret_digest(key.kid, key.secret)) for key in expired))
