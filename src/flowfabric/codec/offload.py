@@ -40,7 +40,7 @@ class Offload:
             raise refusal("above", above, "a number of bytes")
         if not os.fspath(url):
             raise refusal("url", url, "a folder, or the URL of a bucket")
-        self._above = above
+        self.above = above
         self._url, self._options = os.fspath(url), options
         opened = _open(self._url, options)
         self._root = opened.root
@@ -56,7 +56,7 @@ class Offload:
         Raises:
             Unencodable: the value has more than 256 MiB.
         """
-        if len(data) <= self._above:
+        if len(data) <= self.above:
             return None
         if len(data) > BLOB_BYTES_MAX:
             raise Unencodable(f"the value has {len(data)} bytes and Offload's limit is {BLOB_BYTES_MAX}")

@@ -21,6 +21,7 @@ from flowfabric.codec.offload import REFERENCE
 from flowfabric.core.records import KEYRING_ID, RECORD_TYPES, Execution, Keyring
 from flowfabric.engine.engine import Engine
 from flowfabric.engine.operations.lists import load_one, load_records
+from flowfabric.util.threads import ThreadPool
 
 if TYPE_CHECKING:
     from flowfabric.codec import Offload
@@ -33,6 +34,7 @@ AGE_MS_MIN: Final = 3_600_000
 CHECK_S: Final = 3_600.0
 
 log = logging.getLogger("flowfabric.worker")
+_threads: Final = ThreadPool("flowfabric-sweep", 8)
 
 
 class LastSweep(msgspec.Struct, frozen=True):
@@ -68,15 +70,15 @@ async def sweep(store: Store, offload: Offload) -> Swept:
             "its own. If this is the right store, delete sweep.json beside the blobs.",
             field="codec",
         )
-    names = await asyncio.to_thread(offload.names)
+    names = await _threads.run(offload.names)
     now = await store.now()
     unreferenced = names - await _references(store)
     marked_at = {name: last.marked_at.get(name, last.swept_at) for name in unreferenced & last.unreferenced}
     removed = {name for name, at in marked_at.items() if at + AGE_MS_MIN <= now}
-    await asyncio.to_thread(offload.remove, removed)
+    await _threads.run(offload.remove, removed)
     waiting = {name: at for name, at in marked_at.items() if name not in removed}
     record = LastSweep(now, (ring.store_id,), frozenset(unreferenced - removed), waiting)
-    await asyncio.to_thread(offload.write_sweep, msgspec.json.encode(record))
+    await _threads.run(offload.write_sweep, msgspec.json.encode(record))
     return Swept(referenced=len(names - unreferenced), marked=len(record.unreferenced), removed=len(removed))
 
 
@@ -86,7 +88,7 @@ def _names_of(ring: Keyring) -> set[str]:
 
 
 async def _last_sweep(offload: Offload) -> LastSweep:
-    data = await asyncio.to_thread(offload.read_sweep)
+    data = await _threads.run(offload.read_sweep)
     with suppress(msgspec.DecodeError):  # A sweep that was interrupted while it wrote does not count.
         return msgspec.json.decode(data or b"{}", type=LastSweep)
     return LastSweep()

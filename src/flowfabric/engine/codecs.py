@@ -9,7 +9,6 @@ therefore does not fail a reply that has others, such as a batch of claims.
 
 from __future__ import annotations
 
-import asyncio
 import hashlib
 import inspect
 import logging
@@ -17,7 +16,7 @@ import operator
 import re
 from collections.abc import Awaitable, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar, Unpack
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar, Unpack, cast
 
 import msgspec
 from msgspec.structs import replace
@@ -47,10 +46,9 @@ from flowfabric.core.coded_payloads import (
 )
 from flowfabric.core.payload_marks import array_length, embedded, joined_arrays, without_marks
 from flowfabric.util.arguments import refusal
+from flowfabric.util.threads import ThreadPool
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from flowfabric.contracts.base import Command
     from flowfabric.engine.layers import BatchOptions, CallOptions, EntryPoint
 
@@ -58,6 +56,8 @@ R = TypeVar("R")
 C = TypeVar("C")
 
 CODECS_MAX: Final = 4
+THREADS_MAX: Final = 256
+"""The threads of each codec. It has its own, so that a stalled bucket takes none from encryption."""
 _NAME: Final = re.compile(r"[a-z][a-z0-9_-]{0,31}")
 _RESERVED: Final = ("arguments", PARTS)
 
@@ -131,8 +131,9 @@ class Codecs:
         if any(isinstance(one, Offload) for one in codecs[:-1]):
             raise refusal("codec", "Offload", "the last codec, so that a sweep can read its references")
         self.offload = next((one for one in codecs if isinstance(one, Offload)), None)
-        self._digest = next((digest for one in codecs if (digest := getattr(one, "digest", None))), None)
-        self.hides = self._digest is not None
+        self._digesting = next((one.name for one in codecs if getattr(one, "digest", None)), None)
+        self.hides = self._digesting is not None
+        self._threads = {name: ThreadPool(f"flowfabric-codec {name}", THREADS_MAX) for name in self._codecs}
 
     def __call__(self, inner: EntryPoint) -> EntryPoint:
         """Return an entry point that applies the codecs around ``inner``."""
@@ -146,7 +147,9 @@ class Codecs:
             return data, encoding
         body, names = data, []
         for name, codec in self._codecs.items():
-            if (changed := await _call(codec.encode, body)) is not None:
+            if _is_left_as_it_is(codec, body):
+                continue
+            if (changed := await self._call(name, "encode", body)) is not None:
                 body = changed
                 names.append(name)
         if not names:
@@ -154,7 +157,7 @@ class Codecs:
         digest = b""
         if is_compared:
             plain = without_marks(data, encoding)
-            keyed = None if self._digest is None else await _call(self._digest, plain)
+            keyed = None if self._digesting is None else await self._call(self._digesting, "digest", plain)
             digest = hashlib.sha256(plain if keyed is None else keyed).digest()
         header = Header(
             codecs=tuple(names), size=len(data), encoding=encoding, digest=digest.hex(), items=items
@@ -174,7 +177,7 @@ class Codecs:
         for name in reversed(header.codecs):
             if name not in self._codecs:
                 raise Undecodable(f"the app has no codec {name!r}")
-            if (decoded := await _call(self._codecs[name].decode, body)) is None:
+            if (decoded := await self._call(name, "decode", body)) is None:
                 raise Undecodable(f"the codec {name!r} returned None")
             body = decoded
         return body, header.encoding
@@ -249,6 +252,19 @@ class Codecs:
             return (await self._decoded(result, header_of(result)) or (result,))[0]
         return await self.decode_result(result)
 
+    async def _call(self, name: str, method_name: str, data: bytes) -> bytes | None:
+        """Call a codec's method. A plain method runs in a thread, because it may block."""
+        method = getattr(self._codecs[name], method_name)
+        if inspect.iscoroutinefunction(method):
+            result = await method(data)
+        elif inspect.isawaitable(result := await self._threads[name].run(method, data)):
+            result = await result
+        if result is not None and not isinstance(result, (bytes, bytearray, memoryview)):
+            raise Unencodable(
+                f"a codec must return bytes, but {method_name} returned a {type(result).__name__}"
+            )
+        return None if result is None else bytes(result)
+
 
 class _Coding:
     """The entry point that applies an app's codecs."""
@@ -278,14 +294,7 @@ def _items(command: object) -> int | None:
     return None
 
 
-async def _call(method: Callable[[bytes], Any], data: bytes) -> bytes | None:
-    """Call a codec's method. A plain method runs in a thread, because it may block."""
-    if inspect.iscoroutinefunction(method):
-        result = await method(data)
-    elif inspect.isawaitable(result := await asyncio.to_thread(method, data)):
-        result = await result
-    if result is not None and not isinstance(result, (bytes, bytearray, memoryview)):
-        raise Unencodable(
-            f"a codec must return bytes, but {method.__name__} returned a {type(result).__name__}"
-        )
-    return None if result is None else bytes(result)
+def _is_left_as_it_is(codec: Codec, data: bytes) -> bool:
+    """Return whether a value is too small for ``Offload``, and so need not wait for one of its threads."""
+    is_offload = isinstance(codec, Offload) and getattr(codec.encode, "__func__", None) is Offload.encode
+    return is_offload and len(data) <= cast("Offload", codec).above

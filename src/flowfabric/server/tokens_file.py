@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 from flowfabric.errors import InvalidInput
 from flowfabric.server.auth import read_tokens
+from flowfabric.util.threads import ThreadPool
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -52,15 +53,16 @@ class TokensFile:
         # Start with a placeholder that differs from any file content, so that the first poll reloads the
         # file. The file may have changed since the server first read it.
         seen: object = object()
+        thread = ThreadPool("flowfabric-tokens", 1)  # A worker in this process may fill the default pool.
         while True:
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._reload_requested.wait(), POLL_S)
-            content = await asyncio.to_thread(self._content)
+            content = await thread.run(self._content)
             if content == seen and not self._reload_requested.is_set():
                 continue
             await asyncio.sleep(SETTLE_S)
-            entries = await asyncio.to_thread(self._entries)
-            if content == await asyncio.to_thread(self._content):
+            entries = await thread.run(self._entries)
+            if content == await thread.run(self._content):
                 seen = content
                 self._apply(entries)
 
