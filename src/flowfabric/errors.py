@@ -15,7 +15,8 @@ name in snake case, unless the class definition passes ``code=``.
     └── StoreError          the store failed
         ├── StoreUnreachable    (retryable)
         │   ├── StoreReadOnly
-        │   └── StoreOverloaded
+        │   ├── StoreOverloaded
+        │   └── CodecUnavailable
         ├── StoreTimeout        (retryable)
         ├── StoreCorrupt
         ├── StoreFull
@@ -173,6 +174,10 @@ class StoreReadOnly(StoreUnreachable):
 
 class StoreOverloaded(StoreUnreachable):
     """The store has run out of connections, memory or locks. Increase its limits, then try again."""
+
+
+class CodecUnavailable(StoreUnreachable):
+    """A codec could not decode a value. Check its bucket or key service, then try again."""
 
 
 class StoreTimeout(StoreError, retryable=True):

@@ -18,7 +18,7 @@ from django.utils.safestring import mark_safe
 from flowfabric import sync
 from flowfabric.codec import Offload, Unencodable
 from flowfabric.engine.ids import new_execution_id
-from flowfabric.errors import InvalidInput
+from flowfabric.errors import CodecUnavailable, InvalidInput
 from flowfabric.integrations.django import FlowFabricBackend, backend
 from tests.integrations.django_project import configure, ff, tenant
 
@@ -109,6 +109,19 @@ def test_with_a_codec_the_size_of_a_task_counts_after_it(tmp_path, monkeypatch):
     with sync.FlowFabric("memory://", codec=Offload(tmp_path)) as offloading:
         monkeypatch.setattr(FlowFabricBackend, "started", lambda _: offloading)
         assert task.get_result(task.enqueue("x" * 2**21, by=1).id).args == ["x" * 2**21]
+
+
+def test_a_task_is_not_undecodable_while_its_bucket_is_down(tmp_path, monkeypatch):
+    def fail(*_):
+        raise ConnectionError
+
+    task = tasks.task(divide, backend="default")
+    with sync.FlowFabric("memory://", codec=Offload(tmp_path, above=0)) as offloading:
+        monkeypatch.setattr(FlowFabricBackend, "started", lambda _: offloading)
+        monkeypatch.setattr(Offload, "decode", fail)
+        result = task.enqueue(1, by=1)
+        with pytest.raises(CodecUnavailable):
+            task.get_result(result.id)
 
 
 def test_a_queue_that_cannot_be_a_lane_is_refused_before_the_commit():

@@ -62,6 +62,7 @@ from flowfabric.contracts.runs import ReadRunArgs, RunView
 from flowfabric.contracts.states import PublicState
 from flowfabric.core.topics import flow_topic
 from flowfabric.engine.ids import deterministic_execution_id, new_execution_id, new_flow_id, new_uuid4
+from flowfabric.engine.outages import current_guard, reading_values
 from flowfabric.errors import FlowNotFound, FlowRunCancelled, FlowRunFailed, IdempotencyConflict, InvalidInput
 from flowfabric.handlers import require_handler, unbound
 from flowfabric.handlers.overlap import require_queued
@@ -590,7 +591,13 @@ class FlowRun:
 
         async def look(sender: Sender) -> Ended | Open:
             status = await self._look(sender)
-            return status if isinstance(status, Open) else await self._outcome(sender, status.value)
+            if isinstance(status, Open):
+                return status
+            ended = await self._outcome(sender, status.value)
+            if (guard := current_guard.get()) is not None and guard.covers(sender.engine()):
+                for view in (ended.value or {}).values():  # A coded result would stay so in the journal.
+                    guard.require_decoded(view.result, view.result_encoding)
+            return ended
 
         views: dict[str, RunView]
         if (calls := handler_calls()) is None:
@@ -614,7 +621,8 @@ class FlowRun:
             failed = FlowRunFailed(await self._failures(sender, view), flow_id=self.flow_id, **view.outcomes)
             return Ended(None, None, failed)
         reads = [ReadRunArgs(execution_id=self.member(name).execution_id) for name in self._last]
-        views = dict(zip(self._last, await asyncio.gather(*map(sender.execute, reads)), strict=True))
+        with reading_values():
+            views = dict(zip(self._last, await asyncio.gather(*map(sender.execute, reads)), strict=True))
         completed = {
             name: member for name, member in views.items() if member.public_state is PublicState.COMPLETED
         }

@@ -40,6 +40,7 @@ from flowfabric.contracts.streams import ReadSummaryArgs, StreamFrame, TailFrame
 from flowfabric.contracts.suspensions import ListPendingWaitpointsArgs, ReadWaitpointTokenArgs
 from flowfabric.core.topics import ended_topic
 from flowfabric.engine.ids import new_signal_id
+from flowfabric.engine.outages import reading_values
 from flowfabric.errors import RunCancelled, RunExpired, RunFailed, RunSkipped
 from flowfabric.handlers import BoundCall, encode_by_name
 from flowfabric.reruns.branches import waiting_for_others
@@ -192,7 +193,8 @@ class Run(Generic[T]):
         """
         if (calls := handler_calls()) is None:
             async with asyncio.timeout(seconds(timeout, "timeout")):
-                view = await self.wait()
+                with reading_values():
+                    view = await self.wait()
         else:
             timeout_ms, execution_id = timeout_ms_of(timeout), await self._id()
             awaited = self._awaited(execution_id, must_succeed=True)
@@ -500,7 +502,9 @@ class Run(Generic[T]):
         execution_id = await self._id()
         read = partial(read_steps, execution_id=execution_id, order=StepOrder(order), limit=limit)
         name = "run.steps", execution_id
-        return [*map(Step, await journalled(self._sender, name, read, list[RecordedStep], (order, limit)))]
+        with reading_values():
+            steps = await journalled(self._sender, name, read, list[RecordedStep], (order, limit))
+        return [*map(Step, steps)]
 
     async def logs(self, level: str | int | None = None) -> Logs:
         """Return the records that the handler has logged with ``logging``, from all attempts.

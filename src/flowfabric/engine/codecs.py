@@ -3,8 +3,12 @@
 Inputs and signals are encoded by the layer. A worker encodes results, steps and states itself, because it
 must repeat only the encoding if that fails.
 
-A payload that cannot be decoded stays as it is, and whoever reads it gets ``Undecodable``. One such payload
-therefore does not fail a reply that has others, such as a batch of claims.
+A payload that is *undecodable*, because its codec is missing or raises ``Undecodable``, stays as it is, and
+whoever reads it gets that error. One such payload therefore does not fail a reply that has others.
+
+Any other error of a codec is an *outage*. It fails the call with ``CodecUnavailable`` if a handler makes the
+call, or if the caller is ``reading_values``. Other callers may want only a run's state, so their payloads
+stay as they are too.
 """
 
 from __future__ import annotations
@@ -21,6 +25,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar, Unpack, cast
 import msgspec
 from msgspec.structs import replace
 
+from flowfabric import errors
 from flowfabric.codec import Offload, Undecodable, Unencodable
 from flowfabric.contracts.children import SubmitChildrenArgs
 from flowfabric.contracts.executions import CreateExecutionArgs, ReplayExecutionArgs
@@ -45,6 +50,7 @@ from flowfabric.core.coded_payloads import (
     wrap,
 )
 from flowfabric.core.payload_marks import array_length, embedded, joined_arrays, without_marks
+from flowfabric.engine.outages import current_guard, needs_values
 from flowfabric.util.arguments import refusal
 from flowfabric.util.threads import ThreadPool
 
@@ -111,6 +117,8 @@ class Codecs:
     Attributes:
         offload: the ``Offload`` codec, if there is one.
         hides: whether a codec has a keyed digest, so that no plain digest of a value may be stored.
+        workers: the instance ids of the workers whose claims are not decoded by the layer. They decode each
+            claim in its run's task, so that a slow one delays no other.
 
     Raises:
         InvalidInput: a codec lacks a method or a valid name, or ``Offload`` is not the last.
@@ -133,6 +141,7 @@ class Codecs:
         self.offload = next((one for one in codecs if isinstance(one, Offload)), None)
         self._digesting = next((one.name for one in codecs if getattr(one, "digest", None)), None)
         self.hides = self._digesting is not None
+        self.workers: set[str] = set()
         self._threads = {name: ThreadPool(f"flowfabric-codec {name}", THREADS_MAX) for name in self._codecs}
 
     def __call__(self, inner: EntryPoint) -> EntryPoint:
@@ -177,7 +186,18 @@ class Codecs:
         for name in reversed(header.codecs):
             if name not in self._codecs:
                 raise Undecodable(f"the app has no codec {name!r}")
-            if (decoded := await self._call(name, "decode", body)) is None:
+            try:
+                decoded = await self._call(name, "decode", body)
+            except (Undecodable, Unencodable):
+                raise
+            except Exception as error:
+                # The error's text is only logged, because this message may be stored.
+                raise errors.CodecUnavailable(
+                    f"The codec {name!r} could not decode a value ({type(error).__name__}). Check its "
+                    "bucket or key service, then try again.",
+                    codec=name,
+                ) from error
+            if decoded is None:
                 raise Undecodable(f"the codec {name!r} returned None")
             body = decoded
         return body, header.encoding
@@ -186,7 +206,12 @@ class Codecs:
         """Return a plain payload with its encoding, or None if it is not coded or cannot be decoded."""
         try:
             return None if header is None else await self._decode(data, header)
-        except Exception as error:  # noqa: BLE001 - a codec may raise anything, and the reader is told
+        except errors.CodecUnavailable as error:
+            log.warning("the codec %s failed: %r", error.details["codec"], error.__cause__)
+            if needs_values.get() or current_guard.get() is not None:
+                raise
+            return None
+        except Exception as error:  # noqa: BLE001 - damaged data may raise anything; the reader is told
             log.warning("a stored value cannot be decoded: %s: %s", type(error).__name__, error)
             return None
 
@@ -248,6 +273,8 @@ class Codecs:
 
     async def decode_reply(self, command: Command[Any], result: Any) -> Any:
         """Return the result of a command with its payloads decoded."""
+        if getattr(command, "worker_instance_id", None) in self.workers:
+            return result  # A batch of claims, or one of the claims that the engine makes for it.
         if type(command) is GetExecutionResultArgs and isinstance(result, bytes):
             return (await self._decoded(result, header_of(result)) or (result,))[0]
         return await self.decode_result(result)
@@ -282,7 +309,13 @@ class _Coding:
     ) -> list[R | Exception]:
         encoded = [await self._codecs.encode_command(command) for command in commands]
         outcomes = await self._inner.execute_many(encoded, **options)
-        return [await self._codecs.decode_reply(*pair) for pair in zip(commands, outcomes, strict=True)]
+        decoded: list[R | Exception] = []
+        for command, outcome in zip(commands, outcomes, strict=True):
+            try:
+                decoded.append(await self._codecs.decode_reply(command, outcome))
+            except errors.CodecUnavailable as error:
+                decoded.append(error)
+        return decoded
 
 
 def _items(command: object) -> int | None:

@@ -9,13 +9,15 @@ from __future__ import annotations
 import logging
 import math
 import time
+from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Final, Protocol, TypeVar
 
 from flowfabric import errors
+from flowfabric.codec.errors import Unencodable
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    from collections.abc import Awaitable, Callable, Iterator
 
 R = TypeVar("R")
 
@@ -47,6 +49,8 @@ def is_outage(error: BaseException) -> bool:
     >>> is_outage(errors.StoreUnusable()), is_outage(OSError()), is_outage(errors.BudgetExceeded())
     (True, True, False)
     """
+    if isinstance(error, Unencodable):
+        return False  # A codec refuses the command's value for good.
     return not isinstance(error, ANSWERS) or error.from_transport or type(error) in OVERLOAD
 
 
@@ -100,5 +104,20 @@ class OutageGuard(Protocol):
     def repeat(self, send: Callable[[str], Awaitable[R]]) -> Awaitable[R]:
         """Call ``send``, and retry it with the same request id for as long as an outage lasts."""
 
+    def require_decoded(self, data: bytes | None, encoding: str | None) -> None:
+        """Hold the handler's execution back if a payload is still coded."""
+
 
 current_guard: Final[ContextVar[OutageGuard | None]] = ContextVar("flowfabric_outage_guard", default=None)
+needs_values: Final = ContextVar("flowfabric_needs_values", default=False)
+"""Whether a codec's outage fails the current call, although no handler makes it; see ``engine.codecs``."""
+
+
+@contextmanager
+def reading_values() -> Iterator[None]:
+    """Make the calls in the block raise ``CodecUnavailable`` if a codec's outage leaves a value coded."""
+    token = needs_values.set(True)
+    try:
+        yield
+    finally:
+        needs_values.reset(token)

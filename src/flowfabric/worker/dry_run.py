@@ -21,6 +21,7 @@ from flowfabric.contracts.executions import (
 from flowfabric.contracts.journal import JournalPage, ReadJournalArgs
 from flowfabric.contracts.leases import ReadNextClaimArgs, RenewLeaseArgs
 from flowfabric.contracts.streams import AppendFrameArgs
+from flowfabric.engine.outages import reading_values
 from flowfabric.errors import StaleLease
 from flowfabric.reruns.activity import HandlerRun
 from flowfabric.reruns.awaits import Join
@@ -76,15 +77,17 @@ async def dry_run(
     Raises:
         ExecutionNotFound: there is no such execution.
     """
-    claim = await engine.execute(ReadNextClaimArgs(execution_id=execution_id), namespace=namespace)
+    with reading_values():
+        claim = await engine.execute(ReadNextClaimArgs(execution_id=execution_id), namespace=namespace)
     handler = handlers[claim.execution_kind]
     if claim.version > (handler.version or 1):
         return Finding(
             f"it began with version {claim.version}, and this is {handler.version or 1}", held_back=True
         )
-    journal = await engine.execute(
-        ReadJournalArgs(execution_id=execution_id, with_order=True), namespace=namespace
-    )
+    with reading_values():
+        journal = await engine.execute(
+            ReadJournalArgs(execution_id=execution_id, with_order=True), namespace=namespace
+        )
     try:
         arguments_of(handler, claim, has_begun=bool(journal.entries))
     except Undecodable as error:

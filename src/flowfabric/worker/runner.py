@@ -111,6 +111,8 @@ class Runner:
     async def start(self) -> None:
         """Install FlowFabric's asyncio hooks, and check that they work."""
         self.loop = asyncio.get_running_loop()
+        if self._engine.codecs is not None:
+            self._engine.codecs.workers.add(self._instance_id)
         self._worker.providers.context = self._carried.context_for({})
         self._hooks = hooks.install(self.loop)
         start_capture(self)
@@ -126,6 +128,8 @@ class Runner:
     def stop(self) -> None:
         """Empty the cache, shut down the process pool and remove the asyncio hooks."""
         self.cache.close()
+        if self._engine.codecs is not None:
+            self._engine.codecs.workers.discard(self._instance_id)
         self._worker.processes.close()
         stop_capture(self)
         if self._hooks is not None and self.loop is not None:
@@ -203,6 +207,12 @@ class Runner:
                 claim.execution_id,
             )
             return HandedOver(await leased.now() + GIVEN_BACK_MS)
+        if (codecs := self._engine.codecs) is not None:
+            try:
+                lease.claim = claim = await codecs.decode_result(claim)
+            except errors.CodecUnavailable as error:
+                entries = claim.journal or (await self.cache.read_journal(leased))[0]
+                return HeldBack(error.message, has_begun=bool(entries))
         await leased.confirm()
         handler = self._handlers.get(claim.execution_kind)
         if handler is None:

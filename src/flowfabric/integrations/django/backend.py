@@ -31,6 +31,7 @@ from flowfabric.contracts.limits import PAGE_ROWS_MAX
 from flowfabric.contracts.reads import ReadExecutionContextArgs, ReadExecutionInfoArgs
 from flowfabric.contracts.states import PublicState
 from flowfabric.engine.ids import new_execution_id
+from flowfabric.engine.outages import reading_values
 from flowfabric.reruns.calls import engine_code
 from flowfabric.sync import FlowFabric
 from flowfabric.task import SyncTask
@@ -171,9 +172,10 @@ class FlowFabricBackend(BaseTaskBackend):
         """
         ff = self.started()
         try:
-            view = ff.run(result_id).view()
-            info = ff.engine.execute(ReadExecutionInfoArgs(execution_id=result_id))
-            payload = ff.engine.execute(ReadExecutionContextArgs(execution_id=result_id)).input_payload
+            with reading_values():
+                view = ff.run(result_id).view()
+                info = ff.engine.execute(ReadExecutionInfoArgs(execution_id=result_id))
+                payload = ff.engine.execute(ReadExecutionContextArgs(execution_id=result_id)).input_payload
             attempts = ff.engine.execute(
                 ListAttemptsArgs(execution_id=result_id, limit=PAGE_ROWS_MAX, with_tracebacks=True)
             ).attempts

@@ -4,6 +4,7 @@
   ``engine.outages``.
 - If a single call keeps failing while lease renewals succeed, the execution is held back. This does not count
   as a retry.
+- So is an execution whose codec cannot decode a reply. Only work that a re-run would repeat waits first.
 - The handler is stopped when the store refuses a command because another worker owns the execution.
 """
 
@@ -51,6 +52,8 @@ LEASE_LOST: Final = (
 PATIENCE_S: Final = 60.0
 """How long a call may keep failing with a non-transient error while lease renewals succeed."""
 
+CODEC_PATIENCE_S: Final = 5.0
+"""How long unrecorded work waits for a codec that cannot decode. After that, a re-run repeats it."""
 CODEC_PAUSE_S: Final = 0.05
 CODEC_PAUSE_S_MAX: Final = 5.0
 
@@ -228,7 +231,7 @@ class LeasedEngine:
         def should_repeat(error: Exception, since: float) -> bool:
             if is_outage(error) and self.lease.stop_reason is not None:
                 raise LeaseLostInterrupt("the handler was stopped during a store outage") from error
-            if not is_outage(error) or not self._should_repeat(error, since):
+            if not is_outage(error) or not self._should_repeat(error, since, is_unrecorded=True):
                 return False
             # The timeout may be caused by a database lock that the handler itself holds, in a transaction
             # that stays open until the handler is interrupted.
@@ -282,10 +285,10 @@ class LeasedEngine:
         outcome: R = unwrap(results[-1])
         return outcome
 
-    def _should_repeat(self, error: Exception, since: float) -> bool:
+    def _should_repeat(self, error: Exception, since: float, *, is_unrecorded: bool = False) -> bool:
         if not may_pass(error) or self.lease.is_interrupted:
             return False
-        self._hold_back_if_alone(error, since)
+        self._hold_back_if_alone(error, since, is_unrecorded=is_unrecorded)
         return True
 
     def _should_repeat_fenced(self, error: Exception, since: float) -> bool:
@@ -295,8 +298,15 @@ class LeasedEngine:
         self._hold_back_if_alone(error, since)
         return True
 
-    def _hold_back_if_alone(self, error: Exception, since: float) -> None:
-        """Hold the execution back if a call has failed since ``since``, although later renewals succeeded."""
+    def _hold_back_if_alone(self, error: Exception, since: float, *, is_unrecorded: bool = False) -> None:
+        """Hold the execution back if a call has failed since ``since``, although the store answers.
+
+        ``is_unrecorded`` says that the call is not journalled: a step or a handler without a task makes it.
+        """
+        if isinstance(error, errors.CodecUnavailable):
+            has_unrecorded_work = is_unrecorded or self.lease.steps
+            if not has_unrecorded_work or time.monotonic() - since >= CODEC_PATIENCE_S:
+                self.hold_back(error.message)
         is_transient = isinstance(error, errors.StoreFull) or getattr(error, "retryable", False)
         if not is_transient and self.lease.asked_at - since >= PATIENCE_S:
             cause = error if isinstance(error, errors.FlowFabricError) else type(error).__name__

@@ -87,7 +87,9 @@ class Outage:
                     since = since or time.monotonic()
                     if not should_repeat(error, since):
                         raise
-                    if not isinstance(error, (errors.Contention, errors.LimitExceeded)):
+                    if not isinstance(
+                        error, (errors.Contention, errors.LimitExceeded, errors.CodecUnavailable)
+                    ):
                         self.begin(request_id, error)
                 await asyncio.sleep(pause_ms / 1_000)
                 pause_ms = min(2 * pause_ms, PAUSE_MS_MAX)
