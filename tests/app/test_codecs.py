@@ -1,9 +1,12 @@
 """Codecs: encryption, large values, and a user's own."""
 
 import asyncio
+import enum
 import hashlib
+import itertools
 import json
 import os
+import re
 import zlib
 from contextlib import suppress
 from dataclasses import dataclass
@@ -24,7 +27,9 @@ from flowfabric.engine.operations.lists import load_records
 from flowfabric.errors import IdempotencyConflict, InvalidInput
 from flowfabric.server import ServerOptions, Service, make_app
 from flowfabric.testing import simulate
+from flowfabric.testing.dump import dump
 from tests.app.clients import explain, stranger
+from tests.project.tree import ROOT
 from tests.simulations import everywhere
 
 OLD, NEW = b"o" * 32, b"n" * 32
@@ -459,3 +464,67 @@ async def test_the_journal_has_no_digest_from_which_a_hidden_value_could_be_gues
         stored = await stored_bytes(sim.engine.store)
     assert {entry.fingerprint for entry in entries} == {0}
     assert hashlib.blake2b(b"48213", digest_size=8).hexdigest().encode() not in stored
+
+
+class Colour(enum.Enum):
+    RED = "red"
+
+
+@dataclass
+class Known:
+    name: str
+
+    def __post_init__(self):
+        raise ValueError(f"nobody is called {self.name}")
+
+
+@pytest.mark.parametrize("part", ["input", "lock", "step", "state", "signal", "one of two signals"])
+async def test_a_stored_reason_quotes_no_hidden_value(part, caplog):
+    ff = coded_app()
+
+    @ff.handler(name="secret", lock="a")
+    async def secret(task: Task) -> str:
+        await task.set_state(SECRET)
+        return SECRET
+
+    @ff.handler(lock=(lambda colour: "b") if part == "lock" else "a" if part == "state" else None)
+    async def main(task: Task, colour: Colour) -> None:
+        if part == "step":
+            await task.step("draw", draw)
+            await task.sleep(1)
+        elif part == "state":
+            await task.state(Colour)
+        else:
+            others = [task.wait_for_signal("other")] if part == "one of two signals" else []
+            await asyncio.gather(task.wait_for_signal("go", payload_type=Known), *others)
+
+    def draw() -> str:
+        return SECRET
+
+    def redraw() -> Colour:
+        return Colour.RED
+
+    async with simulate(ff) as sim:
+        await (await ff.submit(secret)).wait()
+        run = await stranger(ff)("main", SECRET if part in ("input", "lock") else "red")
+        await sim.settle()
+        draw = redraw
+        if "signal" in part:
+            await run.signal("go", {"name": SECRET})
+        await sim.advance(2)
+        stored = repr(await dump(sim.engine.store))
+    assert (SECRET in stored, "the details are in the worker" in stored) == (False, True)
+    assert SECRET in caplog.text
+
+
+async def test_the_manuals_key_rotation_keeps_values_readable_and_repeated_submissions_equal(tmp_path):
+    stages = re.findall(r"^Encrypt\(.*", (ROOT / "docs" / "codecs.md").read_text(), re.MULTILINE)
+    names = {"Encrypt": Encrypt, "old": OLD, "new": NEW}
+    codecs = [eval(stage, names) for stage in stages]  # noqa: S307 - our own manual
+    for one, other in itertools.pairwise(codecs):
+        assert other.decode(one.encode(b"a")) == one.decode(other.encode(b"a")) == b"a"
+    ids = set()
+    for codec in codecs:
+        async with coded_app(codec, url=f"sqlite:///{tmp_path}/app.db") as ff:
+            ids.add((await ff.submit("echo", SECRET, idempotency_key="a")).execution_id)
+    assert (len(codecs), len(ids)) == (3, 1)

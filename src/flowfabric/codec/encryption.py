@@ -22,9 +22,9 @@ class Encrypt:
     """A codec that encrypts values with AES-256-GCM. It needs the ``encrypt`` extra.
 
     Args:
-        keys: keys of 32 random bytes, by id. The first encrypts, and all decrypt.
+        keys: keys of 32 random bytes, by id. The first encrypts, at most 2^32 values, and all decrypt.
         digest_key: 32 bytes that key the digests by which repeated submissions are compared. Defaults to the
-            last of ``keys``, so that adding a key in front changes no digest.
+            last of ``keys``, so pass that key here before another takes the last place.
 
     Raises:
         InvalidInput: there is no key, an id is not a short word, or a key does not have 32 bytes.

@@ -27,6 +27,8 @@ from msgspec.structs import replace
 
 from flowfabric import errors
 from flowfabric.codec import Offload, Undecodable, Unencodable
+from flowfabric.codec.errors import WITHHELD
+from flowfabric.contracts.branches import SuspendBranchesArgs
 from flowfabric.contracts.children import SubmitChildrenArgs
 from flowfabric.contracts.executions import CreateExecutionArgs, ReplayExecutionArgs
 from flowfabric.contracts.flows import ParentResult, SubmitFlowArgs
@@ -220,6 +222,10 @@ class Codecs:
         given: Any = command
         if self.hides and hasattr(command, "fingerprint"):
             given = replace(given, fingerprint=0)
+        if self.hides and type(command) is SuspendBranchesArgs:
+            given = replace(given, waits=tuple(map(_without_reason, given.waits)))
+        elif self.hides:
+            given = _without_reason(given)
         if (field := _LISTED.get(type(command))) is not None:
             listed = tuple([await self.encode_command(one) for one in getattr(command, field)])
             given = replace(given, **{field: listed})
@@ -325,6 +331,12 @@ def _items(command: object) -> int | None:
     if command.overlap.size if command.overlap is not None else command.declared_parts:
         return array_length(command.input_payload)
     return None
+
+
+def _without_reason(wait: Any) -> Any:
+    """Return a wait without the reason for which it puts a signal aside, which may quote the signal."""
+    unreadable = getattr(wait, "instead_of", None)
+    return wait if unreadable is None else replace(wait, instead_of=replace(unreadable, reason=WITHHELD))
 
 
 def _is_left_as_it_is(codec: Codec, data: bytes) -> bool:

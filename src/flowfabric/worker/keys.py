@@ -40,7 +40,7 @@ async def settle_keys(handler: Handler[..., Any], leased: LeasedEngine) -> Outco
             command = None if lock is None else RequestLockArgs(**fields, lock=lock)
     except Undecodable as error:
         entries = (await leased.execute(ListStepsArgs(execution_id=claim.execution_id))).steps
-        return HeldBack(f"{INPUT_MISFIT}: {error}", has_begun=bool(entries))
+        return HeldBack(leased.lease.storable(f"{INPUT_MISFIT}: {error}", error), has_begun=bool(entries))
     if command is None:
         return None
     async with leased.lease.releasing():

@@ -208,6 +208,7 @@ class Runner:
             )
             return HandedOver(await leased.now() + GIVEN_BACK_MS)
         if (codecs := self._engine.codecs) is not None:
+            lease.hides_values = codecs.hides
             try:
                 lease.claim = claim = await codecs.decode_result(claim)
             except errors.CodecUnavailable as error:

@@ -29,6 +29,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+import sys
 import time
 from contextlib import asynccontextmanager
 from contextvars import Context
@@ -37,6 +38,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from flowfabric import errors
+from flowfabric.codec.errors import WITHHELD, Undecodable
 from flowfabric.contracts.executions import ExpireReason
 from flowfabric.contracts.leases import RenewLeaseArgs, ReportStopArgs
 from flowfabric.contracts.states import TerminalOutcome
@@ -56,6 +58,9 @@ LEASE_HOLDER: Final = "lease_holder"
 
 UNWIND_S: Final = 1.0
 """How long a suspended handler may go on unwinding after a renewal of its released lease was refused."""
+
+_STILL_CODED: Final = "the value ("
+"""The start of the message of ``require_decoded``, which names the codecs and knows no value to quote."""
 
 log = logging.getLogger("flowfabric.worker")
 
@@ -127,6 +132,7 @@ class Lease:
         is_cached: whether the worker keeps the execution's journal after the lease is released.
         threads: the handler's threads that are still running, or None if the execution has no quota or lock.
         is_outlived: whether a thread was still running when the handler ended, and keeps the lock.
+        hides_values: whether the app's codecs hide values, which a stored reason must then not quote.
         logs: the log records that are not stored yet, or None before the first one.
         steps: the monotonic start time of each running try of a step, oldest first.
     """
@@ -138,7 +144,7 @@ class Lease:
     task: asyncio.Task[Any] | None = None
     timer: asyncio.TimerHandle | None = None
     limit_at = math.inf
-    alone = is_cached = is_outlived = False
+    alone = is_cached = is_outlived = hides_values = False
     logs: LogBuffer | None = None
     _reported_steps: tuple[Try, ...] = ()
 
@@ -232,10 +238,20 @@ class Lease:
 
         The worker reports the reason even if the handler swallows the interrupt.
         """
+        reason = self.storable(reason, sys.exception())
         if self.phase in _OPEN:
             self.hold_back_reason = reason
             self._close(Phase.HELD_BACK)
         raise HeldBackInterrupt(reason)
+
+    def storable(self, reason: str, cause: BaseException | None) -> str:
+        """Return a reason for a hold-back without its cause's message, if that may quote a hidden value."""
+        if not (self.hides_values and isinstance(cause, Undecodable) and reason.endswith(str(cause))):
+            return reason
+        if str(cause).startswith(_STILL_CODED):
+            return reason
+        log.warning("%s cannot read a value: %s", self.claim.execution_id, reason)
+        return reason.removesuffix(str(cause)) + WITHHELD
 
     def finish(self) -> None:
         """Record that the handler function has returned or raised."""
