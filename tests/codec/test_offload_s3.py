@@ -5,6 +5,7 @@ import subprocess
 import sys
 import uuid
 
+import moto.settings
 import pytest
 import s3fs
 from moto.server import ThreadedMotoServer
@@ -12,6 +13,7 @@ from moto.server import ThreadedMotoServer
 from flowfabric import FlowFabric, Task
 from flowfabric.codec import Encrypt, Offload, Undecodable
 from flowfabric.engine.blob_sweeps import sweep
+from flowfabric.errors import CodecUnavailable
 from flowfabric.testing import simulate
 
 pytestmark = pytest.mark.server
@@ -79,6 +81,21 @@ def test_processes_read_each_others_blobs_also_after_a_listing(url, options, cha
     one.remove(one.names())
     with pytest.raises(Undecodable, match="is missing"):
         other.decode(reference)
+
+
+async def test_a_server_that_refuses_requests_is_an_outage_and_loses_no_value(url, options, monkeypatch):
+    ff = FlowFabric(codec=Offload(url, above=0, **options))
+    echo = ff.handler(name="echo")(lambda text: text)
+    async with simulate(ff) as sim:
+        ended, waiting = await ff.submit(echo, "ended"), await ff.submit(echo, "waiting", delay=10)
+        await ended.wait()
+        with monkeypatch.context() as patch:
+            patch.setattr(moto.settings, "INITIAL_NO_AUTH_ACTION_COUNT", 0)  # The made-up key is now checked.
+            await sim.advance(12)
+            assert await waiting.state() not in ("completed", "failed")
+            with pytest.raises(CodecUnavailable):
+                await ended.result()
+        assert [await run.result() for run in (ended, waiting)] == ["ended", "waiting"]
 
 
 FORKING = """
