@@ -122,7 +122,11 @@ class Failing:
         raise self.kind()
 
 
-@pytest.mark.parametrize("kind", OUTAGES, ids=lambda kind: kind.__name__)
+@pytest.mark.parametrize(
+    "kind",
+    [kind for kind in OUTAGES if kind is not errors.CodecUnavailable],  # It holds the run back instead.
+    ids=lambda kind: kind.__name__,
+)
 async def test_an_error_at_every_call_of_a_handler_is_waited_out(kind):
     failed = set()
     async with FlowFabric("memory://", layers=[lambda inner: Failing(inner, kind, failed)]) as ff:
