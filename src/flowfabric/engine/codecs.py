@@ -3,13 +3,16 @@
 Inputs and signals are encoded by the layer. A worker encodes results, steps and states itself, because it
 must repeat only the encoding if that fails.
 
-A payload that cannot be decoded stays as it is, and whoever reads it gets ``Undecodable``. One such payload
-therefore does not fail a reply that has others, such as a batch of claims.
+A payload that is *undecodable*, because its codec is missing or raises ``Undecodable``, stays as it is, and
+whoever reads it gets that error. One such payload therefore does not fail a reply that has others.
+
+Any other error of a codec is an *outage*. It fails the call with ``CodecUnavailable`` if a handler makes the
+call, or if the caller is ``reading_values``. Other callers may want only a run's state, so their payloads
+stay as they are too.
 """
 
 from __future__ import annotations
 
-import asyncio
 import hashlib
 import inspect
 import logging
@@ -17,12 +20,15 @@ import operator
 import re
 from collections.abc import Awaitable, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar, Unpack
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar, Unpack, cast
 
 import msgspec
 from msgspec.structs import replace
 
+from flowfabric import errors
 from flowfabric.codec import Offload, Undecodable, Unencodable
+from flowfabric.codec.errors import WITHHELD
+from flowfabric.contracts.branches import SuspendBranchesArgs
 from flowfabric.contracts.children import SubmitChildrenArgs
 from flowfabric.contracts.executions import CreateExecutionArgs, ReplayExecutionArgs
 from flowfabric.contracts.flows import ParentResult, SubmitFlowArgs
@@ -46,11 +52,11 @@ from flowfabric.core.coded_payloads import (
     wrap,
 )
 from flowfabric.core.payload_marks import array_length, embedded, joined_arrays, without_marks
+from flowfabric.engine.outages import current_guard, needs_values
 from flowfabric.util.arguments import refusal
+from flowfabric.util.threads import ThreadPool
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from flowfabric.contracts.base import Command
     from flowfabric.engine.layers import BatchOptions, CallOptions, EntryPoint
 
@@ -58,6 +64,8 @@ R = TypeVar("R")
 C = TypeVar("C")
 
 CODECS_MAX: Final = 4
+THREADS_MAX: Final = 256
+"""The threads of each codec. It has its own, so that a stalled bucket takes none from encryption."""
 _NAME: Final = re.compile(r"[a-z][a-z0-9_-]{0,31}")
 _RESERVED: Final = ("arguments", PARTS)
 
@@ -111,6 +119,8 @@ class Codecs:
     Attributes:
         offload: the ``Offload`` codec, if there is one.
         hides: whether a codec has a keyed digest, so that no plain digest of a value may be stored.
+        workers: the instance ids of the workers whose claims are not decoded by the layer. They decode each
+            claim in its run's task, so that a slow one delays no other.
 
     Raises:
         InvalidInput: a codec lacks a method or a valid name, or ``Offload`` is not the last.
@@ -131,8 +141,10 @@ class Codecs:
         if any(isinstance(one, Offload) for one in codecs[:-1]):
             raise refusal("codec", "Offload", "the last codec, so that a sweep can read its references")
         self.offload = next((one for one in codecs if isinstance(one, Offload)), None)
-        self._digest = next((digest for one in codecs if (digest := getattr(one, "digest", None))), None)
-        self.hides = self._digest is not None
+        self._digesting = next((one.name for one in codecs if getattr(one, "digest", None)), None)
+        self.hides = self._digesting is not None
+        self.workers: set[str] = set()
+        self._threads = {name: ThreadPool(f"flowfabric-codec {name}", THREADS_MAX) for name in self._codecs}
 
     def __call__(self, inner: EntryPoint) -> EntryPoint:
         """Return an entry point that applies the codecs around ``inner``."""
@@ -146,7 +158,9 @@ class Codecs:
             return data, encoding
         body, names = data, []
         for name, codec in self._codecs.items():
-            if (changed := await _call(codec.encode, body)) is not None:
+            if _is_left_as_it_is(codec, body):
+                continue
+            if (changed := await self._call(name, "encode", body)) is not None:
                 body = changed
                 names.append(name)
         if not names:
@@ -154,7 +168,7 @@ class Codecs:
         digest = b""
         if is_compared:
             plain = without_marks(data, encoding)
-            keyed = None if self._digest is None else await _call(self._digest, plain)
+            keyed = None if self._digesting is None else await self._call(self._digesting, "digest", plain)
             digest = hashlib.sha256(plain if keyed is None else keyed).digest()
         header = Header(
             codecs=tuple(names), size=len(data), encoding=encoding, digest=digest.hex(), items=items
@@ -174,7 +188,18 @@ class Codecs:
         for name in reversed(header.codecs):
             if name not in self._codecs:
                 raise Undecodable(f"the app has no codec {name!r}")
-            if (decoded := await _call(self._codecs[name].decode, body)) is None:
+            try:
+                decoded = await self._call(name, "decode", body)
+            except (Undecodable, Unencodable):
+                raise
+            except Exception as error:
+                # The error's text is only logged, because this message may be stored.
+                raise errors.CodecUnavailable(
+                    f"The codec {name!r} could not decode a value ({type(error).__name__}). Check its "
+                    "bucket or key service, then try again.",
+                    codec=name,
+                ) from error
+            if decoded is None:
                 raise Undecodable(f"the codec {name!r} returned None")
             body = decoded
         return body, header.encoding
@@ -183,7 +208,12 @@ class Codecs:
         """Return a plain payload with its encoding, or None if it is not coded or cannot be decoded."""
         try:
             return None if header is None else await self._decode(data, header)
-        except Exception as error:  # noqa: BLE001 - a codec may raise anything, and the reader is told
+        except errors.CodecUnavailable as error:
+            log.warning("the codec %s failed: %r", error.details["codec"], error.__cause__)
+            if needs_values.get() or current_guard.get() is not None:
+                raise
+            return None
+        except Exception as error:  # noqa: BLE001 - damaged data may raise anything; the reader is told
             log.warning("a stored value cannot be decoded: %s: %s", type(error).__name__, error)
             return None
 
@@ -192,6 +222,10 @@ class Codecs:
         given: Any = command
         if self.hides and hasattr(command, "fingerprint"):
             given = replace(given, fingerprint=0)
+        if self.hides and type(command) is SuspendBranchesArgs:
+            given = replace(given, waits=tuple(map(_without_reason, given.waits)))
+        elif self.hides:
+            given = _without_reason(given)
         if (field := _LISTED.get(type(command))) is not None:
             listed = tuple([await self.encode_command(one) for one in getattr(command, field)])
             given = replace(given, **{field: listed})
@@ -245,9 +279,24 @@ class Codecs:
 
     async def decode_reply(self, command: Command[Any], result: Any) -> Any:
         """Return the result of a command with its payloads decoded."""
+        if getattr(command, "worker_instance_id", None) in self.workers:
+            return result  # A batch of claims, or one of the claims that the engine makes for it.
         if type(command) is GetExecutionResultArgs and isinstance(result, bytes):
             return (await self._decoded(result, header_of(result)) or (result,))[0]
         return await self.decode_result(result)
+
+    async def _call(self, name: str, method_name: str, data: bytes) -> bytes | None:
+        """Call a codec's method. A plain method runs in a thread, because it may block."""
+        method = getattr(self._codecs[name], method_name)
+        if inspect.iscoroutinefunction(method):
+            result = await method(data)
+        elif inspect.isawaitable(result := await self._threads[name].run(method, data)):
+            result = await result
+        if result is not None and not isinstance(result, (bytes, bytearray, memoryview)):
+            raise Unencodable(
+                f"a codec must return bytes, but {method_name} returned a {type(result).__name__}"
+            )
+        return None if result is None else bytes(result)
 
 
 class _Coding:
@@ -266,7 +315,13 @@ class _Coding:
     ) -> list[R | Exception]:
         encoded = [await self._codecs.encode_command(command) for command in commands]
         outcomes = await self._inner.execute_many(encoded, **options)
-        return [await self._codecs.decode_reply(*pair) for pair in zip(commands, outcomes, strict=True)]
+        decoded: list[R | Exception] = []
+        for command, outcome in zip(commands, outcomes, strict=True):
+            try:
+                decoded.append(await self._codecs.decode_reply(command, outcome))
+            except errors.CodecUnavailable as error:
+                decoded.append(error)
+        return decoded
 
 
 def _items(command: object) -> int | None:
@@ -278,14 +333,13 @@ def _items(command: object) -> int | None:
     return None
 
 
-async def _call(method: Callable[[bytes], Any], data: bytes) -> bytes | None:
-    """Call a codec's method. A plain method runs in a thread, because it may block."""
-    if inspect.iscoroutinefunction(method):
-        result = await method(data)
-    elif inspect.isawaitable(result := await asyncio.to_thread(method, data)):
-        result = await result
-    if result is not None and not isinstance(result, (bytes, bytearray, memoryview)):
-        raise Unencodable(
-            f"a codec must return bytes, but {method.__name__} returned a {type(result).__name__}"
-        )
-    return None if result is None else bytes(result)
+def _without_reason(wait: Any) -> Any:
+    """Return a wait without the reason for which it puts a signal aside, which may quote the signal."""
+    unreadable = getattr(wait, "instead_of", None)
+    return wait if unreadable is None else replace(wait, instead_of=replace(unreadable, reason=WITHHELD))
+
+
+def _is_left_as_it_is(codec: Codec, data: bytes) -> bool:
+    """Return whether a value is too small for ``Offload``, and so need not wait for one of its threads."""
+    is_offload = isinstance(codec, Offload) and getattr(codec.encode, "__func__", None) is Offload.encode
+    return is_offload and len(data) <= cast("Offload", codec).above
