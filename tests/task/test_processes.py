@@ -10,6 +10,7 @@ import sys
 import threading
 import time
 
+import psutil
 import pytest
 
 from flowfabric import RunFailed, SyncTask, Task
@@ -17,6 +18,7 @@ from flowfabric.cli.verbs.journal import journal_rows
 from flowfabric.contracts.history import ListAttemptsArgs
 from flowfabric.contracts.journal import ReadJournalArgs
 from flowfabric.observability.logs import JsonLines
+from tests.cli.conftest import until as wait_until
 from tests.simulations import on
 from tests.worker import computing
 from tests.worker.stage import until
@@ -156,3 +158,31 @@ def test_a_handler_that_cannot_run_there_is_refused_where_it_is_written(ff):
         ff.handler(process=True)(lambda task: None)
     with pytest.raises(TypeError, match="top of a module"):
         ff.handler(process=True)(lambda: None)
+
+
+@pytest.mark.subprocess
+def test_processes_end_with_a_killed_worker_whose_forked_child_lives_on():
+    program = """
+import asyncio, functools, os, sys
+from flowfabric.task.processes import ProcessPool
+async def main():
+    await (pool := ProcessPool()).call(functools.partial(os.getpid))
+    if not os.fork():
+        sys.stdin.read()
+        os._exit(0)
+    await pool.call(functools.partial(os.system, "echo busy >&2; exec sleep 100"))
+asyncio.run(main())
+"""
+    pipes = dict.fromkeys(("stdin", "stderr"), subprocess.PIPE)
+    with subprocess.Popen([sys.executable, "-c", program], **pipes) as worker:
+        assert worker.stderr.readline() == b"busy\n"
+        [sleeping] = [one for one in psutil.Process(worker.pid).children() if one.children()]
+        worker.kill()
+        assert wait_until(lambda: has_ended(sleeping))
+
+
+def has_ended(process):
+    try:
+        return process.status() == psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return True

@@ -3,15 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import socket
-import threading
 from contextlib import contextmanager
-from socketserver import TCPServer, ThreadingMixIn
 from typing import TYPE_CHECKING, Final
-from wsgiref.simple_server import WSGIRequestHandler, WSGIServer, make_server
 
-from flowfabric.errors import InvalidInput
 from flowfabric.observability.gauges import Readings
+from flowfabric.observability.listener import listening
 from flowfabric.observability.metrics import CONTENT_TYPE, Metrics
 
 if TYPE_CHECKING:
@@ -47,33 +43,6 @@ class Exposed:
         return self.metrics.render()
 
 
-class _Server(ThreadingMixIn, WSGIServer):
-    """An HTTP server that uses one thread per scrape, so that a slow scrape does not block the others."""
-
-    daemon_threads = True
-
-    def server_bind(self) -> None:
-        """Bind the socket without looking up the host's fully qualified name, which can be slow."""
-        TCPServer.server_bind(self)
-        self.server_name, self.server_port = str(self.server_address[0]), int(self.server_address[1])
-        self.setup_environ()
-
-
-class _Server6(_Server):
-    """The metrics server for IPv6 addresses."""
-
-    address_family = socket.AF_INET6
-
-
-class _QuietHandler(WSGIRequestHandler):
-    """A request handler that does not log each scrape."""
-
-    timeout = 10
-
-    def log_message(self, format: str, *args: object) -> None:  # noqa: A002 - the base class's parameter name
-        """Suppress the access log."""
-
-
 @contextmanager
 def exposed_at(address: str, exposed: Exposed) -> Iterator[int]:
     """Serve ``GET /metrics`` at ``host:port`` while the context is open, and yield the port.
@@ -98,19 +67,5 @@ def exposed_at(address: str, exposed: Exposed) -> Iterator[int]:
         start_response("200 OK", [("Content-Type", CONTENT_TYPE), ("Content-Length", str(len(body)))])
         return [body]
 
-    host, _, port = address.rpartition(":")
-    host = host.strip("[]")
-    try:
-        server = make_server(
-            host, int(port), application, _Server6 if ":" in host else _Server, _QuietHandler
-        )
-    except OSError as error:
-        raise InvalidInput(field="metrics_listen", value=address, rule=f"a free address ({error})") from error
-    serving = threading.Thread(target=server.serve_forever, name="flowfabric metrics", daemon=True)
-    serving.start()
-    try:
-        yield server.server_address[1]
-    finally:
-        server.shutdown()
-        server.server_close()
-        serving.join()
+    with listening(address, application, setting="metrics_listen") as port:
+        yield port

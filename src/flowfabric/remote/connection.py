@@ -22,6 +22,7 @@ import httpx
 from flowfabric import errors
 from flowfabric.remote.problems import RETRYABLE, error_of, error_of_fault, may_succeed_later
 from flowfabric.util.addresses import is_loopback
+from flowfabric.util.forks import close_in_children
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -149,7 +150,7 @@ class Connection:
         while client := self._waiting_client if waits else self._client:
             try:
                 with _own_request():
-                    response = await client.request(method, path, **options)
+                    response = await client.request(method, path, extensions={"trace": _on_event}, **options)
             except httpx.HTTPError as fault:
                 error, retry_after_s = error_of_fault(fault), 0.0
                 # Do not retry after a timeout, because the caller has already waited for the full time limit.
@@ -175,6 +176,12 @@ class Connection:
             jitter = 1 + random.random()  # noqa: S311 - jitter, not cryptography
             await asyncio.sleep(max(pauses.pop(0) * jitter, retry_after_s))
         raise error
+
+
+async def _on_event(name: str, details: dict[str, Any]) -> None:
+    """Keep each new connection from forked processes. httpx calls this at every stage of a request."""
+    if name.endswith(".connect_tcp.complete"):
+        close_in_children(details["return_value"].get_extra_info("socket").fileno())
 
 
 @contextmanager

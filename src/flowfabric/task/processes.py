@@ -231,7 +231,9 @@ def _serve(pipe: Connection) -> None:
 def _end_with_worker() -> None:
     worker = multiprocessing.parent_process()
     assert worker is not None
-    worker.join()
+    # Joining alone would also wait for the processes that the worker has forked, which share its pipe.
+    while worker.is_alive() and os.getppid() == worker.pid:
+        worker.join(POLL_S)
     _kill_group(os.getpid())
     os._exit(1)
 

@@ -34,6 +34,7 @@ from flowfabric.reruns.unwinding import AWAITED_S
 from flowfabric.task.leases.lease import Lease, Stop
 from flowfabric.task.leases.outages import Outage
 from flowfabric.util import constants
+from flowfabric.util.forks import default_signals_in_children
 from flowfabric.worker.heartbeat import Heartbeat
 from flowfabric.worker.isolation import isolation_here
 from flowfabric.worker.registration import Registration, release_of
@@ -280,6 +281,10 @@ class Worker:
         If this call is cancelled, running executions are returned to the queue immediately.
         """
         self._loop = asyncio.get_running_loop()
+        with default_signals_in_children():
+            await self._work()
+
+    async def _work(self) -> None:
         topics = [claimable_topic(self._namespace, lane) for lane in self.options.lanes]
         heartbeat = asyncio.create_task(self._heartbeat.run(), name="flowfabric heartbeat")
         registration = asyncio.create_task(self._registration.run(), name="flowfabric registration")

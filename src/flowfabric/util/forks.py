@@ -1,0 +1,83 @@
+"""What a forked child must not inherit: the worker's signal handling, and FlowFabric's connections.
+
+``multiprocessing`` forks without running a new program, so close-on-exec does not help. A child would report
+its own signals to the parent's event loop, and keep the parent's ports and connections open.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import threading
+from contextlib import contextmanager, suppress
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+STOP_SIGNALS: Final = {signal.SIGTERM: signal.SIG_DFL, signal.SIGINT: signal.default_int_handler}
+"""The signals that stop a worker, with the handlers that they have in a new Python process."""
+
+_descriptors: Final[dict[int, tuple[int, int]]] = {}
+"""The device and inode of each descriptor that children lose. Entries of closed descriptors stay behind."""
+_workers: Final[set[object]] = set()
+_forking: Final = threading.local()
+
+
+def close_in_children(descriptor: int) -> None:
+    """Keep an open descriptor from the processes that are forked from now on.
+
+    Nothing has to be undone when it is closed: a number that has been reused is recognised by its inode.
+    """
+    with suppress(OSError):  # The peer may have closed the connection already.
+        status = os.fstat(descriptor)
+        if status.st_ino:  # Some systems give sockets no inode.
+            _descriptors[descriptor] = status.st_dev, status.st_ino
+
+
+@contextmanager
+def default_signals_in_children() -> Iterator[None]:
+    """Give the processes that are forked during the block the default handling of SIGTERM and SIGINT.
+
+    That includes handlers which the application has installed, since they too are meant to stop the parent.
+    """
+    _workers.add(worker := object())
+    try:
+        yield
+    finally:
+        _workers.discard(worker)
+
+
+def _before_fork() -> None:
+    # A pool may terminate its child at once. That signal has to wait until the child has its own handlers.
+    if _workers:
+        _forking.blocked = STOP_SIGNALS.keys() - signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
+
+
+def _unblock_signals() -> None:
+    if blocked := vars(_forking).pop("blocked", None):
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, blocked)
+
+
+def _in_child() -> None:
+    try:
+        if _workers:
+            _workers.clear()
+            signal.set_wakeup_fd(-1)
+            for number, default in STOP_SIGNALS.items():
+                if callable(signal.getsignal(number)):
+                    signal.signal(number, default)
+        while _descriptors:
+            descriptor, identity = _descriptors.popitem()
+            with suppress(OSError):
+                status = os.fstat(descriptor)
+                if (status.st_dev, status.st_ino) == identity:
+                    # The number stays in use, because the object that owns it may still close it.
+                    null = os.open(os.devnull, os.O_RDWR)
+                    os.dup2(null, descriptor, inheritable=False)
+                    os.close(null)
+    finally:
+        _unblock_signals()
+
+
+os.register_at_fork(before=_before_fork, after_in_parent=_unblock_signals, after_in_child=_in_child)
