@@ -1,4 +1,4 @@
-"""An HTTP listener in threads of its own, for metrics and health probes. It needs only the standard library."""
+"""An HTTP listener in threads of its own, for metrics and health probes. It needs no extra."""
 
 from __future__ import annotations
 

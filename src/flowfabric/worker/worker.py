@@ -35,6 +35,7 @@ from flowfabric.task.leases.lease import Lease, Stop
 from flowfabric.task.leases.outages import Outage
 from flowfabric.util import constants
 from flowfabric.util.forks import default_signals_in_children
+from flowfabric.worker.executor import install_executor
 from flowfabric.worker.heartbeat import Heartbeat
 from flowfabric.worker.isolation import isolation_here
 from flowfabric.worker.registration import Registration, release_of
@@ -281,6 +282,7 @@ class Worker:
         If this call is cancelled, running executions are returned to the queue immediately.
         """
         self._loop = asyncio.get_running_loop()
+        install_executor()
         with default_signals_in_children():
             await self._work()
 

@@ -26,6 +26,7 @@ from flowfabric.stores.base import Durability
 from flowfabric.stores.urls import address_of
 from flowfabric.sync import FlowFabric as SyncFlowFabric
 from flowfabric.sync import async_app_of
+from flowfabric.worker.executor import THREAD_PREFIX, RunExecutor
 
 if TYPE_CHECKING:
     from argparse import Namespace
@@ -38,8 +39,6 @@ SURVIVES: Final = {
     "D3": "survives the loss of this host",
 }
 
-THREAD_PREFIX: Final = "flowfabric-handler"
-"""The name prefix of the threads that run handlers and their steps."""
 THREAD_JOIN_TIMEOUT_S: Final = 1.0
 
 log = logging.getLogger("flowfabric.cli")
@@ -107,7 +106,7 @@ def load_app(name: str) -> FlowFabric:
 
 
 async def _serve(app: FlowFabric, arguments: Namespace, settings: dict[str, Any]) -> None:
-    steps = ThreadPoolExecutor(thread_name_prefix=f"{THREAD_PREFIX}-step")
+    steps = RunExecutor(ThreadPoolExecutor(thread_name_prefix=f"{THREAD_PREFIX}-app"))
     asyncio.get_running_loop().set_default_executor(steps)
     code = INTERRUPTED
     listen = settings["metrics_listen"]

@@ -1,0 +1,91 @@
+"""Every run has threads for ``asyncio.to_thread``, unless the application has chosen an executor."""
+
+import asyncio
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import uvloop
+
+from flowfabric import FlowFabric, Task
+from flowfabric.worker.executor import THREADS_PER_RUN
+from tests.worker.stage import PATIENCE_S, until, working
+
+SLOTS = 40
+"""More than the event loop's own pool has threads on any machine."""
+
+
+@pytest.fixture(params=[asyncio.new_event_loop, uvloop.new_event_loop], ids=["asyncio", "uvloop"])
+def run(request):
+    with asyncio.Runner(loop_factory=request.param) as runner:
+        yield runner.run
+
+
+@pytest.mark.parametrize("was_used", [False, True])
+def test_all_slots_are_in_threads_at_once(run, was_used):
+    ff, barrier = FlowFabric("memory://"), threading.Barrier(SLOTS, timeout=PATIENCE_S / 6)
+
+    @ff.handler
+    async def plain():
+        return await asyncio.to_thread(barrier.wait)
+
+    @ff.handler
+    async def stepping(task: Task):
+        return await task.step("wait", asyncio.to_thread, barrier.wait)
+
+    async def main():
+        if was_used:
+            await asyncio.to_thread(int)
+        async with ff, ff.worker(concurrency=SLOTS, release="1"):
+            runs = [await ff.submit(kind) for kind in (plain, stepping) * (SLOTS // 2)]
+            return [await one.result() for one in runs]
+
+    assert sorted(run(main())) == list(range(SLOTS))
+
+
+async def test_a_run_with_many_calls_has_a_limit_and_delays_nobody_else():
+    ff, begun, release = FlowFabric("memory://"), [], threading.Event()
+
+    def block(number):
+        begun.append(number)
+        release.wait(PATIENCE_S)
+        return 1 / number
+
+    @ff.handler
+    async def greedy():
+        calls = [asyncio.to_thread(block, number) for number in range(2 * THREADS_PER_RUN)]
+        return [type(one).__name__ for one in await asyncio.gather(*calls, return_exceptions=True)]
+
+    @ff.handler
+    async def modest():
+        return await asyncio.to_thread(abs, -1)
+
+    async with ff, working(ff):
+        blocked = await ff.submit(greedy)
+        await until(lambda: len(begun) >= THREADS_PER_RUN)
+        assert await (await ff.submit(modest)).result() == await asyncio.to_thread(abs, -1)
+        assert len(begun) == THREADS_PER_RUN
+        release.set()
+        assert await blocked.result() == ["ZeroDivisionError"] + ["float"] * (2 * THREADS_PER_RUN - 1)
+
+
+@pytest.mark.parametrize("is_set_first", [True, False])
+@pytest.mark.parametrize("options", [{}, {"max_workers": 1}])
+def test_handlers_use_the_executor_that_the_application_has_set(run, options, is_set_first):
+    ff, pool = FlowFabric("memory://"), ThreadPoolExecutor(**options)
+
+    @ff.handler
+    async def where():
+        return await asyncio.to_thread(threading.get_ident)
+
+    async def main():
+        loop = asyncio.get_running_loop()
+        if is_set_first:
+            loop.set_default_executor(pool)
+        async with ff, working(ff):
+            if not is_set_first:
+                await (await ff.submit(where)).result()
+                loop.set_default_executor(pool)
+            return await (await ff.submit(where)).result()
+
+    assert run(main()) in {thread.ident for thread in pool._threads}
