@@ -255,7 +255,7 @@ class FlowFabric(HandlerRegistry):
         return {} if self.tracing is None else self.tracing.carried()
 
     async def stop(self) -> None:
-        """Finish the commands in flight and close the store.
+        """Finish the commands in flight and close the store, within ten seconds.
 
         Calls nest: if ``start`` was called several times, the store stays open until ``stop`` has been called
         as many times.

@@ -32,13 +32,14 @@ def main(argv: Sequence[str] | None = None) -> int:
         arguments = parse_arguments(argv)
     except SystemExit as stop:
         return int(stop.code or 0)
+    arguments.owns_process = argv is None
     module, _, name = arguments.implementation.partition(":")
 
     def run_verb() -> int:
         verb = getattr(import_module(module), name)
         # If argv is None, this process runs only the command line, so it is safe to exempt the loaded modules
         # from garbage collection.
-        if argv is None:
+        if arguments.owns_process:
             gc.freeze()
         code = verb(arguments)
         if isinstance(code, int):

@@ -28,7 +28,7 @@ EXIT_CODES: Final = {
     "or an invariant is violated",
     USAGE: "invalid command line",
     STORE: "the store is unreachable, corrupt or full, or was written by a newer version",
-    TIMED_OUT: "--timeout expired",
+    TIMED_OUT: "--timeout expired, or a worker's shutdown passed its deadline",
     INTERRUPTED: "interrupted from the keyboard",
 }
 

@@ -135,6 +135,16 @@ class Batcher:
             await asyncio.wait(running)
         self._deciding.clear()
 
+    def abandon(self) -> list[asyncio.Task[None]]:
+        """Fail every command that has no result yet with ``Unavailable``, and return the cancelled tasks."""
+        tasks = [*self.tasks, *self._parked.timers]
+        for task in tasks:
+            task.cancel()
+        _abandon([*self._queue, *self._held])
+        self._queue, self._held = [], []
+        self._deciding.clear()
+        return tasks
+
     # Collect
 
     def submit(self, command: Command[Any], envelope: Envelope) -> asyncio.Future[Any]:

@@ -26,7 +26,7 @@ from flowfabric.engine.batch import Batcher
 from flowfabric.engine.cache import RecordCache
 from flowfabric.engine.claims.planner import ClaimPlanner
 from flowfabric.engine.claims.turns import Turns
-from flowfabric.engine.event_loop import BaseEngine, OwnerLoop
+from flowfabric.engine.event_loop import BaseEngine, OwnerLoop, stop_times
 from flowfabric.engine.notifications.completions import CompletionWaiters
 from flowfabric.engine.notifications.notifier import Notifier
 from flowfabric.engine.notifications.watches import watch_durability, watch_store
@@ -149,6 +149,7 @@ class Engine(Subscribing, BaseEngine):
         self._queries = Queries(store, self.cache)
         self._watches: list[asyncio.Task[None]] = []
         self._closing = False
+        self._closer: asyncio.Task[None] | None = None
         self._request_prefix = ""
         self._request_numbers = itertools.count()
 
@@ -179,17 +180,33 @@ class Engine(Subscribing, BaseEngine):
         return self.durability
 
     async def stop(self) -> None:
-        """Finish the commands in flight and close the store."""
+        """Finish the commands in flight and close the store, within ten seconds.
+
+        A command that the store has not answered after five seconds raises ``Unavailable``.
+        """
         self._closing = True
-        await self._batcher.drain()
-        await self.tallies.save_last()
+        answered_at, closed_at = stop_times()
+        try:
+            async with asyncio.timeout_at(answered_at):
+                await self._batcher.drain()
+                await self.tallies.save_last()
+        except TimeoutError:
+            log.warning("stopping without the answers to the last commands, because the store is silent")
+        abandoned = self._batcher.abandon()
         self.notifier.close()
         for watch in self._watches:
             watch.cancel()
-        await asyncio.gather(*self._watches, return_exceptions=True)
-        self._watches = []
-        await self.store.close()
+        ending, self._watches = [*self._watches, *abandoned], []
+        # If the time runs out, closing continues in the background: a cancelled close would leak connections.
+        self._closer = asyncio.create_task(self._close_store(ending), name="flowfabric close")
+        await asyncio.wait([self._closer], timeout=max(0, closed_at - asyncio.get_running_loop().time()))
         self._owner = None
+        if self._closer.done():
+            self._closer.result()
+
+    async def _close_store(self, ending: list[asyncio.Task[None]]) -> None:
+        await asyncio.gather(*ending, return_exceptions=True)
+        await self.store.close()
 
     async def attest(self) -> Durability:
         """Read the store's durability again, and log an error if its level has changed.

@@ -31,6 +31,8 @@ POLL_S: Final = 1.0
 """The interval at which a waiting caller checks that the owning loop is still running."""
 BLOCKED_S: Final = 60.0
 """How long the owning loop may take to start a call before it counts as blocked."""
+STOP_S: Final = 10.0
+"""How long stopping an engine may take. The commands in flight get the first half, and closing the rest."""
 
 FORKED: Final = (
     "FlowFabric was started in the process that this one was forked from, and works only "
@@ -47,6 +49,12 @@ BLOCKED: Final = (
     "from a thread."
 )
 CUT_OFF: Final = "FlowFabric was stopped during this call. It is not known whether the call took effect."
+
+
+def stop_times() -> tuple[float, float]:
+    """Return the loop's times by which an engine that stops now must have its answers, and be closed."""
+    now = asyncio.get_running_loop().time()
+    return now + STOP_S / 2, now + STOP_S
 
 
 def running_loop() -> asyncio.AbstractEventLoop | None:

@@ -9,7 +9,7 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 import msgspec
@@ -17,6 +17,7 @@ import msgspec
 from flowfabric import errors
 from flowfabric.contracts.packed import MSGPACK, pack
 from flowfabric.core.registry import result_type_of
+from flowfabric.engine.event_loop import CUT_OFF, stop_times
 from flowfabric.engine.layers import operation_name
 from flowfabric.remote.problems import error_of
 from flowfabric.remote.version_skew import read_answer
@@ -97,9 +98,16 @@ class Commands:
         self._is_closing = False
 
     async def close(self) -> None:
-        """Wait until every pending command has a result, without retrying any more requests."""
+        """Wait until every pending command has a result, without retrying any more requests.
+
+        A command that the server does not answer in time raises ``Unavailable``.
+        """
         self._is_closing = True
-        await asyncio.gather(*self._senders, return_exceptions=True)
+        with suppress(TimeoutError):
+            async with asyncio.timeout_at(stop_times()[0]):
+                await asyncio.gather(*self._senders, return_exceptions=True)
+        _cut_off(self._queue)
+        self._queue = []
 
     async def send(self, command: Command[Any], request_id: str, namespace: str | None) -> Any:
         """Send a command, batched with others that are issued at the same time, and return its result.
@@ -141,7 +149,11 @@ class Commands:
                     batch.append(queued)
             taken = set(map(id, batch))
             self._queue = [queued for queued in self._queue if id(queued) not in taken]
-            await self._send(batch, namespace)
+            try:
+                await self._send(batch, namespace)
+            except asyncio.CancelledError:
+                _cut_off(batch)
+                raise
 
     async def _send(self, batch: list[PendingCommand], namespace: str | None) -> None:
         """Send a batch of commands from one namespace, and resolve each command's future."""
@@ -204,6 +216,12 @@ def _may_be_caused_by_one_command(error: Exception) -> bool:
     if isinstance(error, errors.InvalidInput):
         return not isinstance(error, errors.Unauthorized)
     return isinstance(error, errors.StoreError) and not error.retryable
+
+
+def _cut_off(commands: list[PendingCommand]) -> None:
+    for queued in commands:
+        if not queued.answer.done():
+            queued.answer.set_exception(errors.Unavailable(CUT_OFF))
 
 
 def _settle(queued: PendingCommand, result: Result) -> None:

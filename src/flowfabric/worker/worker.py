@@ -41,6 +41,7 @@ from flowfabric.worker.isolation import isolation_here
 from flowfabric.worker.registration import Registration, release_of
 from flowfabric.worker.residents import CacheLimits
 from flowfabric.worker.runner import Runner, RunTracing
+from flowfabric.worker.shutdown import ShutdownDeadline
 from flowfabric.worker.slots import Slot, Slots
 from flowfabric.worker.stopped import report_when_stopped
 from flowfabric.worker.watchdog import OpenEngine, Watchdog
@@ -203,7 +204,8 @@ class Worker:
         """
         self._wake = asyncio.Event()
         self._stopping = asyncio.Event()
-        self._at_once = False
+        self.deadline = ShutdownDeadline(self.options.drain_timeout_s)
+        """The deadline of the worker's shutdown."""
         self._queues_empty = False
         self._has_claimed = False
         """Whether any claim has succeeded, even one that returned no work."""
@@ -238,7 +240,7 @@ class Worker:
         Args:
             at_once: return running executions to the queue instead of waiting for their handlers.
         """
-        self._at_once = self._at_once or at_once
+        self.deadline.begin(at_once=at_once)
         if self._loop is None or self._loop is running_loop():
             self._begin_shutdown()
         else:
@@ -273,13 +275,15 @@ class Worker:
             isolation_here().end(lease)
 
     def _begin_shutdown(self) -> None:
+        self.deadline.apply()
         self._stopping.set()
         self._wake.set()
 
     async def run(self) -> None:
         """Claim and run executions until ``stop`` is called, then wait for the running handlers to finish.
 
-        If this call is cancelled, running executions are returned to the queue immediately.
+        It returns at most 15 seconds after the drain timeout, even if the store does not answer. If this call
+        is cancelled, running executions are returned to the queue immediately.
         """
         self._loop = asyncio.get_running_loop()
         install_executor()
@@ -287,6 +291,7 @@ class Worker:
             await self._work()
 
     async def _work(self) -> None:
+        deadline = self.deadline
         topics = [claimable_topic(self._namespace, lane) for lane in self.options.lanes]
         heartbeat = asyncio.create_task(self._heartbeat.run(), name="flowfabric heartbeat")
         registration = asyncio.create_task(self._registration.run(), name="flowfabric registration")
@@ -306,24 +311,29 @@ class Worker:
                 *topics, worker=self.instance_id, namespace=self._namespace, serves=serves
             ) as changes:
                 self._wake = changes.event
-                while not self._stopping.is_set():
-                    await self._fill_slots()
-                    await changes.wait(SAFETY_POLL_MS)
+                async with deadline.limit(lambda: deadline.claims_end_at, "the answer to a claim"):
+                    while not self._stopping.is_set():
+                        await self._fill_slots()
+                        await changes.wait(SAFETY_POLL_MS)
                 self._registration.drain()
                 self._runner.cache.close()
                 await self._drain(changes)
         finally:
+            if not self._stopping.is_set():
+                self.stop(at_once=True)
             try:
-                await self._hand_over()
-                registration.cancel()
-                await self._registration.leave()
+                async with deadline.limit(lambda: deadline.ends_at, "handing work over"):
+                    await self._hand_over()
+                    registration.cancel()
+                    await self._registration.leave()
             finally:
                 self._watchdog.stop()
                 registration.cancel()
                 heartbeat.cancel()
                 for task in (*self._running, *self._reporting, *self._runner.cache.evicted, *sweeps):
                     task.cancel()
-                await self._runner.close()
+                async with deadline.limit(lambda: deadline.ends_at, "closing dependencies"):
+                    await self._runner.close()
 
     def _wake_up(self) -> None:
         """Wake the worker's main loop because a slot has become free.
@@ -442,12 +452,10 @@ class Worker:
 
     async def _drain(self, changes: Subscription) -> None:
         """Wait for running handlers to finish."""
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + self.options.drain_timeout_s
         if self._running:
             log.info("draining %d running handlers", len(self._running))
-        while self._running and not self._at_once and loop.time() < deadline:
-            await changes.wait((deadline - loop.time()) * 1_000)
+        while self._running and (left_s := self.deadline.drained_at - time.monotonic()) > 0:
+            await changes.wait(left_s * 1_000)
 
     async def _hand_over(self) -> None:
         """Interrupt the handlers that are still running, and return their executions to the queue."""

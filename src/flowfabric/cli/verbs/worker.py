@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric.app import FlowFabric
 from flowfabric.cli.exits import INTERRUPTED, OK, UsageError
+from flowfabric.cli.forced_exit import ForcedExit, exit_now
 from flowfabric.cli.output import print_json
 from flowfabric.cli.session import run_until_stopped, stop_on_signals
 from flowfabric.cli.settings import warn_of_unread_variables, worker_settings
@@ -55,7 +56,14 @@ def work(arguments: Namespace) -> int:
         app.url = arguments.url_given
     if arguments.namespace_given:
         app.namespace = arguments.namespace_given
-    return run_until_stopped(_serve(app, arguments, settings))
+    forced_exit = ForcedExit()
+    try:
+        forced_exit.code = run_until_stopped(_serve(app, arguments, settings, forced_exit))
+        return forced_exit.code
+    finally:
+        # A process of its own stays watched, because the interpreter still waits for the app's threads.
+        if not arguments.owns_process:
+            forced_exit.cancel()
 
 
 def _exit_if_threads_hang(code: int) -> None:
@@ -69,10 +77,7 @@ def _exit_if_threads_hang(code: int) -> None:
         thread.join(max(0.0, deadline - time.monotonic()))
     hung = [thread.name for thread in threads if thread.is_alive()]
     if hung:
-        log.warning("exiting even though handlers hang in %d thread(s)", len(hung))
-        logging.shutdown()
-        sys.stdout.flush()
-        os._exit(code)
+        exit_now(code, f"exiting even though handlers hang in {len(hung)} thread(s)")
 
 
 def load_app(name: str) -> FlowFabric:
@@ -105,7 +110,9 @@ def load_app(name: str) -> FlowFabric:
     return app
 
 
-async def _serve(app: FlowFabric, arguments: Namespace, settings: dict[str, Any]) -> None:
+async def _serve(
+    app: FlowFabric, arguments: Namespace, settings: dict[str, Any], forced_exit: ForcedExit
+) -> None:
     steps = RunExecutor(ThreadPoolExecutor(thread_name_prefix=f"{THREAD_PREFIX}-app"))
     asyncio.get_running_loop().set_default_executor(steps)
     code = INTERRUPTED
@@ -118,14 +125,16 @@ async def _serve(app: FlowFabric, arguments: Namespace, settings: dict[str, Any]
         async with app:
             engine = app.engine if isinstance(app.engine, Engine) else None
             with exposing(app.metrics, engine, DUTIES, listen):
-                await _run_worker(app, settings, as_json=arguments.json)
+                await _run_worker(app, settings, forced_exit, as_json=arguments.json)
         code = OK
     finally:
         steps.shutdown(wait=False, cancel_futures=True)
         _exit_if_threads_hang(code)
 
 
-async def _run_worker(app: FlowFabric, settings: dict[str, Any], *, as_json: bool) -> None:
+async def _run_worker(
+    app: FlowFabric, settings: dict[str, Any], forced_exit: ForcedExit, *, as_json: bool
+) -> None:
     """Run a worker with the configured options, logging its store and durability level at startup."""
     names = ("lanes", "concurrency", "processes", "worker_id")
     names_of_cache = ("journal_cache_mb", "journal_cache_min_entries", "resident_runs")
@@ -137,6 +146,7 @@ async def _run_worker(app: FlowFabric, settings: dict[str, Any], *, as_json: boo
     }
     worker = app.worker(**{name: value for name, value in options.items() if value is not None})
     stopped = stop_on_signals(worker.stop)
+    forced_exit.watch(worker.deadline)
     lanes, concurrency, handlers = worker.options.lanes, worker.options.concurrency, sorted(app.handlers)
     log.info(
         "worker %s on %s; namespace %s, lanes %s, concurrency %d; handlers: %s",

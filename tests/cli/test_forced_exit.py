@@ -1,0 +1,47 @@
+"""``flowfabric worker`` exits by its deadline, also if the event loop cannot end it."""
+
+import pytest
+
+from flowfabric.cli.exits import OK, TIMED_OUT
+from tests.cli.conftest import until
+
+pytestmark = [pytest.mark.subprocess, pytest.mark.realtime, pytest.mark.slow]
+
+APP = """
+import asyncio, contextlib, pathlib, threading, time
+from flowfabric import FlowFabric
+from flowfabric.engine import event_loop
+from flowfabric.worker import shutdown
+
+shutdown.GRACE_S = event_loop.STOP_S = 3
+ff, begun = FlowFabric(), pathlib.Path("begun").touch
+
+@ff.handler
+async def block():
+    begun()
+    time.sleep(600)
+
+@ff.handler
+async def ignore_cancellation():
+    begun()
+    while True:
+        with contextlib.suppress(asyncio.CancelledError):
+            await asyncio.sleep(600)
+
+@ff.handler
+async def leave_a_thread():
+    threading.Thread(target=time.sleep, args=[600]).start()
+    begun()
+"""
+
+
+@pytest.mark.parametrize(
+    ("kind", "code"), [("block", TIMED_OUT), ("ignore_cancellation", TIMED_OUT), ("leave_a_thread", OK)]
+)
+def test_one_signal_ends_a_worker_whose_handler_does_not_let_go(shell, start_worker, kind, code):
+    (shell.folder / "cli_app.py").write_text(APP)
+    worker = start_worker("--drain-timeout", "100ms")
+    shell.submit(kind)
+    until((shell.folder / "begun").exists)
+    assert worker.stop() == code
+    assert "exiting because the shutdown has passed its deadline" in worker.log_text()
