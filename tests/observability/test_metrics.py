@@ -10,11 +10,13 @@ from flowfabric import FlowFabric, Task, errors
 from flowfabric.contracts.executions import CompleteExecutionArgs
 from flowfabric.contracts.leases import ClaimBatchArgs, RenewLeaseArgs
 from flowfabric.contracts.reads import ServerTimeArgs
+from flowfabric.contracts.workers import RegisterWorkerArgs
 from flowfabric.engine.engine import Engine
+from flowfabric.observability.exporter import Exposed
 from flowfabric.observability.metrics import CLAIMS_MAX, NAMES_MAX, OTHER, Metrics, Names
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing.stores import FaultyStore
-from tests.worker.stage import working
+from tests.worker.stage import until, working
 
 
 def value(metrics: Metrics, name: str, **labels: str) -> float | None:
@@ -178,3 +180,33 @@ async def test_nothing_of_the_library_is_imported_until_it_is_asked_for() -> Non
     )
     process = await asyncio.create_subprocess_exec(sys.executable, "-c", code, stdout=subprocess.DEVNULL)
     assert await process.wait() == 0
+
+
+def failures_by_kind(metrics: Metrics) -> dict[str, float]:
+    samples = [sample for family in metrics.registry.collect() for sample in family.samples]
+    ended = [one for one in samples if one.name == "ff_execution_ended_total"]
+    return {one.labels["kind"]: one.value for one in ended if one.labels["outcome"] == "failed"}
+
+
+async def test_the_failures_of_a_kind_are_0_from_its_workers_first_claim(app, metrics) -> None:
+    async with working(app):
+        await until(lambda: value(metrics, "ff_operation_total", operation="claim_batch", outcome="ok"))
+        assert failures_by_kind(metrics) == {}
+
+        @app.handler
+        async def nightly() -> None: ...
+
+        await (await app.submit(app.handler(name="ping")(lambda: None))).result()
+    assert failures_by_kind(metrics) == {"nightly": 0, "ping": 0}
+
+
+async def test_a_scrape_has_the_kinds_of_other_workers_whose_runs_this_process_may_expire(
+    app, metrics
+) -> None:
+    other = RegisterWorkerArgs(
+        namespace="default", worker_id="w", worker_instance_id="i", lanes=("a",), kinds=frozenset({"nightly"})
+    )
+    await app.engine.execute(other)
+    await Exposed(metrics, app.engine).render()
+    assert failures_by_kind(metrics) == {"nightly": 0}
+    assert value(metrics, "ff_execution_ended_total", kind="nightly", outcome="expired") == 0

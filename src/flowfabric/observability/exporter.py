@@ -40,6 +40,8 @@ class Exposed:
         """Refresh the store's gauges and return all metrics in the Prometheus text format 0.0.4."""
         if self._readings is not None:
             await self._readings.refresh()
+            # Any process on the store may end an execution, for example when its lease expires.
+            self.metrics.expect_kinds(self._readings.kinds)
         return self.metrics.render()
 
 

@@ -21,6 +21,7 @@ from prometheus_client.registry import Collector
 from flowfabric import errors
 from flowfabric.core import indexes
 from flowfabric.core.indexes import SEPARATOR
+from flowfabric.core.records import WorkerRegistration, key_for
 from flowfabric.engine.duties.loop import entries_of
 from flowfabric.observability.metrics import Definition, Names
 
@@ -92,6 +93,9 @@ class Readings(Collector):
         duties: the background duties whose lag is reported.
         fresh_s: how long a reading is reused.
         clock: a monotonic clock, in seconds.
+
+    Attributes:
+        kinds: the execution kinds of the registered workers, as of the latest reading.
     """
 
     def __init__(
@@ -110,6 +114,7 @@ class Readings(Collector):
         self._read_at: float | None = None
         self._reading = asyncio.Lock()
         self._lanes = Names()
+        self.kinds: set[str] = set()
 
     def register(self, registry: CollectorRegistry) -> None:
         """Add these gauges to a Prometheus registry."""
@@ -123,6 +128,7 @@ class Readings(Collector):
                 return
             try:
                 self._samples = await read_store(self._engine, self._duties, self._lanes)
+                self.kinds = await _kinds_of_workers(self._engine.store)
             except errors.FlowFabricError as error:
                 log.warning("the store's gauges cannot be read: %s", error)
                 self._samples = [Sample("ff_store_up", {}, 0)]
@@ -207,6 +213,17 @@ class Counts:
         return [
             Sample("ff_executions", {"lane": lane, "state": state}, count) for lane, count in totals.items()
         ]
+
+
+async def _kinds_of_workers(store: Store) -> set[str]:
+    """Return the kinds that the workers with the latest heartbeats have handlers for."""
+    rows = await store.read_index(indexes.DUE_WORKER, "", limit=SCOPES_MAX, descending=True)
+    if not rows:
+        return set()
+    loaded = await store.load([key_for(WorkerRegistration, member) for _, member in rows])
+    return {
+        kind for *_, worker in loaded.rows if isinstance(worker, WorkerRegistration) for kind in worker.kinds
+    }
 
 
 async def _lags(store: Store, duties: Iterable[Duty], now: int) -> list[Sample]:

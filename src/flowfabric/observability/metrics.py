@@ -55,7 +55,7 @@ from flowfabric.contracts.quotas import (
 from flowfabric.engine.layers import Metered
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Set
 
     from flowfabric.contracts.base import Command
     from flowfabric.contracts.leases import ClaimedWork
@@ -216,6 +216,8 @@ class Metrics:
         self._clock = clock
         self._lanes = Names()
         self._kinds = Names()
+        self._expected: frozenset[str] = frozenset()
+        """The kinds that ``expect_kinds`` got last, which a worker repeats with every claim."""
         self._dimensions = Names()
         self._claims: OrderedDict[str, Claim] = OrderedDict()
         families: dict[str, Any] = {}
@@ -280,6 +282,8 @@ class Metrics:
     def _count_attempts(self, command: Command[Any], answer: Any, elapsed_s: float) -> None:
         match command:
             case ClaimBatchArgs():
+                if command.kinds != self._expected:
+                    self.expect_kinds(command.kinds)
                 for work in answer.claims:
                     lane = self._lanes.of(work.lane_id)
                     self._series("ff_claim_from_grant_duration_seconds", lane).observe(elapsed_s)
@@ -321,14 +325,25 @@ class Metrics:
 
     def execution_ended(self, kind: str, outcome: str, durations_ms: tuple[int, int] | None) -> None:
         """Record the end of an execution, with its waiting and running time if it was ever claimed."""
-        kind = self._kinds.of(kind)
+        kind = self._label_of_kind(kind)
         self._series("ff_execution_ended_total", kind, outcome).inc()
-        # Export these series from zero, because Prometheus sees no increase in a series' first sample.
-        self._series("ff_execution_ended_total", kind, "failed")
-        self._series("ff_execution_ended_total", kind, "expired")
         if durations_ms is not None:
             self._series("ff_execution_waiting_seconds", kind).observe(durations_ms[0] / 1_000)
             self._series("ff_execution_running_seconds", kind).observe(durations_ms[1] / 1_000)
+
+    def expect_kinds(self, kinds: Set[str]) -> None:
+        """Export the counters of these kinds before their first execution ends."""
+        self._expected = frozenset(kinds)
+        # A worker without handlers names a blank kind.
+        for kind in sorted(filter(str.strip, kinds)):
+            self._label_of_kind(kind)
+
+    def _label_of_kind(self, kind: str) -> str:
+        # Export these series from zero, because Prometheus sees no increase in a series' first sample.
+        label = self._kinds.of(kind)
+        for outcome in ("completed", "failed", "expired"):
+            self._series("ff_execution_ended_total", label, outcome)
+        return label
 
     def swept(self, duty: str, entries: int, elapsed_s: float) -> None:
         """Record one sweep of a background duty."""
