@@ -453,6 +453,14 @@ WORKER: Final = (
         has_flag=True,
     ),
     Setting(
+        name="health_listen",
+        variable="FF_HEALTH_LISTEN_ADDR",
+        read=address,
+        default_shown="disabled",
+        summary="serve `GET /healthz` and `GET /readyz` on this address, such as `127.0.0.1:9465`",
+        has_flag=True,
+    ),
+    Setting(
         name="journal_cache_mb",
         variable="FF_JOURNAL_CACHE_MB",
         read=count,

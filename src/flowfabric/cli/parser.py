@@ -157,6 +157,8 @@ def _running_verbs(verbs: Any) -> None:
     verb.add("--drain-timeout TIME", text, values.duration_ms, shown=f"{constants.DEFAULT_DRAIN_TIMEOUT_S}s")
     text = "logical name, shared by interchangeable workers"
     verb.add("--worker-id NAME", text, shown=constants.DEFAULT_WORKER_ID)
+    text = "serve GET /healthz and GET /readyz on this address, such as 127.0.0.1:9465"
+    verb.add("--health-listen ADDRESS", text, shown="FF_HEALTH_LISTEN_ADDR")
     _process_options(verb)
 
     summary = "list the unfinished executions that an app's code could not resume, without changing the store"

@@ -55,7 +55,7 @@ from flowfabric.contracts.quotas import (
 from flowfabric.engine.layers import Metered
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Set
+    from collections.abc import Callable, Collection
 
     from flowfabric.contracts.base import Command
     from flowfabric.contracts.leases import ClaimedWork
@@ -331,7 +331,7 @@ class Metrics:
             self._series("ff_execution_waiting_seconds", kind).observe(durations_ms[0] / 1_000)
             self._series("ff_execution_running_seconds", kind).observe(durations_ms[1] / 1_000)
 
-    def expect_kinds(self, kinds: Set[str]) -> None:
+    def expect_kinds(self, kinds: Collection[str]) -> None:
         """Export the counters of these kinds before their first execution ends."""
         self._expected = frozenset(kinds)
         # A worker without handlers names a blank kind.

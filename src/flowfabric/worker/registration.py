@@ -82,6 +82,10 @@ class Registration:
             except TimeoutError:
                 self._publisher.note_heartbeat()
 
+    async def test_store(self) -> None:
+        """Send an extra heartbeat, which is a write that does no harm, and raise its error."""
+        await self._engine.execute(self._heartbeat(), namespace=self._worker.namespace)
+
     def drain(self) -> None:
         """Mark the worker as draining in the registry."""
         self.change(replace(self._worker, draining=True))
@@ -105,16 +109,17 @@ class Registration:
         self._changed.clear()
         await self._renewals.send(self._period_s)
         if self._is_registered:
-            heartbeat = HeartbeatWorkerArgs(
-                worker_instance_id=worker.worker_instance_id, namespace=worker.namespace
-            )
-            answer = await self._try(heartbeat, self._period_s)
+            answer = await self._try(self._heartbeat(), self._period_s)
             self._is_registered = not isinstance(answer, WorkerNotRegistered)
         if not self._is_registered:
             self._is_registered = await self._try(worker, self._period_s) is not None
         # If the worker's details changed during the call, it has to register again.
         self._is_registered &= worker is self._worker
         await (self._publisher.withdraw if worker.draining else self._publisher.publish)(self._period_s)
+
+    def _heartbeat(self) -> HeartbeatWorkerArgs:
+        worker = self._worker
+        return HeartbeatWorkerArgs(worker_instance_id=worker.worker_instance_id, namespace=worker.namespace)
 
     async def _try(self, command: Command[Any], timeout_s: float) -> Any:
         """Execute a command and return its result, or None if it fails or times out."""

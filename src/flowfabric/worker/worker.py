@@ -12,7 +12,7 @@ import logging
 import os
 import socket
 import time
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from typing import TYPE_CHECKING, Annotated, Final, Protocol, Self
 
 import msgspec
@@ -31,10 +31,12 @@ from flowfabric.engine.event_loop import running_loop
 from flowfabric.engine.ids import new_uuid4
 from flowfabric.engine.notifications.topics import claimable_topic
 from flowfabric.reruns.unwinding import AWAITED_S
+from flowfabric.settings import address
 from flowfabric.task.leases.lease import Lease, Stop
 from flowfabric.task.leases.outages import Outage
 from flowfabric.util import constants
 from flowfabric.util.forks import default_signals_in_children
+from flowfabric.worker.claims import ClaimState
 from flowfabric.worker.executor import install_executor
 from flowfabric.worker.heartbeat import Heartbeat
 from flowfabric.worker.isolation import isolation_here
@@ -103,6 +105,15 @@ class WorkerOptions(msgspec.Struct, frozen=True, kw_only=True):
     """The maximum number of long runs whose handlers stay in memory while they wait. 0 re-runs them all."""
     resident_idle_s: Annotated[float, Meta(ge=0)] = float(constants.DEFAULT_RESIDENT_IDLE_S)
     """How long a waiting handler stays in memory."""
+    health_listen: str | None = None
+    """The ``host:port`` at which to answer ``GET /healthz`` and ``GET /readyz``."""
+
+    def __post_init__(self) -> None:
+        try:
+            if self.health_listen is not None:
+                address(str(self.health_listen))
+        except ValueError as error:
+            raise errors.InvalidInput(field="health_listen", rule=f"must be {error}") from error
 
 
 class WorkerObserver(Protocol):
@@ -207,8 +218,8 @@ class Worker:
         self.deadline = ShutdownDeadline(self.options.drain_timeout_s)
         """The deadline of the worker's shutdown."""
         self._queues_empty = False
-        self._has_claimed = False
-        """Whether any claim has succeeded, even one that returned no work."""
+        self._claims = ClaimState()
+        self._probes: ExitStack | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
         """The event loop that the worker runs in, once started."""
 
@@ -216,6 +227,7 @@ class Worker:
         # Publish the handler declarations before the `async with` block starts. If the block submits an
         # execution by name, that execution then gets the handler's options.
         await self._registration.publish()
+        self._serve_probes()
         self._background = asyncio.create_task(self._run_in_background(), name="flowfabric worker")
         return self
 
@@ -241,6 +253,7 @@ class Worker:
             at_once: return running executions to the queue instead of waiting for their handlers.
         """
         self.deadline.begin(at_once=at_once)
+        self._claims.has_ended = True
         if self._loop is None or self._loop is running_loop():
             self._begin_shutdown()
         else:
@@ -284,11 +297,27 @@ class Worker:
 
         It returns at most 15 seconds after the drain timeout, even if the store does not answer. If this call
         is cancelled, running executions are returned to the queue immediately.
+
+        Raises:
+            InvalidInput: ``health_listen`` cannot be bound.
         """
         self._loop = asyncio.get_running_loop()
         install_executor()
-        with default_signals_in_children():
+        with self._serve_probes(), default_signals_in_children():
             await self._work()
+
+    def _serve_probes(self) -> ExitStack:
+        """Start answering health probes, if that is configured and not done yet. Closing the result ends it."""
+        if self._probes is None:
+            probes = ExitStack()
+            if self.options.health_listen is not None:
+                from flowfabric.worker.health import Health  # noqa: PLC0415 - imports an HTTP server
+
+                lease_s = self.options.lease_ttl_ms / 1_000
+                health = Health(self._claims, lease_s, self._registration.test_store, self._claim_obstacle)
+                probes.enter_context(health.served_at(self.options.health_listen))
+            self._probes = probes
+        return self._probes
 
     async def _work(self) -> None:
         deadline = self.deadline
@@ -346,7 +375,7 @@ class Worker:
     async def _fill_slots(self) -> None:
         """Claim executions until no slot is free or no work is left."""
         self._queues_empty = False
-        while (free := self._free_slots()) > 0 and not self._must_not_claim():
+        while (free := self._free_slots()) > 0 and not self._claim_obstacle():
             limit = min(free, CLAIM_BATCH_MAX)
             with self._slots.claiming(limit):
                 claimed = await self._claim(limit)
@@ -357,12 +386,13 @@ class Worker:
             if self._observer is not None and self._free_slots() <= 0:
                 self._observer.at_capacity()
 
-    def _must_not_claim(self) -> bool:
-        """Return whether claiming must pause.
-
-        It pauses while the worker is stopping, the store is full, or an execution has to run alone.
-        """
-        return self._stopping.is_set() or self._outage.is_full or isolation_here().is_wanted
+    def _claim_obstacle(self) -> str | None:
+        """Return why claiming must pause, or None."""
+        if self._stopping.is_set():
+            return "the worker is stopping"
+        if self._outage.is_full:
+            return "the store is full"
+        return "an execution has to run alone" if isolation_here().is_wanted else None
 
     def _free_slots(self) -> int:
         """Return how many more handlers may start.
@@ -380,12 +410,12 @@ class Worker:
         Overdue leases are renewed first. Otherwise, a worker whose process was paused could claim the
         executions that it is already running.
         """
-        pause_ms = FIRST_PAUSE_MS
+        pause_ms, state = FIRST_PAUSE_MS, self._claims
         try:
             while not self._stopping.is_set():
                 if self._heartbeat.is_late():
                     await self._heartbeat.renew_due()
-                asked_at = time.monotonic()
+                asked_at = state.asked_at = time.monotonic()
                 if self._handlers and self._handlers.keys() != self._kinds:
                     self._refresh_handlers()
                 command = msgspec.structs.replace(self._claim_args, limit=limit)
@@ -395,8 +425,9 @@ class Worker:
                     if self._is_fatal(error):
                         raise
                     self._outage.begin(self, error)
+                    state.asked_at, state.is_failing = None, True
                 else:
-                    self._has_claimed = True
+                    state.has_succeeded, state.is_failing = True, False
                     return [self._heartbeat.hold(claim, asked_at) for claim in result.claims]
                 with suppress(TimeoutError):
                     async with asyncio.timeout(pause_ms / 1_000):
@@ -404,6 +435,7 @@ class Worker:
                 pause_ms = min(pause_ms * 2, PAUSE_MS_MAX)
             return []
         finally:
+            state.asked_at = None
             self._outage.end(self)
 
     def _is_fatal(self, error: Exception) -> bool:
@@ -413,7 +445,7 @@ class Worker:
         accepted before may be accepted again.
         """
         if isinstance(error, errors.Unauthorized):
-            return not self._has_claimed
+            return not self._claims.has_succeeded
         if isinstance(error, (errors.InvalidInput, errors.Unavailable)):
             return not error.from_transport
         return isinstance(error, errors.StoreReplaced)

@@ -22,6 +22,7 @@ from flowfabric.cli.settings import warn_of_unread_variables, worker_settings
 from flowfabric.cli.telemetry import exposing, make_metrics, make_tracing
 from flowfabric.engine.duties.table import DUTIES
 from flowfabric.engine.engine import Engine
+from flowfabric.errors import InvalidInput
 from flowfabric.observability.logs import configure_logging
 from flowfabric.stores.base import Durability
 from flowfabric.stores.urls import address_of
@@ -136,7 +137,7 @@ async def _run_worker(
     app: FlowFabric, settings: dict[str, Any], forced_exit: ForcedExit, *, as_json: bool
 ) -> None:
     """Run a worker with the configured options, logging its store and durability level at startup."""
-    names = ("lanes", "concurrency", "processes", "worker_id")
+    names = ("lanes", "concurrency", "processes", "worker_id", "health_listen")
     names_of_cache = ("journal_cache_mb", "journal_cache_min_entries", "resident_runs")
     options = {name: settings[name] for name in (*names, *names_of_cache)} | {
         "resident_idle_s": settings["resident_idle"] and settings["resident_idle"] / 1_000,
@@ -166,7 +167,12 @@ async def _run_worker(
             "handlers": handlers,
         }
         print_json({"started": {**identity, **details, "durability": app.engine.durability}})
-    await worker.run()
+    try:
+        await worker.run()
+    except InvalidInput as error:
+        if error.details.get("field") == "health_listen":
+            raise UsageError(str(error)) from error
+        raise
     log.info("worker %s stopped%s", worker.instance_id, f" by {stopped[0].name}" if stopped else "")
     if as_json:
         print_json({"stopped": identity})

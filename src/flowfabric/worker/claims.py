@@ -1,0 +1,19 @@
+"""The state of a worker's claim loop, which the health probes read from other threads."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+
+@dataclass
+class ClaimState:
+    """The progress of one worker's claims."""
+
+    asked_at: float | None = None
+    """When the claim in flight was sent, on the monotonic clock, or None if there is none."""
+    has_succeeded: bool = False
+    """Whether any claim has succeeded, even one that returned no work."""
+    is_failing: bool = False
+    """Whether the latest claim has failed."""
+    has_ended: bool = False
+    """Whether the worker was told to stop."""

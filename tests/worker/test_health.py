@@ -1,0 +1,126 @@
+"""``/healthz`` fails only for what a restart mends, and ``/readyz`` whenever the worker cannot claim."""
+
+import asyncio
+import socket
+import time
+from contextlib import asynccontextmanager
+
+import httpx
+import pytest
+
+from flowfabric import FlowFabric, errors
+from flowfabric.contracts.leases import ClaimBatchArgs
+from tests.ports import free_port
+from tests.worker.silence import Gate, SilentStore
+from tests.worker.stage import PATIENCE_S, until
+
+pytestmark = [pytest.mark.server, pytest.mark.realtime, pytest.mark.slow]
+
+LEASE_S = 3
+
+
+class Probes:
+    def __init__(self):
+        self.address = f"127.0.0.1:{free_port()}"
+        self.client = httpx.Client(base_url=f"http://{self.address}", trust_env=False)
+
+    def statuses(self):
+        return self.client.get("/healthz").status_code, self.client.get("/readyz").status_code
+
+    async def become(self, *wanted):
+        await until(lambda: self.statuses() == wanted)
+
+    async def stay_healthy(self):
+        """Probe for two leases, and return the last statuses."""
+        ends_at = time.monotonic() + 2 * LEASE_S
+        while time.monotonic() < ends_at:
+            assert self.statuses()[0] == 200
+            await asyncio.sleep(0.05)
+        return self.statuses()
+
+
+@asynccontextmanager
+async def probed(ff, **options):
+    probes = Probes()
+    with probes.client:
+        async with (
+            ff,
+            ff.worker(
+                health_listen=probes.address, lease_ttl_ms=LEASE_S * 1_000, release="1", **options
+            ) as worker,
+        ):
+            await probes.become(200, 200)
+            yield probes, worker
+
+
+async def test_a_blocked_event_loop_is_unhealthy_after_a_lease():
+    async with probed(FlowFabric(store=SilentStore())) as (probes, _):
+        began = time.monotonic()
+        while probes.statuses() != (503, 503):
+            assert time.monotonic() - began < PATIENCE_S
+            time.sleep(0.05)  # noqa: ASYNC251 - this is the fault
+        assert time.monotonic() - began > LEASE_S / 4
+        await probes.become(200, 200)
+
+
+async def test_a_claim_that_hangs_while_the_store_answers_is_unhealthy():
+    gate = Gate(ClaimBatchArgs)
+    async with probed(FlowFabric("memory://", layers=[gate.layer])) as (probes, _):
+        gate.close()
+        await probes.become(503, 503)
+        gate.open()
+        await probes.become(200, 200)
+
+
+@pytest.mark.parametrize("is_full", [False, True])
+@pytest.mark.parametrize("outage", ["silent", "refusing"])
+async def test_an_outage_leaves_a_worker_healthy_but_not_ready(outage, is_full, monkeypatch):
+    ff, begun, release = FlowFabric(store=(store := SilentStore())), asyncio.Event(), asyncio.Event()
+
+    async def refuse():
+        raise errors.StoreUnreachable
+
+    @ff.handler
+    async def work():
+        begun.set()
+        await release.wait()
+
+    async with probed(ff, concurrency=1) as (probes, _):
+        if is_full:
+            await ff.submit(work)
+            await begun.wait()
+            await probes.become(200, 200)
+        store.silence() if outage == "silent" else monkeypatch.setattr(store._gate, "pass_through", refuse)
+        await probes.become(200, 503)
+        assert await probes.stay_healthy() == (200, 503)
+        store.answer()
+        monkeypatch.undo()
+        await probes.become(200, 200)
+        release.set()
+
+
+async def test_a_draining_worker_is_healthy_but_not_ready_and_then_frees_its_port():
+    ff, begun, release = FlowFabric("memory://"), asyncio.Event(), asyncio.Event()
+
+    @ff.handler
+    async def work():
+        begun.set()
+        await release.wait()
+
+    async with probed(ff) as (probes, worker):
+        await ff.submit(work)
+        await begun.wait()
+        worker.stop()
+        assert probes.statuses()[1] == 503
+        assert await probes.stay_healthy() == (200, 503)
+        assert probes.client.get("/metrics").status_code == 404
+        release.set()
+    socket.create_server(("127.0.0.1", int(probes.address.split(":")[1]))).close()
+
+
+async def test_an_address_that_is_taken_or_malformed_is_refused_before_the_block_starts():
+    async with FlowFabric("memory://") as ff:
+        with socket.create_server(("127.0.0.1", 0)) as taken:
+            for address in (f"127.0.0.1:{taken.getsockname()[1]}", "8080", "127.0.0.1:99999"):
+                with pytest.raises(errors.InvalidInput, match="health_listen"):
+                    await ff.worker(health_listen=address).__aenter__()
