@@ -682,7 +682,7 @@ class FlowFabric(HandlerRegistry):
         )
 
     async def run_worker(self, *, handle_signals: bool = False, **options: Any) -> None:
-        """Run a worker in this process until the calling task is cancelled.
+        """Run a worker in this process until the calling task is cancelled, or a limit is reached.
 
         Args:
             handle_signals: whether to drain and return on SIGTERM or SIGINT. A second signal stops the worker

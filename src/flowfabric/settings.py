@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import difflib
 import os
+import re
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
@@ -113,6 +114,19 @@ def duration_ms(text: str) -> int:
         return parse_duration_ms(text)
     except ValueError:
         raise ValueError("a duration such as 500ms, 30s, 5m or 1h30m") from None
+
+
+def size_bytes(text: str) -> int:
+    """Parse a size into bytes. ``512M`` and ``512MiB`` count in powers of 1024, and ``512MB`` of 1000."""
+    match = re.fullmatch(r"([0-9]{1,15})b?|([0-9]{1,9}(?:\.[0-9]{1,9})?) ?([kmgt])(i?b?)", text.lower())
+    size = 0
+    if match is not None and match[1]:
+        size = int(match[1])
+    elif match is not None:
+        size = int(float(match[2]) * (1_000 if match[4] == "b" else 1_024) ** " kmgt".index(match[3]))
+    if not size:
+        raise ValueError("a size above 0, such as 512MiB or 2GB")
+    return size
 
 
 def retention_ms(text: str) -> int | None:
@@ -458,6 +472,30 @@ WORKER: Final = (
         read=address,
         default_shown="disabled",
         summary="serve `GET /healthz` and `GET /readyz` on this address, such as `127.0.0.1:9465`",
+        has_flag=True,
+    ),
+    Setting(
+        name="max_runs",
+        variable="FF_MAX_RUNS",
+        read=whole_number,
+        default_shown="no limit",
+        summary="number of executions to claim before the worker drains and exits with 75",
+        has_flag=True,
+    ),
+    Setting(
+        name="max_memory",
+        variable="FF_MAX_MEMORY",
+        read=size_bytes,
+        default_shown="no limit",
+        summary="resident size, such as `512MiB`, above which the worker drains and exits with 75",
+        has_flag=True,
+    ),
+    Setting(
+        name="max_process_runs",
+        variable="FF_MAX_PROCESS_RUNS",
+        read=whole_number,
+        default_shown="no limit",
+        summary="number of calls after which a process of the pool is replaced",
         has_flag=True,
     ),
     Setting(

@@ -278,7 +278,7 @@ class FlowFabric(HandlerRegistry):
         return self._portal.call(listed)
 
     def run_worker(self, *, handle_signals: bool = False, **options: Any) -> None:
-        """Run a worker in this process until it is interrupted.
+        """Run a worker in this process until it is interrupted, or a limit is reached.
 
         Args:
             handle_signals: whether to drain and return on SIGTERM or SIGINT; allowed only in the main thread.

@@ -19,6 +19,7 @@ from flowfabric.settings import (
     read_file,
     read_values,
     require_chosen_store,
+    size_bytes,
     unread_variables,
     variable,
 )
@@ -184,3 +185,17 @@ def test_an_interval_is_read_in_its_unit_and_nought_turns_the_duty_off() -> None
     assert changed["delayed_promoter"] == 750
     assert "unblock" not in changed
     assert len(changed) == sum(len(duty.parts) for duty in DUTIES) - 1
+
+
+@pytest.mark.parametrize(
+    ("text", "size"),
+    [("4096", 4_096), ("512M", 512 << 20), ("512MiB", 512 << 20), ("1.5 gi", 3 << 29), ("2GB", 2 * 10**9)],
+)
+def test_a_size_is_binary_unless_its_unit_is_decimal(text: str, size: int) -> None:
+    assert size_bytes(text) == size
+
+
+@pytest.mark.parametrize("text", ["0", "0.1", "1.5", "-1M", "M", "1X", "1iB", "1,5G", "1e9", "9" * 30])
+def test_what_is_no_size_is_refused(text: str) -> None:
+    with pytest.raises(ValueError, match="512MiB"):
+        size_bytes(text)

@@ -1,5 +1,6 @@
 """Handlers and steps with ``process=True``."""
 
+import contextlib
 import io
 import json
 import logging
@@ -13,7 +14,7 @@ import time
 import psutil
 import pytest
 
-from flowfabric import RunFailed, SyncTask, Task
+from flowfabric import FlowFabric, RunFailed, SyncTask, Task
 from flowfabric.cli.verbs.journal import journal_rows
 from flowfabric.contracts.history import ListAttemptsArgs
 from flowfabric.contracts.journal import ReadJournalArgs
@@ -186,3 +187,23 @@ def has_ended(process):
         return process.status() == psutil.STATUS_ZOMBIE
     except psutil.NoSuchProcess:
         return True
+
+
+@pytest.mark.subprocess
+async def test_a_process_is_replaced_after_its_runs_and_exits_normally(tmp_path):
+    ff = FlowFabric("memory://")
+
+    @ff.handler
+    async def work(task: Task):
+        step = task.with_options(process=True).step
+        first = await step("pid", os.getpid)
+        await step("at exit", computing.touch_at_exit, tmp_path / "exited")
+        with contextlib.suppress(ValueError):
+            await step("fail", int, "x")
+        assert first not in living()
+        return [first] + [await step("pid", os.getpid) for _ in range(4)]
+
+    async with ff, ff.worker(processes=1, max_process_runs=3):
+        first, *second, third = await (await ff.submit(work)).result()
+    assert (len(set(second)), len({first, *second, third})) == (1, 3)
+    assert (tmp_path / "exited").exists()

@@ -1,5 +1,6 @@
 """Functions that the tests of the process pool run in other processes."""
 
+import atexit
 import logging
 import os
 import threading
@@ -70,3 +71,7 @@ def current_span():
 
     context = trace.get_current_span().get_span_context()
     return f"{context.trace_id} {context.span_id}"
+
+
+def touch_at_exit(path):
+    atexit.register(path.touch)

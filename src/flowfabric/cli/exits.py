@@ -20,6 +20,7 @@ REFUSED: Final = 1
 USAGE: Final = 2
 STORE: Final = 3
 TIMED_OUT: Final = 4
+LIMIT_REACHED: Final = 75
 INTERRUPTED: Final = 130
 
 EXIT_CODES: Final = {
@@ -29,6 +30,7 @@ EXIT_CODES: Final = {
     USAGE: "invalid command line",
     STORE: "the store is unreachable, corrupt or full, or was written by a newer version",
     TIMED_OUT: "--timeout expired, or a worker's shutdown passed its deadline",
+    LIMIT_REACHED: "a worker has reached --max-runs or --max-memory, and should be started again",
     INTERRUPTED: "interrupted from the keyboard",
 }
 

@@ -44,13 +44,12 @@ def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:
     return uvloop.new_event_loop
 
 
-def run_until_stopped(work: Coroutine[Any, Any, None]) -> int:
+def run_until_stopped(work: Coroutine[Any, Any, int | None]) -> int:
     """Run a subcommand that uses ``stop_on_signals``, and return its exit code."""
     try:
-        run(work)
+        return run(work) or OK
     except asyncio.CancelledError:
         return INTERRUPTED
-    return OK
 
 
 @asynccontextmanager

@@ -46,6 +46,9 @@ POLL_S: Final = 0.2
 Waiting for the pipe to close is not enough, because a forked subprocess may keep the pipe open.
 """
 
+EXIT_S: Final = 5.0
+"""How long a process that has made its last call may take to exit."""
+
 _Outcome: TypeAlias = "tuple[ProcessUsage, Any, _SentError | Exception | None]"
 """A call's resource usage, result and error."""
 
@@ -68,11 +71,15 @@ class ProcessPool:
 
     Args:
         size: the maximum number of processes. Defaults to the number of cores available to this process.
+
+    Attributes:
+        max_runs: the number of calls after which a process is replaced, or None to keep it.
     """
 
     def __init__(self, size: int | None = None) -> None:
         cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()
         self._room = asyncio.Semaphore(size or cores or 1)
+        self.max_runs: int | None = None
         self._idle: list[_Process] = []
         self._busy: set[_Process] = set()
 
@@ -108,7 +115,7 @@ class ProcessPool:
         async with self._room:
             while self._idle and not self._idle[-1].is_alive:
                 self._idle.pop().close()
-            process = self._idle.pop() if self._idle else _Process()
+            process = self._idle.pop() if self._idle else _Process(self.max_runs)
             self._busy.add(process)
             try:
                 usage, value, error = await run_in_thread(
@@ -133,7 +140,8 @@ class ProcessPool:
 class _Process:
     """The worker's handle to one pool process. The process is started by the first call."""
 
-    def __init__(self) -> None:
+    def __init__(self, max_runs: int | None) -> None:
+        self._runs_left = math.inf if max_runs is None else max_runs
         context = multiprocessing.get_context("spawn")
         self._pipe, self._far_end = context.Pipe()
         self._process = context.Process(target=_serve, args=(self._far_end,), name="flowfabric", daemon=True)
@@ -168,6 +176,9 @@ class _Process:
                     # sending log records.
                     raise TimeoutError  # noqa: TRY301
             outcome: _Outcome = message
+            self._runs_left -= 1
+            if not self._runs_left:
+                self._retire()
             return outcome
         except TimeoutError:
             error = TimeoutError(f"the step took longer than its timeout of {timeout_s:g} s")
@@ -179,6 +190,13 @@ class _Process:
         how = f"signal {-code} ({signal.strsignal(-code)})" if code < 0 else f"exit code {code}"
         died = ChildProcessError(f"process {pid} ended with {how}: it crashed or ran out of memory")
         return ProcessUsage(pid=pid), None, error or died
+
+    def _retire(self) -> None:
+        """Let the process exit normally, so that it flushes its files and traces, or else kill it."""
+        with suppress(OSError):
+            self._pipe.send_bytes(b"")
+        self._process.join(EXIT_S)
+        self.close()
 
     def _receive(self, deadline: float) -> Any:
         while not self._pipe.poll(max(0, min(POLL_S, deadline - time.monotonic()))):
@@ -215,7 +233,7 @@ def _kill_group(pid: int) -> None:
 
 
 def _serve(pipe: Connection) -> None:
-    """Serve calls until the worker exits."""
+    """Serve calls until the worker exits or sends an empty request."""
     if hasattr(os, "setsid"):
         # Leave the terminal's process group, so that Ctrl-C reaches only the worker. The worker then lets
         # running work finish.
@@ -224,8 +242,8 @@ def _serve(pipe: Connection) -> None:
     multiprocessing.current_process().daemon = False
     threading.Thread(target=_end_with_worker, daemon=True).start()
     with suppress(EOFError, OSError):
-        while True:
-            copy_context().run(_answer, pipe)
+        while request := pipe.recv_bytes():
+            copy_context().run(_answer, pipe, request)
 
 
 def _end_with_worker() -> None:
@@ -238,9 +256,9 @@ def _end_with_worker() -> None:
     os._exit(1)
 
 
-def _answer(pipe: Connection) -> None:
+def _answer(pipe: Connection, request: bytes) -> None:
     """Serve one call: report that it is starting, then send its log records and its outcome."""
-    request, call_context = pipe.recv_bytes(), pipe.recv_bytes()
+    call_context = pipe.recv_bytes()
     with suppress(OSError):
         # On Linux, this write resets the process's peak memory counter.
         Path("/proc/self/clear_refs").write_bytes(b"5")

@@ -106,7 +106,7 @@ class Health:
             await asyncio.sleep(self._tick_s)
 
     async def _watch_store(self) -> None:
-        """Test the store regularly. Claims are no test: a full worker sends none, and an idle one only reads."""
+        """Test the store regularly, because a full worker sends no claims, and an idle one only reads."""
         while True:
             try:
                 async with asyncio.timeout(self._answer_s):

@@ -40,6 +40,7 @@ from flowfabric.worker.claims import ClaimState
 from flowfabric.worker.executor import install_executor
 from flowfabric.worker.heartbeat import Heartbeat
 from flowfabric.worker.isolation import isolation_here
+from flowfabric.worker.limits import Limits
 from flowfabric.worker.registration import Registration, release_of
 from flowfabric.worker.residents import CacheLimits
 from flowfabric.worker.runner import Runner, RunTracing
@@ -107,6 +108,12 @@ class WorkerOptions(msgspec.Struct, frozen=True, kw_only=True):
     """How long a waiting handler stays in memory."""
     health_listen: str | None = None
     """The ``host:port`` at which to answer ``GET /healthz`` and ``GET /readyz``."""
+    max_runs: Annotated[int, Meta(ge=1)] | None = None
+    """The number of claims after which the worker drains and stops. A run counts again after a wait."""
+    max_memory_bytes: Annotated[int, Meta(ge=1)] | None = None
+    """The resident size of this process above which the worker drains and stops."""
+    max_process_runs: Annotated[int, Meta(ge=1)] | None = None
+    """The number of calls after which a process of the pool is replaced."""
 
     def __post_init__(self) -> None:
         try:
@@ -205,6 +212,7 @@ class Worker:
                 idle_s=self.options.resident_idle_s,
             ),
         )
+        self._runner._worker.processes.max_runs = self.options.max_process_runs  # noqa: SLF001 - same package
         self._running: dict[asyncio.Task[Any], tuple[Lease, Slot]] = {}
         self._reporting: set[asyncio.Task[None]] = set()
         """The asyncio tasks that release stopped handlers' quota slots once their threads have ended."""
@@ -220,6 +228,9 @@ class Worker:
         self._queues_empty = False
         self._claims = ClaimState()
         self._probes: ExitStack | None = None
+        self._limits = Limits(self.options.max_runs, self.options.max_memory_bytes)
+        self.reached_limit: str | None = None
+        """Which of ``max_runs`` and ``max_memory_bytes`` has stopped the worker, in words, or None."""
         self._loop: asyncio.AbstractEventLoop | None = None
         """The event loop that the worker runs in, once started."""
 
@@ -293,7 +304,7 @@ class Worker:
         self._wake.set()
 
     async def run(self) -> None:
-        """Claim and run executions until ``stop`` is called, then wait for the running handlers to finish.
+        """Claim and run executions until ``stop`` is called or a limit is reached, then drain.
 
         It returns at most 15 seconds after the drain timeout, even if the store does not answer. If this call
         is cancelled, running executions are returned to the queue immediately.
@@ -307,7 +318,7 @@ class Worker:
             await self._work()
 
     def _serve_probes(self) -> ExitStack:
-        """Start answering health probes, if that is configured and not done yet. Closing the result ends it."""
+        """Start health probes, if they are configured and not started yet. Closing the result ends them."""
         if self._probes is None:
             probes = ExitStack()
             if self.options.health_listen is not None:
@@ -375,16 +386,31 @@ class Worker:
     async def _fill_slots(self) -> None:
         """Claim executions until no slot is free or no work is left."""
         self._queues_empty = False
+        limits = self._limits
+        if limits.is_set:
+            self._stop_at_limit()
         while (free := self._free_slots()) > 0 and not self._claim_obstacle():
-            limit = min(free, CLAIM_BATCH_MAX)
+            limit = min(free, CLAIM_BATCH_MAX, limits.runs_left)
             with self._slots.claiming(limit):
                 claimed = await self._claim(limit)
                 self._start(claimed)
+            if limits.is_set:
+                limits.runs_left -= len(claimed)
+                self._stop_at_limit()
             if len(claimed) < limit:
                 self._queues_empty = True
                 return
             if self._observer is not None and self._free_slots() <= 0:
                 self._observer.at_capacity()
+
+    def _stop_at_limit(self) -> None:
+        if not self._claims.has_ended and (reached := self._limits.reached()):
+            self.reached_limit = reached
+            if self._claims.has_succeeded:
+                log.info("worker %s drains and stops, because %s", self.instance_id, reached)
+            else:
+                log.warning("the worker stops before its first claim, because %s. Raise the limit.", reached)
+            self.stop()
 
     def _claim_obstacle(self) -> str | None:
         """Return why claiming must pause, or None."""

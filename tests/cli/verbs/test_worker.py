@@ -260,3 +260,28 @@ def test_events_are_followed_while_they_happen(shell: Shell, start_worker: Start
         finally:
             following.kill()
     assert event["Completion"]["outcome"] == "success"
+
+
+def test_a_worker_exits_with_75_after_its_runs(shell: Shell, start_worker: StartWorker) -> None:
+    runs = [shell.submit("last", 0.2, "--lane", "slow") for _ in range(5)]
+    assert start_worker("--max-runs", "3").process.wait(60) == 75
+    assert sorted(map(shell.state, runs)) == ["completed"] * 3 + ["waiting"] * 2
+
+
+def test_a_worker_that_starts_above_its_memory_says_so_and_claims_nothing(
+    shell: Shell, start_worker: StartWorker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    waiting = shell.submit("greet", "ada")
+    monkeypatch.setenv("FF_MAX_MEMORY", "1MiB")
+    worker = start_worker()
+    assert worker.process.wait(60) == 75
+    assert "before its first claim" in worker.log_text()
+    assert shell.state(waiting) == "waiting"
+
+
+@pytest.mark.server
+def test_a_health_address_that_is_taken_is_a_usage_error(start_worker: StartWorker) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        worker = start_worker("--health-listen", f"127.0.0.1:{taken.getsockname()[1]}")
+        assert worker.process.wait(60) == 2
+    assert "health_listen" in worker.log_text()

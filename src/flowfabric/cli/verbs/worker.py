@@ -14,7 +14,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric.app import FlowFabric
-from flowfabric.cli.exits import INTERRUPTED, OK, UsageError
+from flowfabric.cli.exits import INTERRUPTED, LIMIT_REACHED, OK, UsageError
 from flowfabric.cli.forced_exit import ForcedExit, exit_now
 from flowfabric.cli.output import print_json
 from flowfabric.cli.session import run_until_stopped, stop_on_signals
@@ -113,7 +113,7 @@ def load_app(name: str) -> FlowFabric:
 
 async def _serve(
     app: FlowFabric, arguments: Namespace, settings: dict[str, Any], forced_exit: ForcedExit
-) -> None:
+) -> int:
     steps = RunExecutor(ThreadPoolExecutor(thread_name_prefix=f"{THREAD_PREFIX}-app"))
     asyncio.get_running_loop().set_default_executor(steps)
     code = INTERRUPTED
@@ -126,20 +126,23 @@ async def _serve(
         async with app:
             engine = app.engine if isinstance(app.engine, Engine) else None
             with exposing(app.metrics, engine, DUTIES, listen):
-                await _run_worker(app, settings, forced_exit, as_json=arguments.json)
-        code = OK
+                finished = await _run_worker(app, settings, forced_exit, as_json=arguments.json)
+        code = finished
     finally:
         steps.shutdown(wait=False, cancel_futures=True)
         _exit_if_threads_hang(code)
+    return code
 
 
 async def _run_worker(
     app: FlowFabric, settings: dict[str, Any], forced_exit: ForcedExit, *, as_json: bool
-) -> None:
-    """Run a worker with the configured options, logging its store and durability level at startup."""
+) -> int:
+    """Run a worker with the configured options, logging its store at startup, and return the exit code."""
     names = ("lanes", "concurrency", "processes", "worker_id", "health_listen")
+    names_of_limits = ("max_runs", "max_process_runs")
     names_of_cache = ("journal_cache_mb", "journal_cache_min_entries", "resident_runs")
-    options = {name: settings[name] for name in (*names, *names_of_cache)} | {
+    options = {name: settings[name] for name in (*names, *names_of_limits, *names_of_cache)} | {
+        "max_memory_bytes": settings["max_memory"],
         "resident_idle_s": settings["resident_idle"] and settings["resident_idle"] / 1_000,
         "capabilities": frozenset(settings["capabilities"] or ()),
         "lease_ttl_ms": settings["lease_ttl"],
@@ -176,6 +179,7 @@ async def _run_worker(
     log.info("worker %s stopped%s", worker.instance_id, f" by {stopped[0].name}" if stopped else "")
     if as_json:
         print_json({"stopped": identity})
+    return OK if worker.reached_limit is None else LIMIT_REACHED
 
 
 def shown_store(durability: Durability | None, url: str) -> str:
