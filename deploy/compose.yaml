@@ -1,4 +1,4 @@
-# PostgreSQL, a server and a worker on one machine; see docs/operations.md.
+# PostgreSQL, a server, a worker and Prometheus on one machine; see docs/operations.md.
 name: flowfabric
 
 services:
@@ -40,11 +40,25 @@ services:
       context: ..
       dockerfile: deploy/Containerfile
       target: worker
-    environment: *settings
+    environment:
+      <<: *settings
+      FF_MAX_RUNS: "100000"
+      FF_MAX_MEMORY: 1GiB
+      FF_MAX_PROCESS_RUNS: "1000"
     volumes:
       - ./app.py:/app/app.py:ro
     depends_on: *store
     stop_grace_period: 60s
+    # This restarts the worker after any exit code, including 75 at one of its limits.
+    restart: unless-stopped
+
+  prometheus:
+    image: prom/prometheus:v3.5.0
+    volumes:
+      - ./prometheus.yaml:/etc/prometheus/prometheus.yml:ro
+      - ./alerts.yaml:/etc/prometheus/alerts.yaml:ro
+    ports:
+      - 127.0.0.1:9091:9090
     restart: unless-stopped
 
 volumes:

@@ -44,6 +44,22 @@ PANELS = (
     ),
     Panel("Workers", "short", {"{{state}}": _greatest("ff_workers", "state")}),
     Panel(
+        "Finished runs by kind",
+        "ops",
+        {"{{kind}} {{outcome}}": _rate("ff_execution_ended_total", "kind", "outcome")},
+        "The alert ExecutionsFailing is based on these rates.",
+    ),
+    Panel(
+        "Waiting time by kind, p95",
+        "s",
+        {"{{kind}}": _quantile(0.95, "ff_execution_waiting_seconds", "kind")},
+    ),
+    Panel(
+        "Running time by kind, p95",
+        "s",
+        {"{{kind}}": _quantile(0.95, "ff_execution_running_seconds", "kind")},
+    ),
+    Panel(
         "Claim latency by lane",
         "s",
         {

@@ -13,11 +13,13 @@ import yaml
 
 from flowfabric.cli.exits import USAGE
 from flowfabric.cli.parser import parse_arguments
+from flowfabric.engine.event_loop import STOP_S
 from flowfabric.observability.gauges import GAUGES
 from flowfabric.observability.metrics import Metrics
 from flowfabric.server.routes import ROUTES
 from flowfabric.settings import EVERYTHING, OTHERS, read_file, read_values
 from flowfabric.worker import WorkerOptions
+from flowfabric.worker.shutdown import GRACE_S
 from tests.project.tree import ROOT
 from tools import build
 from tools.dashboard import PANELS
@@ -121,14 +123,16 @@ def test_a_unit_starts_a_command_that_exists(unit: Path) -> None:
     assert parse_arguments(words).config == "/etc/flowfabric/flowfabric.toml"
 
 
-@pytest.mark.parametrize("unit", UNITS, ids=lambda unit: unit.name)
-def test_a_unit_always_restarts_except_after_a_usage_error(unit: Path) -> None:
+@pytest.mark.parametrize(
+    ("name", "restart", "exception"), [("server", "on-failure", str(USAGE)), ("worker@", "always", None)]
+)
+def test_a_worker_always_restarts_and_a_server_except_after_a_usage_error(name, restart, exception) -> None:
     settings = ConfigParser(strict=False, interpolation=None)
     settings.optionxform = str  # type: ignore[assignment, method-assign]
-    settings.read(unit, encoding="utf-8")
+    settings.read(DEPLOY / f"flowfabric-{name}.service", encoding="utf-8")
     assert settings["Unit"]["StartLimitIntervalSec"] == "0"
-    assert settings["Service"]["Restart"] == "on-failure"
-    assert settings["Service"]["RestartPreventExitStatus"] == str(USAGE)
+    assert settings["Service"]["Restart"] == restart
+    assert settings["Service"].get("RestartPreventExitStatus") == exception
 
 
 def test_the_images_start_commands_that_exist_with_extras_that_exist() -> None:
@@ -143,7 +147,10 @@ def test_the_images_start_commands_that_exist_with_extras_that_exist() -> None:
 def test_compose_builds_images_that_exist_and_lets_them_drain() -> None:
     services = yaml.safe_load((DEPLOY / "compose.yaml").read_text(encoding="utf-8"))["services"]
     shutdown_s = read_values(EVERYTHING, {}, {}, {})["shutdown_timeout_ms"] / 1_000
-    for name, drain_s in (("server", 2 * shutdown_s), ("worker", WorkerOptions().drain_timeout_s)):
+    for name, drain_s in (
+        ("server", 2 * shutdown_s),
+        ("worker", WorkerOptions().drain_timeout_s + GRACE_S + STOP_S),
+    ):
         image = services[name]["build"]
         assert f" AS {image['target']}\n" in (DEPLOY / image["context"] / image["dockerfile"]).read_text()
         assert int(services[name]["stop_grace_period"].removesuffix("s")) > drain_s
@@ -161,4 +168,23 @@ def test_every_variable_and_probe_that_is_named_exists(file: Path) -> None:
 
 def test_the_settings_of_the_example_are_read() -> None:
     values = read_values(EVERYTHING, {}, {}, read_file(DEPLOY / "flowfabric.toml"))
-    assert (values["metrics"], values["concurrency"], values["drain_timeout"]) == (True, 32, 30_000)
+    assert (values["metrics"], values["concurrency"], values["drain_timeout"]) == (False, 32, 30_000)
+    assert all(values[name] for name in ("health_listen", "max_runs", "max_memory", "max_process_runs"))
+    assert values["metrics_listen"].startswith("127.0.0.1:")
+
+
+def test_compose_scrapes_its_processes_and_evaluates_the_alert_of_the_manual() -> None:
+    services = yaml.safe_load((DEPLOY / "compose.yaml").read_text(encoding="utf-8"))["services"]
+    image = dict(re.findall(r"(FF_\w+)=(\S+)", (DEPLOY / "Containerfile").read_text(encoding="utf-8")))
+    mounts = (volume.split(":") for volume in services["prometheus"]["volumes"])
+    files = {
+        Path(inside).name: (DEPLOY / outside).read_text(encoding="utf-8") for outside, inside, _ in mounts
+    }
+    prometheus = yaml.safe_load(files["prometheus.yml"])
+    [targets] = prometheus["scrape_configs"][0]["dns_sd_configs"]
+    assert set(targets["names"]) == {name for name, service in services.items() if "build" in service}
+    values = read_values(EVERYTHING, {}, image | services["worker"]["environment"], {})
+    assert values["metrics_listen"] == f"0.0.0.0:{targets['port']}"
+    assert all(values[name] for name in ("health_listen", "max_runs", "max_memory", "max_process_runs"))
+    [rules] = prometheus["rule_files"]
+    assert files[rules].partition("\n")[2] in (ROOT / "docs/operations.md").read_text(encoding="utf-8")
