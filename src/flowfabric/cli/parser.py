@@ -157,14 +157,7 @@ def _running_verbs(verbs: Any) -> None:
     verb.add("--drain-timeout TIME", text, values.duration_ms, shown=f"{constants.DEFAULT_DRAIN_TIMEOUT_S}s")
     text = "logical name, shared by interchangeable workers"
     verb.add("--worker-id NAME", text, shown=constants.DEFAULT_WORKER_ID)
-    text = "serve GET /healthz and GET /readyz on this address, such as 127.0.0.1:9465"
-    verb.add("--health-listen ADDRESS", text, shown="FF_HEALTH_LISTEN_ADDR")
-    text = "claim this many executions, then drain and exit with 75"
-    verb.add("--max-runs N", text, values.positive, shown="no limit")
-    text = "above this resident size, such as 512MiB, drain and exit with 75"
-    verb.add("--max-memory SIZE", text, shown="no limit")
-    text = "replace a process of the pool after this many calls"
-    verb.add("--max-process-runs N", text, values.positive, shown="no limit")
+    _supervision_options(verb)
     _process_options(verb)
 
     summary = "list the unfinished executions that an app's code could not resume, without changing the store"
@@ -734,6 +727,18 @@ def _id(verb: Parser) -> None:
         values.execution_id,
         dest="execution_id",
     )
+
+
+def _supervision_options(verb: Parser) -> None:
+    """Add the options with which a supervisor watches and replaces a worker."""
+    text = "serve GET /healthz and GET /readyz on this address, such as 127.0.0.1:9465"
+    verb.add("--health-listen ADDRESS", text, shown="FF_HEALTH_LISTEN_ADDR")
+    text = "claim this many executions, then drain and exit with 75"
+    verb.add("--max-runs N", text, values.positive, shown="no limit")
+    text = "above this resident size, such as 512MiB, drain and exit with 75"
+    verb.add("--max-memory SIZE", text, shown="no limit")
+    text = "replace a process of the pool after this many calls"
+    verb.add("--max-process-runs N", text, values.positive, shown="no limit")
 
 
 def _process_options(verb: Parser) -> None:
