@@ -29,11 +29,12 @@ from flowfabric.engine.claims.turns import Turns
 from flowfabric.engine.event_loop import BaseEngine, OwnerLoop, stop_times
 from flowfabric.engine.notifications.completions import CompletionWaiters
 from flowfabric.engine.notifications.notifier import Notifier
-from flowfabric.engine.notifications.watches import watch_durability, watch_store
+from flowfabric.engine.notifications.watches import watch_durability, watch_format, watch_store
 from flowfabric.engine.operations import catalog as _catalog  # noqa: F401 - registers all rules and operations
 from flowfabric.engine.operations.events import Subscribing
 from flowfabric.engine.operations.overlap import with_overlaps
 from flowfabric.engine.operations.registry import operation_for
+from flowfabric.engine.outages import OUTDATED
 from flowfabric.engine.queries import Queries
 from flowfabric.engine.tallies import Tallies
 
@@ -124,7 +125,7 @@ class Engine(Subscribing, BaseEngine):
         self.turns = Turns(store, self.notifier, self.planner)
         self.durability: Durability | None = None
         self.replaced = asyncio.Event()
-        """An event that is set when the engine detects that its store has been replaced by a different one.
+        """An event that is set when the engine detects that its store has been replaced or upgraded.
 
         The engine cannot recover from this without a restart.
         """
@@ -175,6 +176,7 @@ class Engine(Subscribing, BaseEngine):
             asyncio.create_task(self.turns.run(), name="flowfabric turns"),
             asyncio.create_task(self.completions.watch(), name="flowfabric completions"),
             asyncio.create_task(watch_durability(self), name="flowfabric durability"),
+            asyncio.create_task(watch_format(self), name="flowfabric format"),
             asyncio.create_task(self.tallies.save_regularly(), name="flowfabric tallies"),
         ]
         return self.durability
@@ -293,7 +295,12 @@ class Engine(Subscribing, BaseEngine):
         return await with_overlaps(self, self.store, requests, results)
 
     def require_running(self) -> None:
-        """Raise ``Unavailable`` if the engine has not started or is stopping."""
+        """Raise ``Unavailable`` if the engine has not started or is stopping.
+
+        Raise ``StoreReplaced`` if a newer version has upgraded the store.
+        """
+        if self.is_outdated:
+            raise errors.StoreReplaced(OUTDATED)
         if self._closing or self.durability is None:
             raise errors.Unavailable("The engine is not running. Start it before sending commands.")
 

@@ -174,6 +174,8 @@ class BaseEngine(ABC):
             self._entry_point = layer(self._entry_point)
             self.codecs = layer if isinstance(layer, Codecs) else self.codecs
         self.fault_log = FaultLog()
+        self.is_outdated = False
+        """Whether a newer version has upgraded the store. Never true for the client of a server."""
 
     @abstractmethod
     async def start(self) -> object:

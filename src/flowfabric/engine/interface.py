@@ -30,6 +30,7 @@ class AnyEngine(EntryPoint, Clock, Protocol):
     fault_log: FaultLog
     durability: Durability | None
     codecs: Codecs | None
+    is_outdated: bool
 
     def subscribe(
         self, *families: Family | str, namespace: str | None = None, **options: Unpack[FeedOptions]

@@ -35,6 +35,11 @@ OVERLOAD: Final = (errors.Contention, errors.ResourceExhausted, errors.RetryExha
 Their subclasses, in contrast, are genuine refusals of a command.
 """
 
+OUTDATED: Final = (
+    "The store was upgraded by a newer version of FlowFabric while this process had it open. Upgrade "
+    "FlowFabric here too, and restart the process."
+)
+
 LOCKED_RETRY_S: Final = 0.1
 """How soon a command is repeated after an open transaction has blocked it. A rollback sends no notice."""
 QUIET_S: Final = 60.0
@@ -61,17 +66,25 @@ def is_locked(result: object) -> bool:
 
 
 class FaultLog:
-    """A rate-limited log for an engine's background tasks, which all hit the same outage repeatedly."""
+    """A rate-limited log for an engine's background tasks, which all hit the same outage repeatedly.
+
+    Attributes:
+        on_fault: a function that is called for every error.
+        is_muted: whether errors are logged only at debug level, because their cause has been reported.
+    """
 
     def __init__(self) -> None:
         self._logged_at: dict[str, float] = {}
+        self.on_fault: Callable[[], None] = lambda: None
+        self.is_muted = False
 
     def warn(self, log: logging.Logger, doing: str, error: BaseException) -> None:
         """Log an error as a warning, or at debug level if the same outage was logged recently.
 
         A corrupt record is always logged as a warning.
         """
-        level = logging.WARNING
+        self.on_fault()
+        level = logging.DEBUG if self.is_muted else logging.WARNING
         if isinstance(error, TimeoutError) or is_locked(error) or _affects_all_commands(error):
             kind, now = type(error).__name__, time.monotonic()
             if now - self._logged_at.get(kind, -math.inf) < QUIET_S:

@@ -30,6 +30,7 @@ from flowfabric.engine.claims.queue_names import QueueMatcher
 from flowfabric.engine.event_loop import running_loop
 from flowfabric.engine.ids import new_uuid4
 from flowfabric.engine.notifications.topics import claimable_topic
+from flowfabric.engine.outages import OUTDATED
 from flowfabric.reruns.unwinding import AWAITED_S
 from flowfabric.settings import address
 from flowfabric.task.leases.lease import Lease, Stop
@@ -311,6 +312,7 @@ class Worker:
 
         Raises:
             InvalidInput: ``health_listen`` cannot be bound.
+            StoreReplaced: the store was replaced, or upgraded by a newer version.
         """
         self._loop = asyncio.get_running_loop()
         install_executor()
@@ -353,6 +355,8 @@ class Worker:
                 self._wake = changes.event
                 async with deadline.limit(lambda: deadline.claims_end_at, "the answer to a claim"):
                     while not self._stopping.is_set():
+                        if self._engine.is_outdated:
+                            raise errors.StoreReplaced(OUTDATED)
                         await self._fill_slots()
                         await changes.wait(SAFETY_POLL_MS)
                 self._registration.drain()
@@ -365,7 +369,8 @@ class Worker:
                 async with deadline.limit(lambda: deadline.ends_at, "handing work over"):
                     await self._hand_over()
                     registration.cancel()
-                    await self._registration.leave()
+                    if not self._engine.is_outdated:
+                        await self._registration.leave()
             finally:
                 self._watchdog.stop()
                 registration.cancel()

@@ -25,6 +25,7 @@ from flowfabric.client.connect import seed_signing_key
 from flowfabric.engine.duties import DutyRunner
 from flowfabric.engine.duties.table import Duty, duties, with_intervals
 from flowfabric.engine.engine import Engine
+from flowfabric.engine.outages import OUTDATED
 from flowfabric.errors import StoreReplaced
 from flowfabric.observability.logs import configure_logging
 from flowfabric.settings import DEFAULT_URL, fill_environment, read_file, require_chosen_store, variable
@@ -112,7 +113,7 @@ async def _serve(arguments: Namespace, settings: Settings, server_duties: tuple[
                 await server.serve()
                 replaced.cancel()
                 if engine.replaced.is_set():
-                    raise StoreReplaced
+                    raise StoreReplaced(OUTDATED) if engine.is_outdated else StoreReplaced
             finally:
                 await _stop(duty_loop, settings.shutdown_timeout_ms, metrics)
     log.info("the server stopped%s", f" by {stopped[0].name}" if stopped else "")

@@ -1,9 +1,10 @@
-"""Background tasks that detect commits by other processes and changes in the store's durability."""
+"""Background tasks that detect other processes' commits, and changes in the store's durability or format."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final, Protocol
 
 from flowfabric import errors
@@ -21,6 +22,8 @@ if TYPE_CHECKING:
 
 ATTEST_S: Final = 60
 """The interval between checks of the store's durability."""
+FORMAT_S: Final = 5.0
+"""The interval between checks of the store's format, unless an error of the store brings one forward."""
 WATCH_MS: Final = 1_000
 """The timeout of each wait for changes by other processes, and the length of the pause if a wait fails."""
 
@@ -28,13 +31,14 @@ log = logging.getLogger("flowfabric.engine")
 
 
 class Watched(Protocol):
-    """The engine interface that ``watch_store`` and ``watch_durability`` use."""
+    """The engine interface that the functions of this module use."""
 
     store: Store
     notifier: Notifier
     completions: CompletionWaiters
     notice_listeners: list[Callable[[Notice], None]]
     replaced: asyncio.Event
+    is_outdated: bool
     fault_log: FaultLog
 
     async def attest(self) -> object:
@@ -86,3 +90,27 @@ async def watch_durability(engine: Watched) -> None:
         except Exception:
             # Catch every error, because if this task ended, `engine.durability` would silently go stale.
             log.exception("checking the store's durability failed unexpectedly")
+
+
+async def watch_format(engine: Watched) -> None:
+    """Set ``engine.is_outdated`` and ``engine.replaced`` once a newer version has upgraded the store.
+
+    An upgrade makes this version's statements fail in ways that look like an outage, which would be waited
+    out for ever.
+    """
+    has_newer_format = getattr(engine.store, "has_newer_format", None)
+    if has_newer_format is None:
+        return
+    has_failed = asyncio.Event()
+    engine.fault_log.on_fault = has_failed.set
+    while not engine.is_outdated:
+        await asyncio.sleep(FORMAT_S / 10)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(FORMAT_S):
+                await has_failed.wait()
+        has_failed.clear()
+        with suppress(errors.StoreError):  # The other watches report an outage.
+            engine.is_outdated = await has_newer_format()
+    engine.fault_log.is_muted = True
+    engine.replaced.set()
+    engine.notifier.publish_foreign_change()

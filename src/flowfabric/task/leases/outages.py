@@ -50,7 +50,9 @@ class Outage:
         if not self._waiting:
             self._since = now
         self._waiting[waiter] = error
-        if now - self._logged_at.get(type(error), -math.inf) >= QUIET_S:
+        # A store that was replaced will not be back, and the worker reports it when it stops.
+        is_news = now - self._logged_at.get(type(error), -math.inf) >= QUIET_S
+        if is_news and not isinstance(error, errors.StoreReplaced):
             self._logged_at[type(error)], self._is_logged = now, True
             log.warning(
                 "the store fails to handle requests; work waits until it is back, and no execution has "
