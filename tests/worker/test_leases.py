@@ -4,12 +4,13 @@ import asyncio
 import threading
 import time
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
-from flowfabric import FixedBackoff, FlowFabric, Run, RunCancelled
-from flowfabric.contracts.leases import RenewLeaseArgs, RevokeLeaseArgs
+from flowfabric import FixedBackoff, FlowFabric, Run, RunCancelled, errors
+from flowfabric.contracts.leases import ClaimBatchArgs, RenewLeaseArgs, RevokeLeaseArgs
 from flowfabric.contracts.states import PublicState
 from flowfabric.contracts.streams import ReadFramesArgs
 from flowfabric.core.records import Execution, key_for
@@ -18,6 +19,7 @@ from flowfabric.reruns.interrupts import LeaseLostInterrupt
 from flowfabric.stores.base import Commit
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.task import SyncTask, Task
+from flowfabric.task.leases.outages import Outage
 from flowfabric.testing import FaultyStore, RecordingStore
 from flowfabric.testing.stores import StoreAround
 from flowfabric.worker.heartbeat import Heartbeat
@@ -424,3 +426,19 @@ async def test_a_worker_that_was_paused_asks_before_it_begins_a_step(app: FlowFa
     async with working(app):
         assert await (await app.submit(charging)).result(timeout=60) == 1
     assert charged == [1]
+
+
+async def test_a_renewal_that_met_a_full_store_pauses_no_claims_once_its_lease_has_ended(app):
+    async def refuse(commands, **options):
+        raise errors.StoreFull
+
+    await app.submit("work")
+    asked = ClaimBatchArgs(lanes=("default",), worker_id="w", worker_instance_id="i", lease_ttl_ms=60_000)
+    [claim] = (await app.engine.execute(asked)).claims
+    heartbeat = Heartbeat(SimpleNamespace(execute_many=refuse), app.namespace, 60_000, outage := Outage())
+    lease = heartbeat.hold(claim, time.monotonic() - 30)
+    await heartbeat.renew_due()
+    assert outage.is_full
+    heartbeat.let_go(lease)
+    await heartbeat.renew_due()
+    assert not outage.is_full

@@ -115,6 +115,9 @@ class Heartbeat:
                 self._outage.begin(self, errors.StoreTimeout(LATE_RENEWAL))
             except Exception as error:  # noqa: BLE001 - one error must not end the renewal of all leases
                 self._outage.begin(self, error)
+        else:
+            # A lease whose renewal has failed stays due, so all such leases have ended.
+            self._outage.end(self)
 
     async def _renew(self, leases: Sequence[Lease]) -> None:
         answers = await renew(self._engine, self._namespace, leases)
