@@ -173,7 +173,7 @@ async def test_a_proxys_page_fails_no_work_and_ends_no_worker(page, monkeypatch,
         async with FlowFabric("http://localhost") as ff:
             _, seen = shop(ff)
             async with working(ff) as worker:
-                await until(lambda: worker._has_claimed)
+                await until(lambda: worker._claims.has_succeeded)
                 proxy.page = page
                 assert await (await direct.submit("order")).result(timeout=30) == [4, 6]
                 proxy.page = None
