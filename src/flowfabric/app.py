@@ -255,7 +255,7 @@ class FlowFabric(HandlerRegistry):
         return {} if self.tracing is None else self.tracing.carried()
 
     async def stop(self) -> None:
-        """Finish the commands in flight and close the store.
+        """Finish the commands in flight and close the store, within ten seconds.
 
         Calls nest: if ``start`` was called several times, the store stays open until ``stop`` has been called
         as many times.
@@ -682,7 +682,7 @@ class FlowFabric(HandlerRegistry):
         )
 
     async def run_worker(self, *, handle_signals: bool = False, **options: Any) -> None:
-        """Run a worker in this process until the calling task is cancelled.
+        """Run a worker in this process until the calling task is cancelled, or a limit is reached.
 
         Args:
             handle_signals: whether to drain and return on SIGTERM or SIGINT. A second signal stops the worker

@@ -1,5 +1,6 @@
 """Handlers and steps with ``process=True``."""
 
+import contextlib
 import io
 import json
 import logging
@@ -10,13 +11,15 @@ import sys
 import threading
 import time
 
+import psutil
 import pytest
 
-from flowfabric import RunFailed, SyncTask, Task
+from flowfabric import FlowFabric, RunFailed, SyncTask, Task
 from flowfabric.cli.verbs.journal import journal_rows
 from flowfabric.contracts.history import ListAttemptsArgs
 from flowfabric.contracts.journal import ReadJournalArgs
 from flowfabric.observability.logs import JsonLines
+from tests.cli.conftest import until as wait_until
 from tests.simulations import on
 from tests.worker import computing
 from tests.worker.stage import until
@@ -156,3 +159,51 @@ def test_a_handler_that_cannot_run_there_is_refused_where_it_is_written(ff):
         ff.handler(process=True)(lambda task: None)
     with pytest.raises(TypeError, match="top of a module"):
         ff.handler(process=True)(lambda: None)
+
+
+@pytest.mark.subprocess
+def test_processes_end_with_a_killed_worker_whose_forked_child_lives_on():
+    program = """
+import asyncio, functools, os, sys
+from flowfabric.task.processes import ProcessPool
+async def main():
+    await (pool := ProcessPool()).call(functools.partial(os.getpid))
+    if not os.fork():
+        sys.stdin.read()
+        os._exit(0)
+    await pool.call(functools.partial(os.system, "echo busy >&2; exec sleep 100"))
+asyncio.run(main())
+"""
+    pipes = dict.fromkeys(("stdin", "stderr"), subprocess.PIPE)
+    with subprocess.Popen([sys.executable, "-c", program], **pipes) as worker:
+        assert worker.stderr.readline() == b"busy\n"
+        [sleeping] = [one for one in psutil.Process(worker.pid).children() if one.children()]
+        worker.kill()
+        assert wait_until(lambda: has_ended(sleeping))
+
+
+def has_ended(process):
+    try:
+        return process.status() == psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return True
+
+
+@pytest.mark.subprocess
+async def test_a_process_is_replaced_after_its_runs_and_exits_normally(tmp_path):
+    ff = FlowFabric("memory://")
+
+    @ff.handler
+    async def work(task: Task):
+        step = task.with_options(process=True).step
+        first = await step("pid", os.getpid)
+        await step("at exit", computing.touch_at_exit, tmp_path / "exited")
+        with contextlib.suppress(ValueError):
+            await step("fail", int, "x")
+        assert first not in living()
+        return [first] + [await step("pid", os.getpid) for _ in range(4)]
+
+    async with ff, ff.worker(processes=1, max_process_runs=3):
+        first, *second, third = await (await ff.submit(work)).result()
+    assert (len(set(second)), len({first, *second, third})) == (1, 3)
+    assert (tmp_path / "exited").exists()

@@ -12,7 +12,7 @@ import logging
 import os
 import socket
 import time
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from typing import TYPE_CHECKING, Annotated, Final, Protocol, Self
 
 import msgspec
@@ -30,15 +30,22 @@ from flowfabric.engine.claims.queue_names import QueueMatcher
 from flowfabric.engine.event_loop import running_loop
 from flowfabric.engine.ids import new_uuid4
 from flowfabric.engine.notifications.topics import claimable_topic
+from flowfabric.engine.outages import OUTDATED
 from flowfabric.reruns.unwinding import AWAITED_S
+from flowfabric.settings import address
 from flowfabric.task.leases.lease import Lease, Stop
 from flowfabric.task.leases.outages import Outage
 from flowfabric.util import constants
+from flowfabric.util.forks import default_signals_in_children
+from flowfabric.worker.claims import ClaimState
+from flowfabric.worker.executor import install_executor
 from flowfabric.worker.heartbeat import Heartbeat
 from flowfabric.worker.isolation import isolation_here
+from flowfabric.worker.limits import Limits
 from flowfabric.worker.registration import Registration, release_of
 from flowfabric.worker.residents import CacheLimits
 from flowfabric.worker.runner import Runner, RunTracing
+from flowfabric.worker.shutdown import ShutdownDeadline
 from flowfabric.worker.slots import Slot, Slots
 from flowfabric.worker.stopped import report_when_stopped
 from flowfabric.worker.watchdog import OpenEngine, Watchdog
@@ -100,6 +107,21 @@ class WorkerOptions(msgspec.Struct, frozen=True, kw_only=True):
     """The maximum number of long runs whose handlers stay in memory while they wait. 0 re-runs them all."""
     resident_idle_s: Annotated[float, Meta(ge=0)] = float(constants.DEFAULT_RESIDENT_IDLE_S)
     """How long a waiting handler stays in memory."""
+    health_listen: str | None = None
+    """The ``host:port`` at which to answer ``GET /healthz`` and ``GET /readyz``."""
+    max_runs: Annotated[int, Meta(ge=1)] | None = None
+    """The number of claims after which the worker drains and stops. A run counts again after a wait."""
+    max_memory_bytes: Annotated[int, Meta(ge=1)] | None = None
+    """The resident size of this process above which the worker drains and stops."""
+    max_process_runs: Annotated[int, Meta(ge=1)] | None = None
+    """The number of calls after which a process of the pool is replaced."""
+
+    def __post_init__(self) -> None:
+        try:
+            if self.health_listen is not None:
+                address(str(self.health_listen))
+        except ValueError as error:
+            raise errors.InvalidInput(field="health_listen", rule=f"must be {error}") from error
 
 
 class WorkerObserver(Protocol):
@@ -191,6 +213,7 @@ class Worker:
                 idle_s=self.options.resident_idle_s,
             ),
         )
+        self._runner._worker.processes.max_runs = self.options.max_process_runs  # noqa: SLF001 - same package
         self._running: dict[asyncio.Task[Any], tuple[Lease, Slot]] = {}
         self._reporting: set[asyncio.Task[None]] = set()
         """The asyncio tasks that release stopped handlers' quota slots once their threads have ended."""
@@ -201,10 +224,14 @@ class Worker:
         """
         self._wake = asyncio.Event()
         self._stopping = asyncio.Event()
-        self._at_once = False
+        self.deadline = ShutdownDeadline(self.options.drain_timeout_s)
+        """The deadline of the worker's shutdown."""
         self._queues_empty = False
-        self._has_claimed = False
-        """Whether any claim has succeeded, even one that returned no work."""
+        self._claims = ClaimState()
+        self._probes: ExitStack | None = None
+        self._limits = Limits(self.options.max_runs, self.options.max_memory_bytes)
+        self.reached_limit: str | None = None
+        """Which of ``max_runs`` and ``max_memory_bytes`` has stopped the worker, in words, or None."""
         self._loop: asyncio.AbstractEventLoop | None = None
         """The event loop that the worker runs in, once started."""
 
@@ -212,6 +239,7 @@ class Worker:
         # Publish the handler declarations before the `async with` block starts. If the block submits an
         # execution by name, that execution then gets the handler's options.
         await self._registration.publish()
+        self._serve_probes()
         self._background = asyncio.create_task(self._run_in_background(), name="flowfabric worker")
         return self
 
@@ -236,7 +264,8 @@ class Worker:
         Args:
             at_once: return running executions to the queue instead of waiting for their handlers.
         """
-        self._at_once = self._at_once or at_once
+        self.deadline.begin(at_once=at_once)
+        self._claims.has_ended = True
         if self._loop is None or self._loop is running_loop():
             self._begin_shutdown()
         else:
@@ -271,16 +300,41 @@ class Worker:
             isolation_here().end(lease)
 
     def _begin_shutdown(self) -> None:
+        self.deadline.apply()
         self._stopping.set()
         self._wake.set()
 
     async def run(self) -> None:
-        """Claim and run executions until ``stop`` is called, then wait for the running handlers to finish.
+        """Claim and run executions until ``stop`` is called or a limit is reached, then drain.
 
-        If this call is cancelled, running executions are returned to the queue immediately.
+        It returns at most 15 seconds after the drain timeout, even if the store does not answer. If this call
+        is cancelled, running executions are returned to the queue immediately.
+
+        Raises:
+            InvalidInput: ``health_listen`` cannot be bound.
+            StoreReplaced: the store was replaced, or upgraded by a newer version.
         """
         self._loop = asyncio.get_running_loop()
+        install_executor()
+        with self._serve_probes(), default_signals_in_children():
+            await self._work()
+
+    def _serve_probes(self) -> ExitStack:
+        """Start health probes, if they are configured and not started yet. Closing the result ends them."""
+        if self._probes is None:
+            probes = ExitStack()
+            if self.options.health_listen is not None:
+                from flowfabric.worker.health import Health  # noqa: PLC0415 - imports an HTTP server
+
+                lease_s = self.options.lease_ttl_ms / 1_000
+                health = Health(self._claims, lease_s, self._registration.test_store, self._claim_obstacle)
+                probes.enter_context(health.served_at(self.options.health_listen))
+            self._probes = probes
+        return self._probes
+
+    async def _work(self) -> None:
         await self._runner.start()  # A worker registers only once it can run handlers.
+        deadline = self.deadline
         topics = [claimable_topic(self._namespace, lane) for lane in self.options.lanes]
         heartbeat = asyncio.create_task(self._heartbeat.run(), name="flowfabric heartbeat")
         registration = asyncio.create_task(self._registration.run(), name="flowfabric registration")
@@ -299,24 +353,32 @@ class Worker:
                 *topics, worker=self.instance_id, namespace=self._namespace, serves=serves
             ) as changes:
                 self._wake = changes.event
-                while not self._stopping.is_set():
-                    await self._fill_slots()
-                    await changes.wait(SAFETY_POLL_MS)
+                async with deadline.limit(lambda: deadline.claims_end_at, "the answer to a claim"):
+                    while not self._stopping.is_set():
+                        if self._engine.is_outdated:
+                            raise errors.StoreReplaced(OUTDATED)
+                        await self._fill_slots()
+                        await changes.wait(SAFETY_POLL_MS)
                 self._registration.drain()
                 self._runner.cache.close()
                 await self._drain(changes)
         finally:
+            if not self._stopping.is_set():
+                self.stop(at_once=True)
             try:
-                await self._hand_over()
-                registration.cancel()
-                await self._registration.leave()
+                async with deadline.limit(lambda: deadline.ends_at, "handing work over"):
+                    await self._hand_over()
+                    registration.cancel()
+                    if not self._engine.is_outdated:
+                        await self._registration.leave()
             finally:
                 self._watchdog.stop()
                 registration.cancel()
                 heartbeat.cancel()
                 for task in (*self._running, *self._reporting, *self._runner.cache.evicted, *sweeps):
                     task.cancel()
-                await self._runner.close()
+                async with deadline.limit(lambda: deadline.ends_at, "closing dependencies"):
+                    await self._runner.close()
 
     def _wake_up(self) -> None:
         """Wake the worker's main loop because a slot has become free.
@@ -329,23 +391,39 @@ class Worker:
     async def _fill_slots(self) -> None:
         """Claim executions until no slot is free or no work is left."""
         self._queues_empty = False
-        while (free := self._free_slots()) > 0 and not self._must_not_claim():
-            limit = min(free, CLAIM_BATCH_MAX)
+        limits = self._limits
+        if limits.is_set:
+            self._stop_at_limit()
+        while (free := self._free_slots()) > 0 and not self._claim_obstacle():
+            limit = min(free, CLAIM_BATCH_MAX, limits.runs_left)
             with self._slots.claiming(limit):
                 claimed = await self._claim(limit)
                 self._start(claimed)
+            if limits.is_set:
+                limits.runs_left -= len(claimed)
+                self._stop_at_limit()
             if len(claimed) < limit:
                 self._queues_empty = True
                 return
             if self._observer is not None and self._free_slots() <= 0:
                 self._observer.at_capacity()
 
-    def _must_not_claim(self) -> bool:
-        """Return whether claiming must pause.
+    def _stop_at_limit(self) -> None:
+        if not self._claims.has_ended and (reached := self._limits.reached()):
+            self.reached_limit = reached
+            if self._claims.has_succeeded:
+                log.info("worker %s drains and stops, because %s", self.instance_id, reached)
+            else:
+                log.warning("the worker stops before its first claim, because %s. Raise the limit.", reached)
+            self.stop()
 
-        It pauses while the worker is stopping, the store is full, or an execution has to run alone.
-        """
-        return self._stopping.is_set() or self._outage.is_full or isolation_here().is_wanted
+    def _claim_obstacle(self) -> str | None:
+        """Return why claiming must pause, or None."""
+        if self._stopping.is_set():
+            return "the worker is stopping"
+        if self._outage.is_full:
+            return "the store is full"
+        return "an execution has to run alone" if isolation_here().is_wanted else None
 
     def _free_slots(self) -> int:
         """Return how many more handlers may start.
@@ -363,12 +441,12 @@ class Worker:
         Overdue leases are renewed first. Otherwise, a worker whose process was paused could claim the
         executions that it is already running.
         """
-        pause_ms = FIRST_PAUSE_MS
+        pause_ms, state = FIRST_PAUSE_MS, self._claims
         try:
             while not self._stopping.is_set():
                 if self._heartbeat.is_late():
                     await self._heartbeat.renew_due()
-                asked_at = time.monotonic()
+                asked_at = state.asked_at = time.monotonic()
                 if self._handlers and self._handlers.keys() != self._kinds:
                     self._refresh_handlers()
                 command = msgspec.structs.replace(self._claim_args, limit=limit)
@@ -378,8 +456,9 @@ class Worker:
                     if self._is_fatal(error):
                         raise
                     self._outage.begin(self, error)
+                    state.asked_at, state.is_failing = None, True
                 else:
-                    self._has_claimed = True
+                    state.has_succeeded, state.is_failing = True, False
                     return [self._heartbeat.hold(claim, asked_at) for claim in result.claims]
                 with suppress(TimeoutError):
                     async with asyncio.timeout(pause_ms / 1_000):
@@ -387,6 +466,7 @@ class Worker:
                 pause_ms = min(pause_ms * 2, PAUSE_MS_MAX)
             return []
         finally:
+            state.asked_at = None
             self._outage.end(self)
 
     def _is_fatal(self, error: Exception) -> bool:
@@ -396,7 +476,7 @@ class Worker:
         accepted before may be accepted again.
         """
         if isinstance(error, errors.Unauthorized):
-            return not self._has_claimed
+            return not self._claims.has_succeeded
         if isinstance(error, (errors.InvalidInput, errors.Unavailable)):
             return not error.from_transport
         return isinstance(error, errors.StoreReplaced)
@@ -435,12 +515,10 @@ class Worker:
 
     async def _drain(self, changes: Subscription) -> None:
         """Wait for running handlers to finish."""
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + self.options.drain_timeout_s
         if self._running:
             log.info("draining %d running handlers", len(self._running))
-        while self._running and not self._at_once and loop.time() < deadline:
-            await changes.wait((deadline - loop.time()) * 1_000)
+        while self._running and (left_s := self.deadline.drained_at - time.monotonic()) > 0:
+            await changes.wait(left_s * 1_000)
 
     async def _hand_over(self) -> None:
         """Interrupt the handlers that are still running, and return their executions to the queue."""

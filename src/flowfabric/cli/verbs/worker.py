@@ -14,18 +14,21 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric.app import FlowFabric
-from flowfabric.cli.exits import INTERRUPTED, OK, UsageError
+from flowfabric.cli.exits import INTERRUPTED, LIMIT_REACHED, OK, UsageError
+from flowfabric.cli.forced_exit import ForcedExit, exit_now
 from flowfabric.cli.output import print_json
 from flowfabric.cli.session import run_until_stopped, stop_on_signals
 from flowfabric.cli.settings import warn_of_unread_variables, worker_settings
 from flowfabric.cli.telemetry import exposing, make_metrics, make_tracing
 from flowfabric.engine.duties.table import DUTIES
 from flowfabric.engine.engine import Engine
+from flowfabric.errors import InvalidInput
 from flowfabric.observability.logs import configure_logging
 from flowfabric.stores.base import Durability
 from flowfabric.stores.urls import address_of
 from flowfabric.sync import FlowFabric as SyncFlowFabric
 from flowfabric.sync import async_app_of
+from flowfabric.worker.executor import THREAD_PREFIX, RunExecutor
 
 if TYPE_CHECKING:
     from argparse import Namespace
@@ -38,8 +41,6 @@ SURVIVES: Final = {
     "D3": "survives the loss of this host",
 }
 
-THREAD_PREFIX: Final = "flowfabric-handler"
-"""The name prefix of the threads that run handlers and their steps."""
 THREAD_JOIN_TIMEOUT_S: Final = 1.0
 
 log = logging.getLogger("flowfabric.cli")
@@ -56,7 +57,14 @@ def work(arguments: Namespace) -> int:
         app.url = arguments.url_given
     if arguments.namespace_given:
         app.namespace = arguments.namespace_given
-    return run_until_stopped(_serve(app, arguments, settings))
+    forced_exit = ForcedExit()
+    try:
+        forced_exit.code = run_until_stopped(_serve(app, arguments, settings, forced_exit))
+        return forced_exit.code
+    finally:
+        # A process of its own stays watched, because the interpreter still waits for the app's threads.
+        if not arguments.owns_process:
+            forced_exit.cancel()
 
 
 def _exit_if_threads_hang(code: int) -> None:
@@ -70,10 +78,7 @@ def _exit_if_threads_hang(code: int) -> None:
         thread.join(max(0.0, deadline - time.monotonic()))
     hung = [thread.name for thread in threads if thread.is_alive()]
     if hung:
-        log.warning("exiting even though handlers hang in %d thread(s)", len(hung))
-        logging.shutdown()
-        sys.stdout.flush()
-        os._exit(code)
+        exit_now(code, f"exiting even though handlers hang in {len(hung)} thread(s)")
 
 
 def load_app(name: str) -> FlowFabric:
@@ -106,8 +111,10 @@ def load_app(name: str) -> FlowFabric:
     return app
 
 
-async def _serve(app: FlowFabric, arguments: Namespace, settings: dict[str, Any]) -> None:
-    steps = ThreadPoolExecutor(thread_name_prefix=f"{THREAD_PREFIX}-step")
+async def _serve(
+    app: FlowFabric, arguments: Namespace, settings: dict[str, Any], forced_exit: ForcedExit
+) -> int:
+    steps = RunExecutor(ThreadPoolExecutor(thread_name_prefix=f"{THREAD_PREFIX}-app"))
     asyncio.get_running_loop().set_default_executor(steps)
     code = INTERRUPTED
     listen = settings["metrics_listen"]
@@ -119,18 +126,23 @@ async def _serve(app: FlowFabric, arguments: Namespace, settings: dict[str, Any]
         async with app:
             engine = app.engine if isinstance(app.engine, Engine) else None
             with exposing(app.metrics, engine, DUTIES, listen):
-                await _run_worker(app, settings, as_json=arguments.json)
-        code = OK
+                finished = await _run_worker(app, settings, forced_exit, as_json=arguments.json)
+        code = finished
     finally:
         steps.shutdown(wait=False, cancel_futures=True)
         _exit_if_threads_hang(code)
+    return code
 
 
-async def _run_worker(app: FlowFabric, settings: dict[str, Any], *, as_json: bool) -> None:
-    """Run a worker with the configured options, logging its store and durability level at startup."""
-    names = ("lanes", "concurrency", "processes", "worker_id")
+async def _run_worker(
+    app: FlowFabric, settings: dict[str, Any], forced_exit: ForcedExit, *, as_json: bool
+) -> int:
+    """Run a worker with the configured options, logging its store at startup, and return the exit code."""
+    names = ("lanes", "concurrency", "processes", "worker_id", "health_listen")
+    names_of_limits = ("max_runs", "max_process_runs")
     names_of_cache = ("journal_cache_mb", "journal_cache_min_entries", "resident_runs")
-    options = {name: settings[name] for name in (*names, *names_of_cache)} | {
+    options = {name: settings[name] for name in (*names, *names_of_limits, *names_of_cache)} | {
+        "max_memory_bytes": settings["max_memory"],
         "resident_idle_s": settings["resident_idle"] and settings["resident_idle"] / 1_000,
         "capabilities": frozenset(settings["capabilities"] or ()),
         "lease_ttl_ms": settings["lease_ttl"],
@@ -138,6 +150,7 @@ async def _run_worker(app: FlowFabric, settings: dict[str, Any], *, as_json: boo
     }
     worker = app.worker(**{name: value for name, value in options.items() if value is not None})
     stopped = stop_on_signals(worker.stop)
+    forced_exit.watch(worker.deadline)
     lanes, concurrency, handlers = worker.options.lanes, worker.options.concurrency, sorted(app.handlers)
     log.info(
         "worker %s on %s; namespace %s, lanes %s, concurrency %d; handlers: %s",
@@ -157,10 +170,16 @@ async def _run_worker(app: FlowFabric, settings: dict[str, Any], *, as_json: boo
             "handlers": handlers,
         }
         print_json({"started": {**identity, **details, "durability": app.engine.durability}})
-    await worker.run()
+    try:
+        await worker.run()
+    except InvalidInput as error:
+        if error.details.get("field") == "health_listen":
+            raise UsageError(str(error)) from error
+        raise
     log.info("worker %s stopped%s", worker.instance_id, f" by {stopped[0].name}" if stopped else "")
     if as_json:
         print_json({"stopped": identity})
+    return OK if worker.reached_limit is None else LIMIT_REACHED
 
 
 def shown_store(durability: Durability | None, url: str) -> str:
