@@ -1,5 +1,6 @@
 """Dependencies around every handler of an app, and providers that take the task."""
 
+import itertools
 import threading
 from contextvars import ContextVar
 
@@ -154,3 +155,72 @@ async def test_a_dry_run_has_the_carried_values_and_the_apps_dependencies():
         arguments = ff.engine, ff.handlers, ff.namespace, run.execution_id
         assert "LookupError" in (await dry_run(*arguments)).reason
         assert await dry_run(*arguments, dependencies=ff._dependencies, carried=ff._carried) is None
+
+
+trail = ContextVar("trail")
+
+
+def marking(name, seen, *, is_async):
+    """A provider that adds its name to ``trail``, and notes the trail when it opens and when it closes."""
+
+    def provide():
+        seen.append(trail.get(""))
+        token = trail.set(trail.get("") + name)
+        yield
+        seen.append(trail.get(""))
+        trail.reset(token)
+
+    async def provide_async():
+        for value in provide():
+            yield value
+
+    return provide_async if is_async else provide
+
+
+@pytest.mark.parametrize("kinds", ["".join(kinds) for kinds in itertools.product("sa", repeat=4)])
+async def test_providers_and_their_handler_share_one_context(kinds):
+    seen = []
+    a, b, c = (marking(name, seen, is_async=kind == "a") for name, kind in zip("abc", kinds, strict=False))
+
+    def outermost():
+        yield
+        seen.append(trail.get("unset"))
+
+    async def outermost_async():
+        yield
+        seen.append(trail.get("unset"))
+
+    def extend(_: None = Depends(c)):
+        trail.set(trail.get() + "!")
+
+    async def extend_async(_: None = Depends(c)):
+        extend()
+
+    ff = FlowFabric(dependencies=[Depends(outermost), Depends(outermost_async), Depends(a), Depends(b)])
+    handler = ff.handler(extend_async if kinds[3] == "a" else extend)
+    async with simulate(ff):
+        await (await ff.submit(handler)).result()
+    assert seen == ["", "a", "ab", "abc!", "ab", "a", "unset", "unset"]
+
+
+async def test_the_steps_and_compensations_of_a_sync_handler_see_what_its_providers_have_set():
+    seen = []
+    providers = [marking("a", [], is_async=True), marking("b", [], is_async=False)]
+    ff = FlowFabric(dependencies=list(map(Depends, providers)))
+
+    def look():
+        seen.append(trail.get())
+
+    async def look_async():
+        look()
+
+    @ff.handler
+    def fail(task: SyncTask):
+        task.step("in the thread", look)
+        task.step("in the loop", look_async)
+        task.on_rollback("undo", look)
+        raise ValueError("no")
+
+    async with simulate(ff):
+        await (await ff.submit(fail)).wait()
+    assert seen == ["ab"] * 3

@@ -10,12 +10,14 @@ import asyncio
 import contextvars
 import threading
 from contextlib import suppress
+from functools import partial
 from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from flowfabric.reruns.awaits import Join, ThreadWatch
 from flowfabric.reruns.branches import UNORDERED, Branch, BranchCoroutine, active_branch, current_branch
 from flowfabric.reruns.calls import current_call
+from flowfabric.reruns.contexts import Changes, ContextMirror
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine
@@ -202,6 +204,9 @@ class HandlerThread:
 
     They share a thread because a provider's connection may be bound to the thread that opened it. Inside the
     ``with`` block, this thread is used instead of a new thread whenever it is free.
+
+    They also share a context. It mirrors that of the asyncio task that has entered the block, in which the
+    async providers run.
     """
 
     def __init__(self, name: str) -> None:
@@ -209,13 +214,13 @@ class HandlerThread:
         self.is_closed = False
         self._name = name
         self._jobs: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
-        self._inherited = contextvars.copy_context()
-        self._context = self._inherited.copy()
 
     def __enter__(self) -> Self:
         self.thread = threading.Thread(target=self._work, name=self._name, daemon=True)
         self.thread.start()
         self._token = _handler_thread.set(self)
+        self._context = contextvars.copy_context()
+        self._in_task, self._in_thread = ContextMirror(self._context), ContextMirror(self._context)
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -229,20 +234,35 @@ class HandlerThread:
         If a stopped handler still occupies the thread, the function is queued, and this method returns
         without waiting for it.
         """
-        job, finished = _job(self._context, function)
+        job, finished = _job(None, self._in_shared_context(function))
         self._jobs.put(job)
-        return None if self.is_busy else _result(await finished)
+        return None if self.is_busy else self._take_over(await finished)
+
+    async def run_handler(self, function: Callable[[], Any]) -> Any:
+        """Run the handler in the shared thread. Cancellation leaves it running."""
+        finished, _ = _start_thread(self._in_shared_context(function), name=self._name)
+        return self._take_over(await asyncio.shield(finished))
+
+    def _in_shared_context(self, function: Callable[[], Any]) -> Callable[[], tuple[_Outcome, Changes]]:
+        """Wrap a function so that it sees the task's changes to the context, and returns its own."""
+        changes = self._in_task.take_changes()
+
+        def call() -> tuple[_Outcome, Changes]:
+            self._in_thread.apply(changes)
+            return _outcome(None, function), self._in_thread.take_changes()
+
+        return partial(self._context.run, call)
+
+    def _take_over(self, wrapped: _Outcome) -> Any:
+        """Apply the changes that a function has made to the context, and return the function's result."""
+        outcome, changes = _result(wrapped)
+        self._in_task.apply(changes)
+        return _result(outcome)
 
     def start(self, function: Callable[..., Any], *args: Any) -> asyncio.Future[_Outcome]:
-        """Start a function in the shared thread, and return a future for its outcome.
-
-        The function sees the caller's context variables, plus those that dependency providers have set.
-        """
+        """Start a function in the shared thread, and return a future for its outcome."""
 
         def call() -> Any:
-            for variable, value in self._context.items():
-                if value is not self._inherited.get(variable):
-                    variable.set(value)
             try:
                 return function(*args)
             finally:
@@ -287,15 +307,18 @@ def _job(
     finished: asyncio.Future[_Outcome] = loop.create_future()
 
     def run() -> None:
-        outcome: _Outcome
-        try:
-            outcome = function(*args) if context is None else context.run(function, *args), None
-        except BaseException as error:  # noqa: BLE001 - the waiting caller re-raises the error
-            outcome = None, error
+        outcome = _outcome(context, function, *args)
         if not loop.is_closed():
             loop.call_soon_threadsafe(_resolve, finished, outcome)
 
     return run, finished
+
+
+def _outcome(context: contextvars.Context | None, function: Callable[..., Any], *args: Any) -> _Outcome:
+    try:
+        return function(*args) if context is None else context.run(function, *args), None
+    except BaseException as error:  # noqa: BLE001 - the waiting caller re-raises the error
+        return None, error
 
 
 def _result(outcome: _Outcome) -> Any:

@@ -75,6 +75,7 @@ class Invocation:
 
     runtime: Runtime | None = None
     _run_with_tasks: BranchingRun | None = None
+    _thread: HandlerThread | None = None
     _has_begun = True
     _failed_step = _unreached_steps = ""
     _new_state: tuple[bytes | None, str | None] | None = None
@@ -121,6 +122,7 @@ class Invocation:
         handler, claim = self.handler, self.leased.lease.claim
         name = f"flowfabric-handler {claim.execution_id}"
         with nullcontext() if handler.is_async else HandlerThread(name) as thread:
+            self._thread = thread
             async with self._worker.providers.opened(handler.dependencies, claim, thread) as provided:
                 try:
                     return await self._call(arguments, named | provided)
@@ -189,6 +191,9 @@ class Invocation:
 
     async def _invoke(self, arguments: list[Any], named: dict[str, Any]) -> Any:
         handler = self.handler
+        if self._thread is not None:
+            function = handler.bound(arguments, named)
+            return await self._thread.run_handler(lambda: call_as_branch_owner(function))
         if not handler.is_async:
             name = f"flowfabric-handler {self.leased.lease.claim.execution_id}"
             return await run_in_thread(call_as_branch_owner, handler.bound(arguments, named), name=name)

@@ -1,0 +1,42 @@
+"""Keeping two ``contextvars`` contexts equal, for code that alternates between an asyncio task and a thread.
+
+One context cannot serve both: a thread that has entered it would make the task fail when it is cancelled.
+"""
+
+from __future__ import annotations
+
+from contextvars import Context, ContextVar, Token, copy_context
+from typing import Any, Final, TypeAlias
+
+Changes: TypeAlias = dict[ContextVar[Any], Any]
+
+_UNSET: Final = object()
+
+
+class ContextMirror:
+    """One of two contexts that exchange their changes. Call its methods inside that context."""
+
+    def __init__(self, start: Context) -> None:
+        self._known: Changes = dict(start)
+        self._tokens: dict[ContextVar[Any], Token[Any]] = {}
+        """The tokens of the variables that were unset here. Only its token can unset a variable again."""
+
+    def take_changes(self) -> Changes:
+        """Return the changes to the current context that the other context does not have yet."""
+        known, self._known = self._known, dict(copy_context())
+        return {
+            variable: self._known.get(variable, _UNSET)
+            for variable in known.keys() | self._known.keys()
+            if known.get(variable, _UNSET) is not self._known.get(variable, _UNSET)
+        }
+
+    def apply(self, changes: Changes) -> None:
+        """Repeat the other context's changes in the current context."""
+        for variable, value in changes.items():
+            if value is not _UNSET:
+                self._known[variable] = value
+                if (token := variable.set(value)).old_value is Token.MISSING:
+                    self._tokens[variable] = token
+            elif variable in self._tokens:
+                self._known.pop(variable, None)
+                variable.reset(self._tokens.pop(variable))
