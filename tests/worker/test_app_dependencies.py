@@ -6,7 +6,8 @@ from contextvars import ContextVar
 
 import pytest
 
-from flowfabric import Depends, FlowFabric, RunFailed, SyncTask, Task, sync
+from flowfabric import Depends, Fatal, FlowFabric, RunFailed, SyncTask, Task, sync
+from flowfabric.contracts.explaining import ExplainExecutionArgs
 from flowfabric.testing import simulate
 from flowfabric.worker.dry_run import dry_run
 from tests.simulations import everywhere
@@ -224,3 +225,62 @@ async def test_the_steps_and_compensations_of_a_sync_handler_see_what_its_provid
     async with simulate(ff):
         await (await ff.submit(fail)).wait()
     assert seen == ["ab"] * 3
+
+
+def cancellable_order(outages, refunds, *, scope="run", is_async=True, fails_on_closing=False):
+    """An app whose dependency raises the errors in ``outages``, and a handler that has a compensation."""
+
+    def database():
+        if outages and not fails_on_closing:
+            raise outages.pop()
+        yield
+        if outages:
+            raise outages.pop()
+
+    ff = FlowFabric(dependencies=[Depends(database, scope=scope)])
+
+    async def order(task: Task):
+        await task.on_rollback("refund", refunds.append, 100)
+        await task.sleep(3_600)
+
+    def order_in_thread(task: SyncTask):
+        task.on_rollback("refund", refunds.append, 100)
+        task.sleep(3_600)
+
+    return ff, ff.handler(order if is_async else order_in_thread)
+
+
+@pytest.mark.parametrize(("scope", "is_async"), [("run", True), ("run", False), ("worker", True)])
+async def test_a_rollback_waits_for_a_dependency_that_fails(scope, is_async):
+    outages, refunds = [], []
+    ff, order = cancellable_order(outages, refunds, scope=scope, is_async=is_async)
+    async with simulate(ff) as sim:
+        run = await ff.submit(order)
+        await sim.settle()
+        await sim.crash()
+        outages += [ConnectionError("the database restarts")] * 12
+        await run.cancel()
+        await sim.settle()
+        explanation = await ff.engine.execute(ExplainExecutionArgs(execution_id=run.execution_id))
+        assert "ConnectionError: the database restarts" in explanation.sentence
+        await run.wait()
+        assert (await run.state(), refunds, outages) == ("cancelled", [100], [])
+
+
+@pytest.mark.parametrize(
+    ("error", "fails_on_closing", "state", "paid"),
+    [(Fatal("no such tenant"), False, "failed", []), (ConnectionError("gone"), True, "cancelled", [100])],
+)
+async def test_a_rollback_waits_neither_for_a_fatal_error_nor_for_one_after_its_end(
+    error, fails_on_closing, state, paid, caplog
+):
+    outages, refunds = [], []
+    ff, order = cancellable_order(outages, refunds, fails_on_closing=fails_on_closing)
+    async with simulate(ff) as sim:
+        run = await ff.submit(order)
+        await sim.settle()
+        outages.append(error)
+        await run.cancel()
+        await sim.settle()
+        assert (await run.state(), refunds) == (state, paid)
+    assert str(error) in caplog.text

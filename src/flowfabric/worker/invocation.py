@@ -15,6 +15,7 @@ from flowfabric.codec import Undecodable, Unencodable, encode_result, encode_val
 from flowfabric.contracts.executions import INPUT_MISFIT, CompleteExecutionArgs
 from flowfabric.contracts.journal import FORMAT_3
 from flowfabric.contracts.limits import RESULT_BYTES_MAX
+from flowfabric.handlers.exceptions import Fatal
 from flowfabric.reruns.activity import STEPS_S
 from flowfabric.reruns.branches import BranchingRun, call_as_branch_owner
 from flowfabric.reruns.interrupts import Interrupt
@@ -27,7 +28,7 @@ from flowfabric.task.calls.run_calls import JournalledCalls
 from flowfabric.task.calls.steps import call_in_process
 from flowfabric.task.journal.deployment import Deployment
 from flowfabric.task.leases.lease import LEASE_HOLDER, Phase
-from flowfabric.worker.failures import printable, printable_name
+from flowfabric.worker.failures import FINAL, category_of, describe, printable, printable_name
 from flowfabric.worker.outcomes import Outcome, outcome_of
 
 if TYPE_CHECKING:
@@ -119,16 +120,32 @@ class Invocation:
             return outcome_of(leased.lease, error, handler, step=self._failed_step, has_begun=self._has_begun)
 
     async def _call_with_dependencies(self, arguments: list[Any], named: dict[str, Any]) -> Any:
-        handler, claim = self.handler, self.leased.lease.claim
+        """Call the handler while its dependencies are open.
+
+        A rollback is never retried as an attempt is, so it must not fail because of a dependency.
+        """
+        handler, lease, claim = self.handler, self.leased.lease, self.leased.lease.claim
         name = f"flowfabric-handler {claim.execution_id}"
-        with nullcontext() if handler.is_async else HandlerThread(name) as thread:
-            self._thread = thread
-            async with self._worker.providers.opened(handler.dependencies, claim, thread) as provided:
-                try:
-                    return await self._call(arguments, named | provided)
-                finally:
-                    if not self.leased.lease.is_open:
-                        self.leased.lease.end()  # A refused renewal must not cancel the closing providers.
+        is_called = has_returned = False
+        try:
+            with nullcontext() if handler.is_async else HandlerThread(name) as thread:
+                self._thread = thread
+                async with self._worker.providers.opened(handler.dependencies, claim, thread) as provided:
+                    try:
+                        is_called = True
+                        value = await self._call(arguments, named | provided)
+                        has_returned = True
+                    finally:
+                        if not self.leased.lease.is_open:
+                            # A refused renewal must not cancel the closing providers.
+                            self.leased.lease.end()
+        except Exception as error:
+            if claim.rollback is not None and not is_called and category_of(error) != FINAL[Fatal]:
+                lease.hold_back(f"its rollback waits for a dependency that has failed: {describe(error)}")
+            if claim.rollback is None or not has_returned:
+                raise
+            log.exception("%s is rolled back, but a dependency has failed to close", claim.execution_id)
+        return value
 
     async def _call(self, arguments: list[Any], named: dict[str, Any]) -> Any:
         """Call the handler with its asyncio tasks as branches."""
