@@ -2,7 +2,8 @@
 
 While one batch is being committed the next one fills, so under load commits get larger, not more numerous.
 
-- A result is returned only after the commit that makes it true.
+- A result is returned only after the commit that makes it true. If that is an earlier commit, which may have
+  timed out, the store first confirms that its replicas have it.
 - Commands on the same record keep their order.
 - A refused command never fails its batch, and a conflict retries only the commands that it affects.
 - A command that needs many loads is set aside, so that it does not delay the others.
@@ -94,6 +95,7 @@ class Batcher:
         observer: Observer | None,
     ) -> None:
         self._store = store
+        self._confirm = getattr(store, "confirm", None)
         self._cache = cache
         self._notifier = notifier
         self._envelope = envelope
@@ -240,7 +242,7 @@ class Batcher:
                     working_set.clear(())
                     continue
                 with self._cache.writing([key for request in decided for key in request.work.writes]):
-                    commit, done, again = await self._commit(decided, working_set)
+                    commit, done, again = await self._commit(decided, working_set, shard)
                 if commit is not None:
                     await self._announce(commit, backlog)
                 for request in done:
@@ -367,7 +369,7 @@ class Batcher:
         return claims
 
     async def _commit(
-        self, batch: list[Request], working_set: WorkingSet
+        self, batch: list[Request], working_set: WorkingSet, shard: int
     ) -> tuple[Commit | None, list[Request], list[Request]]:
         """Commit the batch's changes, leaving out the requests that a conflict affects.
 
@@ -404,6 +406,8 @@ class Batcher:
                     # created again when the command that sent the message is retried.
                     request.prefetch = request.work.seen.union(request.prefetch)
                     again.append(request)
+        if commit is None and self._confirm is not None and any(request.work.seen for request in batch):
+            await self._confirm(shard)
         working_set.clear(outdated)
         return commit, batch, again
 

@@ -222,6 +222,8 @@ class Store(RecordStore, Protocol):
       Recommended for a store on a server.
     - ``async rewrite_events(execution_ids, change)`` replaces each event of these executions by
       ``change(event)``, which is idempotent, and keeps its sequence number. Deleting a run needs it.
+    - ``async confirm(shard)`` waits until the replicas that must confirm a commit have all earlier commits
+      of a shard, or raises ``StoreTimeout``. A store needs it if a commit that timed out can be read.
     - ``pipelines_reads`` is true if concurrent reads share a round trip.
     - ``for_scan() -> Store`` returns a view that pipelines reads, for a store in which pipelining would slow
       down single reads.

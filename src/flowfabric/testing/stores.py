@@ -26,6 +26,8 @@ class StoreAround:
         self.pipelines_reads = getattr(inner, "pipelines_reads", False)
         if hasattr(inner, "pop_notice"):
             self.pop_notice = inner.pop_notice
+        if hasattr(inner, "confirm"):
+            self.confirm = inner.confirm
         if hasattr(inner, "rewrite_events"):
             self.rewrite_events = inner.rewrite_events
 

@@ -105,6 +105,8 @@ class Statements:
             f"SELECT true FROM {schema}.require_current($1::text::jsonb, $2::integer)"
         )
         self.set_clock_offset: Final = f"SELECT {schema}.shift_clock($1)"
+        # The weakest row lock delays no other commit, but is logged, and so waits for the standby.
+        self.confirm: Final = f"SELECT id FROM {schema}.state FOR KEY SHARE"
         self.skip_lost_numbers: Final = f"SELECT {schema}.skip_lost_numbers()"
         self.skipped_events: Final = (
             f"SELECT coalesce(sum(upper(gap) - lower(gap)), 0) FROM {schema}.state, "

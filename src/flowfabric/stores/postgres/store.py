@@ -37,7 +37,7 @@ from flowfabric.stores.postgres.locks import Suspects
 from flowfabric.stores.postgres.log import PendingCommits
 from flowfabric.stores.postgres.merged_reads import MergedReads
 from flowfabric.stores.postgres.notifications import ChangeListener
-from flowfabric.stores.postgres.preflight import LEVELS, attest, warn_of_risks
+from flowfabric.stores.postgres.preflight import LEVELS, attest, waits_for_standby, warn_of_risks
 from flowfabric.stores.postgres.records import State, Statements
 from flowfabric.stores.postgres.schema import is_format_3, migrate_schema
 from flowfabric.stores.postgres.settings import CONNECTIONS_MAX, TIMEOUT_MS, Settings
@@ -121,7 +121,7 @@ class PostgresStore(PackedLog):
         self._required_level = required_level
         self._allow_clock_offset = allow_clock_offset
         self._upgrade = upgrade
-        self._is_format_3 = False
+        self._is_format_3 = self._waits_for_standby = False
         self._statements = Statements(quoted(schema))
         self._connections = Connections(self.settings)
         self._merged_reads: MergedReads | None = None
@@ -150,7 +150,7 @@ class PostgresStore(PackedLog):
     async def _open(self) -> Durability:
         warn_of_risks(self.settings)
         await self._connections.open()
-        durability = await attest(self._connections, self._required_level)
+        durability = await self._attest(self._required_level)
         self._is_format_3 = not self._upgrade and await is_format_3(self._connections)
         if not self._is_format_3:
             await migrate_schema(self._connections)
@@ -175,7 +175,12 @@ class PostgresStore(PackedLog):
             )
 
     async def attest(self) -> Durability:
-        return await attest(self._connections, required_level=LEVELS[0])
+        return await self._attest(LEVELS[0])
+
+    async def _attest(self, required_level: str | None) -> Durability:
+        durability = await attest(self._connections, required_level)
+        self._waits_for_standby = waits_for_standby(durability)
+        return durability
 
     async def close(self) -> None:
         changes, self._changes = self._changes, None
@@ -380,6 +385,11 @@ class PostgresStore(PackedLog):
         self._server_time.update(mark_ms, offset_ms, clock_ms)
         changes.committed(notice, has_notified=has_notified)
         return int(version)
+
+    async def confirm(self, shard: int) -> None:
+        if self._waits_for_standby:
+            async with self._commit_permits:
+                await self._connections.fetch(self._statements.confirm)
 
     async def _commit_with_retry(self, values: list[Any]) -> list[Any]:
         """Send a commit, retrying after a serialisation failure or a deadlock."""

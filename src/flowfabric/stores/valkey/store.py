@@ -414,6 +414,12 @@ class ValkeyStore(PackedLog):
         commit.taken = list(map(queues.taken, replies[len(wait) :]))
         return version
 
+    async def confirm(self, shard: int) -> None:
+        if wait := wait_commands(self.settings):
+            keys = self._shards.all[shard]
+            _, *replies = await self._client.invoke(keys.slot, "confirm", [keys.state], [], *wait)
+            require_confirmed(replies, self.settings)
+
     def _commit_shard(self, commit: Commit) -> Keys:
         """Return the single shard that a commit writes to."""
         if self._shards.is_single:

@@ -86,6 +86,12 @@ local function commit(keys, arguments)
   return {1, mark, offset, clock, version, position}
 end
 
+-- Make a write that changes nothing. WAIT covers only what precedes the last write of its own connection.
+local function confirm(keys)
+  return server.call('HSET', keys[1], 'confirmed', 1)
+end
+
+register('confirm', confirm, {'allow-oom'})
 register('commit', commit, {})
 -- The variant that may run when the server is out of memory, for commits that finish work and free memory.
 register('commit_when_full', commit, {'allow-oom'})
