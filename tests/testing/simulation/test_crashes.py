@@ -105,3 +105,20 @@ def test_a_blocking_app_is_crashed_in_a_plain_loop_and_an_error_is_a_result():
         raise Fatal("sold out")
 
     assert [type(crash.result) for crash in crash_at_each_step(ff, order)] == [RunFailed] * 3
+
+
+def test_a_sync_handler_can_crash_its_worker_again_and_again():
+    ff, tries = sync.FlowFabric(), []
+
+    def convert():
+        tries.append(1)
+        if len(tries) <= 3:
+            sim.crash()
+        return "converted"
+
+    @ff.handler
+    def upload(task: SyncTask):
+        return task.step("convert", convert)
+
+    with simulate(ff) as sim:
+        assert (ff.submit(upload).result(20), len(tries)) == ("converted", 4)

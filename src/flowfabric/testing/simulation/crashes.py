@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric.reruns.branches import CoroutineWrapper
 from flowfabric.reruns.hooks import new_task
+from flowfabric.worker.isolation import isolation_here
 
 if TYPE_CHECKING:
     from flowfabric.contracts.workers import RegisterWorkerArgs
@@ -55,7 +56,12 @@ class SimulatedWorker:
         self.tasks: dict[asyncio.Task[Any], Context] = {}
         context.run(current_worker.set, self)
         self.running = context.run(asyncio.create_task, worker.run(), name="flowfabric worker")
-        self.running.add_done_callback(lambda _: self.registered.set())
+        self.running.add_done_callback(self._end_process)
+
+    def _end_process(self, _: object) -> None:
+        """Forget the worker's slots, so that no execution that must run alone waits for a frozen thread."""
+        isolation_here().workers.discard(self.worker._slots)  # noqa: SLF001 - only a simulation outlives them
+        self.registered.set()
 
     def is_at_work(self) -> bool:
         """Return whether any handler of this worker is active.
