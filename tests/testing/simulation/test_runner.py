@@ -278,3 +278,43 @@ class TestBlocking:
         assert ff_sim.waits(run) == ["packed"]
         ff_sim.answers["packed"] = "box"
         assert (run.result(), ff_sim.now - began, log) == ("box", 3 * DAY, [])
+
+
+class Reverse:
+    """A codec that notes each value that it encodes."""
+
+    def __init__(self, name):
+        self.name, self.encoded = name, []
+
+    async def encode(self, data):
+        self.encoded.append(data)
+        return data[::-1]
+
+    async def decode(self, data):
+        return data[::-1]
+
+
+async def echo(task: Task, text: str):
+    return text + (await task.wait_for_signal("more")).payload
+
+
+@on("memory", "http")
+async def test_each_app_of_a_simulation_uses_its_own_codecs(simulating):
+    old, new = Reverse("old"), Reverse("new")
+    before, after, without = FlowFabric(codec=old), FlowFabric(codec=[old, new]), FlowFabric()
+    for app in (before, after, without):
+        app.handler(echo)
+    async with simulating(before) as sim:
+        await sim.deploy(after)
+        run = await before.submit("echo", "a")
+        sim.answers["more"] = "b"
+        assert await after.run(run.execution_id).result() == "ab"
+        assert (old.encoded, new.encoded) == ([b'"a"', b'"b"', b'"ab"'], [b'"b"', b'"ba"'])
+
+        await sim.deploy(without)
+        assert await (await without.submit("echo", "c")).result() == "cb"
+        unreadable = await before.submit("echo", "d")
+        await sim.settle()
+        assert await unreadable.state() == "waiting"
+        await sim.deploy(before)
+        assert await unreadable.result() == "db"

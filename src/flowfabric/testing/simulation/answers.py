@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 class AutoResponder:
     """A responder that delivers the configured answers to signal and approval waits, once per wait."""
 
-    def __init__(self, engine: Engine, namespace: str) -> None:
+    def __init__(self, engine: Callable[[], Engine], namespace: str) -> None:
         self._engine = engine
         self._namespace = namespace
         self._answered: set[tuple[object, ...]] = set()
@@ -37,11 +37,11 @@ class AutoResponder:
         """
         if not answers:
             return False
-        store, waiting, answered_before = self._engine.store, list(running), len(self._answered)
+        store, waiting, answered_before = self._engine().store, list(running), len(self._answered)
         for scope in await store.index_scopes(SUSPENDED, self._namespace + SEPARATOR):
             waiting += [member async for member in members(store, SUSPENDED, scope)]
         for execution_id in waiting:
-            for name, waitpoint in await open_waits(self._engine, execution_id):
+            for name, waitpoint in await open_waits(self._engine(), execution_id):
                 if name in answers:
                     # The previous answer may have ended the wait, or the whole execution.
                     with suppress(
@@ -51,7 +51,7 @@ class AutoResponder:
         return len(self._answered) > answered_before
 
     async def _answer(self, waitpoint: PendingWaitpointInfo, name: str, payload: Any) -> None:
-        engine, execution_id, waitpoint_id = self._engine, waitpoint.execution_id, waitpoint.waitpoint_id
+        engine, execution_id, waitpoint_id = self._engine(), waitpoint.execution_id, waitpoint.waitpoint_id
         approvals = await engine.execute(
             ListQuestionsArgs(execution_id=execution_id, waitpoint_id=waitpoint_id, approvals_only=True)
         )

@@ -7,6 +7,7 @@ no duty is due. It then jumps to the next instant at which a duty is due.
 from __future__ import annotations
 
 import asyncio
+import copy
 import itertools
 from collections import defaultdict
 from collections.abc import Callable, Iterator
@@ -24,6 +25,8 @@ from flowfabric.contracts.explaining import ExplainExecutionArgs
 from flowfabric.contracts.limits import DAY_MS
 from flowfabric.contracts.workers import DeregisterWorkerArgs, MarkWorkerDeadArgs
 from flowfabric.core.topics import execution_topic, flow_topic
+from flowfabric.engine.engine import CoreHandler, Engine
+from flowfabric.engine.event_loop import BaseEngine
 from flowfabric.engine.notifications.topics import claimable_topic
 from flowfabric.reruns.interrupts import freeze_thread
 from flowfabric.stores.urls import store_for
@@ -42,8 +45,8 @@ from flowfabric.util.arguments import milliseconds
 from flowfabric.worker.heartbeat import renew
 
 if TYPE_CHECKING:
-    from flowfabric.engine.engine import Engine
     from flowfabric.engine.interface import AnyEngine
+    from flowfabric.engine.layers import Layer
 
 # ruff: noqa: SLF001 - a simulation replaces an app's private parts: its store and its duties
 
@@ -134,7 +137,7 @@ class Simulation:
 
     Attributes:
         answers: payloads by signal or approval name. Every wait for such a name is answered immediately.
-        engine: the engine on the simulation's store.
+        engine: the engine on the simulation's store, with the codecs and layers of the deployed app.
         url: the URL of the simulation's store.
     """
 
@@ -152,7 +155,8 @@ class Simulation:
         self.answers: dict[str, Any] = {}
         self.url = url
         self._app = ff
-        self._apps: list[FlowFabric] = []
+        self._apps: dict[FlowFabric, tuple[Engine, AnyEngine, AnyEngine]] = {}
+        """The apps in the order of their first deployment, each with its engine and those of ``_connect``."""
         self._options = options
         self._clock = ManualClock((now - _EPOCH) // timedelta(milliseconds=1))
         self._activity = Activity(self._refresh_handlers)
@@ -186,9 +190,8 @@ class Simulation:
             )
             exits.push_async_callback(engine.stop)
             self.engine = cast("Engine", engine)
-            self._responder = AutoResponder(self.engine, app.namespace)
+            self._responder = AutoResponder(lambda: self.engine, app.namespace)
             self._activity.watch(engine.notifier)
-            self._app_engine, self._worker_engine = await self._connect()
             exits.enter_context(freezable_tasks())
             exits.callback(self._release_apps)
             await self._adopt(app)
@@ -209,6 +212,7 @@ class Simulation:
             await asyncio.wait(self._background)
             if self._takeover is not None:
                 await self._takeover
+            await self._stop_worker()  # before the connections of a deployed app close
 
     @property
     def now(self) -> datetime:
@@ -262,7 +266,7 @@ class Simulation:
             await self._settle()
 
     async def deploy(self, app: FlowFabric) -> None:
-        """Replace the worker with one that runs the given app's handlers.
+        """Replace the worker with one that has the given app's handlers, codecs and layers.
 
         All work that is ready is run first, as in ``settle``. The given app then uses the simulation's
         store for the rest of the simulation, and its ``on_start`` functions run.
@@ -296,15 +300,36 @@ class Simulation:
         return self.engine, self.engine
 
     async def _adopt(self, app: FlowFabric) -> None:
-        if app not in self._apps:
-            if app._engines.simulated is not None:
-                raise RuntimeError("This app is already in another simulation. End that simulation first.")
-            app._engines.simulated = self._app_engine
-            self._apps.append(app)
-        await app._run_on_start()
+        """Make an app the deployed one. If that fails, the previous app stays deployed."""
+        if app not in self._apps and app._engines.simulated is not None:
+            raise RuntimeError("This app is already in another simulation. End that simulation first.")
+        previous, self._app = self._app, app
+        try:
+            if app not in self._apps:
+                alike = next((other for other in self._apps if _layers_of(other) == _layers_of(app)), None)
+                self._apps[app] = await self._engines_for(app) if alike is None else self._apps[alike]
+                app._engines.simulated = self._apps[app][1]
+            await app._run_on_start()
+        except BaseException:
+            self._app = previous
+            raise
+        finally:
+            if self._app in self._apps:
+                self.engine, self._app_engine, self._worker_engine = self._apps[self._app]
         duty_loop = app._scanners_of(self.engine)
         assert duty_loop is not None
-        self._app, self._timers = app, Timers(self.engine, duty_loop.duties)
+        self._timers = Timers(self.engine, duty_loop.duties)
+
+    async def _engines_for(self, app: FlowFabric) -> tuple[Engine, AnyEngine, AnyEngine]:
+        """Return the engine with an app's codecs and layers, followed by the engines of ``_connect``.
+
+        A later app gets a copy of the running engine that shares everything except the entry point.
+        """
+        if self._apps:
+            owner, self.engine = self.engine._owner, copy.copy(self.engine)
+            BaseEngine.__init__(self.engine, CoreHandler(self.engine), _layers_of(app, self._activity.layer))
+            self.engine._owner = owner
+        return self.engine, *await self._connect()
 
     def _release_apps(self) -> None:
         for app in self._apps:
@@ -316,7 +341,7 @@ class Simulation:
         defaults = {
             "capabilities": {name for route in routes if route for name in route.required_capabilities},
             "journal_cache_mb": 0,
-            "release": f"simulated-{self._apps.index(app)}-{len(app.handlers)}",
+            "release": f"simulated-{list(self._apps).index(app)}-{len(app.handlers)}",
         }
         app._engines.simulated = self._worker_engine
         try:
@@ -616,3 +641,9 @@ class SyncSimulation:
         app._portal.open()
         self._deployed.append(app)
         self._portal.call(lambda: self._simulation.deploy(app._app))
+
+
+def _layers_of(app: FlowFabric, *inserted: Layer) -> tuple[Layer, ...]:
+    """Return the layers of an app's engine, with ``inserted`` between its own and those of its telemetry."""
+    telemetry = (instrument.layer for instrument in (app.metrics, app.tracing) if instrument is not None)
+    return (*app._layers, *inserted, *telemetry)
