@@ -16,7 +16,7 @@ from contextlib import contextmanager
 from contextvars import Context, ContextVar, copy_context
 from typing import TYPE_CHECKING, Any, Final
 
-from flowfabric.reruns.branches import CoroutineWrapper
+from flowfabric.reruns.branches import BranchingRun, CoroutineWrapper, active_branch
 from flowfabric.reruns.hooks import new_task
 from flowfabric.worker.isolation import isolation_here
 
@@ -71,6 +71,11 @@ class SimulatedWorker:
         """
         was_resumed, self.was_resumed = self.was_resumed, False
         return self.worker.is_busy or (was_resumed and bool(self.worker.leases)) or self._is_unwinding()
+
+    def runs(self) -> list[BranchingRun]:
+        """Return the runs of the handlers that are neither over nor paused in memory."""
+        branches = (context.get(active_branch) for context in list(self.tasks.values()))
+        return list(dict.fromkeys(branch.run for branch in branches if branch and not branch.run.is_over))
 
     def _is_unwinding(self) -> bool:
         """Return whether the thread of a handler that has just exited still holds a slot."""

@@ -40,6 +40,8 @@ from flowfabric.testing.simulation.crashes import (
     freezable_tasks,
     freeze_if_dead,
 )
+from flowfabric.testing.simulation.stalls import StallWatch
+from flowfabric.testing.simulation.staying import StayingHandlers
 from flowfabric.testing.simulation.timers import Timers
 from flowfabric.util.arguments import milliseconds
 from flowfabric.worker.heartbeat import renew
@@ -143,6 +145,7 @@ class Simulation:
 
     engine: Engine
     url: str
+    _staying: StayingHandlers
     _timers: Timers
     _worker: SimulatedWorker
 
@@ -350,6 +353,7 @@ class Simulation:
             app._engines.simulated = self._app_engine
         self._kinds = set(app.handlers)
         self._worker = started = SimulatedWorker(worker, self._context.copy())
+        self._staying = StayingHandlers(started)
         await started.registered.wait()
         await self._until(lambda: bool(worker.leases) or not self._is_calling(started), QUIET_ITERATIONS)
 
@@ -407,7 +411,7 @@ class Simulation:
         await self._refresh_handlers()
         has_polled = False
         while True:
-            await self._until(self._is_idle, QUIET_ITERATIONS)
+            await self._until_idle()
             moves = self._activity.moves
             if await self._do_chores():
                 continue
@@ -417,9 +421,31 @@ class Simulation:
                 has_polled, lanes = True, self._worker.worker.options.lanes
                 self.engine.notifier.publish(claimable_topic(self._app.namespace, lane) for lane in lanes)
                 self.engine.notifier.publish(map(execution_topic, self._running()))
-            await self._until(self._is_idle, QUIET_ITERATIONS)
-            if moves == self._activity.moves:
+            await self._until_idle()
+            now_ms = self._clock.now_ms
+            # A timeout comes after everything else that is due, because real time passes before it is set.
+            if moves == self._activity.moves and not self._staying.fire_next(now_ms):
+                self._timers.add_staying(now_ms, self._staying.instants(now_ms))
                 return
+
+    async def _until_idle(self) -> None:
+        """Wait until nothing is running.
+
+        Raises:
+            Stuck: a handler looks busy, but can only continue after the clock has moved.
+        """
+        watch = StallWatch()
+
+        def is_idle() -> bool:
+            if reason := watch.look(self._worker):
+                raise Stuck(reason)
+            return self._is_idle()
+
+        while True:
+            await self._until(is_idle, QUIET_ITERATIONS)
+            if not self._staying.is_at_work():
+                return
+            await asyncio.sleep(POLL_S)
 
     def _running(self) -> list[str]:
         return [lease.claim.execution_id for lease in self._worker.worker.leases]
@@ -505,7 +531,9 @@ class Simulation:
                         worker_instance_id=worker.worker_instance_id, namespace=worker.namespace
                     )
                 )
-                self._clock.now_ms = max(instant, self._clock.now_ms)
+                until_ms = max(instant, self._clock.now_ms)
+                self._staying.pass_time(self._clock.now_ms, until_ms)
+                self._clock.now_ms = until_ms
                 await self.engine.execute(worker)
 
     async def _serve_waiters(self) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Iterable, Sequence
 from typing import TYPE_CHECKING, Final
 
-from flowfabric.contracts.journal import ReadJournalArgs
 from flowfabric.core import indexes
 from flowfabric.core.records import Execution, key_for
 from flowfabric.engine.duties.loop import entries_of, sweep
@@ -19,7 +18,7 @@ if TYPE_CHECKING:
 _REMOVALS: Final = (indexes.RETENTION, indexes.FLOW_RETENTION, indexes.DUE_TALLY, indexes.DUE_DEDUP)
 _LEASE: Final = "lease_expiry"
 _ONE_OFF: Final = ("delayed_promoter", "execution_deadline")
-_SLEEP: Final = "a sleep in the worker"
+_STAYING: Final = "a wait on the worker"
 _LAST_MEMBER: Final = "\U0010ffff"
 
 
@@ -42,8 +41,7 @@ class Timers:
 
         Args:
             now_ms: the simulated time.
-            running: the ids of the executions that the worker is running. Their sleeps are in no index, so
-                the wake-up times are read from their journals.
+            running: the ids of the executions that the worker is running.
         """
         upcoming: dict[str, int] = {}
         read, has_changed = self._engine.store.read_index, False
@@ -69,13 +67,16 @@ class Timers:
                 is_renewed = duty.index == indexes.DUE_WORKER or (name == _LEASE and member in running)
                 if not is_renewed and now_ms < at + duty.grace_ms < indexes.FOREVER:
                     upcoming.setdefault(name, at + duty.grace_ms)
-        for execution_id in running:
-            journal = await self._engine.execute(ReadJournalArgs(execution_id=execution_id))
-            for entry in journal.entries:
-                if now_ms < (entry.wake_at or 0) < upcoming.get(_SLEEP, indexes.FOREVER):
-                    upcoming[_SLEEP] = entry.wake_at or 0
+        if self.upcoming.get(_STAYING, 0) > now_ms:
+            upcoming[_STAYING] = self.upcoming[_STAYING]
         self.upcoming, self._fired_at = upcoming, now_ms
         return has_changed
+
+    def add_staying(self, now_ms: int, instants: Iterable[int]) -> None:
+        """Add the deadlines of handlers that wait on the worker, which no index has, to ``upcoming``."""
+        self.upcoming.pop(_STAYING, None)
+        if future := [instant for instant in instants if now_ms < instant < indexes.FOREVER]:
+            self.upcoming[_STAYING] = min(future)
 
     async def _progress(self, duty: Duty, upto: int) -> object:
         store = self._engine.store
@@ -98,7 +99,7 @@ class Timers:
                     name in _ONE_OFF for _, name in indexes.timers_of(record)
                 ):
                     return True
-        return _SLEEP in self.upcoming
+        return _STAYING in self.upcoming
 
 
 def _recurs(execution: Execution) -> bool:

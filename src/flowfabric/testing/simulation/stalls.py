@@ -1,0 +1,119 @@
+"""Saying where handlers wait while they keep a simulation's clock from moving.
+
+A future looks like work, even if only a later virtual time will resolve it. So a future in the application's
+own code, beside a wait of ``Task``, fails the test once nothing has moved for a while. Any other stall may be
+real input or output, and is only logged.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import site
+import sysconfig
+import time
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from flowfabric.reruns.branches import BranchingRun
+from flowfabric.testing.simulation.staying import BLOCKED
+
+if TYPE_CHECKING:
+    from types import FrameType
+
+    from flowfabric.testing.simulation.crashes import SimulatedWorker
+
+# ruff: noqa: SLF001 - asyncio has no public way to ask what a task awaits
+
+STALL_S: Final = 3.0
+"""The real seconds between two looks at the handlers. It is a stall if none of their code has run between."""
+TIMER_S: Final = 60.0
+"""A timer that is due within so many real seconds is waited for, because it may end the stall."""
+
+_LIBRARIES: Final = (sysconfig.get_path("stdlib"), *site.getsitepackages(), site.getusersitepackages())
+
+log = logging.getLogger("flowfabric.testing")
+
+
+class _Place(NamedTuple):
+    """The line of the application at which a task waits, and whether that line awaits a bare future."""
+
+    line: str
+    is_bare_future: bool
+
+
+class StallWatch:
+    """A watch over the handlers during one wait of the simulation."""
+
+    def __init__(self) -> None:
+        self._moves: dict[BranchingRun, int] = {}
+        self._since = time.monotonic()
+        self._has_warned = False
+
+    def look(self, worker: SimulatedWorker) -> str | None:
+        """Return the reason why the clock can never move, or None if it still may."""
+        if time.monotonic() - self._since < STALL_S:
+            return None
+        moves, self._moves = self._moves, {run: run.moves for run in worker.runs()}
+        self._since = time.monotonic()
+        if not moves or moves != self._moves:
+            return None
+        places = {
+            task: (run, _place_of(task, run.package))
+            for run in moves
+            for task in run._tasks()
+            if run.state_of(task) not in BLOCKED
+        }
+        is_stuck = all(place.is_bare_future for _, place in places.values()) and not any(
+            map(_may_move, moves)
+        )
+        for run, place in places.values():
+            if is_stuck and run.waiting:
+                return (
+                    f"The clock cannot move, because {_name_of(run)} counts as running while it awaits a "
+                    f"future at {place.line}. Between branches, use an asyncio.Event or an asyncio.Queue."
+                )
+        if not self._has_warned:
+            self._has_warned = True
+            lines = sorted({place.line for _, place in places.values()})
+            log.warning(
+                "the simulated clock is stopped while handlers are running: %s",
+                ", ".join(lines or map(_name_of, moves)),
+            )
+        return None
+
+
+def _name_of(run: BranchingRun) -> str:
+    return str(getattr(run.function, "__qualname__", "a handler"))
+
+
+def _may_move(run: BranchingRun) -> bool:
+    """Return whether a thread or a timer may soon wake a handler."""
+    gates = {branch.gate for branch in (run.root, *run.own_branches().values())}
+    timers = [timer for gate in gates for timer in (gate.timers.pending.values() if gate else ())]
+    return bool(run.running_threads) or any(timer.when() < run.loop.time() + TIMER_S for timer in timers)
+
+
+def _place_of(task: asyncio.Task[Any], package: str) -> _Place:
+    frames: list[FrameType] = []
+    awaited: Any = task.get_coro()
+    while (frame := getattr(awaited, "cr_frame", None)) is not None:
+        frames.append(frame)
+        awaited = awaited.cr_await
+    while frames and frames[-1].f_code is asyncio.wait_for.__code__:
+        frames.pop()
+    own = [frame for frame in frames if _is_application(frame, package)]
+    if not own:
+        return _Place(task.get_name(), is_bare_future=False)
+    future: Any = getattr(task, "_fut_waiter", None)
+    is_bare = (
+        own[-1] is frames[-1]
+        and type(awaited).__name__ == "FutureIter"
+        and not isinstance(future, asyncio.Task)
+        and "_chain_future" not in repr(future)  # a thread or a process resolves it
+    )
+    return _Place(f"{own[-1].f_code.co_filename}:{own[-1].f_lineno}", is_bare)
+
+
+def _is_application(frame: FrameType, package: str) -> bool:
+    top = str(frame.f_globals.get("__name__")).partition(".")[0]
+    return top == package or not (top == "flowfabric" or frame.f_code.co_filename.startswith(_LIBRARIES))

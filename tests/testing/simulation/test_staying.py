@@ -1,0 +1,169 @@
+"""Handlers that wait on their worker, because one of their branches is at a queue, an event or a future."""
+
+import asyncio
+from contextlib import suppress
+from datetime import timedelta
+
+import pytest
+
+from flowfabric import SignalTimeout, Task
+from flowfabric.testing import Stuck
+from flowfabric.testing.simulation import stalls
+from tests.simulations import START, everywhere
+from tests.worker.stage import until
+
+
+def seconds_of(sim):
+    return round((sim.now - START).total_seconds())
+
+
+async def timeout_around_a_wait(task):
+    with suppress(TimeoutError):
+        async with asyncio.timeout(3_600):
+            await task.wait_for_signal("bid")
+
+
+async def wait_for_around_a_sleep(task):
+    with suppress(TimeoutError):
+        await asyncio.wait_for(task.sleep(10_000), 3_600)
+
+
+async def timeout_of_a_signal(task):
+    with suppress(SignalTimeout):
+        await task.wait_for_signal("bid", timeout=3_600)
+
+
+async def timeout_of_an_approval(task):
+    with suppress(SignalTimeout):
+        await task.wait_for_approval("ship", timeout=3_600)
+
+
+async def sleep(task):
+    await task.sleep(3_600)
+
+
+async def timeout_inside_a_step(task):
+    await task.step("collect", timeout_around_a_wait, task)
+
+
+@pytest.mark.parametrize(
+    "wait",
+    [
+        timeout_around_a_wait,
+        wait_for_around_a_sleep,
+        timeout_of_a_signal,
+        timeout_of_an_approval,
+        sleep,
+        timeout_inside_a_step,
+    ],
+)
+async def test_the_clock_jumps_to_the_end_of_a_wait_beside_an_event(ff, sim, wait):
+    @ff.handler
+    async def both(task: Task):
+        over = asyncio.Event()
+
+        async def first():
+            await wait(task)
+            over.set()
+
+        await asyncio.gather(first(), over.wait())
+
+    await (await ff.submit(both)).result(20)
+    assert seconds_of(sim) == 3_600
+
+
+@everywhere
+@pytest.mark.parametrize("is_in_body", [False, True])
+async def test_a_timeout_at_a_queue_fires_each_time_that_it_is_due(ff, sim, is_in_body):
+    fired = []
+
+    @ff.handler
+    async def batch(task: Task):
+        queue = asyncio.Queue()
+
+        async def produce():
+            await task.sleep(2_700)
+            queue.put_nowait(None)
+
+        async def consume():
+            while True:
+                try:
+                    return await asyncio.wait_for(queue.get(), 600)
+                except TimeoutError:
+                    await asyncio.sleep(0.005)
+                    fired.append(seconds_of(sim))
+
+        producing = asyncio.create_task(produce())
+        await (consume() if is_in_body else asyncio.gather(consume(), producing))
+
+    run = await ff.submit(batch)
+    await sim.advance(1_000)
+    assert fired == [600]
+    await run.result(20)
+    assert (fired, seconds_of(sim)) == ([600, 1_200, 1_800, 2_400], 2_700)
+
+
+async def test_a_timeout_counts_the_time_before_its_deadline_is_recorded(ff, sim):
+    @ff.handler
+    async def patient(task: Task):
+        over = asyncio.Event()
+
+        async def watch():
+            with suppress(TimeoutError):
+                async with asyncio.timeout(1_000):
+                    await over.wait()
+                    await task.wait_for_signal("never")
+
+        async def release():
+            await task.sleep(400)
+            over.set()
+
+        await asyncio.gather(watch(), release())
+
+    await (await ff.submit(patient)).result(20)
+    assert seconds_of(sim) == 1_000
+
+
+@pytest.fixture
+def impatient(monkeypatch):
+    monkeypatch.setattr(stalls, "STALL_S", 0.05)
+
+
+@pytest.mark.usefixtures("impatient")
+@pytest.mark.parametrize("timeout", [None, 7_200])
+async def test_a_bare_future_beside_a_sleep_is_named(ff, sim, timeout):
+    @ff.handler
+    async def both(task: Task):
+        ready = asyncio.get_running_loop().create_future()
+
+        async def resolve():
+            await task.sleep(timedelta(hours=1))
+            ready.set_result(None)
+
+        async def use():
+            await asyncio.wait_for(ready, timeout)
+
+        await asyncio.gather(resolve(), use())
+
+    run = await ff.submit(both)
+    for wait in (sim.settle, run.result):
+        with pytest.raises(Stuck, match=r"both .* awaits a future at .*test_staying\.py:\d+"):
+            await wait()
+
+
+@pytest.mark.usefixtures("impatient")
+async def test_other_slow_work_beside_a_sleep_is_waited_for_and_logged(ff, sim, caplog):
+    reader = asyncio.StreamReader()
+
+    @ff.handler
+    async def both(task: Task):
+        async def read():
+            return await reader.read()
+
+        return (await asyncio.gather(task.sleep(60), task.step("read", read)))[1]
+
+    result = asyncio.create_task((await ff.submit(both)).result())
+    await until(lambda: "test_staying.py" in caplog.text)
+    reader.feed_data(b"late")
+    reader.feed_eof()
+    assert await result == b"late"
