@@ -39,6 +39,7 @@ from flowfabric.codec.json_form import (
 from flowfabric.codec.json_marks import add_marks
 from flowfabric.codec.json_readers import Checks, Reader, read_key, reader_of
 from flowfabric.codec.offload import Offload as Offload
+from flowfabric.codec.recorded import SECRET_MASK, runs_own_code, with_recorded_fields
 from flowfabric.codec.roundtrip import (
     Part,
     changed_class,
@@ -67,8 +68,6 @@ BYTES: Final = "bytes"
 UNEXPECTED_BYTES: Final = "unexpected-bytes"
 """The encoding name for a result that is ``bytes`` although the return annotation does not allow bytes."""
 
-_MASK: Final = b"**********"
-"""The placeholder that Pydantic writes instead of a secret."""
 _STAR: Final = ord("*")
 
 _TIME: Final = re.compile(rb":\d\d:\d\d")
@@ -106,12 +105,16 @@ def encode_value(value: Any, expected: Any = Any) -> tuple[bytes, str]:
             raise Undecodable(f"expected {name_of(expected)}, got raw bytes")
         return bytes(value), BYTES
     if expected is not Any and not type(value) is expected in _BUILTIN:
-        return _encode_lossless(value, expected, result_of=None), JSON
+        return _encode_lossless(value, expected, result_of=None)[0], JSON
     try:
         data = _write_text(value) if type(value) is str else write_json(value)
     except _ENCODE_ERRORS as error:
         raise _encode_error(value, error) from error
-    if _STAR in data and _MASK in data and (loss := _loss_error(value, parse_json(data), data, expected)):
+    if (
+        _STAR in data
+        and SECRET_MASK in data
+        and (loss := _loss_error(value, parse_json(data), data, expected))
+    ):
         raise loss
     return data, JSON
 
@@ -174,18 +177,26 @@ def encode_result(value: Any, expected: Any, owner: str) -> tuple[bytes, str]:
     if value is None and expected in (None, NoneType):
         return b"null", JSON
     if not isinstance(value, _RAW):
-        return _encode_lossless(value, expected, result_of=owner), JSON
+        data, decoded = _encode_lossless(value, expected, result_of=owner)
+        # Validators may convert plain data into the annotated class, but readers get the stored fields.
+        if decoded is not value and as_recorded(decoded, data, expected) is not decoded:
+            with suppress(Undecodable, Unencodable):
+                data, _ = _encode_lossless(decoded, expected, result_of=owner)
+        return data, JSON
     if _bytes_class(expected) is None:
         log.warning(_UNVALIDATED_WARNING, owner, f"expected {name_of(expected)}, got raw bytes")
         return bytes(value), UNEXPECTED_BYTES
     return bytes(value), BYTES
 
 
-def _encode_lossless(value: Any, expected: Any, *, result_of: str | None) -> bytes:
+def _encode_lossless(value: Any, expected: Any, *, result_of: str | None) -> tuple[bytes, Any]:
     """Encode a value in the first candidate encoding that preserves all of its data and classes.
 
     If no encoding preserves the classes, use the first that preserves the data, and report the change of
     class through ``_report_change``.
+
+    Returns:
+        The data, and the value that decoding converts it to. That is ``value`` itself if both are equal.
     """
     is_result = result_of is not None
     # User-defined validators may raise any exception, and a result must be stored regardless.
@@ -227,13 +238,13 @@ def _encode_lossless(value: Any, expected: Any, *, result_of: str | None) -> byt
             log.warning(
                 _UNVALIDATED_WARNING, result_of, failure or "its usual JSON does not decode to the same value"
             )
-        return data
+        return data, value if is_same or is_unvalidated else decoded
     if inexact is None:
         assert failure is not None
         raise failure
     data, (sent, decoded) = inexact
     _report_change(sent, decoded, reader, result_of)
-    return data
+    return data, value
 
 
 def _report_change(sent: Any, read: Any, reader: Reader, result_of: str | None) -> None:
@@ -387,7 +398,7 @@ def _with_tags(data: bytes, value: Any, reader: Reader) -> bytes:
 
 def _loss_error(value: Any, read: Any, data: bytes, expected: Any) -> Unencodable | None:
     lost = lost_part(value, read)
-    if lost and _MASK in data:
+    if lost and SECRET_MASK in data:
         return Unencodable(
             f"{lost} cannot be stored: a secret is written as asterisks. "
             "Send the secret's value or, better, a reference to where it is kept"
@@ -531,7 +542,28 @@ def decode_result(data: bytes, encoding: str | None, expected: Any, *, is_own_ty
         if is_own_type and not is_unvalidated:
             return _without_validators(data, expected, _decode_error(expected, error), is_result=True)
         raise _decode_error(expected, error) from None
-    return value
+    if is_unvalidated or reader.is_plain:
+        return value
+    return as_recorded(value, data, expected, only_computed=not is_own_type)
+
+
+def as_recorded(value: Any, data: bytes, expected: Any, *, only_computed: bool = False) -> Any:
+    """Undo the changes that decoding has made to a value's fields; see ``recorded``.
+
+    Args:
+        value: the decoded value, which is returned itself if nothing has changed.
+        data: the JSON with the recorded fields. It must be trusted, because it overrules validators.
+        expected: the value's type.
+        only_computed: whether to restore only the fields with ``init=False``.
+    """
+    reader = reader_of(expected)
+    if not runs_own_code(reader):
+        return value
+    document, labels = split_labels(data)
+    recorded = with_recorded_fields(value, document, reader, only_computed=only_computed)
+    if recorded is value or not labels:
+        return recorded
+    return restored(recorded, parse_json(without_class_tags(document)), reader.shape, labels, _read_part)
 
 
 def decode_accepted(data: bytes, encoding: str | None, expected: Any) -> Any:

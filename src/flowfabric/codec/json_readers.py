@@ -199,6 +199,13 @@ class Reader:
         readable = (member for member in members if member.form not in forms and not _reader(member).obstacle)
         return tuple(member.origin for member in readable if isinstance(member.origin, type))
 
+    @cached_property
+    def is_plain(self) -> bool:
+        """Whether this type has neither records nor ``Annotated`` metadata, and so has no validators."""
+        return not (
+            self.shape.records or any(part.metadata for part in self.shape.reachable(into_models=False))
+        )
+
     def has_subclasses(self) -> bool:
         """Return whether a dataclass, model or struct in this type has subclasses that decoding must try."""
         for record in self.shape.records:

@@ -14,8 +14,10 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric.codec import (
+    JSON,
     Undecodable,
     Unencodable,
+    as_recorded,
     decode_accepted,
     encode_message,
     encode_value,
@@ -74,9 +76,10 @@ class RunState:
         data, encoding = self.new or self._stored or (None, None)
         self._type = state_type
         try:
-            return None if data is None else decode_accepted(data, encoding, state_type)
+            value = None if data is None else decode_accepted(data, encoding, state_type)
         except Undecodable as error:
             leased.hold_back(f"the state of the lock {lock!r} does not fit its type: {error}")
+        return as_recorded(value, data, state_type) if data and encoding == JSON else value
 
     async def _load(self, lock: str) -> tuple[bytes | None, str | None]:
         leased, revision = self._journal.leased, self._journal.claim.state_revision

@@ -1,0 +1,242 @@
+"""A recorded value keeps its fields, although the code of its class runs again whenever it is decoded."""
+
+from dataclasses import dataclass, field
+from datetime import datetime
+from typing import Annotated
+from zoneinfo import ZoneInfo
+
+import attrs
+import msgspec
+import pydantic
+import pytest
+
+from flowfabric import FlowFabric, Task
+from flowfabric.codec import decode_result, encode_result
+from flowfabric.testing import simulate
+
+world = {"size": 0}
+
+
+@pytest.fixture(autouse=True)
+def first_size():
+    world["size"] = 1_000
+
+
+def measure(_=None):
+    return world["size"]
+
+
+@dataclass
+class Computed:
+    size: int = field(init=False, default=0)
+
+    def __post_init__(self):
+        self.size = measure()
+
+
+@dataclass(frozen=True, slots=True)
+class Uncompared:
+    size: int = field(default=0, compare=False)
+
+    def __post_init__(self):
+        object.__setattr__(self, "size", measure())
+
+
+@attrs.define
+class AttrsHook:
+    size: int = attrs.field(init=False, default=0)
+
+    def __attrs_post_init__(self):
+        self.size = measure()
+
+
+@attrs.frozen
+class AttrsPrivate:
+    _size: int = attrs.field(default=0, converter=measure)
+
+    @property
+    def size(self):
+        return self._size
+
+
+class Struct(msgspec.Struct, rename="upper"):
+    size: int = 0
+
+    def __post_init__(self):
+        self.size = measure()
+
+
+class ArrayStruct(msgspec.Struct, array_like=True, tag=True):
+    name: str = "scan"
+    size: int = 0
+
+    def __post_init__(self):
+        self.size = measure()
+
+
+class ModelValidator(pydantic.BaseModel):
+    size: int = 0
+
+    @pydantic.model_validator(mode="after")
+    def fill(self):
+        self.size = measure()
+        return self
+
+
+class ModelHook(pydantic.BaseModel):
+    size: int = 0
+
+    def model_post_init(self, _):
+        self.size = measure()
+
+
+class AnnotatedField(pydantic.BaseModel, frozen=True, validate_default=True):
+    size: Annotated[int, pydantic.AfterValidator(measure)] = 0
+
+
+@pydantic.dataclasses.dataclass
+class PydanticDataclass:
+    size: int = pydantic.Field(default=0, validate_default=True)
+
+    @pydantic.field_validator("size")
+    @classmethod
+    def fill(cls, _):
+        return measure()
+
+
+KINDS = [
+    Computed,
+    Uncompared,
+    AttrsHook,
+    AttrsPrivate,
+    Struct,
+    ArrayStruct,
+    ModelValidator,
+    ModelHook,
+    AnnotatedField,
+    PydanticDataclass,
+]
+
+
+def read_later(value, kind):
+    stored = encode_result(value, kind, "step")
+    world["size"] = 300
+    return decode_result(*stored, kind)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_result_keeps_its_fields_at_any_depth(kind):
+    outer = msgspec.defstruct("Outer", [("items", dict[str, list[tuple[int, kind | None]]])])
+    read = read_later(outer({"a": [(1, None), (2, kind())]}), outer)
+    assert (type(read.items["a"][1][1]), read.items["a"][1][1].size) == (kind, 1_000)
+    world["size"] = 1_000
+    assert read_later(kind(), kind).size == 1_000
+
+
+@pytest.mark.parametrize("kind", [Computed, ModelValidator, PydanticDataclass])
+def test_a_result_keeps_its_fields_inside_a_model(kind):
+    outer = pydantic.create_model("Outer", items=(list[kind], ...))
+    root = pydantic.RootModel[list[outer]]
+    assert read_later(root([outer(items=[kind()])]), root).root[0].items[0].size == 1_000
+
+
+def test_a_result_keeps_the_fields_of_a_subclass_and_of_the_items_of_a_set():
+    @dataclass
+    class Base:
+        name: str
+
+    @dataclass
+    class Measured(Base):
+        size: int = 0
+
+        def __post_init__(self):
+            self.size = measure()
+
+    assert read_later(Measured("scan"), Base).size == 1_000
+    world["size"] = 1_000
+    assert [item.size for item in read_later({Uncompared()}, set[Uncompared])] == [1_000]
+
+
+def test_a_restored_time_keeps_its_zone():
+    @dataclass
+    class Stamped:
+        at: datetime = field(init=False)
+
+        def __post_init__(self):
+            self.at = datetime.fromtimestamp(measure(), ZoneInfo("Europe/Paris"))
+
+    at = read_later(Stamped(), Stamped).at
+    assert (at.timestamp(), at.tzinfo) == (1_000, ZoneInfo("Europe/Paris"))
+
+
+class Email(pydantic.BaseModel):
+    address: Annotated[str, pydantic.AfterValidator(str.lower)]
+
+
+def test_plain_data_that_is_returned_for_a_model_is_stored_as_its_validators_leave_it():
+    assert read_later([{"address": "Ada@Example.com"}], list[Email])[0].address == "ada@example.com"
+
+
+def test_a_type_that_only_the_reader_names_validates_the_fields_that_are_not_computed():
+    @dataclass
+    class Upload(Computed):
+        name: str = ""
+
+        def __post_init__(self):
+            super().__post_init__()
+            self.name = self.name.lower()
+
+    read = decode_result(b'{"size":5,"name":"SCAN"}', "json", Upload, is_own_type=False)
+    assert (read.size, read.name) == (5, "scan")
+
+
+def test_a_validator_may_convert_a_stored_field_of_another_type():
+    class Tags(pydantic.BaseModel):
+        names: Annotated[list[str], pydantic.BeforeValidator(str.split)]
+        size: Annotated[int, pydantic.AfterValidator(measure)]
+        added: int = 7
+
+    read = decode_result(b'{"names":"a b","size":5}', "json", Tags)
+    assert (read.names, read.size, read.added) == (["a", "b"], 5, 7)
+
+
+def test_a_field_with_a_serializer_is_never_given_its_stored_form():
+    class Price(pydantic.BaseModel):
+        euros: Annotated[int, pydantic.BeforeValidator(measure), pydantic.PlainSerializer(lambda n: n * 100)]
+
+    assert read_later(Price(euros=0), Price).euros != 100_000
+
+
+async def sizes_in_two_runs(ff, handler, *args, **options):
+    async with simulate(ff) as sim:
+        run = await ff.submit(handler, *args, **options)
+        await sim.settle()
+        world["size"] = 300
+        return await run.result()
+
+
+@pytest.mark.parametrize("kind", [Computed, ModelValidator])
+async def test_steps_children_and_the_state_give_a_rerun_the_same_fields(kind):
+    ff = FlowFabric()
+
+    def make() -> kind:
+        return kind()
+
+    child = ff.handler(make)
+
+    @ff.handler(lock="scan")
+    async def keep(task: Task):
+        await task.set_state(kind())
+
+    @ff.handler(lock="scan")
+    async def read(task: Task):
+        values = [await task.step("make", make), await task.call(child), await task.state(kind)]
+        values += await task.map(child, [None])
+        await task.sleep(5)
+        return [value.size for value in values]
+
+    @ff.on_start
+    async def submit_first():
+        await ff.submit(keep)
+
+    assert await sizes_in_two_runs(ff, read) == [1_000] * 4
