@@ -88,7 +88,7 @@ def _name_of(run: BranchingRun) -> str:
 
 def _may_move(run: BranchingRun) -> bool:
     """Return whether a thread or a timer may soon wake a handler."""
-    gates = {branch.gate for branch in (run.root, *run.own_branches().values())}
+    gates: set[Any] = {branch.gate for branch in (run.root, *run.own_branches().values())}
     timers = [timer for gate in gates for timer in (gate.timers.pending.values() if gate else ())]
     return bool(run.running_threads) or any(timer.when() < run.loop.time() + TIMER_S for timer in timers)
 
