@@ -10,8 +10,9 @@ import msgspec
 import pydantic
 import pytest
 
-from flowfabric import FlowFabric, Task
-from flowfabric.codec import decode_result, encode_result
+from flowfabric import FlowFabric, SyncTask, Task
+from flowfabric.codec import Encrypt, decode_result, encode_result
+from flowfabric.contracts.journal import ReadJournalArgs
 from flowfabric.testing import simulate
 
 world = {"size": 0}
@@ -240,3 +241,66 @@ async def test_steps_children_and_the_state_give_a_rerun_the_same_fields(kind):
         await ff.submit(keep)
 
     assert await sizes_in_two_runs(ff, read) == [1_000] * 4
+
+
+@pytest.mark.parametrize("kind", KINDS)
+async def test_an_input_gives_a_rerun_the_same_fields(kind):
+    ff = FlowFabric()
+
+    @ff.handler
+    async def one(task: Task, upload: kind):
+        await task.sleep(5)
+        return upload.size
+
+    assert await sizes_in_two_runs(ff, one, kind()) == 1_000
+
+
+class Login(pydantic.BaseModel):
+    email: Email
+    password: pydantic.SecretStr
+    size: Annotated[int, pydantic.AfterValidator(measure)]
+
+
+async def test_a_sender_cannot_overrule_validators_and_the_journal_gets_no_secret():
+    ff, seen = FlowFabric(), []
+
+    @ff.handler
+    def several(task: SyncTask, logins: list[Login], upload: Computed):
+        [login] = logins
+        seen.append((login.email.address, login.password.get_secret_value(), login.size, upload.size))
+        task.sleep(5)
+
+    login = {"email": {"address": "Ada@Example.com"}, "password": "hunter2", "size": 1}
+    async with simulate(ff) as sim:
+        sender = FlowFabric()
+        await sim.deploy(sender)
+        run = await sender.submit("several", {"logins": [login], "upload": {"size": 1}})
+        await sim.deploy(ff)
+        await sim.settle()
+        world["size"] = 300
+        await sim.advance(5)
+        journal = await sim.engine.execute(ReadJournalArgs(execution_id=run.execution_id))
+    assert seen == [("ada@example.com", "hunter2", 1_000, 1_000)] * 2
+    assert [b"hunter2" in entry.value for entry in journal.entries if entry.role == "decoded"] == [False]
+
+
+async def test_a_corrected_input_is_decoded_anew_and_then_kept():
+    ff, seen = FlowFabric(codec=Encrypt({"k1": bytes(32)})), []
+
+    @ff.handler
+    async def send(task: Task, email: Email, upload: Computed):
+        seen.append((email.address, upload.size))
+        if "@" not in email.address:
+            raise ValueError("no address")
+        await task.sleep(5)
+
+    async with simulate(ff) as sim:
+        run = await ff.submit(send.bind(Email(address="Ada"), Computed()))
+        await run.wait()
+        world["size"] = 500
+        await run.replay(keep_journal=True, input=send.bind(Email(address="Ada@Example.com"), Computed()))
+        await sim.settle()
+        world["size"] = 300
+        await run.result()
+        assert await run.steps() == []
+    assert seen == [("ada", 1_000), ("ada@example.com", 500), ("ada@example.com", 500)]

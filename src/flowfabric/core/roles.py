@@ -132,6 +132,8 @@ class Role(StrEnum):
     """The time at which to continue a handler that was suspended while a branch was busy outside steps."""
     STATE_COPY = "state_copy"
     """The state of the execution's lock as the handler has read it, for a rollback."""
+    DECODED = "decoded"
+    """An input or a signal as its validators and ``__post_init__`` have left it in the first run."""
 
 
 SUFFIXES: Final = {
@@ -157,7 +159,7 @@ SUFFIXES: Final = {
 }
 """The attachments, with the suffixes of their names."""
 
-RUN_FACTS: Final = frozenset({Role.ORDER, Role.TIMER, Role.INTERRUPTION, Role.STATE_COPY})
+RUN_FACTS: Final = frozenset({Role.ORDER, Role.TIMER, Role.INTERRUPTION, Role.STATE_COPY, Role.DECODED})
 CALLS: Final = frozenset(Role) - SUFFIXES.keys() - RUN_FACTS
 
 REQUIRED: Final = CALLS - {Role.SLEEP, Role.WAIT, Role.RUN_CALL, Role.NOTES, Role.TAGS}

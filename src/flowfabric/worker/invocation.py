@@ -26,6 +26,7 @@ from flowfabric.task.base import runtime_of
 from flowfabric.task.calls.rollback import roll_back
 from flowfabric.task.calls.run_calls import JournalledCalls
 from flowfabric.task.calls.steps import call_in_process
+from flowfabric.task.decoded import keep_decoded
 from flowfabric.task.journal.deployment import Deployment
 from flowfabric.task.leases.lease import LEASE_HOLDER, Phase
 from flowfabric.worker.failures import FINAL, category_of, describe, printable, printable_name
@@ -76,6 +77,7 @@ class Invocation:
 
     runtime: Runtime | None = None
     _run_with_tasks: BranchingRun | None = None
+    _input: dict[str, Any]
     _thread: HandlerThread | None = None
     _has_begun = True
     _failed_step = _unreached_steps = ""
@@ -100,10 +102,11 @@ class Invocation:
         leased.stores_logs = not leased.hides_values if wanted is None else wanted
         try:
             try:
-                arguments, named = arguments_of(handler, claim, has_begun=bool(self._entries))
+                self._input = arguments_of(handler, claim, has_begun=bool(self._entries))
             except Undecodable as error:
                 self._has_begun = bool(self._entries)
                 leased.lease.hold_back(f"{INPUT_MISFIT}: {error}")
+            arguments, named = handler.parameters.arranged(self._input)
             try:
                 if handler.dependencies or worker.providers.common:
                     value = await self._call_with_dependencies(arguments, named)
@@ -181,11 +184,18 @@ class Invocation:
             processes=worker.processes,
         )
         self.runtime = runtime = runtime_of(task)
-        self._entries = ()
-        if handler.takes_task:
-            arguments.insert(0, task if handler.is_async else SyncTask(task))
-            run.run_calls = JournalledCalls(runtime)
+        is_new, self._entries = not self._entries, ()
         try:
+            if handler.takes_task:
+                parameters, values = handler.parameters, self._input
+                kept = await keep_decoded(
+                    runtime, "input", claim.input_payload, values, parameters.type_of, is_new=is_new
+                )
+                if kept is not values:
+                    arguments, own = parameters.arranged(kept)
+                    named |= own
+                arguments.insert(0, task if handler.is_async else SyncTask(task))
+                run.run_calls = JournalledCalls(runtime)
             if claim.rollback is not None:
                 await roll_back(runtime, handler.bound(arguments, named), is_async=handler.is_async)
                 return None
@@ -270,10 +280,8 @@ class Invocation:
         return replace(completed, writes_state=True, state_payload=data, state_encoding=encoding)
 
 
-def arguments_of(
-    handler: Handler[..., Any], claim: ClaimedWork, *, has_begun: bool
-) -> tuple[list[Any], dict[str, Any]]:
-    """Decode a claim's input into positional and keyword arguments.
+def arguments_of(handler: Handler[..., Any], claim: ClaimedWork, *, has_begun: bool) -> dict[str, Any]:
+    """Decode a claim's input into arguments by name.
 
     Raises:
         Undecodable: the input does not fit the handler's parameters.
@@ -281,9 +289,8 @@ def arguments_of(
     parameters = handler.parameters
     if has_begun and claim.journal_format < FORMAT_3 and not (parameters.single or parameters.required):
         # An earlier release began this run, and gave such a handler no arguments.
-        return [], {}
-    values = parameters.decode(claim.input_payload, claim.payload_encoding, has_begun=has_begun)
-    return parameters.arranged(values)
+        return {}
+    return parameters.decode(claim.input_payload, claim.payload_encoding, has_begun=has_begun)
 
 
 def _encoded(claim: ClaimedWork, result: Any, expected: Any) -> tuple[bytes, str]:

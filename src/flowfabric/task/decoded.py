@@ -1,0 +1,100 @@
+"""Recording what the classes of an input or a signal have made of it, so that every run sees the same fields.
+
+Such a payload comes from outside, so the first run must let validators and ``__post_init__`` change it. The
+payload therefore does not show what that run saw. A type without such code needs no record.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from flowfabric.codec import Unencodable, as_recorded
+from flowfabric.codec.json_form import has_zone
+from flowfabric.codec.json_readers import reader_of
+from flowfabric.codec.recorded import runs_own_code, written
+from flowfabric.codec.roundtrip import with_zones
+from flowfabric.core.payload_marks import without_marks
+from flowfabric.core.roles import STATE_COPY_SUFFIX, Role
+from flowfabric.reruns.calls import engine_code
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from flowfabric.task.runtime import Runtime
+
+log = logging.getLogger("flowfabric.worker")
+
+
+class Decoded(msgspec.Struct, frozen=True):
+    """The values that a run has decoded from one payload."""
+
+    digest: str
+    """The payload's SHA-256, because a replay or a fork may change the input."""
+    values: dict[str, str]
+    """The JSON of each value by name; an empty string if it is the payload itself."""
+
+
+async def keep_decoded(
+    runtime: Runtime,
+    label: str,
+    payload: bytes,
+    values: dict[str, Any],
+    type_of: Callable[[str], Any],
+    *,
+    is_new: bool,
+) -> dict[str, Any]:
+    """Return decoded values with the fields that they had in the first run. That run records them.
+
+    Args:
+        runtime: the handler's runtime.
+        label: the payload's name in the journal.
+        payload: the bytes from which the values were decoded.
+        values: the values by name.
+        type_of: a function that returns a value's type.
+        is_new: whether no earlier run has used the payload. If one has, without a record, none is added.
+    """
+    computed = [name for name, value in values.items() if _may_differ(value, type_of(name))]
+    if not computed:
+        return values
+    journal, digest = runtime.journal, hashlib.sha256(payload).hexdigest()
+    name, count = label + STATE_COPY_SUFFIX, 0
+    while (entry := journal.recorded.get((name, count))) is not None:
+        earlier: Decoded = journal.value_of(entry, Decoded)
+        if earlier.digest == digest:
+            plain = without_marks(payload, "json")
+            return values | {
+                key: as_recorded(values[key], earlier.values[key].encode() or plain, type_of(key))
+                for key in earlier.values.keys() & computed
+            }
+        count += 1
+    if (is_new or count) and runtime.claim.rollback is None:
+        try:
+            copies = {key: _json_of(values[key], type_of(key), payload) for key in computed}
+            with engine_code():
+                entry = await journal.record_result(
+                    (name, count), Role.DECODED, Decoded(digest, copies), Decoded
+                )
+            journal.keep(entry)
+        except Unencodable as error:
+            log.warning("the computed fields of %s may differ in a re-run: %s", label, error)
+    return values
+
+
+def _may_differ(value: Any, kind: Any) -> bool:
+    if value is None or isinstance(value, (bytes, bytearray, memoryview)):
+        return False
+    reader = reader_of(kind)
+    return not reader.is_plain and runs_own_code(reader)
+
+
+def _json_of(value: Any, kind: Any, payload: bytes) -> str:
+    try:
+        data = written(value, reader_of(kind))
+    except (TypeError, ValueError, ArithmeticError, RecursionError) as error:
+        raise Unencodable(f"a {type(value).__name__} has no JSON form") from error
+    data = with_zones(data, value) if has_zone(value) else data
+    return "" if data == without_marks(payload, "json") else data.decode()
