@@ -11,6 +11,7 @@ import inspect
 import logging
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
+from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric.codec import (
@@ -32,6 +33,7 @@ from flowfabric.codec.arguments import (
     split_arguments,
 )
 from flowfabric.codec.json_form import fields_of
+from flowfabric.codec.json_readers import reader_of
 from flowfabric.codec.type_hints import signature_of
 from flowfabric.core.payload_marks import ARGUMENTS
 from flowfabric.handlers.signatures import POSITIONAL, VARIADIC, task_class_of, type_of
@@ -101,6 +103,16 @@ class Parameters:
             except TypeError as error:
                 raise Undecodable(str(error)) from None
         return self._types[parameter]
+
+    @cached_property
+    def has_plain_types(self) -> bool:
+        """Whether it is known that no parameter's type has validators. Read it only after ``decode``."""
+        if self.others is not None or self.named.keys() - self._types.keys():
+            return False
+        try:
+            return all(reader_of(kind).is_plain for kind in self._types.values())
+        except NameError:
+            return False
 
     def schema_of(self, name: str) -> str:
         """Return the JSON Schema of an argument, or an empty string if its annotation cannot be resolved."""

@@ -186,7 +186,7 @@ class Invocation:
         self.runtime = runtime = runtime_of(task)
         is_new, self._entries = not self._entries, ()
         try:
-            if handler.takes_task:
+            if handler.takes_task and not handler.parameters.has_plain_types:
                 parameters, values = handler.parameters, self._input
                 kept = await keep_decoded(
                     runtime, "input", claim.input_payload, values, parameters.type_of, is_new=is_new
@@ -194,6 +194,7 @@ class Invocation:
                 if kept is not values:
                     arguments, own = parameters.arranged(kept)
                     named |= own
+            if handler.takes_task:
                 arguments.insert(0, task if handler.is_async else SyncTask(task))
                 run.run_calls = JournalledCalls(runtime)
             if claim.rollback is not None:
