@@ -1,8 +1,10 @@
 """Handlers that wait on their worker, because one of their branches is at a queue, an event or a future."""
 
 import asyncio
+import concurrent.futures
 from contextlib import suppress
 from datetime import timedelta
+from functools import partial
 
 import pytest
 
@@ -167,3 +169,22 @@ async def test_other_slow_work_beside_a_sleep_is_waited_for_and_logged(ff, sim, 
     reader.feed_data(b"late")
     reader.feed_eof()
     assert await result == b"late"
+
+
+@pytest.mark.usefixtures("impatient")
+@pytest.mark.parametrize("wrap", [asyncio.gather, partial(asyncio.wait_for, timeout=7_200)])
+async def test_a_future_that_a_pool_resolves_is_waited_for(ff, sim, caplog, wrap):
+    computing = concurrent.futures.Future()
+
+    @ff.handler
+    async def both(task: Task):
+        async def use():
+            await wrap(asyncio.wrap_future(computing))
+
+        await asyncio.gather(task.sleep(60), use())
+
+    ended = asyncio.create_task((await ff.submit(both)).result())
+    await until(lambda: "test_staying.py" in caplog.text)
+    computing.set_result(None)
+    await ended
+    assert seconds_of(sim) == 60

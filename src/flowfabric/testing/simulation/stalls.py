@@ -58,7 +58,7 @@ class StallWatch:
         if not moves or moves != self._moves:
             return None
         places = {
-            task: (run, _place_of(task, run.package))
+            task: (run, _place_of(task, run))
             for run in moves
             for task in run._tasks()
             if run.state_of(task) not in BLOCKED
@@ -93,24 +93,27 @@ def _may_move(run: BranchingRun) -> bool:
     return bool(run.running_threads) or any(timer.when() < run.loop.time() + TIMER_S for timer in timers)
 
 
-def _place_of(task: asyncio.Task[Any], package: str) -> _Place:
+def _place_of(task: asyncio.Task[Any], run: BranchingRun) -> _Place:
     frames: list[FrameType] = []
     awaited: Any = task.get_coro()
     while (frame := getattr(awaited, "cr_frame", None)) is not None:
         frames.append(frame)
         awaited = awaited.cr_await
+    futures: list[Any] = [getattr(task, "_fut_waiter", None)]
     while frames and frames[-1].f_code is asyncio.wait_for.__code__:
-        frames.pop()
-    own = [frame for frame in frames if _is_application(frame, package)]
+        futures.append(frames.pop().f_locals.get("fut"))
+    for future in futures:
+        futures += getattr(future, "_children", ())  # those of `gather`
+    own = [frame for frame in frames if _is_application(frame, run.package)]
     if not own:
         return _Place(task.get_name(), is_bare_future=False)
-    future: Any = getattr(task, "_fut_waiter", None)
-    is_bare = (
-        own[-1] is frames[-1]
-        and type(awaited).__name__ == "FutureIter"
-        and not isinstance(future, asyncio.Task)
-        and "_chain_future" not in repr(future)  # a thread or a process resolves it
+    # A task that is no branch, a thread or a process may resolve a future in real time.
+    is_resolved_elsewhere = any(
+        not run.has_task(future) if isinstance(future, asyncio.Task) else "_chain_future" in repr(future)
+        for future in futures
+        if isinstance(future, asyncio.Future) and not future.done()
     )
+    is_bare = own[-1] is frames[-1] and type(awaited).__name__ == "FutureIter" and not is_resolved_elsewhere
     return _Place(f"{own[-1].f_code.co_filename}:{own[-1].f_lineno}", is_bare)
 
 
