@@ -1,11 +1,13 @@
 """Dependencies around every handler of an app, and providers that take the task."""
 
+import itertools
 import threading
 from contextvars import ContextVar
 
 import pytest
 
-from flowfabric import Depends, FlowFabric, RunFailed, SyncTask, Task, sync
+from flowfabric import Depends, Fatal, FlowFabric, RunFailed, SyncTask, Task, sync
+from flowfabric.contracts.explaining import ExplainExecutionArgs
 from flowfabric.testing import simulate
 from flowfabric.worker.dry_run import dry_run
 from tests.simulations import everywhere
@@ -154,3 +156,131 @@ async def test_a_dry_run_has_the_carried_values_and_the_apps_dependencies():
         arguments = ff.engine, ff.handlers, ff.namespace, run.execution_id
         assert "LookupError" in (await dry_run(*arguments)).reason
         assert await dry_run(*arguments, dependencies=ff._dependencies, carried=ff._carried) is None
+
+
+trail = ContextVar("trail")
+
+
+def marking(name, seen, *, is_async):
+    """A provider that adds its name to ``trail``, and notes the trail when it opens and when it closes."""
+
+    def provide():
+        seen.append(trail.get(""))
+        token = trail.set(trail.get("") + name)
+        yield
+        seen.append(trail.get(""))
+        trail.reset(token)
+
+    async def provide_async():
+        for value in provide():
+            yield value
+
+    return provide_async if is_async else provide
+
+
+@pytest.mark.parametrize("kinds", ["".join(kinds) for kinds in itertools.product("sa", repeat=4)])
+async def test_providers_and_their_handler_share_one_context(kinds):
+    seen = []
+    a, b, c = (marking(name, seen, is_async=kind == "a") for name, kind in zip("abc", kinds, strict=False))
+
+    def outermost():
+        yield
+        seen.append(trail.get("unset"))
+
+    async def outermost_async():
+        yield
+        seen.append(trail.get("unset"))
+
+    def extend(_: None = Depends(c)):
+        trail.set(trail.get() + "!")
+
+    async def extend_async(_: None = Depends(c)):
+        extend()
+
+    ff = FlowFabric(dependencies=[Depends(outermost), Depends(outermost_async), Depends(a), Depends(b)])
+    handler = ff.handler(extend_async if kinds[3] == "a" else extend)
+    async with simulate(ff):
+        await (await ff.submit(handler)).result()
+    assert seen == ["", "a", "ab", "abc!", "ab", "a", "unset", "unset"]
+
+
+async def test_the_steps_and_compensations_of_a_sync_handler_see_what_its_providers_have_set():
+    seen = []
+    providers = [marking("a", [], is_async=True), marking("b", [], is_async=False)]
+    ff = FlowFabric(dependencies=list(map(Depends, providers)))
+
+    def look():
+        seen.append(trail.get())
+
+    async def look_async():
+        look()
+
+    @ff.handler
+    def fail(task: SyncTask):
+        task.step("in the thread", look)
+        task.step("in the loop", look_async)
+        task.on_rollback("undo", look)
+        raise ValueError("no")
+
+    async with simulate(ff):
+        await (await ff.submit(fail)).wait()
+    assert seen == ["ab"] * 3
+
+
+def cancellable_order(outages, refunds, *, scope="run", is_async=True, fails_on_closing=False):
+    """An app whose dependency raises the errors in ``outages``, and a handler that has a compensation."""
+
+    def database():
+        if outages and not fails_on_closing:
+            raise outages.pop()
+        yield
+        if outages:
+            raise outages.pop()
+
+    ff = FlowFabric(dependencies=[Depends(database, scope=scope)])
+
+    async def order(task: Task):
+        await task.on_rollback("refund", refunds.append, 100)
+        await task.sleep(3_600)
+
+    def order_in_thread(task: SyncTask):
+        task.on_rollback("refund", refunds.append, 100)
+        task.sleep(3_600)
+
+    return ff, ff.handler(order if is_async else order_in_thread)
+
+
+@pytest.mark.parametrize(("scope", "is_async"), [("run", True), ("run", False), ("worker", True)])
+async def test_a_rollback_waits_for_a_dependency_that_fails(scope, is_async):
+    outages, refunds = [], []
+    ff, order = cancellable_order(outages, refunds, scope=scope, is_async=is_async)
+    async with simulate(ff) as sim:
+        run = await ff.submit(order)
+        await sim.settle()
+        await sim.crash()
+        outages += [ConnectionError("the database restarts")] * 12
+        await run.cancel()
+        await sim.settle()
+        explanation = await ff.engine.execute(ExplainExecutionArgs(execution_id=run.execution_id))
+        assert "ConnectionError: the database restarts" in explanation.sentence
+        await run.wait()
+        assert (await run.state(), refunds, outages) == ("cancelled", [100], [])
+
+
+@pytest.mark.parametrize(
+    ("error", "fails_on_closing", "state", "paid"),
+    [(Fatal("no such tenant"), False, "failed", []), (ConnectionError("gone"), True, "cancelled", [100])],
+)
+async def test_a_rollback_waits_neither_for_a_fatal_error_nor_for_one_after_its_end(
+    error, fails_on_closing, state, paid, caplog
+):
+    outages, refunds = [], []
+    ff, order = cancellable_order(outages, refunds, fails_on_closing=fails_on_closing)
+    async with simulate(ff) as sim:
+        run = await ff.submit(order)
+        await sim.settle()
+        outages.append(error)
+        await run.cancel()
+        await sim.settle()
+        assert (await run.state(), refunds) == (state, paid)
+    assert str(error) in caplog.text

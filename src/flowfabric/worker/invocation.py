@@ -15,6 +15,7 @@ from flowfabric.codec import Undecodable, Unencodable, encode_result, encode_val
 from flowfabric.contracts.executions import INPUT_MISFIT, CompleteExecutionArgs
 from flowfabric.contracts.journal import FORMAT_3, FORMAT_4
 from flowfabric.contracts.limits import RESULT_BYTES_MAX
+from flowfabric.handlers.exceptions import Fatal
 from flowfabric.reruns.activity import STEPS_S
 from flowfabric.reruns.branches import BranchingRun, call_as_branch_owner
 from flowfabric.reruns.interrupts import Interrupt
@@ -25,9 +26,10 @@ from flowfabric.task.base import runtime_of
 from flowfabric.task.calls.rollback import roll_back
 from flowfabric.task.calls.run_calls import JournalledCalls
 from flowfabric.task.calls.steps import call_in_process
+from flowfabric.task.decoded import keep_decoded
 from flowfabric.task.journal.deployment import Deployment
 from flowfabric.task.leases.lease import LEASE_HOLDER, Phase
-from flowfabric.worker.failures import printable, printable_name
+from flowfabric.worker.failures import FINAL, category_of, describe, printable, printable_name
 from flowfabric.worker.outcomes import Outcome, outcome_of
 
 if TYPE_CHECKING:
@@ -75,6 +77,8 @@ class Invocation:
 
     runtime: Runtime | None = None
     _run_with_tasks: BranchingRun | None = None
+    _input: dict[str, Any]
+    _thread: HandlerThread | None = None
     _has_begun = True
     _failed_step = _unreached_steps = ""
     _new_state: tuple[bytes | None, str | None] | None = None
@@ -98,10 +102,11 @@ class Invocation:
         leased.stores_logs = not leased.hides_values if wanted is None else wanted
         try:
             try:
-                arguments, named = arguments_of(handler, claim, has_begun=bool(self._entries))
+                self._input = arguments_of(handler, claim, has_begun=bool(self._entries))
             except Undecodable as error:
                 self._has_begun = bool(self._entries)
                 leased.lease.hold_back(f"{INPUT_MISFIT}: {error}")
+            arguments, named = handler.parameters.arranged(self._input)
             try:
                 if handler.dependencies or worker.providers.common:
                     value = await self._call_with_dependencies(arguments, named)
@@ -118,15 +123,32 @@ class Invocation:
             return outcome_of(leased.lease, error, handler, step=self._failed_step, has_begun=self._has_begun)
 
     async def _call_with_dependencies(self, arguments: list[Any], named: dict[str, Any]) -> Any:
-        handler, claim = self.handler, self.leased.lease.claim
+        """Call the handler while its dependencies are open.
+
+        A rollback is never retried as an attempt is, so it must not fail because of a dependency.
+        """
+        handler, lease, claim = self.handler, self.leased.lease, self.leased.lease.claim
         name = f"flowfabric-handler {claim.execution_id}"
-        with nullcontext() if handler.is_async else HandlerThread(name) as thread:
-            async with self._worker.providers.opened(handler.dependencies, claim, thread) as provided:
-                try:
-                    return await self._call(arguments, named | provided)
-                finally:
-                    if not self.leased.lease.is_open:
-                        self.leased.lease.end()  # A refused renewal must not cancel the closing providers.
+        is_called = has_returned = False
+        try:
+            with nullcontext() if handler.is_async else HandlerThread(name) as thread:
+                self._thread = thread
+                async with self._worker.providers.opened(handler.dependencies, claim, thread) as provided:
+                    try:
+                        is_called = True
+                        value = await self._call(arguments, named | provided)
+                        has_returned = True
+                    finally:
+                        if not self.leased.lease.is_open:
+                            # A refused renewal must not cancel the closing providers.
+                            self.leased.lease.end()
+        except Exception as error:
+            if claim.rollback is not None and not is_called and category_of(error) != FINAL[Fatal]:
+                lease.hold_back(f"its rollback waits for a dependency that has failed: {describe(error)}")
+            if claim.rollback is None or not has_returned:
+                raise
+            log.exception("%s is rolled back, but a dependency has failed to close", claim.execution_id)
+        return value
 
     async def _call(self, arguments: list[Any], named: dict[str, Any]) -> Any:
         """Call the handler with its asyncio tasks as branches."""
@@ -163,11 +185,19 @@ class Invocation:
             processes=worker.processes,
         )
         self.runtime = runtime = runtime_of(task)
-        self._entries = ()
-        if handler.takes_task:
-            arguments.insert(0, task if handler.is_async else SyncTask(task))
-            run.run_calls = JournalledCalls(runtime)
+        is_new, self._entries = not self._entries, ()
         try:
+            if handler.takes_task and not handler.parameters.has_plain_types:
+                parameters, values = handler.parameters, self._input
+                kept = await keep_decoded(
+                    runtime, "input", claim.input_payload, values, parameters.type_of, is_new=is_new
+                )
+                if kept is not values:
+                    arguments, own = parameters.arranged(kept)
+                    named |= own
+            if handler.takes_task:
+                arguments.insert(0, task if handler.is_async else SyncTask(task))
+                run.run_calls = JournalledCalls(runtime)
             if claim.rollback is not None:
                 await roll_back(runtime, handler.bound(arguments, named), is_async=handler.is_async)
                 return None
@@ -190,6 +220,9 @@ class Invocation:
 
     async def _invoke(self, arguments: list[Any], named: dict[str, Any]) -> Any:
         handler = self.handler
+        if self._thread is not None:
+            function = handler.bound(arguments, named)
+            return await self._thread.run_handler(lambda: call_as_branch_owner(function))
         if not handler.is_async:
             name = f"flowfabric-handler {self.leased.lease.claim.execution_id}"
             return await run_in_thread(call_as_branch_owner, handler.bound(arguments, named), name=name)
@@ -249,10 +282,8 @@ class Invocation:
         return replace(completed, writes_state=True, state_payload=data, state_encoding=encoding)
 
 
-def arguments_of(
-    handler: Handler[..., Any], claim: ClaimedWork, *, has_begun: bool
-) -> tuple[list[Any], dict[str, Any]]:
-    """Decode a claim's input into positional and keyword arguments.
+def arguments_of(handler: Handler[..., Any], claim: ClaimedWork, *, has_begun: bool) -> dict[str, Any]:
+    """Decode a claim's input into arguments by name.
 
     Raises:
         Undecodable: the input does not fit the handler's parameters.
@@ -260,9 +291,8 @@ def arguments_of(
     parameters = handler.parameters
     if has_begun and claim.journal_format < FORMAT_3 and not (parameters.single or parameters.required):
         # An earlier release began this run, and gave such a handler no arguments.
-        return [], {}
-    values = parameters.decode(claim.input_payload, claim.payload_encoding, has_begun=has_begun)
-    return parameters.arranged(values)
+        return {}
+    return parameters.decode(claim.input_payload, claim.payload_encoding, has_begun=has_begun)
 
 
 def _encoded(claim: ClaimedWork, result: Any, expected: Any) -> tuple[bytes, str]:

@@ -16,8 +16,9 @@ from contextlib import contextmanager
 from contextvars import Context, ContextVar, copy_context
 from typing import TYPE_CHECKING, Any, Final
 
-from flowfabric.reruns.branches import CoroutineWrapper
+from flowfabric.reruns.branches import BranchingRun, CoroutineWrapper, active_branch
 from flowfabric.reruns.task_factory import new_task
+from flowfabric.worker.isolation import isolation_here
 
 if TYPE_CHECKING:
     from flowfabric.contracts.workers import RegisterWorkerArgs
@@ -55,7 +56,12 @@ class SimulatedWorker:
         self.tasks: dict[asyncio.Task[Any], Context] = {}
         context.run(current_worker.set, self)
         self.running = context.run(asyncio.create_task, worker.run(), name="flowfabric worker")
-        self.running.add_done_callback(lambda _: self.registered.set())
+        self.running.add_done_callback(self._end_process)
+
+    def _end_process(self, _: object) -> None:
+        """Forget the worker's slots, so that no execution that must run alone waits for a frozen thread."""
+        isolation_here().workers.discard(self.worker._slots)  # noqa: SLF001 - only a simulation outlives them
+        self.registered.set()
 
     def is_at_work(self) -> bool:
         """Return whether any handler of this worker is active.
@@ -65,6 +71,11 @@ class SimulatedWorker:
         """
         was_resumed, self.was_resumed = self.was_resumed, False
         return self.worker.is_busy or (was_resumed and bool(self.worker.leases)) or self._is_unwinding()
+
+    def runs(self) -> list[BranchingRun]:
+        """Return the runs of the handlers that are neither over nor paused in memory."""
+        branches = (context.get(active_branch) for context in list(self.tasks.values()))
+        return list(dict.fromkeys(branch.run for branch in branches if branch and not branch.run.is_over))
 
     def _is_unwinding(self) -> bool:
         """Return whether the thread of a handler that has just exited still holds a slot."""
