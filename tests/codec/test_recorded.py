@@ -1,5 +1,6 @@
 """A recorded value keeps its fields, although the code of its class runs again whenever it is decoded."""
 
+import asyncio
 from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Annotated
@@ -304,3 +305,36 @@ async def test_a_corrected_input_is_decoded_anew_and_then_kept():
         await run.result()
         assert await run.steps() == []
     assert seen == [("ada", 1_000), ("ada@example.com", 500), ("ada@example.com", 500)]
+
+
+class Checked(ModelValidator):
+    approved: bool = True
+    email: Email
+
+
+@pytest.mark.parametrize("is_concurrent", [False, True])
+async def test_signals_and_answers_give_a_rerun_the_same_fields(is_concurrent):
+    ff = FlowFabric()
+
+    @ff.handler
+    async def receive(task: Task):
+        async def upload():
+            return await task.wait_for_signal("upload", payload_type=Computed)
+
+        async def check():
+            return await task.wait_for_approval("check", payload_type=Checked)
+
+        if is_concurrent:
+            signal, decision = await asyncio.gather(upload(), check())
+        else:
+            signal, decision = await upload(), await check()
+        await task.sleep(5)
+        [answer] = decision.answers
+        return [signal.payload.size, answer.payload.size, answer.payload.email.address]
+
+    async with simulate(ff) as sim:
+        sim.answers.update(upload={"size": 1}, check={"approved": True, "email": {"address": "Ada@X"}})
+        run = await ff.submit(receive)
+        await sim.settle()
+        world["size"] = 300
+        assert await run.result() == [1_000, 1_000, "ada@x"]

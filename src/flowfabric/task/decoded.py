@@ -24,6 +24,7 @@ from flowfabric.reruns.calls import engine_code
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from flowfabric.contracts.signals import ResumeSignal
     from flowfabric.task.runtime import Runtime
 
 log = logging.getLogger("flowfabric.worker")
@@ -82,6 +83,13 @@ async def keep_decoded(
         except Unencodable as error:
             log.warning("the computed fields of %s may differ in a re-run: %s", label, error)
     return values
+
+
+async def keep_payload(runtime: Runtime, signal: ResumeSignal, value: Any, kind: Any, *, is_new: bool) -> Any:
+    """Return a signal's decoded payload with the fields that it had in the first run."""
+    label, values = f"signal {signal.signal_id}", {"payload": value}
+    kept = await keep_decoded(runtime, label, signal.payload or b"", values, lambda _: kind, is_new=is_new)
+    return kept["payload"]
 
 
 def _may_differ(value: Any, kind: Any) -> bool:

@@ -37,6 +37,7 @@ from flowfabric.task.calls.call_questions import CallQuestion, question_about, q
 from flowfabric.task.calls.questions import Question, current_round
 from flowfabric.task.calls.signal_waits import note_end, waitpoint_id
 from flowfabric.task.calls.steps import Invoke, run_step
+from flowfabric.task.decoded import keep_payload
 from flowfabric.task.journal.entries import attachment_key
 from flowfabric.task.journal.signals import (
     WAIT_ORDINAL_STRIDE,
@@ -252,7 +253,14 @@ class ApprovalWait:
                 )
                 raise error
             if (decision := self._read(call, entry)) is not None:
-                return decision
+                is_new, kind = not call.was_acted_on(entry), self._payload_type
+                answers = [
+                    Answer(
+                        answer.by, await keep_payload(runtime, signal, answer.payload, kind, is_new=is_new)
+                    )
+                    for signal, answer in zip(entry.signals, decision.answers, strict=True)
+                ]
+                return Decision(all(_approves(answer.payload) for answer in answers), answers)
 
     def _due_requests(self, requested: ApprovalRequested) -> list[ApprovalRequest]:
         """Return the latest due notification for each person who has not answered.

@@ -38,6 +38,7 @@ from flowfabric.engine.ids import new_suspension_id
 from flowfabric.reruns.branches import current_members
 from flowfabric.reruns.calls import AFTER_SIGNALS
 from flowfabric.task.calls.questions import Question, current_round
+from flowfabric.task.decoded import keep_payload
 from flowfabric.task.journal.entries import attachment_key
 from flowfabric.task.journal.signals import (
     WAIT_ORDINAL_STRIDE,
@@ -113,7 +114,7 @@ async def wait_for_signal(
             try:
                 if runtime.leased.has_codecs:
                     require_fit(entry, schema)
-                return received(entry, name, payload_type)
+                return await _kept(runtime, call, entry, received(entry, name, payload_type), payload_type)
             except SignalTimeout as error:
                 call.fails_again(
                     error,
@@ -125,7 +126,8 @@ async def wait_for_signal(
             except Undecodable as error:
                 if call.was_acted_on(entry):
                     with suppress(Undecodable):
-                        return received(entry, name, payload_type, was_accepted=True)
+                        accepted = received(entry, name, payload_type, was_accepted=True)
+                        return await _kept(runtime, call, entry, accepted, payload_type)
                 if has_type_changed(entry, schema):
                     runtime.leased.hold_back(
                         f"the answer to {name!r} does not fit its type any more: {error}"
@@ -300,3 +302,12 @@ class SignalWait:
                 attachment_key(self.journal_key, Role.RESTART, 0), Role.RESTART, unused_signals=unused
             )
             self._runtime.reopened.update(waitpoint.waitpoint_id for waitpoint in self.waitpoints)
+
+
+async def _kept(
+    runtime: Runtime, call: JournalCall, entry: JournalEntry, signal: ReceivedSignal, payload_type: Any
+) -> ReceivedSignal:
+    """Return a received signal whose payload has the fields that it had in the first run."""
+    is_new = not call.was_acted_on(entry)
+    payload = await keep_payload(runtime, entry.signals[-1], signal.payload, payload_type, is_new=is_new)
+    return replace(signal, payload=payload)
