@@ -624,7 +624,7 @@ def _store_verbs(verbs: Any) -> None:
     )
     verb.add("--everywhere", "check all namespaces, not only the current namespace")
 
-    summary = "remove the blobs of Offload that this sweep and the previous one find unreferenced"
+    summary = "remove the blobs of Offload that sweeps have found unreferenced for an hour"
     verb = _verb(verbs, "sweep-blobs", summary, "blobs:sweep_blobs", writes=True)
     verb.add("APP", _APP)
 
