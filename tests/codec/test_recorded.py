@@ -123,7 +123,7 @@ KINDS = [
 def read_later(value, kind):
     stored = encode_result(value, kind, "step")
     world["size"] = 300
-    return decode_result(*stored, kind)
+    return decode_result(*stored, kind, keeps_fields=True)
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -198,7 +198,7 @@ def test_a_validator_may_convert_a_stored_field_of_another_type():
         size: Annotated[int, pydantic.AfterValidator(measure)]
         added: int = 7
 
-    read = decode_result(b'{"names":"a b","size":5}', "json", Tags)
+    read = decode_result(b'{"names":"a b","size":5}', "json", Tags, keeps_fields=True)
     assert (read.names, read.size, read.added) == (["a", "b"], 5, 7)
 
 
@@ -217,7 +217,21 @@ async def sizes_in_two_runs(ff, handler, *args, **options):
         return await run.result()
 
 
-@pytest.mark.parametrize("kind", [Computed, ModelValidator])
+async def test_a_reader_validates_the_plain_data_of_a_result_and_of_a_state():
+    ff = FlowFabric()
+
+    @ff.handler(lock="user")
+    async def sign_up(task: Task):
+        await task.set_state({"address": "Ada@Example.com"})
+        return {"address": "Ada@Example.com", "state": (await task.state(Email)).address}
+
+    async with simulate(ff):
+        run = await ff.submit(sign_up)
+        assert (await run.result())["state"] == "ada@example.com"
+        assert (await ff.run(run.execution_id, result_type=Email).result()).address == "ada@example.com"
+
+
+@pytest.mark.parametrize("kind", [Computed, AttrsHook])
 async def test_steps_children_and_the_state_give_a_rerun_the_same_fields(kind):
     ff = FlowFabric()
 

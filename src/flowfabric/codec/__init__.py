@@ -513,7 +513,9 @@ def decode_value(data: bytes, encoding: str | None, expected: Any = Any) -> Any:
     raise Undecodable(f"expected {name_of(expected)}, got raw bytes") if encoding == BYTES else failure
 
 
-def decode_result(data: bytes, encoding: str | None, expected: Any, *, is_own_type: bool = True) -> Any:
+def decode_result(
+    data: bytes, encoding: str | None, expected: Any, *, is_own_type: bool = True, keeps_fields: bool = False
+) -> Any:
     """Decode the output of ``encode_result``. This skips validation, so never use it on untrusted data.
 
     Args:
@@ -522,6 +524,8 @@ def decode_result(data: bytes, encoding: str | None, expected: Any, *, is_own_ty
         expected: the type that the value must have.
         is_own_type: whether ``expected`` is the return annotation of the function that produced the value,
             as opposed to a type that a reader has requested.
+        keeps_fields: whether the data is known to have been validated before it was stored, so that all its
+            fields overrule validators. Otherwise only those with ``init=False`` do.
 
     Raises:
         Undecodable: the type has changed, and the value no longer matches it.
@@ -544,7 +548,7 @@ def decode_result(data: bytes, encoding: str | None, expected: Any, *, is_own_ty
         raise _decode_error(expected, error) from None
     if is_unvalidated or reader.is_plain:
         return value
-    return as_recorded(value, data, expected, only_computed=not is_own_type)
+    return as_recorded(value, data, expected, only_computed=not keeps_fields)
 
 
 def as_recorded(value: Any, data: bytes, expected: Any, *, only_computed: bool = False) -> Any:

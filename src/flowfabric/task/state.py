@@ -79,7 +79,9 @@ class RunState:
             value = None if data is None else decode_accepted(data, encoding, state_type)
         except Undecodable as error:
             leased.hold_back(f"the state of the lock {lock!r} does not fit its type: {error}")
-        return as_recorded(value, data, state_type) if data and encoding == JSON else value
+        return (
+            as_recorded(value, data, state_type, only_computed=True) if data and encoding == JSON else value
+        )
 
     async def _load(self, lock: str) -> tuple[bytes | None, str | None]:
         leased, revision = self._journal.leased, self._journal.claim.state_revision

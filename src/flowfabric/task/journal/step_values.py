@@ -66,13 +66,14 @@ async def coded_step_bytes(leased: LeasedEngine, name: str, value: Any, returns:
 
 def step_value(entry: JournalEntry, returns: Any) -> Any:
     """Decode the result in a step's journal entry."""
-    return value_from_bytes(entry.value or b"", returns)
+    # Earlier releases, which stored no role, did not store plain data as the validators had left it.
+    return value_from_bytes(entry.value or b"", returns, keeps_fields=bool(entry.role))
 
 
-def value_from_bytes(packed: bytes, returns: Any) -> Any:
+def value_from_bytes(packed: bytes, returns: Any, *, keeps_fields: bool = False) -> Any:
     """Decode a result that ``step_bytes`` has encoded."""
     data, encoding = msgspec.msgpack.decode(packed, type=tuple[bytes, str])
-    return decode_result(data, encoding, returns)
+    return decode_result(data, encoding, returns, keeps_fields=keeps_fields)
 
 
 def return_type(function: Callable[..., Any]) -> Any:
