@@ -11,9 +11,9 @@ APP = """
 import asyncio, contextlib, pathlib, threading, time
 from flowfabric import FlowFabric
 from flowfabric.engine import event_loop
-from flowfabric.worker import shutdown
+from flowfabric.worker import deadline
 
-shutdown.GRACE_S = event_loop.STOP_S = 3
+deadline.GRACE_S = event_loop.STOP_S = 3
 ff, begun = FlowFabric(), pathlib.Path("begun").touch
 
 @ff.handler

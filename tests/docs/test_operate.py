@@ -19,7 +19,7 @@ from flowfabric.observability.metrics import Metrics
 from flowfabric.server.routes import ROUTES
 from flowfabric.settings import EVERYTHING, OTHERS, read_file, read_values
 from flowfabric.worker import WorkerOptions
-from flowfabric.worker.shutdown import GRACE_S
+from flowfabric.worker.deadline import GRACE_S
 from tests.project.tree import ROOT
 from tools import build
 from tools.dashboard import PANELS

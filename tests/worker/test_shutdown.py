@@ -16,7 +16,7 @@ from tests.worker.stage import PATIENCE_S, until
 
 @pytest.fixture
 def short(monkeypatch):
-    for name in ("worker.shutdown.GRACE_S", "worker.shutdown.CLAIM_S", "engine.event_loop.STOP_S"):
+    for name in ("worker.deadline.GRACE_S", "worker.deadline.CLAIM_S", "engine.event_loop.STOP_S"):
         monkeypatch.setattr(f"flowfabric.{name}", 0.02)
 
 

@@ -22,7 +22,7 @@ from flowfabric.worker.shutdown import SIGNALS
 if TYPE_CHECKING:
     from types import FrameType
 
-    from flowfabric.worker.shutdown import ShutdownDeadline
+    from flowfabric.worker.deadline import ShutdownDeadline
 
 POLL_S: Final = 0.25
 FLUSH_S: Final = 1.0

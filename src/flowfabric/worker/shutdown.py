@@ -1,77 +1,21 @@
-"""Stopping a worker: the deadline of its shutdown, and the signals SIGTERM and SIGINT."""
+"""Stopping a worker on SIGTERM and SIGINT."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-import math
 import signal
-import time
-from contextlib import asynccontextmanager, contextmanager
-from contextvars import Context
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Iterator
+    from collections.abc import Iterator
 
     from flowfabric.worker.worker import Worker
 
 log = logging.getLogger("flowfabric.worker")
 
 SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
-GRACE_S: Final = 15.0
-"""The time after the drain in which a worker hands its work over, deregisters and closes its dependencies."""
-CLAIM_S: Final = 3.0
-"""The part of that time for which a claim may still be answered, so that its executions can be returned."""
-
-
-class ShutdownDeadline:
-    """The times by which the phases of a worker's shutdown end, all counted from the request to stop.
-
-    Attributes:
-        drained_at: the end of the drain on the monotonic clock, or infinity until the shutdown begins.
-    """
-
-    def __init__(self, drain_timeout_s: float) -> None:
-        self.drained_at = math.inf
-        self._drain_timeout_s = drain_timeout_s
-        self._timeouts: dict[asyncio.Timeout, Callable[[], float]] = {}
-
-    @property
-    def claims_end_at(self) -> float:
-        return self.drained_at + CLAIM_S
-
-    @property
-    def ends_at(self) -> float:
-        return self.drained_at + GRACE_S
-
-    def begin(self, *, at_once: bool = False) -> None:
-        """Set the deadline, or bring it forward. This is safe in any thread, and in a signal handler."""
-        self.drained_at = min(self.drained_at, time.monotonic() + (0 if at_once else self._drain_timeout_s))
-
-    def apply(self) -> None:
-        """Move the timeouts of the open ``limit`` blocks to the deadline. Call this in the event loop."""
-        for timeout, ends_at in self._timeouts.items():
-            if ends_at() < math.inf and not timeout.expired():
-                when = asyncio.get_running_loop().time() + ends_at() - time.monotonic()
-                # If a handler has stopped the worker, the timer must not become one of that handler's.
-                Context().run(timeout.reschedule, when)
-
-    @asynccontextmanager
-    async def limit(self, ends_at: Callable[[], float], doing: str) -> AsyncIterator[None]:
-        """Cancel the block at the given time of the shutdown, log that, and continue after the block."""
-        timeout = asyncio.timeout(None)
-        try:
-            async with timeout:
-                self._timeouts[timeout] = ends_at
-                self.apply()
-                yield
-        except TimeoutError:
-            if not timeout.expired():
-                raise
-            log.warning("the shutdown has passed its deadline for %s, and continues without that", doing)
-        finally:
-            self._timeouts.pop(timeout, None)
 
 
 @contextmanager

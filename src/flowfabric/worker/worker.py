@@ -38,6 +38,7 @@ from flowfabric.task.leases.outages import Outage
 from flowfabric.util import constants
 from flowfabric.util.forks import default_signals_in_children
 from flowfabric.worker.claims import ClaimState
+from flowfabric.worker.deadline import ShutdownDeadline
 from flowfabric.worker.executor import install_executor
 from flowfabric.worker.heartbeat import Heartbeat
 from flowfabric.worker.isolation import isolation_here
@@ -45,7 +46,6 @@ from flowfabric.worker.limits import Limits
 from flowfabric.worker.registration import Registration, release_of
 from flowfabric.worker.residents import CacheLimits
 from flowfabric.worker.runner import Runner, RunTracing
-from flowfabric.worker.shutdown import ShutdownDeadline
 from flowfabric.worker.slots import Slot, Slots
 from flowfabric.worker.stopped import report_when_stopped
 from flowfabric.worker.watchdog import OpenEngine, Watchdog
