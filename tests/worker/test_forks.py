@@ -8,6 +8,7 @@ import sys
 
 import pytest
 
+from tests import postgres, valkey
 from tests.cli.conftest import until
 from tests.ports import free_port
 from tests.worker.stage import PATIENCE_S
@@ -15,7 +16,7 @@ from tests.worker.stage import PATIENCE_S
 pytestmark = [pytest.mark.subprocess, pytest.mark.server, pytest.mark.slow]
 
 APP = """
-import asyncio, json, multiprocessing, os, signal, stat, subprocess, sys, time
+import asyncio, json, multiprocessing, os, signal, socket, subprocess, sys, time
 import psutil
 from flowfabric import FlowFabric, sync
 
@@ -25,7 +26,15 @@ forking = multiprocessing.get_context("fork")
 def held():
     process = psutil.Process()
     locks = [file.path for file in process.open_files() if file.path.endswith("-lock")]
-    return {"sockets": len(process.net_connections("tcp")), "locks": len(locks)}
+    return {"sockets": sum(map(has_address, process.net_connections("all"))), "locks": len(locks)}
+
+def has_address(connection):
+    # An event loop's own pair of sockets has none.
+    try:
+        with socket.socket(fileno=os.dup(connection.fd)) as copy:
+            return bool(copy.getsockname() or copy.getpeername())
+    except OSError:
+        return False
 
 def state():
     handlers = [signal.getsignal(signal.SIGTERM), signal.getsignal(signal.SIGINT)]
@@ -103,6 +112,19 @@ def test_a_signal_for_a_child_ends_that_child_and_not_the_worker(forked, how):
     assert seen["codes"] == [-signal.SIGTERM] * 10
     child = seen["child"]
     assert (child["defaults"], child["wakeup"], child["blocked"], child["sockets"]) == (True, -1, [], 0)
+
+
+@pytest.mark.parametrize("how", ["command", "async"])
+@pytest.mark.parametrize("store", ["sqlite", "postgres", "valkey"])
+def test_a_child_holds_no_connection_to_the_store_and_no_lock_on_it(forked, tmp_path, store, how):
+    urls = {
+        "sqlite": lambda: f"sqlite:///{tmp_path}/work.db",
+        "postgres": lambda: postgres.durable_server().url(schema=postgres.schema_of(tmp_path)),
+        "valkey": lambda: valkey.server().url(prefix=valkey.prefix_of(tmp_path)),
+    }
+    seen = forked(how, urls[store]())
+    assert seen["parent"]["locks" if store == "sqlite" else "sockets"] > 0
+    assert (seen["child"]["locks"], seen["child"]["sockets"]) == (0, 0)
 
 
 def test_a_child_has_no_connection_to_the_workers_server(forked, tmp_path):

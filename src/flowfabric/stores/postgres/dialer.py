@@ -12,6 +12,7 @@ import asyncpg
 from flowfabric import errors
 from flowfabric.stores.postgres.errors import DRIVER_ERRORS, login_error, root_cause
 from flowfabric.stores.postgres.parameters import SYSTEM, TLS_FILES
+from flowfabric.util.forks import close_in_children
 
 if TYPE_CHECKING:
     from flowfabric.stores.postgres.parameters import Link
@@ -69,6 +70,8 @@ async def _connect_to(settings: Settings, link: Link, **arguments: Any) -> Any:
     connection = await asyncpg.connect(**arguments)
     try:
         raw = connection._transport.get_extra_info("socket")  # noqa: SLF001 - the driver has no keepalive
+        if raw is not None:
+            close_in_children(raw.fileno())
         if raw is not None and raw.family in (socket.AF_INET, socket.AF_INET6):
             link.keepalive.apply(raw)
         if settings.pooler is not False:

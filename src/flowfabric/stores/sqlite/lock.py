@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Final
 
 from flowfabric import errors
 from flowfabric.stores.sqlite.driver import is_safe_to_share
+from flowfabric.util.forks import close_in_children
 
 if TYPE_CHECKING:
     from flowfabric.stores.sqlite.driver import Driver
@@ -41,6 +42,7 @@ class FileLock:
     def __init__(self, path: str, driver: Driver) -> None:
         self._driver = driver.name
         self._descriptor = _open_lock_file(path)
+        close_in_children(self._descriptor)
         self._file = os.fstat(self._descriptor).st_ino, os.fstat(self._descriptor).st_dev
         try:
             self._lock(path, shared=is_safe_to_share(driver.version))

@@ -13,6 +13,7 @@ from flowfabric.stores.keepalive import Keepalive
 from flowfabric.stores.valkey.connection import Connection
 from flowfabric.stores.valkey.errors import checked
 from flowfabric.stores.valkey.identity import info_fields, require_kind
+from flowfabric.util.forks import close_in_children
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -53,10 +54,13 @@ async def connect(
 async def _dial(settings: Settings, protocol: Callable[[], Connection]) -> Connection:
     loop = asyncio.get_running_loop()
     if settings.socket is not None:
-        return (await loop.create_unix_connection(protocol, settings.socket))[1]
-    tls = _tls(settings) if settings.tls else None
-    transport, connection = await loop.create_connection(protocol, settings.host, settings.port, ssl=tls)
-    Keepalive().apply(transport.get_extra_info("socket"))
+        transport, connection = await loop.create_unix_connection(protocol, settings.socket)
+    else:
+        tls = _tls(settings) if settings.tls else None
+        transport, connection = await loop.create_connection(protocol, settings.host, settings.port, ssl=tls)
+        Keepalive().apply(transport.get_extra_info("socket"))
+    if (raw := transport.get_extra_info("socket")) is not None:
+        close_in_children(raw.fileno())
     return connection
 
 
