@@ -229,6 +229,7 @@ class Store(RecordStore, Protocol):
       down single reads.
     - ``async skipped_events() -> int`` returns how many sequence numbers after the trimmed part of the log
       have no event, for a store whose counters jump ahead after a failover.
+    - ``async has_newer_format() -> bool`` returns whether a newer version has upgraded the open store.
     - ``pop_notice() -> Notice`` returns the queues and topics that other processes have changed, or
       ``ANY_CHANGE`` if a notice was lost. It is called after ``wait_for_change``. Without it, every commit of
       another process wakes all waiters.

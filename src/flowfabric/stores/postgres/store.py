@@ -39,7 +39,7 @@ from flowfabric.stores.postgres.merged_reads import MergedReads
 from flowfabric.stores.postgres.notifications import ChangeListener
 from flowfabric.stores.postgres.preflight import LEVELS, attest, waits_for_standby, warn_of_risks
 from flowfabric.stores.postgres.records import State, Statements
-from flowfabric.stores.postgres.schema import is_format_3, migrate_schema
+from flowfabric.stores.postgres.schema import MIGRATIONS, is_format_3, migrate_schema
 from flowfabric.stores.postgres.settings import CONNECTIONS_MAX, TIMEOUT_MS, Settings
 from flowfabric.stores.postgres.transactions import BorrowedDatabase
 from flowfabric.stores.tables import by_table
@@ -181,6 +181,11 @@ class PostgresStore(PackedLog):
         durability = await attest(self._connections, required_level)
         self._waits_for_standby = waits_for_standby(durability)
         return durability
+
+    async def has_newer_format(self) -> bool:
+        table = f"{quoted(self.settings.schema)}.migration"
+        ((latest,),) = await self._connections.fetch(f"SELECT max(number) FROM {table}")
+        return bool(latest > MIGRATIONS[-1].number)
 
     async def close(self) -> None:
         changes, self._changes = self._changes, None

@@ -34,6 +34,7 @@ from flowfabric.stores.notifications import Notice, Notices, notice_of
 from flowfabric.stores.sqlite import queues, records
 from flowfabric.stores.sqlite.driver import MEMORY, Busy, default_driver
 from flowfabric.stores.sqlite.preflight import OpenFile, Settings
+from flowfabric.stores.sqlite.schema import MIGRATIONS
 from flowfabric.stores.sqlite.transactions import BorrowedFile, borrowed_file
 from flowfabric.stores.tables import writes_of
 
@@ -150,6 +151,10 @@ class SqliteStore(PackedLog):
         file = self._open_file()
         file.warn_of_large_log(self.path)
         return file.durability
+
+    async def has_newer_format(self) -> bool:
+        ((latest,),) = await self._read(lambda reader: reader.rows("SELECT max(number) FROM migration"))
+        return bool(latest > MIGRATIONS[-1].number)
 
     async def _open_in_thread(self) -> OpenFile:
         if self.path == MEMORY:

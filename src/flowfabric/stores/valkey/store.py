@@ -35,6 +35,7 @@ from flowfabric.stores.valkey.library import library, list_scopes
 from flowfabric.stores.valkey.notifications import ChangeListener
 from flowfabric.stores.valkey.preflight import DEFAULT_LEVEL, attest, prepare, warn_of_risks
 from flowfabric.stores.valkey.replication import require_confirmed, wait_commands
+from flowfabric.stores.valkey.upgrade import LAYOUT
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
@@ -131,6 +132,12 @@ class ValkeyStore(PackedLog):
 
     async def attest(self) -> Durability:
         return await attest(self._client, required_level="D0")
+
+    async def has_newer_format(self) -> bool:
+        # An upgrade leaves its layout number at the key that it retires.
+        home = self._shards.home
+        [[layout]] = await self._client.read(home.slot, ("HMGET", home.state, "layout"))
+        return int(layout or 0) > LAYOUT
 
     async def close(self) -> None:
         changes, self._changes = self._changes, None
@@ -343,11 +350,18 @@ class ValkeyStore(PackedLog):
     async def _read_counter(self, name: str) -> int:
         home = self._shards.home
         [count] = await self._read(home, ("HGET", home.state, name))
-        return int(count or 0)
+        return self._counter(count)
 
     async def _commits(self) -> int:
         counts = await self._read_each(self._shards.all, lambda shard: ("HGET", shard.state, "commits"))
-        return sum(int(count or 0) for count in counts)
+        return sum(map(self._counter, counts))
+
+    def _counter(self, count: bytes | None) -> int:
+        try:
+            return int(count or 0)
+        except ValueError:
+            # An upgrade turns the counters into text.
+            raise errors.StoreUnusable(f"the counters of {self.settings.label} are not numbers.") from None
 
     async def wait_for_change(self, timeout_ms: int) -> bool:
         changed = await self._open_changes().wait(timeout_ms)
