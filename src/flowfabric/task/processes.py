@@ -71,15 +71,13 @@ class ProcessPool:
 
     Args:
         size: the maximum number of processes. Defaults to the number of cores available to this process.
-
-    Attributes:
         max_runs: the number of calls after which a process is replaced, or None to keep it.
     """
 
-    def __init__(self, size: int | None = None) -> None:
+    def __init__(self, size: int | None = None, max_runs: int | None = None) -> None:
         cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()
         self._room = asyncio.Semaphore(size or cores or 1)
-        self.max_runs: int | None = None
+        self._max_runs = max_runs
         self._idle: list[_Process] = []
         self._busy: set[_Process] = set()
 
@@ -115,7 +113,7 @@ class ProcessPool:
         async with self._room:
             while self._idle and not self._idle[-1].is_alive:
                 self._idle.pop().close()
-            process = self._idle.pop() if self._idle else _Process(self.max_runs)
+            process = self._idle.pop() if self._idle else _Process(self._max_runs)
             self._busy.add(process)
             try:
                 usage, value, error = await run_in_thread(

@@ -80,6 +80,7 @@ class Runner:
         release: str,
         tracing: RunTracing | None = None,
         processes: int | None = None,
+        max_process_runs: int | None = None,
         dependency_overrides: Mapping[Any, Any] | None = None,
         cache_limits: CacheLimits | None = None,
         dependencies: Sequence[Dependency] = (),
@@ -102,7 +103,7 @@ class Runner:
         self._tracing = tracing
         self._worker = WorkerContext(
             Providers({} if dependency_overrides is None else dependency_overrides, dependencies),
-            ProcessPool(processes),
+            ProcessPool(processes, max_process_runs),
             Submissions(handlers, namespace, dict if tracing is None else tracing.carried, self._carried),
             release,
             tracing,

@@ -202,6 +202,7 @@ class Worker:
             release=self._release,
             tracing=tracing,
             processes=self.options.processes,
+            max_process_runs=self.options.max_process_runs,
             dependency_overrides=dependency_overrides,
             dependencies=dependencies,
             carried=carried,
@@ -213,7 +214,6 @@ class Worker:
                 idle_s=self.options.resident_idle_s,
             ),
         )
-        self._runner._worker.processes.max_runs = self.options.max_process_runs  # noqa: SLF001 - same package
         self._running: dict[asyncio.Task[Any], tuple[Lease, Slot]] = {}
         self._reporting: set[asyncio.Task[None]] = set()
         """The asyncio tasks that release stopped handlers' quota slots once their threads have ended."""
