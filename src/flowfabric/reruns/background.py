@@ -18,7 +18,7 @@ import gc
 import inspect
 import sys
 from collections import deque
-from contextvars import ContextVar
+from contextvars import Context, ContextVar
 from types import CellType, CodeType, CoroutineType, FunctionType, MethodType, ModuleType
 from typing import TYPE_CHECKING, Any, Final, cast
 
@@ -75,11 +75,11 @@ def _may_call(task: asyncio.Task[Any], *, is_own: bool) -> bool:
     methods: set[str] = set()
     while pending and len(seen) < SEARCHED_MAX:
         value = pending.popleft()
-        value = (context_of(task) or {}).get(value) if type(value) is ContextVar else value
+        value = (context_of(task) or Context()).get(value) if type(value) is ContextVar else value
         if id(value) in seen or not gc.is_tracked(value):
             continue
         seen[id(value)] = value
-        kind = type(value)
+        kind: Any = type(value)
         module = str(
             cast("Any", value).__module__ if issubclass(kind, (type, FunctionType)) else kind.__module__
         )

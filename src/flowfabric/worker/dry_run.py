@@ -23,10 +23,9 @@ from flowfabric.contracts.leases import ReadNextClaimArgs, RenewLeaseArgs
 from flowfabric.contracts.streams import AppendFrameArgs
 from flowfabric.engine.outages import reading_values
 from flowfabric.errors import StaleLease
-from flowfabric.reruns.activity import HandlerRun
 from flowfabric.reruns.awaits import Join
 from flowfabric.reruns.background import busy_branch_names
-from flowfabric.reruns.branches import current_branch
+from flowfabric.reruns.branches import BranchingRun, current_branch
 from flowfabric.task.leases.lease import Lease
 from flowfabric.task.leases.outages import Outage
 from flowfabric.worker.invocation import arguments_of
@@ -148,7 +147,7 @@ class _ReadOnlyEngine:
         self.notifier = engine.notifier
         self.codecs = None  # Encoding may write blobs. The engine decodes what the dry run reads.
         self.finding: Finding | None = None
-        self.stopped_in: HandlerRun | None = None
+        self.stopped_in: BranchingRun | None = None
         self._engine = engine
         self._journal = journal
         self._has_begun = self._is_closed = False
