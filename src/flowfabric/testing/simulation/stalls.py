@@ -31,7 +31,7 @@ TIMER_S: Final = 60.0
 
 _LIBRARIES: Final = (sysconfig.get_path("stdlib"), *site.getsitepackages(), site.getusersitepackages())
 
-log = logging.getLogger("flowfabric.testing")
+log = logging.getLogger("flowfabric.worker")
 
 
 class _Place(NamedTuple):
