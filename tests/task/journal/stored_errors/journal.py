@@ -24,7 +24,9 @@ def stored(error):
 
 def loaded(data, function=None):
     """The rebuilt exception. Logging it must never hold back."""
-    error = error_of(step_value(SimpleNamespace(value=data, role="failure"), StepFailure), function, hold_back)
+    error = error_of(
+        step_value(SimpleNamespace(value=data, role="failure"), StepFailure), function, hold_back
+    )
     record = logging.makeLogRecord({"msg": "%s %r", "args": (error, error)})
     assert record.getMessage()
     assert traceback.format_exception(error)
