@@ -179,7 +179,7 @@ NODES = {
         other = asyncio.create_task(later())
         try:
             await task.sleep(hours(at))
-            return other.done(), await A(at + 'a.')
+            return other.done(), await step(at + 'z.'), await A(at + 'a.')
         finally:
             other.cancel()""",
     "wait over futures": """
