@@ -1,4 +1,4 @@
-"""Recording what the classes of an input or a signal have made of it, so that every run sees the same fields.
+"""Journal entries for the validated values of inputs and signals, so that re-runs get the same fields.
 
 Such a payload comes from outside, so the first run must let validators and ``__post_init__`` change it. The
 payload therefore does not show what that run saw. A type without such code needs no record.

@@ -1,4 +1,4 @@
-"""What a forked child must not inherit: the worker's signal handling, and FlowFabric's connections.
+"""Fork hooks, which reset a child's signal handlers and close FlowFabric's descriptors in it.
 
 ``multiprocessing`` forks without running a new program, so close-on-exec does not help. A child would report
 its own signals to the parent's event loop, and keep the parent's ports and connections open.
