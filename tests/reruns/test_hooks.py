@@ -44,6 +44,14 @@ def test_the_hooks_work_and_are_removed_with_the_last_worker(new_loop):
         runner.run(main())
 
 
+async def test_every_check_passes_with_eager_tasks_where_python_has_them(ff, monkeypatch):
+    monkeypatch.setattr(hook_checks, "_results", {})
+    asyncio.get_running_loop().set_task_factory(getattr(asyncio, "eager_task_factory", None))
+    async with ff, ff.worker():
+        await (await ff.submit(ff.handler(lambda: 1, name="one"))).result()
+    assert {name for (_, name), passes in hook_checks._results.items() if passes} == set(hook_checks.CHECKS)
+
+
 async def test_a_simulated_crash_leaves_none_behind(ff):
     before = internals(asyncio.get_running_loop())
     async with simulate(ff) as sim:

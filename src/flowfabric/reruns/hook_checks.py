@@ -148,6 +148,7 @@ class _Failure(BaseException):
 
 async def _has_groups(root: Branch, gate: Gate) -> bool:
     async def fail() -> None:
+        await asyncio.sleep(0)  # An eager task would fail before its group is exiting.
         raise _Failure
 
     async def count_cancellations() -> int:
