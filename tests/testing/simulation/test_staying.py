@@ -6,6 +6,7 @@ from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 
+import anyio
 import pytest
 
 from flowfabric import SignalTimeout, Task
@@ -124,6 +125,59 @@ async def test_a_timeout_counts_the_time_before_its_deadline_is_recorded(ff, sim
 
     await (await ff.submit(patient)).result(20)
     assert seconds_of(sim) == 1_000
+
+
+@pytest.mark.parametrize("crashes", [False, True])
+async def test_a_step_that_joins_a_queue_ends_although_its_workers_sleep(ff, sim, crashes):
+    @ff.handler
+    async def pool(task: Task):
+        queue, done = asyncio.Queue(1), []
+
+        async def work():
+            while True:
+                item = await queue.get()
+                await task.sleep(3_600)
+                done.append(await task.step("work", int, item))
+                queue.task_done()
+
+        async def block():
+            async with asyncio.TaskGroup() as group:
+                workers = [group.create_task(work()) for _ in range(2)]
+                for item in range(3):
+                    await queue.put(item)
+                await queue.join()
+                for worker in workers:
+                    worker.cancel()
+            return sorted(done)
+
+        return await task.step("block", block)
+
+    run = await ff.submit(pool)
+    if crashes:
+        await sim.advance(5_000)
+        await sim.crash()
+    assert await run.result(20) == [0, 1, 2]
+    assert seconds_of(sim) == 7_200
+
+
+async def test_the_clock_jumps_beside_a_branch_at_an_anyio_stream(ff, sim):
+    @ff.handler
+    async def relay(task: Task):
+        send, receive = anyio.create_memory_object_stream(0)
+
+        async def produce():
+            with send:
+                for item in range(2):
+                    await task.sleep(3_600)
+                    await send.send(item)
+
+        with receive:
+            async with anyio.create_task_group() as group:
+                group.start_soon(produce)
+                return [item async for item in receive]
+
+    assert await (await ff.submit(relay)).result(20) == [0, 1]
+    assert seconds_of(sim) == 7_200
 
 
 @pytest.fixture
