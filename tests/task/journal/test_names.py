@@ -80,7 +80,7 @@ async def test_a_renamed_step_is_held_back(sim, did, name, in_branch, is_old_nam
     old, new = (name, "charge") if is_old_name else ("charge", name)
     run = await begin(sim, ordering(did, old, in_branch=in_branch, version=1))
     await sim.deploy(ordering(did, new, in_branch=in_branch, version=2))
-    await sim.advance(2 * HOUR)
+    await sim.advance(HOUR + 1)
     assert (did, await run.state()) == ([old], PublicState.WAITING)
     assert "was recorded and was not asked for" in await why(sim, run)
 
