@@ -1,15 +1,20 @@
 """A task is busy unless it is known to wait, whichever of the handler's tasks waits in a call."""
 
 import asyncio
+import contextlib
 import contextvars
 import logging
 import sys
+from datetime import UTC, datetime
+from types import ModuleType, SimpleNamespace
 
 import anyio
+import httpx
+import pydantic
 import pytest
 
 from flowfabric import Task
-from flowfabric.reruns import hooks
+from flowfabric.reruns import background, hooks
 from flowfabric.reruns.activity import NoSlot
 from flowfabric.reruns.awaits import Join, State
 from flowfabric.reruns.branches import BranchingRun
@@ -163,7 +168,74 @@ async def with_app(ff):
     await ff.submit("mail")
 
 
+async def pages(task, did):
+    yield
+    yield await task.step("invite", did.append, "sent")
+
+
+async def read_slowly(generator):
+    async for _ in generator:
+        await asyncio.sleep(0.01)
+
+
+async def within(manager):
+    async with manager:
+        await asyncio.sleep(0.01)
+
+
+@contextlib.asynccontextmanager
+async def inviting_afterwards(task, did):
+    yield
+    await task.step("invite", did.append, "sent")
+
+
+async def work_off(jobs):
+    await asyncio.sleep(0.01)
+    await jobs.get_nowait()()
+
+
+def queue_of(job):
+    jobs = asyncio.Queue()
+    jobs.put_nowait(job)
+    return jobs
+
+
+class Mailer:
+    def __init__(self, durably):
+        self.durably = durably
+
+    async def run(self, did):
+        await asyncio.sleep(0.01)
+        await self.durably("invite", did.append, "sent")
+
+
+class Campaign:
+    def __init__(self, invitation):
+        self.rows = [[[number], [number]] for number in range(1_500)]
+        self.parts = SimpleNamespace(first=SimpleNamespace(invitation=invitation))
+
+    async def run(self):
+        await asyncio.sleep(0.01)
+        await self.parts.first.invitation.send()
+
+
+installed = ModuleType("installed_helpers")
+installed.__file__ = pytest.__file__
+exec('async def invite(task, did): await task.step("invite", did.append, "sent")', vars(installed))  # noqa: S102 - it stands for a package
+
+
+async def with_installed_helper(task, did):
+    await asyncio.sleep(0.01)
+    await installed.invite(task, did)
+
+
 CALLERS = {
+    "generator": lambda ff, task, did: read_slowly(pages(task, did)),
+    "context manager": lambda ff, task, did: within(inviting_afterwards(task, did)),
+    "queue": lambda ff, task, did: work_off(queue_of(Invitation(task, did).send)),
+    "bound method": lambda ff, task, did: Mailer(task.step).run(did),
+    "beside a table": lambda ff, task, did: Campaign(Invitation(task, did)).run(),
+    "installed helper": lambda ff, task, did: with_installed_helper(task, did),
     "argument": lambda ff, task, did: with_argument(task, did),
     "attribute": lambda ff, task, did: Invitation(task, did).run(),
     "after a helper task": lambda ff, task, did: after_helper(task, did),
@@ -207,19 +279,39 @@ async def test_the_tasks_of_a_group_go_on_while_its_body_waits(ff, sim, did):
     assert (did, await run.state()) == (["sent"], "suspended")
 
 
-async def test_a_heartbeat_that_only_reports_does_not_keep_the_worker(ff, sim):
+class Order(pydantic.BaseModel):
+    number: int = 1
+
+
+BELONGINGS = {
+    "nothing": lambda task: None,
+    "client": lambda task: httpx.AsyncClient(transport=httpx.MockTransport(httpx.Response)),
+    "large client": lambda task: httpx.Request(
+        "GET", "/", extensions={"schema": [[[[]] for _ in range(50)] for _ in range(50)]}
+    ),
+    "model": lambda task: Order(),
+    "table": lambda task: [{"cells": [number]} for number in range(5_000)],
+    "bound method": lambda task: task.progress,
+}
+
+
+@pytest.mark.parametrize("belonging", BELONGINGS)
+async def test_a_heartbeat_that_only_reports_does_not_keep_the_worker(ff, sim, monkeypatch, belonging):
+    answers, search = [], background._may_call
+    monkeypatch.setattr(background, "_may_call", lambda *args, **kw: answers.append(search(*args, **kw)))
+
     @ff.handler
     async def order(task: Task):
-        async def beat():
+        async def beat(thing):
             while True:
-                log.debug("%s is alive", task.execution_id)
+                log.debug("%s has %s at %s", task.execution_id, type(thing), datetime.now(UTC))
                 await task.progress(1)
                 await asyncio.sleep(0.05)
 
-        beating = asyncio.create_task(beat())
+        beating = asyncio.create_task(beat(BELONGINGS[belonging](task)))
         await task.wait_for_signal("answer")
         beating.cancel()
 
     run = await ff.submit(order)
     await sim.settle()
-    assert await run.state() == "suspended"
+    assert (await run.state(), set(answers)) == ("suspended", {False})
