@@ -13,6 +13,7 @@ from flowfabric.reruns.order import Change, Order
 from flowfabric.task.journal.entries import Entries, attachment_key
 from flowfabric.task.journal.exceptions import StepFailure
 from flowfabric.task.journal.failures import Cleanup, Failure, retried_failures, retried_timers
+from flowfabric.task.journal.fingerprints import digest_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -44,7 +45,10 @@ class GateLog:
         given_up: the ids of the waitpoints and groups of waits to close when the event order is next written.
         cleanups: the cleanup functions of cancelled calls, which run before the event order is next written.
         is_frozen: whether the stored order is read-only.
+        returned: the number of journalled calls that have returned a result in this run.
     """
+
+    returned = 0
 
     def __init__(
         self,
@@ -239,6 +243,12 @@ class GateLog:
 
     def _timer_key(self, key: str) -> JournalKey:
         return f"{ORDER_PREFIX}timer {_digest(f'{self._series}/{key}')}", 0
+
+    def point_of(self, reasons: Sequence[BaseException]) -> int:
+        """Return a digest of the progress and of the failed calls behind these exceptions; 0 without any."""
+        ids = set(map(id, reasons))
+        failed = sorted(failure.journal_key for failure in self._failures if id(failure.error) in ids)
+        return digest_of("point", failed and [failed, self.returned])
 
     def retried_failures(self, reasons: Sequence[BaseException]) -> list[Failure]:
         """Return the failures whose calls a retry makes again, if these exceptions have ended the attempt."""

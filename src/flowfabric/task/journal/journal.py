@@ -34,13 +34,13 @@ from flowfabric.reruns.unwinding import note_interrupt
 from flowfabric.task.journal.compensations import Compensations, park
 from flowfabric.task.journal.entries import Entries, attachment_key, label_of
 from flowfabric.task.journal.exceptions import StepFailure, error_of, failure_of
-from flowfabric.task.journal.failed_cleanups import FailedCleanups
+from flowfabric.task.journal.failed_cleanups import CleanupCall, FailedCleanups
 from flowfabric.task.journal.failures import Cleanup, Failure, leaves, reasons_of
 from flowfabric.task.journal.gate_log import GateLog
 from flowfabric.task.journal.reserved_blocks import reservations_around
 from flowfabric.task.journal.signals import WAIT_ORDINAL_STRIDE
 from flowfabric.task.journal.versions import JournalGuard
-from flowfabric.task.leases.lease import Phase
+from flowfabric.task.leases.lease import Phase, Stop
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -197,27 +197,33 @@ class Journal(Entries):
             )
         if not is_in_order:
             self._used_once.add(stored)
-        count = ordinal + 1
+        journal_key, count = (stored, ordinal), ordinal + 1
         if fingerprint is not None:
             error = sys.exception() or branch.exception
-            if error is not None or (self._cleanups is not None and stored in self._cleanups.marked):
-                ordinal, count = self._cleanup_ordinal(stored, ordinal, fingerprint(stored, arguments), error)
+            if error is not None or (self._cleanups is not None and self._cleanups.concerns(stored)):
+                journal_key, count = self._cleanup_key(
+                    journal_key, fingerprint(stored, arguments), branch, error
+                )
         self.ordinals[stored] = count
         for scope in branch.cancel_scopes:
             if isinstance(scope, Try):
-                scope.names.add(stored)
-        return stored, ordinal
+                scope.names |= {stored, journal_key[0]}
+        return journal_key
 
-    def _cleanup_ordinal(
-        self, name: str, count: int, fingerprint: int, error: BaseException | None
-    ) -> tuple[int, int]:
-        """Return the ordinal of a call that is cleanup code or has such a call's name, and the new count."""
+    def _cleanup_key(
+        self, journal_key: JournalKey, fingerprint: int, branch: Branch, error: BaseException | None
+    ) -> tuple[JournalKey, int]:
+        """Return the key of a call that is cleanup code or has such a call's name, and the new count."""
         cleanups = self._cleanups = self._cleanups or FailedCleanups(self, ())
-        takes_any = error is not None and self.repeats_failures
-        ordinal, count = cleanups.choose(name, count, fingerprint, takes_any=takes_any)
+        log = None if branch.gate is None else self.logs.get(branch.gate)
+        point = 0 if error is None or log is None else log.point_of(reasons_of(error, self._origins))
+        while branch.exception is not None and branch.begun_by is not None:
+            branch = branch.begun_by
+        call = CleanupCall(*journal_key, fingerprint, point, branch.path)
+        journal_key, count = cleanups.choose(call, takes_any=error is not None and self.repeats_failures)
         if error is not None and self.claim.journal_format >= FORMAT_4:
-            cleanups.note_call(error, next_tick(), (name, ordinal), fingerprint)
-        return ordinal, count
+            cleanups.note_call(error, next_tick(), call._replace(name=journal_key[0], ordinal=journal_key[1]))
+        return journal_key, count
 
     def rewind(self, names: set[str]) -> None:
         """Reset the use counts of these names, so that a step's next try gets the same journal keys."""
@@ -361,13 +367,18 @@ class Journal(Entries):
         This method is called after the handler, or a try of a step, has raised an exception. ``path``
         is the prefix of the names inside that step.
         """
-        if not self.leased.lease.is_interrupted:
-            with engine_code():
-                reasons = reasons_of(error, self._origins)
+        lease, reasons = self.leased.lease, reasons_of(error, self._origins)
+        with engine_code():
+            if not lease.is_interrupted:
                 if self._cleanups is not None:
                     # This comes first, because the retry markers let a re-run get further.
-                    await self._cleanups.mark(path, reasons, log.retried_failures(reasons))
+                    retried = log.retried_failures(reasons)
+                    failed_at = min((failure.tick for failure in retried), default=None)
+                    await self._cleanups.mark(path, reasons, failed_at, {one.journal_key for one in retried})
                 await log.end_attempt(reasons)
+            elif self._cleanups is not None and lease.stop_reason is Stop.ATTEMPT_TIMEOUT:
+                with suppress(Interrupt):  # The store may have ended the attempt already.
+                    await self._cleanups.mark(path, reasons, lease.interrupted_at, ())
 
     async def end_run(self) -> None:
         """Close the waits of failed calls and cancel their children, once the handler has returned.
@@ -480,6 +491,8 @@ class JournalCall(Call):
             raise raised
         if not self.is_delivered:
             self._report_failure()
+        if log is not None and is_gated and self.is_journalled and error is None:
+            log.returned += 1
 
     def _note_unwinding(self, error: BaseException) -> None:
         if isinstance(error, Interrupt) or self._journal.leased.lease.is_continued_later:
