@@ -13,6 +13,8 @@ import pytest
 
 from flowfabric import FlowFabric, SyncTask, Task
 from flowfabric.codec import Encrypt, decode_result, encode_result
+from flowfabric.codec.json_readers import reader_of
+from flowfabric.codec.recorded import runs_own_code
 from flowfabric.contracts.journal import ReadJournalArgs
 from flowfabric.testing import simulate
 
@@ -268,6 +270,59 @@ async def test_an_input_gives_a_rerun_the_same_fields(kind):
         return upload.size
 
     assert await sizes_in_two_runs(ff, one, kind()) == 1_000
+
+
+@dataclass
+class DataclassDefault:
+    size: int = field(default_factory=measure)
+
+
+@attrs.define
+class AttrsDefault:
+    size: int = attrs.Factory(measure)
+
+
+class StructDefault(msgspec.Struct):
+    size: int = msgspec.field(default_factory=measure)
+
+
+class ModelDefault(pydantic.BaseModel):
+    size: int = pydantic.Field(default_factory=lambda: world["size"])
+
+
+@pydantic.dataclasses.dataclass
+class PydanticDataclassDefault:
+    size: int = field(default_factory=measure)
+
+
+@pytest.mark.parametrize(
+    "kind", [DataclassDefault, AttrsDefault, StructDefault, ModelDefault, PydanticDataclassDefault]
+)
+async def test_the_computed_default_of_an_omitted_field_is_the_same_in_a_rerun(kind):
+    ff = FlowFabric()
+
+    def make() -> kind:
+        return {}
+
+    child = ff.handler(make)
+
+    @ff.handler
+    async def read(task: Task, upload: kind):
+        await ff.run(task.execution_id).signal("upload", {})
+        signal = await task.wait_for_signal("upload", payload_type=kind)
+        values = [upload, signal.payload, await task.step("make", make), await task.call(child)]
+        await task.sleep(5)
+        return [value.size for value in values]
+
+    assert await sizes_in_two_runs(ff, "read", {}) == [1_000] * 4
+
+
+def test_a_default_that_is_an_empty_container_needs_no_record():
+    @dataclass
+    class Basket:
+        items: list[str] = field(default_factory=list)
+
+    assert not runs_own_code(reader_of(Basket))
 
 
 class Login(pydantic.BaseModel):

@@ -178,8 +178,8 @@ def encode_result(value: Any, expected: Any, owner: str) -> tuple[bytes, str]:
         return b"null", JSON
     if not isinstance(value, _RAW):
         data, decoded = _encode_lossless(value, expected, result_of=owner)
-        # Validators may convert plain data into the annotated class, but readers get the stored fields.
-        if decoded is not value and as_recorded(decoded, data, expected) is not decoded:
+        # Decoding may convert and complete plain data, but readers must get the same fields every time.
+        if decoded is not value and runs_own_code(reader_of(expected)):
             with suppress(Undecodable, Unencodable):
                 data, _ = _encode_lossless(decoded, expected, result_of=owner)
         return data, JSON
@@ -546,7 +546,7 @@ def decode_result(
         if is_own_type and not is_unvalidated:
             return _without_validators(data, expected, _decode_error(expected, error), is_result=True)
         raise _decode_error(expected, error) from None
-    if is_unvalidated or reader.is_plain:
+    if is_unvalidated or reader.is_plain or not runs_own_code(reader, with_defaults=False):
         return value
     return as_recorded(value, data, expected, only_computed=not keeps_fields)
 

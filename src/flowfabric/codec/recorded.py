@@ -1,8 +1,8 @@
 """Giving a decoded value its recorded fields back, after the code of its classes has changed them.
 
-Decoding runs ``__post_init__``, converters and validators, which may read a clock, a file or a database. They
-still run, because they also set attributes that are not stored. The value is then encoded again, and each
-part that differs from the recorded JSON is decoded from that JSON without validators.
+Decoding runs ``__post_init__``, converters, validators and default factories, which may read a clock, a file
+or a database. They still run, because they also set attributes that are not stored. The value is then encoded
+again, and each part that differs from the recorded JSON is decoded from that JSON without validators.
 
 A part stays as decoded if the recorded JSON does not have its type, as when a validator converts an older
 form, or if it would not encode to that JSON again, as with a custom serializer.
@@ -37,6 +37,7 @@ SECRET_MASK: Final = b"**********"
 """The placeholder that Pydantic writes instead of a secret."""
 
 _ABSENT: Final = object()
+_EMPTY_FACTORIES: Final = (list, dict, set, frozenset, tuple, bytearray)
 
 
 class _Part(NamedTuple):
@@ -51,22 +52,41 @@ class _Part(NamedTuple):
     """Whether the part is, or is inside, a field with ``init=False``."""
 
 
-def runs_own_code(reader: Reader) -> bool:
-    """Return whether decoding a type may run code of its classes, or of their subclasses."""
-    if _has_own_code(reader.shape):
+def runs_own_code(reader: Reader, *, with_defaults: bool = True) -> bool:
+    """Return whether decoding a type may run code of its classes, or of their subclasses.
+
+    Args:
+        reader: the type's reader.
+        with_defaults: whether default factories count, which run only for fields that the JSON omits.
+    """
+    if _has_own_code(reader.shape, with_defaults=with_defaults):
         return True
     bases = (record for record in reader.shape.records if type.__subclasses__(record))
-    return any(_has_own_code(shape_of(kind)) for base in bases for kind in subclasses_of(base))
+    kinds = (kind for base in bases for kind in subclasses_of(base))
+    return any(_has_own_code(shape_of(kind), with_defaults=with_defaults) for kind in kinds)
 
 
 @functools.lru_cache(4_096)
-def _has_own_code(whole: Shape) -> bool:
+def _has_own_code(whole: Shape, *, with_defaults: bool) -> bool:
     for shape in whole.reachable(into_models=True):
         if any(hasattr(item, "__get_pydantic_core_schema__") for item in shape.metadata):
             return True
-        if shape.form is Form.RECORD and _has_hooks(shape.origin):
+        if shape.form is Form.RECORD and (
+            _has_hooks(shape.origin) or (with_defaults and _has_computed_defaults(shape.origin))
+        ):
             return True
     return False
+
+
+def _has_computed_defaults(kind: Any) -> bool:
+    """Return whether a class has a default factory, such as ``uuid4``, that makes no empty container."""
+    own = getattr(kind, "__pydantic_fields__", None) or getattr(kind, "__dataclass_fields__", {})
+    fields = kind.model_fields if is_pydantic(kind) else own
+    defaults = [field.default for field in getattr(kind, "__attrs_attrs__", ())]
+    defaults += getattr(kind, "__struct_defaults__", ())
+    factories = [field.default_factory for field in fields.values()]
+    factories += [getattr(default, "factory", None) for default in defaults]
+    return any(callable(factory) and factory not in _EMPTY_FACTORIES for factory in factories)
 
 
 def _has_hooks(kind: Any) -> bool:
