@@ -242,3 +242,23 @@ async def test_a_future_that_a_pool_resolves_is_waited_for(ff, sim, caplog, wrap
     computing.set_result(None)
     await ended
     assert seconds_of(sim) == 60
+
+
+@pytest.mark.usefixtures("impatient")
+async def test_a_future_that_a_task_outside_the_handler_resolves_is_waited_for(ff, sim, caplog):
+    answer = asyncio.get_running_loop().create_future()
+
+    async def serve():
+        await until(lambda: "test_staying.py" in caplog.text)
+        answer.set_result("late")
+
+    @ff.handler
+    async def both(task: Task):
+        async def ask():
+            return await answer
+
+        return (await asyncio.gather(task.sleep(60), ask()))[1]
+
+    serving = asyncio.create_task(serve())
+    assert await (await ff.submit(both)).result() == "late"
+    await serving

@@ -1,8 +1,8 @@
 """Saying where handlers wait while they keep a simulation's clock from moving.
 
 A future looks like work, even if only a later virtual time will resolve it. So a future in the application's
-own code, beside a wait of ``Task``, fails the test once nothing has moved for a while. Any other stall may be
-real input or output, and is only logged.
+own code, beside a wait of ``Task``, fails the test once nothing has moved for a while and no task outside the
+handlers could resolve it. Any other stall may be real input or output, and is only logged.
 """
 
 from __future__ import annotations
@@ -14,10 +14,13 @@ import sysconfig
 import time
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from flowfabric.reruns.awaits import frames_of, state_of
 from flowfabric.reruns.branches import BranchingRun
+from flowfabric.reruns.services import module_of
 from flowfabric.testing.simulation.staying import BLOCKED
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
     from types import FrameType
 
     from flowfabric.testing.simulation.crashes import SimulatedWorker
@@ -67,7 +70,7 @@ class StallWatch:
             map(_may_move, moves)
         )
         for run, place in places.values():
-            if is_stuck and run.waiting:
+            if is_stuck and run.waiting and not _has_busy_outsider(moves, run.package):
                 return (
                     f"The clock cannot move, because {_name_of(run)} counts as running while it awaits a "
                     f"future at {place.line}. Between branches, use an asyncio.Event or an asyncio.Queue."
@@ -91,6 +94,18 @@ def _may_move(run: BranchingRun) -> bool:
     gates: set[Any] = {branch.gate for branch in (run.root, *run.own_branches().values())}
     timers = [timer for gate in gates for timer in (gate.timers.pending.values() if gate else ())]
     return bool(run.running_threads) or any(timer.when() < run.loop.time() + TIMER_S for timer in timers)
+
+
+def _has_busy_outsider(runs: Iterable[BranchingRun], package: str) -> bool:
+    """Return whether a task of the application, such as a client's reader, is at work outside handlers."""
+    for task in asyncio.all_tasks().difference([asyncio.current_task()], *(run._tasks() for run in runs)):
+        frames = frames_of(task)
+        is_ours = any(module_of(frame).startswith("flowfabric.") for frame in frames)
+        if not is_ours and any(_is_application(frame, package) for frame in frames):
+            state = state_of(task, lambda awaited: isinstance(awaited, asyncio.Task), lambda _: False)
+            if state not in BLOCKED:
+                return True
+    return False
 
 
 def _place_of(task: asyncio.Task[Any], run: BranchingRun) -> _Place:
