@@ -229,7 +229,15 @@ async def with_installed_helper(task, did):
     await installed.invite(task, did)
 
 
+async def with_late_import(task, did):
+    await asyncio.sleep(0.01)
+    from tests.task.journal.test_failed_cleanups import close
+
+    await close(task, did, "sent")
+
+
 CALLERS = {
+    "late import": lambda ff, task, did: with_late_import(task, did),
     "generator": lambda ff, task, did: read_slowly(pages(task, did)),
     "context manager": lambda ff, task, did: within(inviting_afterwards(task, did)),
     "queue": lambda ff, task, did: work_off(queue_of(Invitation(task, did).send)),
@@ -289,6 +297,8 @@ BELONGINGS = {
     "large client": lambda task: httpx.Request(
         "GET", "/", extensions={"schema": [[[[]] for _ in range(50)] for _ in range(50)]}
     ),
+    "tracer's task factory": lambda task: asyncio.get_running_loop().get_task_factory(),
+    "tracer's coroutine": lambda task: asyncio.current_task().get_coro(),
     "model": lambda task: Order(),
     "table": lambda task: [{"cells": [number]} for number in range(5_000)],
     "bound method": lambda task: task.progress,

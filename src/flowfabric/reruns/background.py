@@ -16,6 +16,7 @@ task's call until the handler's wait has ended, when the re-run starts the task 
 from __future__ import annotations
 
 import asyncio
+import dis
 import functools
 import gc
 import inspect
@@ -65,6 +66,8 @@ _FRAME_ATTRIBUTES: Final = {
     AsyncGeneratorType: "ag_frame",
     GeneratorType: "gi_frame",
 }
+_PASSIVE_MODULES: Final = ("flowfabric.errors", "flowfabric.reruns.", "flowfabric.testing.simulation.crashes")
+"""FlowFabric's modules whose objects make no call, such as the task factory that a tracer has wrapped."""
 _INSTALLED: Final = (*site.getsitepackages(), site.getusersitepackages())
 
 
@@ -128,11 +131,12 @@ def _may_call(task: asyncio.Task[Any], package: str, *, is_own: bool) -> bool:
             if not _is_standard(module):
                 source = pending if reach.is_application(_globals_of(module)) else in_packages
             source += reach.from_object(value, module)
-        elif not (module == "flowfabric.errors" or issubclass(kind, type)) and (
+        elif not (module.startswith(_PASSIVE_MODULES) or issubclass(kind, type)) and (
             is_own or module.startswith("flowfabric.integrations.")
         ):
             return True
-    return not methods.isdisjoint(reach.names) or (is_own and bool(pending))
+    is_named = bool(methods) if reach.has_unseen_code else not methods.isdisjoint(reach.names)
+    return is_named or (is_own and bool(pending))
 
 
 class _Reach:
@@ -143,7 +147,10 @@ class _Reach:
 
     Attributes:
         names: the global and attribute names in the code that was searched.
+        has_unseen_code: whether that code imports a module that cannot be searched before it runs.
     """
+
+    has_unseen_code = False
 
     def __init__(self, package: str) -> None:
         self.names: set[str] = set()
@@ -189,7 +196,9 @@ class _Reach:
     def _named(self, code: CodeType, variables: dict[str, Any]) -> Iterator[object]:
         """Yield the global values that some code names, also inside modules, and note all its names."""
         self.names.update(code.co_names)
-        spaces = [variables]
+        imported = [sys.modules.get(name) for name in _imports_of(code) if not _is_standard(name)]
+        self.has_unseen_code |= None in imported
+        spaces = [variables, *(vars(module) for module in imported if module is not None)]
         for space in spaces:
             for value in [space[name] for name in code.co_names if name in space]:
                 if type(value) is not ModuleType:
@@ -209,6 +218,14 @@ class _Reach:
         module = str(variables.get("__name__"))
         is_library = _is_standard(module) or str(variables.get("__file__")).startswith(_INSTALLED)
         return module.partition(".")[0] == self._package or not is_library
+
+
+@functools.lru_cache(1_024)
+def _imports_of(code: CodeType) -> list[str]:
+    """Return the modules that the ``import`` statements of a function name."""
+    if dis.opmap["IMPORT_NAME"] not in code.co_code[::2]:
+        return []
+    return [one.argval for one in dis.get_instructions(code) if one.opname == "IMPORT_NAME"]
 
 
 def _globals_of(module: str) -> dict[str, Any]:
