@@ -8,7 +8,7 @@ from tests.cli.conftest import until
 pytestmark = [pytest.mark.subprocess, pytest.mark.realtime, pytest.mark.slow]
 
 APP = """
-import asyncio, contextlib, pathlib, threading, time
+import asyncio, contextlib, pathlib, socket, threading, time
 from flowfabric import FlowFabric
 from flowfabric.engine import event_loop
 from flowfabric.worker import deadline
@@ -20,6 +20,12 @@ ff, begun = FlowFabric(), pathlib.Path("begun").touch
 async def block():
     begun()
     time.sleep(600)
+
+@ff.handler
+async def block_in_a_read():
+    ends = socket.socketpair()
+    threading.Timer(0.5, begun).start()
+    ends[0].recv(1)
 
 @ff.handler
 async def ignore_cancellation():
@@ -36,7 +42,13 @@ async def leave_a_thread():
 
 
 @pytest.mark.parametrize(
-    ("kind", "code"), [("block", TIMED_OUT), ("ignore_cancellation", TIMED_OUT), ("leave_a_thread", OK)]
+    ("kind", "code"),
+    [
+        ("block", TIMED_OUT),
+        ("block_in_a_read", TIMED_OUT),
+        ("ignore_cancellation", TIMED_OUT),
+        ("leave_a_thread", OK),
+    ],
 )
 def test_one_signal_ends_a_worker_whose_handler_does_not_let_go(shell, start_worker, kind, code):
     (shell.folder / "cli_app.py").write_text(APP)

@@ -53,9 +53,10 @@ class ForcedExit:
             if callable(handler := of_loop[signal.Signals(number)]):
                 handler(number, frame)
 
+        # Unlike the event loop's handlers, these interrupt system calls, or they would wait for a blocking
+        # read. Python resumes the call afterwards.
         for number in SIGNALS:
             signal.signal(number, on_signal)
-            signal.siginterrupt(number, False)  # noqa: FBT003 - it takes no keyword
         threading.Thread(target=self._wait, args=(deadline,), name="flowfabric exit", daemon=True).start()
 
     def cancel(self) -> None:
