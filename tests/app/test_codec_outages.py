@@ -225,6 +225,27 @@ async def test_a_read_of_another_runs_value_outlasts_an_outage(sim, ff, bucket, 
     )
 
 
+async def failed_input(ff):
+    return (await ff.run(ff._codecs.offload.failed_run).view()).input.decode("latin-1").strip('"')
+
+
+@pytest.mark.parametrize("read", [flow_result, run_result, state, step_result, failed_input])
+async def test_a_value_whose_blob_is_missing_for_a_while_is_not_journalled_without_it(sim, ff, bucket, read):
+    @ff.handler(retries=0)
+    async def fail(text: str) -> None:
+        raise Fatal("no")
+
+    @ff.handler(retries=0)
+    async def main(task: Task) -> str:
+        return await read(ff)
+
+    bucket.failed_run = (await (await ff.submit(fail, LARGE)).wait()).execution_id
+    await begin_outage(ff, bucket, Undecodable("the blob is missing"))
+    run = await ff.submit(main)
+    await outlast(sim, ff, bucket, run)
+    assert await run.result() == LARGE
+
+
 async def test_a_sync_handlers_step_outlasts_an_outage(sim, ff, bucket, impatient):
     @ff.handler(retries=0)
     def main(task: SyncTask) -> str:

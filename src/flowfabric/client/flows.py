@@ -62,7 +62,7 @@ from flowfabric.contracts.runs import ReadRunArgs, RunView
 from flowfabric.contracts.states import PublicState
 from flowfabric.core.topics import flow_topic
 from flowfabric.engine.ids import deterministic_execution_id, new_execution_id, new_flow_id, new_uuid4
-from flowfabric.engine.outages import current_guard, reading_values
+from flowfabric.engine.outages import reading_values
 from flowfabric.errors import FlowNotFound, FlowRunCancelled, FlowRunFailed, IdempotencyConflict, InvalidInput
 from flowfabric.handlers import require_handler, unbound
 from flowfabric.handlers.overlap import require_queued
@@ -591,13 +591,7 @@ class FlowRun:
 
         async def look(sender: Sender) -> Ended | Open:
             status = await self._look(sender)
-            if isinstance(status, Open):
-                return status
-            ended = await self._outcome(sender, status.value)
-            if (guard := current_guard.get()) is not None and guard.covers(sender.engine()):
-                for view in (ended.value or {}).values():  # A coded result would stay so in the journal.
-                    guard.require_decoded(view.result, view.result_encoding)
-            return ended
+            return status if isinstance(status, Open) else await self._outcome(sender, status.value)
 
         views: dict[str, RunView]
         if (calls := handler_calls()) is None:

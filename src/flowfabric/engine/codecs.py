@@ -18,7 +18,7 @@ import inspect
 import logging
 import operator
 import re
-from collections.abc import Awaitable, Sequence
+from collections.abc import Awaitable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar, Unpack, cast
 
@@ -322,6 +322,20 @@ class _Coding:
             except errors.CodecUnavailable as error:
                 decoded.append(error)
         return decoded
+
+
+def payloads_in(result: object) -> Iterator[tuple[bytes | None, str | None]]:
+    """Yield the payloads in a result that the codecs decode, if they have an encoding, with that encoding."""
+    parts: Iterable[object] = ()
+    if isinstance(result, msgspec.Struct):
+        parts = msgspec.structs.astuple(result)
+    elif isinstance(result, (tuple, list, dict)):
+        parts = result.values() if isinstance(result, dict) else result
+    for part in parts:
+        yield from payloads_in(part)
+    for name, encoding_name in _RECEIVED.get(type(result), ()):
+        if encoding_name is not None:
+            yield getattr(result, name), getattr(result, encoding_name)
 
 
 def _items(command: object) -> int | None:

@@ -117,9 +117,6 @@ class OutageGuard(Protocol):
     def repeat(self, send: Callable[[str], Awaitable[R]]) -> Awaitable[R]:
         """Call ``send``, and retry it with the same request id for as long as an outage lasts."""
 
-    def require_decoded(self, data: bytes | None, encoding: str | None) -> None:
-        """Hold the handler's execution back if a payload is still coded."""
-
 
 current_guard: Final[ContextVar[OutageGuard | None]] = ContextVar("flowfabric_outage_guard", default=None)
 needs_values: Final = ContextVar("flowfabric_needs_values", default=False)

@@ -22,12 +22,11 @@ import msgspec
 from flowfabric import errors
 from flowfabric.client.run_calls import Awaited, CallName, Ended, Open, Sender
 from flowfabric.contracts.limits import JOURNAL_BYTES_MAX
-from flowfabric.contracts.locks import LockInfo
 from flowfabric.contracts.reads import ServerTimeArgs
-from flowfabric.contracts.runs import RunView
 from flowfabric.contracts.words import unknown_words_kept
 from flowfabric.core.coded_payloads import MARKER
 from flowfabric.core.roles import JournalKey, Role
+from flowfabric.engine.codecs import payloads_in
 from flowfabric.engine.event_loop import running_loop
 from flowfabric.engine.outages import may_pass
 from flowfabric.reruns.awaits import has_other_work
@@ -312,10 +311,9 @@ class JournalledCalls:
         Entries that an interrupted earlier write has left behind are skipped.
         """
         journal, data = self._journal, msgspec.msgpack.encode(value)
-        if MARKER in data and isinstance(value, RunView):
-            journal.leased.require_decoded(value.result, value.result_encoding)
-        if MARKER in data and isinstance(value, LockInfo):
-            journal.leased.require_decoded(value.state, value.state_encoding)
+        if MARKER in data:  # A payload that is still coded would stay so in every re-run.
+            for payload, encoding in payloads_in(value):
+                journal.leased.require_decoded(payload, encoding)
         recorded = Recorded(data, ended_at)
         if len(data) > PART_BYTES:
             parts = dict(enumerate(range(0, len(data), PART_BYTES), journal.count(journal_key, Role.PART)))
