@@ -49,3 +49,40 @@ async def test_an_idle_thread_ends_and_is_replaced(monkeypatch):
     thread = await pool.run(threading.current_thread)
     thread.join()
     assert await pool.run(threading.current_thread) is not thread
+
+
+async def test_a_full_group_delays_no_other():
+    pool, release = ThreadPool("test", 1), threading.Event()
+    blocked = [pool.submit(release.wait, "full") for _ in range(2)]
+    assert await pool.run(abs, -1, group="other") == 1
+    assert not blocked[1].running()
+    release.set()
+    assert [await asyncio.wrap_future(one) for one in blocked] == [True, True]
+
+
+@pytest.mark.parametrize("cancels", [False, True])
+def test_closing_waits_for_running_calls_and_refuses_new_ones(cancels):
+    pool, begun, release = ThreadPool("test", 1), threading.Event(), threading.Event()
+    running = pool.submit(lambda: (begun.set(), release.wait(), threading.current_thread())[-1], None)
+    queued = pool.submit(int, None)
+    begun.wait()
+    pool.close(waits=False, cancels=cancels)
+    with pytest.raises(RuntimeError):
+        pool.submit(int, None)
+    release.set()
+    pool.close(waits=True, cancels=False)
+    assert (running.result(0).is_alive(), queued.done(), queued.cancelled()) == (False, True, cancels)
+
+
+async def test_a_call_for_which_no_thread_can_start_never_runs(monkeypatch):
+    pool, calls = ThreadPool("test", 1), []
+
+    def refuse(_):
+        raise RuntimeError("can't start new thread")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(threading.Thread, "start", refuse)
+        with pytest.raises(RuntimeError):
+            await pool.run(calls.append, "refused")
+    await pool.run(calls.append, "later")
+    assert calls == ["later"]

@@ -8,6 +8,7 @@ import pytest
 import uvloop
 
 from flowfabric import FlowFabric, Task
+from flowfabric.util import threads
 from flowfabric.worker.executor import THREADS_PER_RUN
 from tests.worker.stage import PATIENCE_S, until, working
 
@@ -89,3 +90,17 @@ def test_handlers_use_the_executor_that_the_application_has_set(run, options, is
             return await (await ff.submit(where)).result()
 
     assert run(main()) in {thread.ident for thread in pool._threads}
+
+
+async def test_the_threads_of_a_burst_end_when_they_are_idle(monkeypatch):
+    monkeypatch.setattr(threads, "IDLE_S", 0)
+    ff, used = FlowFabric("memory://"), []
+
+    @ff.handler
+    async def burst():
+        used.extend(await asyncio.gather(*(asyncio.to_thread(threading.current_thread) for _ in range(4))))
+
+    async with ff, working(ff):
+        await (await ff.submit(burst)).result()
+        await until(lambda: not any(thread.is_alive() for thread in used))
+    assert [thread.daemon for thread in used] == [False] * 4

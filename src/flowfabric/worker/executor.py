@@ -8,16 +8,12 @@ from __future__ import annotations
 
 import asyncio
 import gc
-import socket
-import sys
-import threading
-from collections import deque
 from concurrent.futures import Future, ThreadPoolExecutor
-from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar
 
 from flowfabric.engine.outages import current_guard
+from flowfabric.util.threads import ThreadPool
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -49,66 +45,28 @@ def install_executor() -> None:
     else:
         current = next((one for one in gc.get_referents(loop) if isinstance(one, ThreadPoolExecutor)), None)
     if current is None or getattr(current, "_thread_name_prefix", None) in LOOP_PREFIXES:
-        loop.set_default_executor(RunExecutor(current))
-
-
-@dataclass
-class _Calls:
-    """The calls of one run that wait for a thread, and the number of threads that serve the run."""
-
-    waiting: deque[tuple[Future[Any], Callable[[], Any]]] = field(default_factory=deque)
-    threads: int = 0
+        loop.set_default_executor(RunExecutor(current or ThreadPoolExecutor(thread_name_prefix="asyncio")))
 
 
 class RunExecutor(ThreadPoolExecutor):
-    """A thread pool that limits the threads of each run, not their total. Idle threads are reused.
+    """An executor that limits the threads of each run, not their total.
+
+    It uses nothing of its base class, which an event loop requires of its default executor.
 
     Args:
-        others: the pool for calls from outside handlers. Defaults to a pool like the event loop's own.
+        others: the pool for calls from outside handlers.
     """
 
-    def __init__(self, others: ThreadPoolExecutor | None = None) -> None:
-        super().__init__(sys.maxsize, thread_name_prefix=f"{THREAD_PREFIX}-step")
-        self._others = others or ThreadPoolExecutor(thread_name_prefix="asyncio")
-        self._runs: dict[object, _Calls] = {}
-        self._runs_lock = threading.Lock()
+    def __init__(self, others: ThreadPoolExecutor) -> None:
+        super().__init__()
+        self._others = others
+        self._runs = ThreadPool(f"{THREAD_PREFIX}-step", THREADS_PER_RUN, delays_exit=True)
 
     def submit(self, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Future[R]:
-        run = current_guard.get()
-        # A store may reconnect in a handler's context, and its lookup must not wait for that handler.
-        if run is None or function is socket.getaddrinfo:
+        if (run := current_guard.get()) is None:
             return self._others.submit(function, *args, **kwargs)
-        future: Future[R] = Future()
-        with self._runs_lock:
-            calls = self._runs.setdefault(run, _Calls())
-            calls.waiting.append((future, partial(function, *args, **kwargs)))
-            if calls.threads == THREADS_PER_RUN:
-                return future
-            calls.threads += 1
-        try:
-            super().submit(self._serve, run, calls)
-        except RuntimeError:  # The pool is shut down, or the system allows no more threads.
-            if future.cancel():
-                raise
-        return future
+        return self._runs.submit(partial(function, *args, **kwargs), run)
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:  # noqa: FBT001, FBT002 - inherited
         self._others.shutdown(wait, cancel_futures=cancel_futures)
-        super().shutdown(wait, cancel_futures=cancel_futures)
-
-    def _serve(self, run: object, calls: _Calls) -> None:
-        """Make a run's calls in this thread until none is waiting."""
-        while True:
-            with self._runs_lock:
-                if not calls.waiting:
-                    calls.threads -= 1
-                    if not calls.threads:
-                        del self._runs[run]
-                    return
-                future, call = calls.waiting.popleft()
-            if future.set_running_or_notify_cancel():
-                try:
-                    future.set_result(call())
-                except BaseException as error:  # noqa: BLE001 - the caller re-raises the error
-                    future.set_exception(error)
-            del future, call
+        self._runs.close(waits=wait, cancels=cancel_futures)
