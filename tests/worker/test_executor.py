@@ -9,7 +9,7 @@ import uvloop
 
 from flowfabric import FlowFabric, Task
 from flowfabric.util import threads
-from flowfabric.worker.executor import THREADS_PER_RUN
+from flowfabric.worker.executor import THREADS_PER_RUN, install_executor
 from tests.worker.stage import PATIENCE_S, until, working
 
 SLOTS = 40
@@ -104,3 +104,24 @@ async def test_the_threads_of_a_burst_end_when_they_are_idle(monkeypatch):
         await (await ff.submit(burst)).result()
         await until(lambda: not any(thread.is_alive() for thread in used))
     assert [thread.daemon for thread in used] == [False] * 4
+
+
+class Secretive(asyncio.SelectorEventLoop):
+    """An event loop that keeps its default executor where asyncio does not."""
+
+    def set_default_executor(self, executor):
+        self.pools = [executor]
+
+    def run_in_executor(self, executor, function, *args):
+        return super().run_in_executor(executor or self.pools[0], function, *args)
+
+
+def test_an_executor_that_cannot_be_read_stays(caplog):
+    async def main():
+        asyncio.get_running_loop().set_default_executor(pool)
+        install_executor()
+        return asyncio.get_running_loop().pools
+
+    with ThreadPoolExecutor() as pool, asyncio.Runner(loop_factory=Secretive) as runner:
+        assert runner.run(main()) == [pool]
+    assert "default executor" in caplog.text

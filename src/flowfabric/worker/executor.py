@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import logging
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar
@@ -31,6 +32,8 @@ Further calls of that run wait for these threads.
 LOOP_PREFIXES: Final = ("asyncio", "uvloop")
 """The name prefixes of the threads in the pool that an event loop creates on first use."""
 
+log = logging.getLogger("flowfabric.worker")
+
 
 def install_executor() -> None:
     """Set a ``RunExecutor`` as the running loop's default executor, unless the application has set one.
@@ -38,14 +41,27 @@ def install_executor() -> None:
     It stays after the worker has stopped, because an event loop cannot be given its own pool back.
     """
     loop = asyncio.get_running_loop()
-    # An event loop has no public way to read its executor, and uvloop shows it only to the garbage collector.
-    # A pool that is not recognised as the loop's own stays, which costs handlers only time.
-    if isinstance(loop, asyncio.BaseEventLoop):
-        current: Any = getattr(loop, "_default_executor", "unknown")
+    if (current := _executor_of(loop)) is not None:
+        # A pool that is not recognised as the loop's own stays, which costs handlers only time.
+        if getattr(current, "_thread_name_prefix", None) in LOOP_PREFIXES:
+            loop.set_default_executor(RunExecutor(current))
+        return
+    # Either the loop has no pool yet, or its pool cannot be read. After a call, it is certain to have one.
+    loop.run_in_executor(None, int).cancel()
+    if (created := _executor_of(loop)) is not None:
+        loop.set_default_executor(RunExecutor(created))
     else:
-        current = next((one for one in gc.get_referents(loop) if isinstance(one, ThreadPoolExecutor)), None)
-    if current is None or getattr(current, "_thread_name_prefix", None) in LOOP_PREFIXES:
-        loop.set_default_executor(RunExecutor(current or ThreadPoolExecutor(thread_name_prefix="asyncio")))
+        log.warning(
+            "the default executor of this event loop cannot be read, so it is not replaced. Calls of "
+            "asyncio.to_thread may wait for those of other runs; set an executor with enough threads."
+        )
+
+
+def _executor_of(loop: asyncio.AbstractEventLoop) -> ThreadPoolExecutor | None:
+    # An event loop has no public way to read its executor, and uvloop shows it only to the garbage collector.
+    is_asyncio = isinstance(loop, asyncio.BaseEventLoop)
+    found = [getattr(loop, "_default_executor", None)] if is_asyncio else gc.get_referents(loop)
+    return next((one for one in found if isinstance(one, ThreadPoolExecutor)), None)
 
 
 class RunExecutor(ThreadPoolExecutor):
