@@ -1,6 +1,7 @@
 """Every run has threads for ``asyncio.to_thread``, unless the application has chosen an executor."""
 
 import asyncio
+import socket
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
@@ -125,3 +126,25 @@ def test_an_executor_that_cannot_be_read_stays(caplog):
     with ThreadPoolExecutor() as pool, asyncio.Runner(loop_factory=Secretive) as runner:
         assert runner.run(main()) == [pool]
     assert "default executor" in caplog.text
+
+
+@pytest.mark.parametrize("caller", ["program", "handler"])
+async def test_a_host_name_is_looked_up_while_the_applications_executor_is_full(caller):
+    ff, loop, release = FlowFabric("memory://"), asyncio.get_running_loop(), threading.Event()
+    loop.set_default_executor(ThreadPoolExecutor(1))
+
+    async def look_up():
+        [(*_, address)] = await loop.getaddrinfo("127.0.0.1", 5432, type=socket.SOCK_STREAM)
+        return address[1]
+
+    ff.handler(look_up)
+    async with ff, working(ff):
+        await (await ff.submit("look_up")).wait()
+        blocking = loop.run_in_executor(None, release.wait)
+        try:
+            async with asyncio.timeout(PATIENCE_S / 6):
+                port = await (look_up() if caller == "program" else (await ff.submit("look_up")).result())
+        finally:
+            release.set()
+            await blocking
+    assert port == 5432

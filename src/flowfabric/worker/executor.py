@@ -1,7 +1,8 @@
 """The event loop's default executor, in which every run of a handler has threads of its own.
 
 ``asyncio.to_thread`` otherwise queues in one pool whose size depends on the machine. A step would spend its
-timeout in that queue, behind the slow calls of other runs.
+timeout in that queue, behind the slow calls of other runs. So would a store that has to look up its host's
+name before it can reconnect and renew leases.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import logging
+import socket
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar
@@ -33,14 +35,19 @@ LOOP_PREFIXES: Final = ("asyncio", "uvloop")
 """The name prefixes of the threads in the pool that an event loop creates on first use."""
 
 log = logging.getLogger("flowfabric.worker")
+_lookups: Final = ThreadPool("flowfabric-lookup", THREADS_PER_RUN)
 
 
 def install_executor() -> None:
     """Set a ``RunExecutor`` as the running loop's default executor, unless the application has set one.
 
-    It stays after the worker has stopped, because an event loop cannot be given its own pool back.
+    Either way, lookups of host names get threads of their own. Both changes stay after the worker has stopped,
+    because an event loop cannot be given its own pool back.
     """
     loop = asyncio.get_running_loop()
+    # uvloop needs no executor for lookups, and a method that the application has replaced stays.
+    if getattr(loop.getaddrinfo, "__func__", None) is asyncio.BaseEventLoop.getaddrinfo:
+        loop.getaddrinfo = _look_up  # type: ignore[method-assign]
     if (current := _executor_of(loop)) is not None:
         # A pool that is not recognised as the loop's own stays, which costs handlers only time.
         if getattr(current, "_thread_name_prefix", None) in LOOP_PREFIXES:
@@ -62,6 +69,15 @@ def _executor_of(loop: asyncio.AbstractEventLoop) -> ThreadPoolExecutor | None:
     is_asyncio = isinstance(loop, asyncio.BaseEventLoop)
     found = [getattr(loop, "_default_executor", None)] if is_asyncio else gc.get_referents(loop)
     return next((one for one in found if isinstance(one, ThreadPoolExecutor)), None)
+
+
+async def _look_up(
+    host: Any, port: Any, *, family: int = 0, type: int = 0, proto: int = 0, flags: int = 0
+) -> Any:  # noqa: A002 - as in asyncio
+    """Implement ``loop.getaddrinfo``. The slow lookups of one run delay no others."""
+    return await _lookups.run(
+        socket.getaddrinfo, host, port, family, type, proto, flags, group=current_guard.get()
+    )
 
 
 class RunExecutor(ThreadPoolExecutor):
