@@ -1,7 +1,7 @@
 """The thread pool for codecs, lookups of host names, and handlers' calls of ``asyncio.to_thread``.
 
-``ThreadPoolExecutor`` has one queue for all callers, never ends an idle thread, keeps the process from exiting
-while a call hangs, and stops working after a fork.
+``ThreadPoolExecutor`` has one queue for all callers, never ends an idle thread, keeps the process from
+exiting while a call hangs, and stops working after a fork.
 """
 
 from __future__ import annotations

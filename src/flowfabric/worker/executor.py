@@ -41,8 +41,8 @@ _lookups: Final = ThreadPool("flowfabric-lookup", THREADS_PER_RUN)
 def install_executor() -> None:
     """Set a ``RunExecutor`` as the running loop's default executor, unless the application has set one.
 
-    Either way, lookups of host names get threads of their own. Both changes stay after the worker has stopped,
-    because an event loop cannot be given its own pool back.
+    Either way, lookups of host names get threads of their own. Both changes stay after the worker has
+    stopped, because an event loop cannot be given its own pool back.
     """
     loop = asyncio.get_running_loop()
     # uvloop needs no executor for lookups, and a method that the application has replaced stays.
@@ -72,8 +72,14 @@ def _executor_of(loop: asyncio.AbstractEventLoop) -> ThreadPoolExecutor | None:
 
 
 async def _look_up(
-    host: Any, port: Any, *, family: int = 0, type: int = 0, proto: int = 0, flags: int = 0
-) -> Any:  # noqa: A002 - as in asyncio
+    host: Any,
+    port: Any,
+    *,
+    family: int = 0,
+    type: int = 0,  # noqa: A002 - as in asyncio
+    proto: int = 0,
+    flags: int = 0,
+) -> Any:
     """Implement ``loop.getaddrinfo``. The slow lookups of one run delay no others."""
     return await _lookups.run(
         socket.getaddrinfo, host, port, family, type, proto, flags, group=current_guard.get()
