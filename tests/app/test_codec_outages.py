@@ -176,6 +176,7 @@ async def outlast(sim, ff, bucket, run):
     await sim.advance(2)
     sentence = (await explain(ff, run)).sentence
     assert ("codec" in sentence, "does not fit" in sentence) == (True, False), sentence
+    assert "code" not in sentence.split()
     bucket.error = None
 
 

@@ -653,13 +653,14 @@ def _key_usage(execution: Execution, quota: QuotaPolicyLimits) -> str:
 
 def _by_route(facts: Facts, blocker: Blocker, details: dict[str, Detail]) -> Reason:
     if (at := blocker.until_ms) is not None:
-        remedy = "A worker with compatible code continues it"
+        # The cause may also be an outage of a codec or of a dependency, which only the detail tells.
+        remedy = "If the cause is the code, a worker with compatible code continues it earlier"
         if facts.execution.has_unfit_input:
             remedy += ", and so does a replay with a corrected input (flowfabric replay ID --input)"
         return Reason(
             WaitingReason.NO_CAPABLE_WORKER,
-            f"It is held back, because the worker's code cannot continue it: {blocker.detail}.",
-            f"{remedy}. Otherwise it is tried again at {shown_time(at)}.",
+            f"It is held back, because a worker could not continue it: {blocker.detail}.",
+            f"It is tried again at {shown_time(at)}. {remedy}.",
             {"until_ms": at, "times": facts.execution.held_back_count, **details},
         )
     if _capable_workers(facts):
