@@ -23,6 +23,7 @@ from flowfabric.task.leases.outages import Outage
 from flowfabric.testing import FaultyStore, RecordingStore
 from flowfabric.testing.stores import StoreAround
 from flowfabric.worker.heartbeat import Heartbeat
+from flowfabric.worker.watchdog import Watchdog
 from tests.worker.stage import ended, stop_clock, store_of, until, until_state, working
 
 SHORT_MS = 300
@@ -182,6 +183,29 @@ async def test_work_that_blocks_the_event_loop_is_not_run_by_others_too(
     [told] = [record.message for record in caplog.records if "blocks the event loop" in record.message]
     assert "the handler 'crunch' of" in told
     assert "test_leases.py" in told
+
+
+@pytest.mark.realtime
+@pytest.mark.slow
+async def test_a_silent_store_is_not_reported_as_a_blocked_event_loop(caplog):
+    """A second connection is still tried, because only the first one may be silent."""
+    opened = threading.Event()
+
+    def open_engine():
+        opened.set()
+        raise StoreUnreachable
+
+    # A heartbeat that waits for the store does not beat.
+    heartbeat = SimpleNamespace(
+        period_s=60, beat_s=0.01, beat_at=time.monotonic(), held=list, due=lambda: [1]
+    )
+    watchdog = Watchdog(heartbeat, "default", open_engine)
+    watchdog.start()
+    try:
+        await until(opened.is_set)
+    finally:
+        watchdog.stop()
+    assert "blocks the event loop" not in caplog.text
 
 
 @pytest.mark.slow

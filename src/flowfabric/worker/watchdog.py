@@ -3,7 +3,8 @@
 A blocked event loop cannot renew leases, so another worker would take over the execution, block at the same
 point, and so on. To prevent this, a thread checks that the loop is still running. If the loop is blocked, the
 thread opens a second connection to the store in its own event loop, and renews the leases until the worker's
-loop recovers.
+loop recovers. It does the same, without a warning, while a renewal waits for the store: only the worker's own
+connection may be silent.
 
 The thread gives up after 15 minutes. Code that blocks for longer is probably stuck, and so is every other
 execution that this worker holds.
@@ -17,6 +18,7 @@ import sys
 import threading
 import time
 import traceback
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from flowfabric.worker.heartbeat import renew
@@ -71,11 +73,19 @@ class Watchdog:
     def _watch(self, loop: asyncio.AbstractEventLoop, thread_id: int) -> None:
         # Count failed checks instead of measuring elapsed time, so that a pause of the whole process is not
         # mistaken for a blocked event loop.
-        beat_at, checks = 0.0, 0
+        beat_at, checks, answered = 0.0, 0, threading.Event()
         while not self._stopped.wait(self._blocked_s / CHECKS):
             checks = checks + 1 if self._is_blocked(beat_at) else 0
             beat_at = self._heartbeat.beat_at
+            if checks == CHECKS - 1:
+                # The heartbeat also pauses while it waits for the store, so ask the loop itself.
+                answered = threading.Event()
+                with suppress(RuntimeError):  # The loop is closed.
+                    loop.call_soon_threadsafe(answered.set)
             if checks < CHECKS:
+                continue
+            if answered.is_set():
+                asyncio.run(self._keep_leases(beat_at, logging.DEBUG))
                 continue
             culprit = _describe_blocker(loop, thread_id, self._heartbeat)
             if not self._is_blocked(beat_at):  # The loop recovered before its stack was captured.
@@ -85,14 +95,14 @@ class Watchdog:
                 "call slow functions with asyncio.to_thread.",
                 culprit,
             )
-            asyncio.run(self._keep_leases(beat_at))
+            asyncio.run(self._keep_leases(beat_at, logging.WARNING))
             log.warning("the event loop was blocked for %.1f s", time.monotonic() - beat_at)
 
     def _is_blocked(self, beat_at: float) -> bool:
         return self._heartbeat.beat_at == beat_at and not self._stopped.is_set()
 
-    async def _keep_leases(self, beat_at: float) -> None:
-        """Renew leases from this thread until the event loop runs again."""
+    async def _keep_leases(self, beat_at: float, level: int) -> None:
+        """Renew leases from this thread until the heartbeat runs again, and log failures at ``level``."""
         heartbeat = self._heartbeat
         while self._is_blocked(beat_at):
             await asyncio.sleep(heartbeat.beat_s)
@@ -104,7 +114,7 @@ class Watchdog:
                         await renew(engine, self._namespace, heartbeat.due())
                         await asyncio.sleep(heartbeat.beat_s)
             except Exception as error:  # noqa: BLE001 - the store may recover in a moment
-                log.warning("the leases of a blocked worker could not be renewed, trying again: %r", error)
+                log.log(level, "the watchdog could not renew leases, trying again: %r", error)
 
 
 def _describe_blocker(loop: asyncio.AbstractEventLoop, thread_id: int, heartbeat: Heartbeat) -> str:
