@@ -10,6 +10,7 @@ import pytest
 
 from flowfabric import FlowFabric, errors
 from flowfabric.contracts.leases import ClaimBatchArgs
+from tests import postgres, valkey
 from tests.ports import free_port
 from tests.worker.silence import Gate, SilentStore
 from tests.worker.stage import PATIENCE_S, until
@@ -51,6 +52,28 @@ async def probed(ff, **options):
         ):
             await probes.become(200, 200)
             yield probes, worker
+
+
+@pytest.mark.parametrize("store", ["sqlite", "postgres", "valkey"])
+async def test_a_worker_on_each_store_is_ready_until_it_has_claimed_its_runs(store, tmp_path):
+    urls = {
+        "sqlite": lambda: f"sqlite:///{tmp_path}/work.db",
+        "postgres": lambda: postgres.durable_server().url(schema=postgres.schema_of(tmp_path)),
+        "valkey": lambda: valkey.server().url(prefix=valkey.prefix_of(tmp_path)),
+    }
+    ff, begun, release = FlowFabric(urls[store]()), [], asyncio.Event()
+
+    @ff.handler
+    async def work(number: int):
+        begun.append(number)
+        await release.wait()
+
+    async with probed(ff, max_runs=3) as (probes, worker):
+        await ff.submit_many(work, range(5))
+        await until(lambda: worker.reached_limit)
+        await probes.become(200, 503)
+        release.set()
+    assert len(begun) == 3
 
 
 async def test_a_blocked_event_loop_is_unhealthy_after_a_lease():
