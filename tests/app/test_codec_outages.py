@@ -394,3 +394,17 @@ async def test_a_check_in_an_outage_does_not_blame_the_code(sim, ff, bucket):
     bucket.error = ConnectionError("no answer")
     with pytest.raises(errors.CodecUnavailable):
         await dry_run(sim.engine, ff.handlers, ff.namespace, run.execution_id)
+
+
+async def test_a_reason_is_withheld_whatever_its_message_begins_with(sim, ff):
+    @ff.handler
+    async def main(task: Task) -> None:
+        try:
+            raise Undecodable("the value (hush) is wrong")  # noqa: TRY301
+        except Undecodable as error:
+            task._runtime.leased.hold_back(str(error))
+
+    run = await ff.submit(main)
+    await sim.settle()
+    sentence = (await explain(ff, run)).sentence
+    assert ("held back" in sentence, "hush" in sentence) == (True, False)

@@ -25,6 +25,7 @@ import msgspec
 from flowfabric.codec.encryption import Encrypt as Encrypt
 from flowfabric.codec.errors import Undecodable as Undecodable
 from flowfabric.codec.errors import Unencodable as Unencodable
+from flowfabric.codec.errors import quoting_nothing
 from flowfabric.codec.json_form import (
     expanded,
     fields_of,
@@ -473,7 +474,7 @@ def _unusable_type_error(kind: Any, label: str, reason: object) -> Unencodable:
 def require_decoded(data: bytes | None, encoding: str | None) -> None:
     """Raise ``Undecodable`` if a payload is still in the form that the codecs of an app gave it."""
     if coded_header(data, encoding) is not None:
-        raise Undecodable(
+        raise quoting_nothing(
             f"the value ({describe(data)}) cannot be read: FlowFabric(codec=...) lacks that codec, or the "
             "codec failed and has logged why"
         )

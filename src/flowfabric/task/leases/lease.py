@@ -38,7 +38,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from flowfabric import errors
-from flowfabric.codec.errors import WITHHELD, Undecodable
+from flowfabric.codec.errors import WITHHELD, may_quote_value
 from flowfabric.contracts.executions import ExpireReason
 from flowfabric.contracts.leases import RenewLeaseArgs, ReportStopArgs
 from flowfabric.contracts.states import TerminalOutcome
@@ -58,9 +58,6 @@ LEASE_HOLDER: Final = "lease_holder"
 
 UNWIND_S: Final = 1.0
 """How long a suspended handler may go on unwinding after a renewal of its released lease was refused."""
-
-_STILL_CODED: Final = "the value ("
-"""The start of the message of ``require_decoded``, which names the codecs and knows no value to quote."""
 
 log = logging.getLogger("flowfabric.worker")
 
@@ -246,9 +243,7 @@ class Lease:
 
     def storable(self, reason: str, cause: BaseException | None) -> str:
         """Return a reason for a hold-back without its cause's message, if that may quote a hidden value."""
-        if not (self.hides_values and isinstance(cause, Undecodable) and reason.endswith(str(cause))):
-            return reason
-        if str(cause).startswith(_STILL_CODED):
+        if not (self.hides_values and may_quote_value(cause) and reason.endswith(str(cause))):
             return reason
         log.warning("%s cannot read a value: %s", self.claim.execution_id, reason)
         return reason.removesuffix(str(cause)) + WITHHELD
