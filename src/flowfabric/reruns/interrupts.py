@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-import sys
+import inspect
 import threading
+import traceback
 from dataclasses import dataclass
 
 
@@ -55,7 +56,8 @@ class Unwinding:
 def freeze_thread() -> None:
     """Block an abandoned handler's thread forever, unless that would prevent the process from exiting."""
     thread = threading.current_thread()
-    is_joined_at_exit = thread in getattr(sys.modules.get("concurrent.futures.thread"), "_threads_queues", ())
-    if thread.daemon and not is_joined_at_exit:
+    # Python joins the threads of a `ThreadPoolExecutor` at exit, even if they are daemons.
+    modules = {frame.f_globals.get("__name__") for frame, _ in traceback.walk_stack(inspect.currentframe())}
+    if thread.daemon and "concurrent.futures.thread" not in modules:
         thread.name = "frozen by a simulated crash"
         threading.Event().wait()

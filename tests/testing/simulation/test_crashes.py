@@ -3,8 +3,10 @@
 import asyncio
 import gc
 import threading
+from concurrent.futures import ThreadPoolExecutor
 
 from flowfabric import Depends, Fatal, RunFailed, SyncTask, Task, sync
+from flowfabric.reruns.interrupts import freeze_thread
 from flowfabric.testing import crash_at_each_step, simulate
 from tests.simulations import START
 from tests.worker.stage import until
@@ -122,3 +124,17 @@ def test_a_sync_handler_can_crash_its_worker_again_and_again():
 
     with simulate(ff) as sim:
         assert (ff.submit(upload).result(20), len(tries)) == ("converted", 4)
+
+
+def test_a_crash_freezes_no_pool_thread_that_has_only_just_started(monkeypatch):
+    """Python waits at exit for the threads of a pool, which lists each only after it has started."""
+    start, returned = threading.Thread.start, threading.Event()
+
+    def start_slowly(thread):
+        thread.daemon = True  # as in a pool that a handler's thread has created
+        start(thread)
+        assert returned.wait(10)
+
+    with monkeypatch.context() as patch, ThreadPoolExecutor() as pool:
+        patch.setattr(threading.Thread, "start", start_slowly)
+        pool.submit(lambda: (freeze_thread(), returned.set()))
