@@ -9,7 +9,7 @@ import apsw
 import httpx
 import pytest
 
-from flowfabric import Every, Fatal, FixedBackoff, FlowFabric, RunCancelled, RunFailed, SyncTask, Task, sync
+from flowfabric import Every, Fatal, FixedBackoff, FlowFabric, RunFailed, SyncTask, Task, sync
 from flowfabric.codec import Undecodable
 from flowfabric.errors import IdempotencyConflict, InvalidInput, ReplayNotAllowed
 from flowfabric.server import ServerOptions, Service, make_app
@@ -327,9 +327,10 @@ async def test_a_journal_is_not_reused_after_the_state_has_changed(ff, simulatin
     @ff.handler(lock="a")
     async def add(task: Task, number: int) -> int:
         total = await task.step("add", int, (await task.state(int) or 0) + number)
+        await task.step("store", int, total)
         if number == 100 and failing and failing.pop():
             raise Fatal("not yet")
-        await task.set_state(await task.step("store", int, total))
+        await task.set_state(total)
         return total
 
     async with simulating(ff):
@@ -338,7 +339,7 @@ async def test_a_journal_is_not_reused_after_the_state_has_changed(ff, simulatin
         await run.replay(keep_journal=True)
         assert (await run.wait()).public_state == "failed"
         await (await ff.submit(add, 1)).result()
-        for reuse in (lambda: run.replay(keep_journal=True), lambda: run.fork("add")):
+        for reuse in (lambda: run.replay(keep_journal=True), lambda: run.fork("store")):
             with pytest.raises(ReplayNotAllowed, match="has changed"):
                 await reuse()
         await run.replay()
@@ -349,7 +350,7 @@ async def test_a_journal_is_not_reused_after_the_state_has_changed(ff, simulatin
 async def test_a_journal_is_not_reused_if_the_state_changes_while_it_waits(ff, sim, how):
     @ff.handler(lock="a")
     async def read(task: Task):
-        await task.step("first", int)
+        await task.step("first", repr, await task.state())
         await task.step("second", int)
 
     @ff.handler(lock="a")
@@ -362,7 +363,7 @@ async def test_a_journal_is_not_reused_if_the_state_changes_while_it_waits(ff, s
     writer = await ff.submit(write)
     run = await run.fork("second") if how == "fork" else await run.replay(keep_journal=True) or run
     await writer.signal("go")
-    with pytest.raises(RunCancelled, match="replay it without the journal"):
+    with pytest.raises(RunFailed, match="replay it without the journal"):
         await run.result()
     await run.replay()
     await run.result()
@@ -513,7 +514,7 @@ async def test_a_fork_with_a_new_input_never_overwrites_a_newer_state(ff, sim):
     first, _ = [await ff.submit(add_interest.bind("a", note)) for note in (1, 2)]
     await sim.advance(1)
     fork = await first.fork("mail", input=add_interest.bind("a", 3))
-    with pytest.raises(RunCancelled, match="changed while it waited"):
+    with pytest.raises(RunFailed, match="changed while it waited"):
         await fork.result()
     assert await ff.state("a") == 20
 
@@ -559,7 +560,7 @@ async def test_a_failed_rollback_is_finished_with_its_own_state_after_the_state_
     assert ledger == [("charge", first), ("refund", first)]
 
 
-async def test_a_fork_that_a_changed_state_cancels_runs_the_compensations_that_were_left_to_it(ff, sim):
+async def test_a_fork_that_a_changed_state_fails_runs_the_compensations_that_were_left_to_it(ff, sim):
     ledger = []
     pay, appender = payment(ff, ledger, int), ff.handler(lock="account")(append)
     run = await ff.submit(pay)
@@ -567,7 +568,7 @@ async def test_a_fork_that_a_changed_state_cancels_runs_the_compensations_that_w
     await sim.advance(1)
     fork = await run.fork("ship")
     await run.cancel()
-    with pytest.raises(RunCancelled, match="changed while it waited"):
+    with pytest.raises(RunFailed, match="changed while it waited"):
         await fork.result()
     assert ledger == [("charge", None), ("refund", None)]
 

@@ -27,9 +27,16 @@ from flowfabric.core.policies import SUBMISSION_TIME_FIELDS, with_early_parts
 from flowfabric.engine.ids import StickyIds, execution_id_of
 from flowfabric.engine.outages import current_guard, may_pass
 from flowfabric.errors import FlowFabricError, InvalidInput
-from flowfabric.handlers import BoundCall, Handler, encode_by_name, failure_hook, require_handler
+from flowfabric.handlers import (
+    BoundCall,
+    Handler,
+    encode_by_name,
+    failure_hook,
+    input_name_of,
+    require_handler,
+)
 from flowfabric.handlers.carried import CarriedVariables
-from flowfabric.handlers.key_functions import KeyFunction, lock_name
+from flowfabric.handlers.key_functions import KeyFunction, lock_name, submitted_lock
 from flowfabric.handlers.overlap import OverlapOption, is_queued, overlap_policy, require_queued
 from flowfabric.util import constants
 from flowfabric.util.arguments import (
@@ -186,7 +193,10 @@ class Submissions:
             policy = with_early_parts(policy, registered.policy)
         priority, execution_id = options.get("priority"), options.get("execution_id")
         declared_parts = parts_left_open(options.get("lane"), priority) if registered is None else ()
-        tags = self._tags(options)
+        tags, own_lock = self._tags(options), options.get("lock")
+        has_computed_lock = own_lock is not None and (
+            callable(own_lock) or (registered is not None and isinstance(registered.lock, KeyFunction))
+        )
 
         commands = []
         for value in inputs:
@@ -218,6 +228,10 @@ class Submissions:
             )
             if lock is not None:
                 command = replace(command, lock=lock, is_handler_lock=options.get("lock") is None)
+            if type(value) is BoundCall or has_computed_lock:
+                command = replace(
+                    command, input_name=input_name_of(value), has_computed_lock=has_computed_lock
+                )
             commands.append(command)
         if registered is None or registered.overlap is not None or "overlap" in options:
             commands = self._with_overlap(commands, registered, options)
@@ -431,11 +445,7 @@ def lock_for(
         handler = value.handler
     if given is None:
         return None if handler is None or handler.lock is None else handler.lock_of(payload, encoding)
-    if not callable(given):
-        return lock_name(given)
-    if handler is None:
-        return lock_name(given(value))
-    return lock_name(KeyFunction("lock", given, handler.parameters).key_of(payload, encoding))
+    return submitted_lock(given, None if handler is None else handler.parameters, value, payload, encoding)
 
 
 async def _execute_in_order(

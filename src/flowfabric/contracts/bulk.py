@@ -64,6 +64,7 @@ class BulkView(Value):
 
     Unless a child is detached, it is replayed as part of its parent's replay rather than directly.
     """
+    trust_journal: bool = False
 
 
 class BulkPreview(Value):
@@ -119,12 +120,15 @@ class StartBulkArgs(Command[BulkView]):
     reason: Text = ""
     as_of: TimestampMs | None = None
     """A cut-off time, such as the time of a preview. Executions submitted or ended later are excluded."""
+    trust_journal: bool = False
+    """Whether to keep the journals in any case; see ``ReplayExecutionArgs.trust_journal``."""
 
     def validate(self) -> None:
-        """Reject ``keep_journal`` and ``at_once`` unless the action is a replay, and deleting everything."""
+        """Reject the options of a replay for other actions, and deleting everything."""
         _require_selective(self.act, self.filter)
-        if self.act is not BulkAct.REPLAY and (self.keep_journal or self.at_once):
-            raise InvalidInput(field="act", value=self.act, rule="replay, to use keep_journal or at_once")
+        if self.act is not BulkAct.REPLAY and (self.keep_journal or self.trust_journal or self.at_once):
+            rule = "replay, to use keep_journal, trust_journal or at_once"
+            raise InvalidInput(field="act", value=self.act, rule=rule)
 
 
 class AdvanceBulkArgs(Command[BulkView | None]):

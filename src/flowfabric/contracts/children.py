@@ -112,6 +112,8 @@ class SubmitChildrenArgs(Command[SubmitChildrenResult]):
     """That entry's meaning; see ``JournalEntry.role``."""
     full_name: Text = ""
     """The name with its whole path, if ``name`` is its digest."""
+    follows_state: bool = False
+    """Whether the handler has read its lock's state, so that the entry may depend on it."""
 
     def validate(self) -> None:
         """Validate each child and the total input size, and check that the batch fits within the group."""

@@ -45,6 +45,8 @@ class HandlerDeclaration(Value):
     """The handler's overlap policy. It applies to a submission by name whose lock is known."""
     carried_tags: Annotated[tuple[TagKey, ...], Meta(max_length=TAGS_MAX)] = ()
     """The tags that the handler's app carries and compares; see ``CreateExecutionArgs.carried_tags``."""
+    computes_lock: bool = False
+    """Whether the handler's lock is a function of its input."""
 
 
 class DeclarationPublished(Value):

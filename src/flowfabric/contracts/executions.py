@@ -118,6 +118,10 @@ class CreateExecutionArgs(Command[CreateExecutionResult]):
     """The lock that the execution holds from its first claim to its end."""
     is_handler_lock: bool = False
     """Whether ``lock`` comes from the handler, so that it is not part of the submission's content."""
+    has_computed_lock: bool = False
+    """Whether the submitter has derived the lock from the input, so that a new input needs a new lock."""
+    input_name: OptionalName = ""
+    """The parameter that a plain input was given for by name. It is not part of the submission's content."""
     overlap: OverlapPolicy | None = None
     """The policy for open executions with the same lock and kind. Children, members and schedules queue.
 
@@ -283,6 +287,12 @@ HoldBackExecutionResult: TypeAlias = ExecutionHeldBack
 
 INPUT_MISFIT: Final = "the input does not fit the handler's type"
 """The start of the reason with which a worker holds back an execution whose input it cannot decode."""
+JOURNAL_MISFIT: Final = "the corrected input does not fit the journal"
+"""The start of the reason if a new input would change a compensation, or the lock that the journal needs."""
+JOURNAL_REMEDY: Final = (
+    "Replay it with the old input and keep_journal, or with trust_journal if the journal is still right"
+)
+"""The end of such a reason."""
 
 
 class HoldBackExecutionArgs(Command[HoldBackExecutionResult]):
@@ -406,7 +416,7 @@ ReplayExecutionResult: TypeAlias = ExecutionReplayed
 
 
 class ReplayExecutionArgs(Command[ReplayExecutionResult]):
-    """Replay a finished execution, with an empty journal unless ``keep_journal`` is set."""
+    """Replay a finished execution, with an empty journal unless it is to be kept or trusted."""
 
     execution_id: ExecutionId
     keep_journal: bool = False
@@ -423,6 +433,25 @@ class ReplayExecutionArgs(Command[ReplayExecutionResult]):
     input_payload: Payload | None = None
     """An input that replaces the stored one. An execution that is held back for its input accepts it too."""
     payload_encoding: OptionalName | None = None
+    input_name: OptionalName = ""
+    """The parameter that the new input is for; see ``CreateExecutionArgs.input_name``."""
+    lock: OptionalName | None = None
+    """The lock for the new input. An empty name leaves the choice to the handler."""
+    quota_key: OptionalName | None = None
+    """The quota key for the new input. By default the handler computes it, or the old key stays."""
+    trust_journal: bool = False
+    """Whether to keep the journal although a compensation, the lock or the lock's state has changed."""
+
+    def validate(self) -> None:
+        """Reject a lock or a quota key without an input."""
+        require_input_for(self.input_payload, lock=self.lock, quota_key=self.quota_key)
+
+
+def require_input_for(payload: bytes | None, **options: str | None) -> None:
+    """Raise ``InvalidInput`` if a correction has one of these options, but no new input."""
+    for name, value in options.items():
+        if value is not None and payload is None:
+            raise InvalidInput(field=name, value=value, rule="given together with a new input")
 
 
 class DelayedPromoted(Outcome, tag="Promoted"):

@@ -721,6 +721,8 @@ class ReplayFlowArgs(Command[FlowReplayed]):
     flow_id: FlowId
     keep_journal: bool = False
     reason: Text = ""
+    trust_journal: bool = False
+    """Whether to keep the journals in any case; see ``ReplayExecutionArgs.trust_journal``."""
 
 
 class EdgeSnapshot(Value):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from flowfabric.contracts.base import Command, Value
-from flowfabric.contracts.executions import Payload
+from flowfabric.contracts.executions import Payload, require_input_for
 from flowfabric.contracts.ids import ExecutionId, Name, OptionalName, Text
 
 FORKED_FROM_TAG: Final = "flowfabric.forked_from"
@@ -31,3 +31,15 @@ class ForkExecutionArgs(Command[ExecutionForked]):
     payload_encoding: OptionalName | None = None
     reason: Text = ""
     """The reason for the fork, recorded in the operator log."""
+    input_name: OptionalName = ""
+    """The parameter that the new input is for; see ``CreateExecutionArgs.input_name``."""
+    lock: OptionalName | None = None
+    """The lock for the new input. An empty name leaves the choice to the handler."""
+    quota_key: OptionalName | None = None
+    """The quota key for the new input. By default the handler computes it, or the old key stays."""
+    trust_journal: bool = False
+    """Whether to keep the journal although a compensation, the lock or the lock's state has changed."""
+
+    def validate(self) -> None:
+        """Reject a lock or a quota key without an input."""
+        require_input_for(self.input_payload, lock=self.lock, quota_key=self.quota_key)

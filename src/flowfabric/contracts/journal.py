@@ -109,6 +109,8 @@ class JournalEntry(Value):
     """The entry's meaning, such as ``step`` or ``failure``. Empty if an earlier release recorded it."""
     full_name: str = ""
     """The name with its whole path, if ``name`` is the digest of a name that is too long."""
+    input_revision: Amount = 0
+    """For a compensation, the revision of the input under which it was registered."""
 
 
 class JournalPage(Value):
@@ -169,6 +171,8 @@ class RecordStepArgs(Command[RecordStepResult]):
     """The entry's meaning; see ``JournalEntry.role``."""
     full_name: Text = ""
     """The name with its whole path, if ``name`` is its digest."""
+    follows_state: bool = False
+    """Whether the handler has read its lock's state, so that the entry may depend on it."""
 
 
 class RecordSleepArgs(Command[RecordStepResult]):

@@ -31,7 +31,7 @@ from flowfabric.contracts.ids import (
     WorkerId,
     WorkerInstanceId,
 )
-from flowfabric.contracts.journal import JOURNAL_FORMAT, JournalEntry
+from flowfabric.contracts.journal import FORMAT_4, JOURNAL_FORMAT, JournalEntry
 from flowfabric.contracts.limits import (
     CLAIM_BATCH_MAX,
     ENCODINGS_MAX,
@@ -339,6 +339,24 @@ class ClaimedWork(Value):
     """The lock that the execution holds."""
     state_revision: str = ""
     """The revision of the lock's state, or an empty string if the lock has no state."""
+    created_at: TimestampMs = 0
+    input_name: str = ""
+    """The parameter that a plain input was given for, if it was given by name."""
+    input_revision: Amount = 0
+    """A number that grows whenever the input is corrected; 0 for the submitted input."""
+    trusts_journal: bool = False
+    """Whether the latest replay or the fork has accepted that a new input may change compensations."""
+    journal_lock: str | None = None
+    """The lock on whose state the journal relies, while the lock for a new input is not yet computed."""
+
+    @property
+    def idempotency_key(self) -> str:
+        """The prefix of all ids that must be the same in every run of the current journal.
+
+        An id can be used again after its execution is gone, so the time of creation is part of it.
+        """
+        key = f"{self.execution_id}/{self.generation}"
+        return f"{key}/{self.created_at}" if self.journal_format >= FORMAT_4 else key
 
     @property
     def fence(self) -> LeaseFence:

@@ -45,6 +45,8 @@ class RunView(Value):
     """Up to eight steps that were running at the latest lease renewal and have not ended, oldest first."""
     progress_position: tuple[int, ...] = ()
     """A key that sorts the progress among the frames and the notes, or empty if that is unknown."""
+    input_name: str = ""
+    """The parameter that a plain input was given for, if it was given by name."""
 
 
 class ReadRunArgs(Command[RunView]):

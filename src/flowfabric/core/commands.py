@@ -192,6 +192,10 @@ class CopyJournalArgs(Command[bool]):
     entries: tuple[str, ...]
     offset: int
     is_last: bool
+    follows_state: bool = False
+    """Whether any of the fork's entries, in all batches, may depend on the state of the original's lock."""
+    has_compensations: bool = False
+    """Whether any of them registers a compensation."""
 
 
 class SaveBulkArgs(Command[bool]):

@@ -171,6 +171,11 @@ ADDABLE: Final = frozenset({Role.NOTES, Role.TAGS, Role.USAGE, Role.RESERVATION,
 """The calls that a deployment may add anywhere. Once recorded, those in ``REQUIRED`` must be reached too."""
 ACTIONS: Final = CALLS - (ADDABLE - {Role.TAGS}) - {Role.SLEEP, Role.WAIT, Role.WINNERS, Role.WAITPOINT}
 """The calls that show that a handler has accepted a person's answer, if they follow it in the journal."""
+RESULTS: Final = (CALLS - {Role.USAGE, Role.RESERVATION}) | {Role.FAILURE, Role.QUESTION}
+"""The entries that a re-run takes instead of computing them again, from a lock's state for example.
+
+A failure is among them because it is stored only if the handler has gone on after it.
+"""
 
 _TIMES: Final = (
     Role.SLEEP,

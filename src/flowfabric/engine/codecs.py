@@ -165,15 +165,16 @@ class Codecs:
                 names.append(name)
         if not names:
             return data, encoding
-        digest = b""
-        if is_compared:
-            plain = without_marks(data, encoding)
-            keyed = None if self._digesting is None else await self._call(self._digesting, "digest", plain)
-            digest = hashlib.sha256(plain if keyed is None else keyed).digest()
+        digest = await self.digest(without_marks(data, encoding)) if is_compared else b""
         header = Header(
             codecs=tuple(names), size=len(data), encoding=encoding, digest=digest.hex(), items=items
         )
         return wrap(header, body)
+
+    async def digest(self, data: bytes) -> bytes:
+        """Return a SHA-256 digest of plain data, which is keyed if a codec hides values."""
+        keyed = None if self._digesting is None else await self._call(self._digesting, "digest", data)
+        return hashlib.sha256(data if keyed is None else keyed).digest()
 
     async def _decode(self, data: bytes, header: Header) -> tuple[bytes, str | None]:
         if (parts := parts_of(data, f"+{PARTS}")) is not None:
@@ -220,7 +221,8 @@ class Codecs:
     async def encode_command(self, command: C) -> C:
         """Return a command with its inputs or its signal encoded."""
         given: Any = command
-        if self.hides and hasattr(command, "fingerprint"):
+        # The worker has keyed a compensation's fingerprint.
+        if self.hides and hasattr(command, "fingerprint") and not getattr(command, "compensation", None):
             given = replace(given, fingerprint=0)
         if self.hides and type(command) is SuspendBranchesArgs:
             given = replace(given, waits=tuple(map(_without_reason, given.waits)))

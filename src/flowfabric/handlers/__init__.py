@@ -263,10 +263,10 @@ class BoundCall(Generic[R]):
         arguments: the arguments that were given, by name.
     """
 
-    __slots__ = ("_encoded", "arguments", "handler")
+    __slots__ = ("_encoded", "_is_by_name", "arguments", "handler")
 
     def __init__(self, handler: Handler[..., R], args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
-        self.handler = handler
+        self.handler, self._is_by_name = handler, not args
         try:
             self.arguments = handler.parameters.bind(args, kwargs)
         except Undecodable as error:
@@ -312,6 +312,16 @@ def unbound(target: Target[R] | str, value: Any) -> tuple[Handler[..., R] | str,
             f"{target!r} already has its arguments; pass the input to bind, and options by keyword"
         )
     return target.handler, target
+
+
+def input_name_of(value: Any) -> str:
+    """Return the name of a bound call's only argument if it was given by name, but is stored without one."""
+    is_named = type(value) is BoundCall and value._is_by_name  # noqa: SLF001 - no part of the public class
+    return (
+        next(iter(value.arguments), "")
+        if is_named and value.handler.parameters.is_plain(value.arguments)
+        else ""
+    )
 
 
 def encode_by_name(kind: str | None, value: Any) -> tuple[bytes, str]:

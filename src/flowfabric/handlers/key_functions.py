@@ -107,6 +107,17 @@ class KeyFunction:
         return None if key is None else str(key)
 
 
+def submitted_lock(
+    given: object, parameters: Parameters | None, value: Any, payload: bytes, encoding: str
+) -> str | None:
+    """Return the lock that ``lock=`` names. Without the handler's parameters, a function gets the input."""
+    if not callable(given):
+        return lock_name(given)
+    if parameters is None:
+        return lock_name(given(value))
+    return lock_name(KeyFunction("lock", given, parameters).key_of(payload, encoding))
+
+
 def lock_name(key: object) -> str | None:
     """Return the name of a lock, given as an option or by a function.
 

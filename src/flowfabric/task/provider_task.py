@@ -26,7 +26,7 @@ class ProviderTask:
         self.execution_id, self.kind, self.lane = claim.execution_id, claim.execution_kind, claim.lane_id
         self.tags, self.version, self.lock = claim.tags, claim.version, claim.lock
         self.attempt, self.resumed = claim.attempt_index, claim.resumed
-        self.idempotency_key = f"{claim.execution_id}/{claim.generation}"
+        self.idempotency_key = claim.idempotency_key
         self.fence = claim.lease_id, claim.lease_epoch, claim.attempt_id
         scheduled_at = claim.tags.get(SCHEDULED_AT_TAG)
         self.scheduled_at = None if scheduled_at is None else datetime.fromisoformat(scheduled_at)

@@ -103,7 +103,7 @@ class Runtime:
         self.submissions, self.processes = submissions, processes
         self.execution_id = claim.execution_id
         self.tags = dict(claim.tags)
-        self.idempotency_key = f"{claim.execution_id}/{claim.generation}"
+        self.idempotency_key = claim.idempotency_key
         self.budget_ids = () if claim.policy is None else claim.policy.budget_ids or ()
         self._entries, self._deployment = entries, deployment
         self.root.gate = Gate(run, run.task if claim.rollback is None else None, self._open_journal)

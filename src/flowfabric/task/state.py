@@ -72,6 +72,7 @@ class RunState:
         async with self._journal.unjournalled("state"):
             if self._stored is None and self.new is None:
                 self._stored = await self._load(lock)
+                self._journal.has_read_state = True
         # The value is chosen after the call's place in the event order, which a re-run repeats.
         data, encoding = self.new or self._stored or (None, None)
         self._type = state_type

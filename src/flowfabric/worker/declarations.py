@@ -154,6 +154,7 @@ def declaration_of(handler: Handler[..., Any], carried_tags: tuple[str, ...] = (
         lock=handler.lock if isinstance(handler.lock, str) else None,
         overlap=handler.overlap,
         carried_tags=carried_tags,
+        computes_lock=not isinstance(handler.lock, (str, type(None))),
     )
 
 

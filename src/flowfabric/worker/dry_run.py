@@ -28,7 +28,7 @@ from flowfabric.reruns.background import busy_branch_names
 from flowfabric.reruns.branches import BranchingRun, current_branch
 from flowfabric.task.leases.lease import Lease
 from flowfabric.task.leases.outages import Outage
-from flowfabric.worker.invocation import arguments_of
+from flowfabric.worker.invocation import arguments_of, with_named_input
 from flowfabric.worker.runner import Runner
 from flowfabric.worker.slots import Slots
 
@@ -89,7 +89,7 @@ async def dry_run(
             ReadJournalArgs(execution_id=execution_id, with_order=True), namespace=namespace
         )
     try:
-        arguments_of(handler, claim, has_begun=bool(journal.entries))
+        arguments_of(handler, with_named_input(handler, claim), has_begun=bool(journal.entries))
     except Undecodable as error:
         return Finding(f"the input does not fit the handler's type: {error}", held_back=True)
     if claim.rollback or not (claim.version and journal.entries and handler.takes_task):

@@ -15,6 +15,8 @@ from flowfabric.codec import Undecodable, Unencodable, encode_result, encode_val
 from flowfabric.contracts.executions import INPUT_MISFIT, CompleteExecutionArgs
 from flowfabric.contracts.journal import FORMAT_3, FORMAT_4
 from flowfabric.contracts.limits import RESULT_BYTES_MAX
+from flowfabric.core.coded_payloads import coded_header
+from flowfabric.core.payload_marks import ARGUMENTS, embedded
 from flowfabric.handlers.exceptions import Fatal
 from flowfabric.reruns.activity import STEPS_S
 from flowfabric.reruns.branches import BranchingRun, call_as_branch_owner
@@ -280,6 +282,16 @@ class Invocation:
             data, encoding = await leased.encode(data, encoding)
             require_size(data, RESULT_BYTES_MAX, "the state")
         return replace(completed, writes_state=True, state_payload=data, state_encoding=encoding)
+
+
+def with_named_input(handler: Handler[..., Any], claim: ClaimedWork) -> ClaimedWork:
+    """Return a claim whose input lists its argument by name, if another parameter now takes a plain input."""
+    data, encoding = claim.input_payload, claim.payload_encoding
+    if claim.input_name in ("", handler.parameters.single) or coded_header(data, encoding):
+        return claim
+    return replace(
+        claim, input_payload=embedded({}, claim.input_name, data, encoding), payload_encoding=ARGUMENTS
+    )
 
 
 def arguments_of(handler: Handler[..., Any], claim: ClaimedWork, *, has_begun: bool) -> dict[str, Any]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from flowfabric.codec import Undecodable
-from flowfabric.contracts.executions import INPUT_MISFIT
+from flowfabric.contracts.executions import INPUT_MISFIT, JOURNAL_MISFIT, JOURNAL_REMEDY
 from flowfabric.contracts.journal import ListStepsArgs
 from flowfabric.contracts.locks import RequestLockArgs
 from flowfabric.contracts.quotas import ChangeQuotaKeyArgs
@@ -30,14 +30,19 @@ async def settle_keys(handler: Handler[..., Any], leased: LeasedEngine) -> Outco
     }
     command: Command[Any] | None = None
     try:
+        lock = claim.lock or handler.lock_of(claim.input_payload, claim.payload_encoding)
+        if claim.journal_lock not in (None, lock):
+            return HeldBack(
+                f"{JOURNAL_MISFIT}: it needs {f'the lock {lock!r}' if lock else 'no lock'}, but the journal has "
+                f"results from the state of {claim.journal_lock!r}. {JOURNAL_REMEDY}"
+            )
         if (key := claim.stale_quota_key) is not None:
             if handler.quota_key is not None:
                 key = handler.quota_key_of(claim.input_payload, claim.payload_encoding or "json") or ""
             # A claim with a stale key has not counted under that key, so an unchanged key must admit it too.
             command = ChangeQuotaKeyArgs(**fields, quota_key=key) if key or claim.stale_quota_key else None
-        if command is None and claim.lock is None:
-            lock = handler.lock_of(claim.input_payload, claim.payload_encoding)
-            command = None if lock is None else RequestLockArgs(**fields, lock=lock)
+        if command is None and claim.lock is None and lock is not None:
+            command = RequestLockArgs(**fields, lock=lock)
     except Undecodable as error:
         entries = (await leased.execute(ListStepsArgs(execution_id=claim.execution_id))).steps
         return HeldBack(leased.lease.storable(f"{INPUT_MISFIT}: {error}", error), has_begun=bool(entries))

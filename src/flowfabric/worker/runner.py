@@ -26,7 +26,7 @@ from flowfabric.task.leases.lease import Lease
 from flowfabric.task.processes import ProcessPool
 from flowfabric.worker.cache import RunCache
 from flowfabric.worker.dependencies import Providers
-from flowfabric.worker.invocation import Invocation, WorkerContext
+from flowfabric.worker.invocation import Invocation, WorkerContext, with_named_input
 from flowfabric.worker.isolation import GIVEN_BACK_MS, isolation_here
 from flowfabric.worker.journals import JournalCopy
 from flowfabric.worker.keys import settle_keys
@@ -226,7 +226,10 @@ class Runner:
         if handler is None:
             known = ", ".join(sorted(self._handlers)) or "none"
             return HeldBack(f"no handler for kind {claim.execution_kind!r}; there are: {known}")
-        needs_keys = (handler.lock is not None and claim.lock is None) or claim.stale_quota_key is not None
+        if claim.input_name:
+            lease.claim = claim = with_named_input(handler, claim)
+        needs_lock = claim.lock is None and (handler.lock is not None or claim.journal_lock is not None)
+        needs_keys = needs_lock or claim.stale_quota_key is not None
         if needs_keys and (outcome := await settle_keys(handler, leased)) is not None:
             return outcome
         if self._hooks is not None:

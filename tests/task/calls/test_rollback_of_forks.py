@@ -43,7 +43,7 @@ async def family(ff, sim, *steps):
     runs = [await ff.submit("order", "0")]
     for step in steps:
         await sim.settle()
-        runs.append(await runs[-1].fork(step, input=str(len(runs))))
+        runs.append(await runs[-1].fork(step, input=str(len(runs)), trust_journal=True))
     await sim.settle()
     return runs
 

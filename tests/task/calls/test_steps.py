@@ -270,8 +270,8 @@ async def test_the_idempotency_key_stays_over_attempts_and_changes_with_a_replay
     await run.wait()
     await ff.engine.execute(ReplayExecutionArgs(execution_id=run.execution_id))
     await run.wait()
-    assert keys[0] == keys[1] == f"{run.execution_id}/0"
-    assert keys[2] == f"{run.execution_id}/1"
+    assert keys[0] == keys[1] != keys[2]
+    assert all(key.startswith(run.execution_id) for key in keys)
 
 
 async def test_a_replay_begins_with_an_empty_journal_unless_it_is_kept(ff, sim) -> None:

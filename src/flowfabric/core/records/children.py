@@ -53,8 +53,6 @@ class ChildGroup(Record):
 
     Children that the parent cancelled run again in either case.
     """
-    replaces_inputs: bool = False
-    """Whether children that run again take the resubmitted inputs, as the parent's input was replaced."""
     is_final: bool = False
     """Whether the group's outcome is final, so that the parent never runs these children again."""
     sharing: Sharing | None = None

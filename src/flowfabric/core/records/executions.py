@@ -178,6 +178,8 @@ class ParentLink(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, 
     The value is 1 for a child submitted during its parent's rollback, 2 for that child's children, and so on.
     It is 0 for a child that is not part of a rollback.
     """
+    input_revision: int = 0
+    """The revision of the parent's input from which the child's submission comes."""
 
 
 class Rollback(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
@@ -445,13 +447,19 @@ class Execution(Record, rename=SHORT_NAMES):
     held_back_by: str = ""
     """The release of the worker code that most recently could not continue the execution."""
     has_unfit_input: bool = False
-    """Whether the latest lease ended because the worker could not decode the input."""
+    """Whether the latest lease ended because the input does not fit the handler or the journal."""
     has_stale_quota_key: bool = False
     """Whether the input was replaced, so that a worker has yet to compute the quota key from the new one."""
     owes_admission: bool = False
     """Whether the latest claim only served to compute the quota key, so that the next one must count."""
-    input_generation: int = 0
-    """The replay count from which the current input is used; 0 for the submitted input."""
+    input_revision: int = msgspec.field(default=0, name="input_generation")
+    """A number that grows with each correction of the input, past the replay count; 0 before the first."""
+    input_name: str = ""
+    """The parameter that a plain input was given for, if it was given by name."""
+    has_computed_lock: bool = False
+    """Whether the submitter has derived the lock, or its absence, from the input."""
+    trusts_journal: bool = False
+    """Whether the latest replay, or the fork that created the execution, had ``trust_journal``."""
     pause_reason: str | None = None
     """The operator's reason for a pause that has been requested but has not taken effect yet.
 

@@ -32,6 +32,9 @@ class JournalRecord(Record):
     role: str = ""
     """The value of a ``core.roles.Role``. Empty in the entries that releases before format 4 have written."""
     full_name: str = ""
+    input_revision: int = 0
+    follows_state: bool = False
+    """Whether the handler had read its lock's state before it recorded the entry."""
 
     @property
     def identity(self) -> str:

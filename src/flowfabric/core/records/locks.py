@@ -38,7 +38,9 @@ class LockUse(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=
     due_since: int | None = None
     """The end of the execution's delay, which may be earlier than the transition that noticed it."""
     revision: str | None = None
-    """The revision of the state on which the journal is based, or None if it is not based on any."""
+    """The revision of the state with which the execution runs, or None if it may run with any."""
+    follows_state: bool = False
+    """Whether the journal has a result that was recorded after the handler had read the state."""
     stopping: tuple[StoppingHandler, ...] = ()
 
 

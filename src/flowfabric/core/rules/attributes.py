@@ -78,7 +78,7 @@ def update_progress(work: Work, args: UpdateProgressArgs) -> UpdateProgressResul
 @rule(SetExecutionTagsArgs, idempotent=False)
 def set_execution_tags(work: Work, args: SetExecutionTagsArgs) -> SetExecutionTagsResult:
     """Add or replace an execution's tags, even if the execution has ended."""
-    return _merge_tags(work, work.execution(args.execution_id), args.tags)
+    return merge_tags(work, work.execution(args.execution_id), args.tags)
 
 
 @rule(WriteTagsArgs, idempotent=False)
@@ -95,10 +95,11 @@ def write_tags(work: Work, args: WriteTagsArgs) -> TagsSet:
         value = msgspec.json.encode(in_order(args.tags)), "json"
         if not journal_once(work, execution, (args.journal_name, args.journal_ordinal), value, Role.TAGS):
             return TagsSet(count=len(args.tags))
-    return _merge_tags(work, execution, args.tags)
+    return merge_tags(work, execution, args.tags)
 
 
-def _merge_tags(work: Work, execution: Execution, tags: dict[str, str]) -> TagsSet:
+def merge_tags(work: Work, execution: Execution, tags: dict[str, str]) -> TagsSet:
+    """Add or replace an execution's tags, or raise ``InvalidInput`` if it would have too many."""
     merged = in_order({**execution.tags, **tags})
     if len(merged) > TAGS_MAX:
         raise errors.InvalidInput(field="tags", value=str(len(merged)), rule=f"at most {TAGS_MAX} in all")

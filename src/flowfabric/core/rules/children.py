@@ -8,6 +8,7 @@ Invariants:
 - The shares of a contended group take only ends that change nothing but the bitmap, and never the last end.
 - After a parent is replayed, its children run again only when the handler reaches them: the handler resubmits
   the group, and each child is created, replayed or left unchanged.
+- After a parent's input is corrected, no resubmitted child goes on with its old submission.
 - The parent always sees a child's first success, even if the child is replayed later.
 - A child is part of work that was already accepted, so a lane that is closed to submissions still accepts it.
 - Each commit handles a bounded number of children.
@@ -15,8 +16,6 @@ Invariants:
 
 from __future__ import annotations
 
-from contextlib import suppress
-from hashlib import sha256
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -63,11 +62,12 @@ from flowfabric.core.records import (
 from flowfabric.core.registry import execution_subject, no_subject, rule
 from flowfabric.core.roles import Role, checked_role
 from flowfabric.core.rules.branches import child_group, wake
+from flowfabric.core.rules.corrections import apply_options
 from flowfabric.core.rules.declarations import with_declaration
 from flowfabric.core.rules.executions.cancel import cancel
 from flowfabric.core.rules.executions.read import read_run
 from flowfabric.core.rules.journal import journal_once
-from flowfabric.core.rules.replays import is_undone, replay_execution
+from flowfabric.core.rules.replays import is_undone, replay
 from flowfabric.core.rules.shared.fencing import fenced
 from flowfabric.core.rules.shared.locks import refuse_lock_of_ancestor
 from flowfabric.core.rules.shared.shares import ENDED, count_in_share, gather, should_split, split
@@ -131,7 +131,6 @@ def submit_children(work: Work, args: SubmitChildrenArgs) -> SubmitChildrenResul
     if _runs_again(parent, group, resumes=args.resumes):
         gather(work, group)
         group.replays_failures = group.generation != parent.replay_count
-        group.replaces_inputs = group.generation < parent.input_generation
         group.generation = parent.replay_count
         group.submitted = group.started = 0
         group.has_failures = False
@@ -141,13 +140,15 @@ def submit_children(work: Work, args: SubmitChildrenArgs) -> SubmitChildrenResul
         work.read_all(Execution, ids)
     for position, (execution_id, creation) in enumerate(zip(ids, args.children, strict=True), args.offset):
         child = work.read_new(Execution, execution_id)
+        creation, revision = replace(creation, execution_id=execution_id), parent.input_revision
         if child is None:
-            child = _create(work, parent, replace(creation, execution_id=execution_id), detach=args.detach)
+            child = _create(work, parent, creation, detach=args.detach)
         elif child.parent is None or child.removing_since is not None:
             raise errors.InvalidInput(field="execution_id", value=execution_id, rule="is in use")
-        elif is_terminal(child) and not _has_succeeded(child):
-            _replay(work, group, child, creation)
+        elif _has_succeeded(child) or not _run_again(work, parent, group, child, creation):
+            revision = child.parent.input_revision
         child = work.edit(child)
+        is_rolling_back = child.rollback is not None and not _has_ended(child)
         child.parent = ParentLink(
             execution_id=parent.execution_id,
             group=group.first,
@@ -155,7 +156,8 @@ def submit_children(work: Work, args: SubmitChildrenArgs) -> SubmitChildrenResul
             depth=0 if args.detach else _depth(parent) + 1,
             lease_epoch=parent.lease_epoch,
             queue_lag_ms=0 if group.concurrency else position * QUEUE_SPACING_MS,
-            is_wanted_again=child.rollback is not None and not _has_ended(child),
+            is_wanted_again=is_rolling_back and revision == parent.input_revision,
+            input_revision=revision,
             first_success=_first_success(child),
             compensation_depth=0 if args.detach else _compensation_depth(parent, group),
         )
@@ -224,48 +226,102 @@ def _open_group(work: Work, parent: Execution, args: SubmitChildrenArgs) -> Chil
         role,
         fingerprint=args.fingerprint,
         full_name=args.full_name,
+        follows_state=args.follows_state,
     )
     return entry
 
 
 def _create(work: Work, parent: Execution, creation: CreateExecutionArgs, *, detach: bool) -> Execution:
-    """Create a child. Unless detached, it inherits its parent's budgets in addition to its own."""
+    child = add_execution(work, _declared(work, parent, creation, detach=detach))
+    if not detach:
+        _inherit_budgets(parent, child)
+    return child
+
+
+def _declared(
+    work: Work, parent: Execution, creation: CreateExecutionArgs, *, detach: bool
+) -> CreateExecutionArgs:
+    """Check a child's submission, and apply its handler's declaration to it."""
     if creation.namespace != parent.namespace:
         raise errors.InvalidInput(field="namespace", value=creation.namespace, rule="that of the parent")
     creation = with_declaration(work, creation)
     if creation.lock is not None and not detach:
         refuse_lock_of_ancestor(work, parent, creation.lock)
-    child = add_execution(work, creation)
-    if not detach and parent.policy is not None and parent.policy.budget_ids:
-        policy = child.policy or ExecutionPolicy()
-        budget_ids = tuple(dict.fromkeys((*parent.policy.budget_ids, *(policy.budget_ids or ()))))
-        if len(budget_ids) > BUDGETS_PER_EXECUTION_MAX:
-            advice = f"at most {BUDGETS_PER_EXECUTION_MAX}, with those of the parent"
-            raise errors.InvalidInput(field="budgets", value=len(budget_ids), rule=advice)
-        child.policy = replace(policy, budget_ids=budget_ids)
-        child.shared_budget_ids = tuple(dict.fromkeys(parent.shared_budget_ids + child.shared_budget_ids))
-        child.adopts_budgets = policy.budget_ids is None
-    return child
+    return creation
+
+
+def _inherit_budgets(parent: Execution, child: Execution) -> None:
+    """Give a child its parent's budgets in addition to its own. ``child`` must be an editable copy."""
+    if parent.policy is None or not parent.policy.budget_ids:
+        return
+    policy = child.policy or ExecutionPolicy()
+    budget_ids = tuple(dict.fromkeys((*parent.policy.budget_ids, *(policy.budget_ids or ()))))
+    if len(budget_ids) > BUDGETS_PER_EXECUTION_MAX:
+        advice = f"at most {BUDGETS_PER_EXECUTION_MAX}, with those of the parent"
+        raise errors.InvalidInput(field="budgets", value=len(budget_ids), rule=advice)
+    child.policy = replace(policy, budget_ids=budget_ids)
+    child.shared_budget_ids = tuple(dict.fromkeys(parent.shared_budget_ids + child.shared_budget_ids))
+    child.adopts_budgets = policy.budget_ids is None
+
+
+def _run_again(
+    work: Work, parent: Execution, group: ChildGroup, child: Execution, creation: CreateExecutionArgs
+) -> bool:
+    """Let an unsuccessful child go on. Return whether its submission comes from the parent's present input.
+
+    A child from an earlier input runs again only with its whole new submission. If it cannot take that, the
+    parent sees it fail.
+    """
+    assert child.parent is not None
+    if child.parent.input_revision == parent.input_revision:
+        if is_terminal(child):
+            _replay(work, group, child, trust_journal=parent.trusts_journal)
+        return True
+    if child.parent_id is None:  # A detached child is the parent's recorded result.
+        return False
+    if not is_terminal(child):
+        cancel(work, child := work.edit(child), "its parent's input was corrected", PARENT_CASCADE)
+    if not is_terminal(child):
+        return False
+    if child.rollback is not None and not is_undone(child):
+        # An unfinished rollback needs the input that its steps ran with.
+        _replay(work, group, child, trust_journal=parent.trusts_journal)
+        return False
+    creation = _declared(work, parent, creation, detach=False)
+    if not _replay(work, group, child, creation, trust_journal=parent.trusts_journal):
+        return False
+    apply_options(work, child := work.edit(child), creation)
+    _inherit_budgets(parent, child)
+    return True
 
 
 def _replay(
-    work: Work, group: ChildGroup, child: Execution, creation: CreateExecutionArgs | None = None
-) -> None:
-    """Replay an unsuccessful child, with the input of ``creation`` if the parent's input was replaced.
+    work: Work,
+    group: ChildGroup,
+    child: Execution,
+    creation: CreateExecutionArgs | None = None,
+    *,
+    trust_journal: bool = False,
+) -> bool:
+    """Replay an unsuccessful child, optionally with a new submission, and return whether that was allowed.
 
-    The parent sees the existing outcome if the child has no replays left, or if the state of the child's lock
-    has changed: its journal is then out of date, and a fresh replay would repeat the effects of its steps.
+    The parent sees the existing outcome if the child has no replays left, or if its journal is out of date:
+    a fresh replay would repeat the effects of its steps.
     """
     if not group.replays_failures and child.cancelled_by != PARENT_CASCADE:
-        return
-    with suppress(errors.MaxReplaysExhausted, errors.ReplayNotAllowed):
-        args = ReplayExecutionArgs(execution_id=child.execution_id, keep_journal=not is_undone(child))
-        # An unfinished rollback needs the input that its steps ran with.
-        is_replaceable = group.replaces_inputs and (child.rollback is None or is_undone(child))
-        if creation and is_replaceable and sha256(creation.input_payload).digest() != child.input_sha256:
-            data, encoding = creation.input_payload, creation.payload_encoding
-            args = replace(args, input_payload=data, payload_encoding=encoding)
-        replay_execution(work, args)
+        return False
+    keeps = not is_undone(child)
+    args = ReplayExecutionArgs(
+        execution_id=child.execution_id,
+        keep_journal=keeps,
+        trust_journal=keeps and trust_journal,
+        quota_key=None if creation is None else creation.quota_key,
+    )
+    try:
+        replay(work, child, args, creation)
+    except (errors.MaxReplaysExhausted, errors.ReplayNotAllowed):
+        return False
+    return True
 
 
 def _wait_for_siblings(group: ChildGroup, child: Execution) -> None:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 
 from flowfabric import errors
-from flowfabric.contracts.executions import TRACE_TAGS, CreateExecutionArgs, DeclaredPart
+from flowfabric.contracts.executions import TRACE_TAGS
 from flowfabric.contracts.forks import FORKED_FROM_TAG
 from flowfabric.contracts.journal import CompensationState
 from flowfabric.contracts.schedules import SCHEDULE_TAG
@@ -15,10 +15,17 @@ from flowfabric.core.commands import CopyJournalArgs
 from flowfabric.core.policies import renewed_deadline
 from flowfabric.core.records import Execution, JournalRecord, Key, Notes, Payload, key_for
 from flowfabric.core.registry import no_subject, rule
+from flowfabric.core.rules.corrections import (
+    corrected_submission,
+    is_new_input,
+    next_revision,
+    refuse_journal,
+    submission_of,
+)
 from flowfabric.core.rules.executions.cancel import cancel
 from flowfabric.core.rules.notes import notes_of
 from flowfabric.core.rules.rollback.forks import share_compensations
-from flowfabric.core.rules.shared.locks import refuse_changed_state
+from flowfabric.core.rules.shared.locks import relied_revision, request_after
 from flowfabric.core.rules.shared.operator_log import log_action
 from flowfabric.core.rules.shared.transitions import (
     add_blocker,
@@ -52,7 +59,7 @@ def copy_journal(work: Work, args: CopyJournalArgs) -> bool:
         ExecutionNotFound: the original execution does not exist.
         Contention: the original was replayed during the copy.
         LaneClosed: the original's lane does not accept submissions.
-        ReplayNotAllowed: see ``refuse_undone`` and ``refuse_changed_state``.
+        ReplayNotAllowed: see ``refuse_undone``, ``corrected_submission`` and ``refuse_journal``.
     """
     original = work.execution(args.request.execution_id)
     fork = work.read(Execution, args.fork_id)
@@ -63,7 +70,6 @@ def copy_journal(work: Work, args: CopyJournalArgs) -> bool:
         raise errors.Contention(execution_id=original.execution_id)
     if fork is None:
         refuse_undone(original, entries, args.request.step)
-        refuse_changed_state(work, original, "Submit it again instead of forking it.")
         fork = _create_fork(work, original, args)
     elif _is_undone(original, entries):
         cancel(work, work.edit(fork), "its original was rolled back while its journal was copied", "fork")
@@ -115,37 +121,43 @@ def _is_undone(original: Execution, entries: Iterable[JournalRecord]) -> bool:
 
 def _create_fork(work: Work, original: Execution, args: CopyJournalArgs) -> Execution:
     request = args.request
-    data, encoding = request.input_payload, request.payload_encoding
-    if data is None:
-        payload = work.read(Payload, original.execution_id)
-        if payload is None:
-            raise errors.StoreCorrupt(record=key_for(Payload, original.execution_id))
-        data, encoding = payload.data, original.payload_encoding
+    if request.input_payload is not None:
+        submission = corrected_submission(work, original, request)
+    elif (payload := work.read(Payload, original.execution_id)) is not None:
+        submission = submission_of(original, payload.data)
+    else:
+        raise errors.StoreCorrupt(record=key_for(Payload, original.execution_id))
+    # The original may have used the state only after the entries that the fork gets.
+    former = original.lock or original.forked_lock
+    if former is not None:
+        former = replace(former, follows_state=args.follows_state, stopping=())
+        is_relied_on = args.entries and not request.trust_journal
+        former = replace(former, revision=relied_revision(original, former) if is_relied_on else None)
+    if not request.trust_journal:
+        refuse_journal(
+            work,
+            original,
+            submission,
+            relied=None if former is None or former.revision is None else former,
+            has_compensations=args.has_compensations,
+            advice="Fork from an earlier step, submit it again",
+        )
     tags = {key: value for key, value in original.tags.items() if key not in TAGS_LEFT_OUT}
-    creation = CreateExecutionArgs(
-        execution_id=args.fork_id,
-        namespace=original.namespace,
-        lane_id=original.lane_id,
-        execution_kind=original.execution_kind,
-        input_payload=data,
-        payload_encoding=encoding,
-        priority=original.priority,
-        creator_identity=work.envelope.actor,
-        tags={**tags, FORKED_FROM_TAG: original.execution_id},
-        policy=original.policy,
-        quota_key=original.quota_key or None,
-        declared_parts=() if request.input_payload is None else (DeclaredPart.INPUT,),
+    tags[FORKED_FROM_TAG] = original.execution_id
+    creator = work.envelope.actor
+    create_execution(
+        work, replace(submission, execution_id=args.fork_id, tags=tags, creator_identity=creator)
     )
-    use = original.lock
-    # A handler may derive another lock from a new input, so its worker requests that lock.
-    if use is not None and not (use.is_handler_lock and request.input_payload is not None):
-        creation = replace(creation, lock=use.name, is_handler_lock=use.is_handler_lock)
-    create_execution(work, creation)
     fork = work.edit(work.execution(args.fork_id))
-    if use is not None and fork.lock is not None and args.entries:
-        fork.lock = replace(fork.lock, revision=use.revision)
-    elif args.entries:
-        fork.forked_lock = use or original.forked_lock
+    is_corrected = is_new_input(original, submission)
+    fork.input_revision = next_revision(original) if is_corrected else original.input_revision
+    fork.trusts_journal = request.trust_journal
+    is_stale = request.quota_key is None and (is_corrected or original.has_stale_quota_key)
+    fork.has_stale_quota_key = is_stale and fork.quota_id is not None
+    if fork.lock is None:
+        fork.forked_lock = former
+    else:
+        fork.lock = request_after(work, former, fork.lock.name, is_handler_lock=fork.lock.is_handler_lock)
     # Copy the priority again. An operator may have set it to 0, and ``create_execution`` replaces 0 with the
     # policy's priority.
     fork.priority, fork.hook_of = original.priority, original.hook_of

@@ -39,6 +39,7 @@ from flowfabric.core.registry import no_subject, rule
 from flowfabric.core.roles import Role, checked_role
 from flowfabric.core.rules.rollback.children import report_compensations
 from flowfabric.core.rules.shared.fencing import check_lease, fenced, is_stopping
+from flowfabric.core.rules.shared.locks import note_use_of_state
 from flowfabric.core.rules.shared.mailbox import buffered_signal, find_mailbox, move_to_mailbox, pin_answer
 from flowfabric.core.rules.shared.mailbox_pages import has_signal
 from flowfabric.core.rules.shared.transitions import close_waitpoints, reset_lost_leases
@@ -134,6 +135,11 @@ def _record(
             role=role,
             full_name=args.full_name,
         )
+        if isinstance(args, RecordStepArgs) and args.follows_state:
+            entry.follows_state = True
+            note_use_of_state(work, execution)
+        if entry.compensation is CompensationState.REGISTERED:
+            entry.input_revision = execution.input_revision
         work.add(entry)
         if entry.compensation is CompensationState.REGISTERED:
             work.edit(execution).compensations += 1
@@ -311,6 +317,7 @@ def journal_once(
     is_checked: bool = False,
     fingerprint: int = 0,
     full_name: str = "",
+    follows_state: bool = False,
 ) -> bool:
     """Write a journal entry unless ``journal_key`` already has one, and return whether it was written.
 
@@ -328,7 +335,10 @@ def journal_once(
         fingerprint=fingerprint,
         role=str(role),
         full_name=full_name,
+        follows_state=follows_state,
     )
+    if follows_state:
+        note_use_of_state(work, execution)
     if is_new := work.read_new(JournalRecord, record.identity) is None:
         work.add(record)
     return is_new
@@ -381,4 +391,5 @@ def journal_entry(record: JournalRecord) -> JournalEntry:
         fingerprint=record.fingerprint,
         role=record.role,
         full_name=record.full_name,
+        input_revision=record.input_revision,
     )

@@ -34,10 +34,10 @@ from flowfabric.core.records import (
     key_for,
 )
 from flowfabric.core.registry import no_subject, rule
-from flowfabric.core.rules.executions.cancel import cancel
 from flowfabric.core.rules.executions.delay import yield_lease
+from flowfabric.core.rules.rollback.compensations import fail_without_retry
 from flowfabric.core.rules.shared.fencing import fenced, store_release_result, stored_release_result
-from flowfabric.core.rules.shared.locks import refuse_lock_of_ancestor
+from flowfabric.core.rules.shared.locks import refuse_lock_of_ancestor, request_after
 from flowfabric.core.rules.shared.transitions import mark_transition, remove_blocker
 from flowfabric.core.state import is_terminal
 from flowfabric.core.vocabulary import BlockerKind, LockPhase
@@ -50,7 +50,9 @@ OVERTAKEN_MAX: Final = 32
 """The maximum number of waiters that a ticket passes because its execution became due before theirs."""
 
 LOCK: Final = "lock"
-"""The reason for releasing a lease, and the source of a cancellation, that a lock has caused."""
+"""The reason for releasing a lease that a lock has caused."""
+STATE_CHANGED: Final = "state_changed"
+"""The failure category of a replay or a fork whose lock's state changed while it waited for the lock."""
 
 _DONE, _KEPT = Settled(action="done"), Settled(action="kept")
 
@@ -74,14 +76,8 @@ def request_lock(work: Work, args: RequestLockArgs) -> LockRequested:
     execution = work.edit(execution)
     # A run that has never begun keeps the place that its submitter would have given it.
     due_since = execution.created_at if execution.lease_epoch == 1 and not execution.replay_count else None
-    forked, execution.forked_lock = execution.forked_lock, None
-    revision = forked.revision if forked is not None and forked.name == args.lock else None
-    execution.lock = LockUse(
-        name=args.lock, request_number=work.now, is_handler_lock=True, due_since=due_since, revision=revision
-    )
-    if forked is not None:
-        # After a replaced input, the earlier ticket may not be released yet, and must not be used again.
-        execution.lock = replace(execution.lock, request_number=max(work.now, forked.request_number + 1))
+    use = request_after(work, execution.forked_lock, args.lock, is_handler_lock=True)
+    execution.lock, execution.forked_lock = replace(use, due_since=due_since), None
     yield_lease(work, execution, LOCK)
     outcome = LockRequested(execution_id=args.execution_id)
     store_release_result(execution, lease, attempt, args, outcome)
@@ -228,9 +224,9 @@ def _grant(work: Work, execution: Execution, use: LockUse, revision: str) -> Non
     )
     remove_blocker(execution, BlockerKind.LOCK)
     mark_transition(work, execution)
-    if use.revision not in (None, revision):
+    if use.revision not in (None, revision) and execution.rollback is None:
         reason = (
-            f"the state of the lock {use.name!r} changed while it waited, so its journal is out of date; "
-            "replay it without the journal"
+            f"the state of the lock {use.name!r} changed while it waited, and its journal has results from "
+            "the old state; replay it without the journal, or with trust_journal if they are still right"
         )
-        cancel(work, execution, reason, LOCK)
+        fail_without_retry(work, execution, reason, STATE_CHANGED, by_holder=False)

@@ -13,46 +13,119 @@ from flowfabric.contracts.states import LifecyclePhase, TerminalOutcome
 from flowfabric.core.records import ChildSuccess, Execution
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.budgets.costs import change_limits
+from flowfabric.core.rules.corrections import (
+    apply_submission,
+    corrected_submission,
+    is_new_input,
+    refuse_journal,
+)
 from flowfabric.core.rules.flows.joins import reopen_join
-from flowfabric.core.rules.inputs import replace_input
-from flowfabric.core.rules.shared.locks import refuse_changed_state
+from flowfabric.core.rules.rollback.compensations import has_compensating_children
+from flowfabric.core.rules.shared.locks import refuse_lock_of_ancestor, relied_revision
 from flowfabric.core.rules.shared.operator_log import format_amounts, log_action
 from flowfabric.core.rules.shared.transitions import mark_transition, remove_blocker, reopen_execution
 from flowfabric.core.rules.suspensions.waitpoints import reopen_published
 from flowfabric.core.state import is_terminal, public_state
-from flowfabric.core.vocabulary import BlockerKind
+from flowfabric.core.vocabulary import BlockerKind, LockPhase
 
 if TYPE_CHECKING:
+    from flowfabric.contracts.executions import CreateExecutionArgs
     from flowfabric.core.work import Work
 
 
 @rule(ReplayExecutionArgs, idempotent=False)
 def replay_execution(work: Work, args: ReplayExecutionArgs) -> ReplayExecutionResult:
-    """Make a finished execution runnable again. The next claim starts a new attempt.
+    """Make a finished execution runnable again, or correct one that is held back for its input.
 
     Raises:
         ExecutionNotFound, ExecutionNotTerminal, ExecutionNotEligible, MaxReplaysExhausted: checked in this
         order.
-        ReplayNotAllowed: ``keep_journal`` is set, but a rollback has undone the journalled steps, or the
-            state of the execution's lock has changed.
-        InvalidInput: see ``replace_input``.
+        ReplayNotAllowed: the journal cannot be kept, or a new input needs a lock.
+        InvalidInput: see ``corrected_submission``.
         FlowAlreadyTerminal, DepsNotSatisfied: the execution's flow was cancelled, or its join would skip it
         again.
     """
     execution = work.execution(args.execution_id)
-    if (
-        args.input_payload is not None
-        and execution.has_unfit_input
-        and execution.phase is LifecyclePhase.RUNNABLE
-    ):
-        return _correct_input(work, work.edit(execution), args)
-    if not is_terminal(execution):
+    if args.trust_journal:
+        args = replace(args, keep_journal=True)
+    is_held_back = execution.has_unfit_input and execution.phase is LifecyclePhase.RUNNABLE
+    is_remedy = args.input_payload is not None or args.trust_journal
+    if not (is_terminal(execution) or (is_held_back and is_remedy)):
         raise errors.ExecutionNotTerminal(execution_id=args.execution_id, lifecycle_phase=execution.phase)
     if args.generation not in (None, execution.replay_count):
         raise errors.ExecutionNotEligible(
             "The execution has already been replayed. Check its latest outcome before replaying it again.",
             execution_id=args.execution_id,
         )
+    submission = None if args.input_payload is None else corrected_submission(work, execution, args)
+    if submission is not None and submission.lock is not None and execution.parent_id is not None:
+        refuse_lock_of_ancestor(work, work.read_unchecked(Execution, execution.parent_id), submission.lock)
+    execution = (replay if is_terminal(execution) else _continue)(work, execution, args, submission)
+    return ExecutionReplayed(public_state=public_state(execution))
+
+
+def replay(
+    work: Work, execution: Execution, args: ReplayExecutionArgs, submission: CreateExecutionArgs | None
+) -> Execution:
+    """Replay a finished execution, optionally with a corrected submission, and return its editable copy.
+
+    Nothing is changed if ``MaxReplaysExhausted`` or ``ReplayNotAllowed`` is raised.
+    """
+    _refuse_replay(execution, args)
+    if submission is not None and args.keep_journal:
+        _refuse_unfinished_rollback(work, execution, submission)
+    # An unfinished rollback may always continue: it writes no state, and its journal has the state it read.
+    if args.keep_journal and execution.rollback is None and not args.trust_journal:
+        _refuse_journal(work, execution, submission)
+    execution = work.edit(execution)
+    outcome = execution.outcome
+    _keep_success_for_parent(execution)
+    # A rollback continues regardless of the flow's state.
+    if execution.rollback is None or not args.keep_journal:
+        reopen_join(work, execution)
+    _correct(work, execution, args, submission)
+    reopen_execution(work, execution, keep_journal=args.keep_journal)
+    if execution.rollback is None:
+        reopen_published(work, execution)
+    log_action(
+        work,
+        "replayed",
+        execution=execution,
+        old=outcome,
+        replay_count=execution.replay_count,
+        keeps_journal=int(args.keep_journal),
+        trusts_journal=1 if args.trust_journal else None,
+        reason=args.reason,
+        limits=format_amounts(args.limits) if args.limits else None,
+        replaces_input=None if submission is None else 1,
+    )
+    return execution
+
+
+def _continue(
+    work: Work, execution: Execution, args: ReplayExecutionArgs, submission: CreateExecutionArgs | None
+) -> Execution:
+    """Let an execution that is held back for its input continue its attempt at once."""
+    # A rollback may get another input only to take an earlier correction back.
+    is_stuck = execution.rollback is not None and not execution.input_revision
+    if is_stuck or (execution.version and not args.keep_journal):
+        raise errors.ReplayNotAllowed(
+            "The execution has run before it was held back. Keep its journal to continue with the new input, "
+            "or cancel it first to start again.",
+            execution_id=args.execution_id,
+        )
+    if not args.trust_journal:
+        _refuse_journal(work, execution, submission)
+    execution = work.edit(execution)
+    _correct(work, execution, args, submission)
+    remove_blocker(execution, BlockerKind.ROUTE)
+    mark_transition(work, execution)
+    trusts_journal = 1 if args.trust_journal else None
+    log_action(work, "input_replaced", execution=execution, reason=args.reason, trusts_journal=trusts_journal)
+    return execution
+
+
+def _refuse_replay(execution: Execution, args: ReplayExecutionArgs) -> None:
     cap = replay_cap(execution)
     if execution.replay_count >= cap:
         raise errors.MaxReplaysExhausted(execution_id=args.execution_id, max_replay_count=cap)
@@ -61,54 +134,53 @@ def replay_execution(work: Work, args: ReplayExecutionArgs) -> ReplayExecutionRe
             "A rollback has undone the execution's recorded steps. Replay it without the journal.",
             execution_id=args.execution_id,
         )
-    # An unfinished rollback may always continue: it writes no state, and its journal has the state it read.
-    if args.keep_journal and execution.rollback is None:
-        refuse_changed_state(work, execution, "Replay it without the journal.")
-    execution = work.edit(execution)
-    outcome = execution.outcome
-    _keep_success_for_parent(execution)
-    # A rollback continues regardless of the flow's state.
-    if execution.rollback is None or not args.keep_journal:
-        reopen_join(work, execution)
-    if args.input_payload is not None:
-        replace_input(work, execution, args)
-    former_lock = execution.forked_lock
-    reopen_execution(work, execution, keep_journal=args.keep_journal)
-    if args.input_payload is not None and former_lock is not None and not args.keep_journal:
-        execution.forked_lock = replace(former_lock, revision=None)
-    if execution.rollback is None:
-        reopen_published(work, execution)
-    if args.limits:
-        change_limits(work, execution, args.limits)
-    log_action(
-        work,
-        "replayed",
-        execution=execution,
-        old=outcome,
-        replay_count=execution.replay_count,
-        keeps_journal=int(args.keep_journal),
-        reason=args.reason,
-        limits=format_amounts(args.limits) if args.limits else None,
-        replaces_input=None if args.input_payload is None else 1,
-    )
-    return ExecutionReplayed(public_state=public_state(execution))
 
 
-def _correct_input(work: Work, execution: Execution, args: ReplayExecutionArgs) -> ReplayExecutionResult:
-    """Replace the input for which an execution is held back, and let its attempt continue at once."""
-    if execution.rollback is not None or (execution.version and not args.keep_journal):
+def _refuse_unfinished_rollback(work: Work, execution: Execution, submission: CreateExecutionArgs) -> None:
+    if execution.rollback is not None:
         raise errors.ReplayNotAllowed(
-            "The execution has run before it was held back. Keep its journal to continue with the new input, "
-            "or cancel it first to start again.",
-            execution_id=args.execution_id,
+            "The execution's rollback is unfinished, and needs the input that its steps ran with. Replay it "
+            "with its journal and its old input first.",
+            execution_id=execution.execution_id,
         )
-    replace_input(work, execution, args)
-    remove_blocker(execution, BlockerKind.ROUTE)
-    mark_transition(work, execution)
+    if is_new_input(execution, submission) and has_compensating_children(work, execution):
+        raise errors.ReplayNotAllowed(
+            "Children of the execution have compensations for the old input, and have not ended. Wait until "
+            "they have ended, or cancel them, and then correct the input.",
+            execution_id=execution.execution_id,
+        )
+
+
+def _refuse_journal(work: Work, execution: Execution, submission: CreateExecutionArgs | None) -> None:
+    use = execution.lock or execution.forked_lock
+    is_relied_on = use is not None and relied_revision(execution, use) is not None
+    refuse_journal(
+        work,
+        execution,
+        submission,
+        relied=use if is_relied_on and execution.rollback is None else None,
+        has_compensations=execution.compensations > 0,
+        advice="Replay it without the journal" if is_terminal(execution) else "Cancel it to start again",
+    )
+
+
+def _correct(
+    work: Work, execution: Execution, args: ReplayExecutionArgs, submission: CreateExecutionArgs | None
+) -> None:
+    """Apply a replay's trust, submission and limits. ``execution`` must be an editable copy."""
+    execution.trusts_journal, execution.has_unfit_input = args.trust_journal, False
+    if submission is not None:
+        apply_submission(work, execution, submission, computes_quota_key=args.quota_key is None)
+    # The lock that the execution gets next must have the state of its journal only if that relies on it.
+    use = execution.lock or execution.forked_lock
+    if use is not None and (
+        execution.lock is None or is_terminal(execution) or use.phase is not LockPhase.HELD
+    ):
+        is_trusted = args.trust_journal and execution.rollback is None
+        use = replace(use, revision=None if is_trusted else relied_revision(execution, use))
+        execution.lock, execution.forked_lock = (None, use) if execution.lock is None else (use, None)
     if args.limits:
         change_limits(work, execution, args.limits)
-    log_action(work, "input_replaced", execution=execution, reason=args.reason)
-    return ExecutionReplayed(public_state=public_state(execution))
 
 
 def is_undone(execution: Execution) -> bool:

@@ -161,15 +161,8 @@ def add_execution(work: Work, args: CreateExecutionArgs) -> Execution:
     Raises:
         BudgetNotFound, QuotaPolicyNotFound: the policy refers to a missing budget or quota policy.
     """
-    policy = resolve_names(args.policy, args.namespace)
-    shared = require_budgets_and_quota(
-        work, args.policy, args.namespace, may_share=work.envelope.namespace is None
-    )
-    execution = new_execution(args, policy, work.now)
-    execution.shared_budget_ids = shared
-    delay_until = start_time(args)
-    if delay_until is not None and delay_until > work.now:
-        add_blocker(execution, time_blocker(delay_until, BlockingReason.WAITING_FOR_DELAY))
+    execution = checked_execution(work, args)
+    execution.input_name, execution.has_computed_lock = args.input_name, args.has_computed_lock
     if args.lock is not None:
         execution.lock = LockUse(
             name=args.lock, request_number=work.now, is_handler_lock=args.is_handler_lock
@@ -179,6 +172,20 @@ def add_execution(work: Work, args: CreateExecutionArgs) -> Execution:
     work.add(Payload(execution_id=args.execution_id, data=args.input_payload))
     publish(work, execution, Family.EXECUTION, "created", lane_id=args.lane_id, kind=args.execution_kind)
     publish_tags(work, execution, "attached", args.tags)
+    return execution
+
+
+def checked_execution(work: Work, args: CreateExecutionArgs) -> Execution:
+    """Build the record of a new execution with its budgets and its delay; see ``add_execution``."""
+    policy = resolve_names(args.policy, args.namespace)
+    shared = require_budgets_and_quota(
+        work, args.policy, args.namespace, may_share=work.envelope.namespace is None
+    )
+    execution = new_execution(args, policy, work.now)
+    execution.shared_budget_ids = shared
+    delay_until = start_time(args)
+    if delay_until is not None and delay_until > work.now:
+        add_blocker(execution, time_blocker(delay_until, BlockingReason.WAITING_FOR_DELAY))
     return execution
 
 
@@ -209,6 +216,14 @@ def new_execution(args: CreateExecutionArgs, policy: ExecutionPolicy | None, now
         keyed_until=_keyed_until(now, args),
         quota_key=args.quota_key or "",
     )
+
+
+def set_input(work: Work, execution: Execution, data: bytes, encoding: str | None, name: str) -> None:
+    """Replace the input of an execution whose handler is not running. It must be an editable copy."""
+    work.read(Payload, execution.execution_id)
+    work.add(Payload(execution_id=execution.execution_id, data=data))
+    execution.payload_encoding, execution.input_sha256 = encoding, hashlib.sha256(data).digest()
+    execution.input_name, execution.last_mutation_at = name, work.now
 
 
 def require_reserved(work: Work, args: CreateExecutionArgs) -> None:

@@ -247,6 +247,7 @@ def _command(request: StartBulkArgs, execution_id: str, generation: int) -> Comm
             return ReplayExecutionArgs(
                 execution_id=execution_id,
                 keep_journal=request.keep_journal,
+                trust_journal=request.trust_journal,
                 reason=reason,
                 generation=generation,
             )

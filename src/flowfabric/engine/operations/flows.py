@@ -174,6 +174,7 @@ async def replay_flow(engine: Context, args: ReplayFlowArgs, envelope: Envelope)
             ReplayExecutionArgs(
                 execution_id=member,
                 keep_journal=args.keep_journal,
+                trust_journal=args.trust_journal,
                 reason=args.reason,
                 generation=generations[member],
             )

@@ -53,6 +53,8 @@ async def fork_execution(engine: Context, args: ForkExecutionArgs, envelope: Env
     fork_id = partition + str(uuid.uuid5(uuid.UUID(own_id), f"{envelope.request_id}\n{args.step}"))
     largest = max((len(entry.value or b"") for entry in entries), default=0)
     size = max(1, min(ENTRIES_PER_COMMIT, SUBMIT_BYTES_MAX // (largest + 1)))
+    follows_state = any(entry.follows_state for entry in entries)
+    has_compensations = any(entry.compensation is not None for entry in entries)
     for offset in range(0, len(entries) or 1, size):
         piece = CopyJournalArgs(
             request=args,
@@ -60,6 +62,8 @@ async def fork_execution(engine: Context, args: ForkExecutionArgs, envelope: Env
             entries=tuple(entry.identity for entry in entries[offset : offset + size]),
             offset=offset,
             is_last=offset + size >= len(entries),
+            follows_state=follows_state,
+            has_compensations=has_compensations,
         )
         if not await engine.execute_direct(piece, envelope):
             break

@@ -378,6 +378,7 @@ class Group:
                 fingerprint=self._fingerprint,
                 role=str(Role.CHILDREN if self._entry_key == self._journal_key else Role.RESUBMISSION),
                 full_name=runtime.journal.full_name(self._entry_key),
+                follows_state=runtime.journal.has_read_state,
             )
             await runtime.begin()
             sending = asyncio.create_task(self._send(command), name="flowfabric children")

@@ -2,13 +2,13 @@
 
 An answer is valid only for the text that was shown, so the journal records each question before it is asked.
 If a re-run has a different text or different choices, the old question is withdrawn, and the wait starts
-again with a new journal key and a new waitpoint. A changed question is not asked again in these cases:
+again with a new journal key and a new waitpoint. Unless the execution's input has been corrected since, a changed
+question is not asked again in these cases:
 
 - The text is volatile, which means that it differs in every run, for example because it contains a timestamp.
   The handler is re-run one extra time to detect this.
-- Steps were recorded after the answer, the execution's input is unchanged, and the text is volatile or was
-  reworded by a deployment. A rewording qualifies only within the same attempt, or if the question belongs to
-  an earlier loop iteration.
+- Steps were recorded after the answer, and the text is volatile or was reworded by a deployment. A rewording
+  qualifies only within the same attempt, or if the question belongs to an earlier loop iteration.
 - The question has already been asked again ``CHANGES_MAX`` times in this attempt.
 """
 
@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 from msgspec.structs import replace
 
+from flowfabric.contracts.journal import FORMAT_4
 from flowfabric.contracts.suspensions import Choice, Prompt
 from flowfabric.core.roles import ACTIONS, JournalKey, Role, full_name_of, is_in_step, role_of, split
 from flowfabric.reruns.branches import current_tries
@@ -94,15 +95,16 @@ class Question:
         ]
         self._history: list[Asked] = [journal.value_of(entry, Asked) for entry in entries]
         series = (claim.execution_id, claim.replay_count, claim.retry_count)
-        # Only a fork can change the input, so the id can stand for an input that must stay hidden.
-        given = claim.execution_id.encode() if runtime.leased.hides_values else claim.input_payload
+        given = claim.input_payload
+        if runtime.leased.hides_values:  # The id and the revision stand for an input that must stay hidden.
+            given = f"{claim.execution_id}{claim.input_revision or ''}".encode()
         self._own = Asked(
             ordinal=first[1],
             text=prompt.question,
             choices=tuple((choice.label, choice.payload) for choice in prompt.choices),
             attempt="/".join(map(str, (*series, *(enclosing.index for enclosing in current_tries())))),
             releases=(_digest(journal.release),),
-            input=hashlib.blake2b(given, digest_size=8).hexdigest(),
+            input=_input_digest(given),
             published_id=published_id,
         )
         self._current = self._history[-1] if self._history else self._own
@@ -187,6 +189,8 @@ class Question:
         The module docstring lists the exceptions.
         """
         last, proposed = self._current, self._own
+        if not self._has_same_input(last):
+            return True
         is_same_attempt, is_same_code = (
             proposed.attempt == last.attempt,
             proposed.releases[0] in last.releases,
@@ -209,7 +213,7 @@ class Question:
                 await self._append(replace(last, other=other))
                 await self._runtime.restart()
             return True
-        if answer is not None and has_continued and proposed.input == last.input:
+        if answer is not None and has_continued:
             # If the same code wrote the stored event order, this call cannot be removed from that order, so
             # the earlier answer must remain valid.
             is_bound = call.listed is not None and call.log is not None and call.log.is_strict
@@ -224,6 +228,14 @@ class Question:
             log.warning("the question %r has changed too often, and is not asked again", self._name)
             return False
         return True
+
+    def _has_same_input(self, asked: Asked) -> bool:
+        """Return whether the execution had its present input when it asked a question."""
+        claim = self._runtime.claim
+        if claim.journal_format < FORMAT_4 and asked.input == _input_digest(claim.execution_id.encode()):
+            # An earlier release digested only the id. No revision exceeds the replay count that follows it.
+            return int(asked.attempt.split("/")[1]) >= claim.input_revision
+        return asked.input == self._own.input
 
     def _has_steps_since(self, call: JournalCall, answer: JournalEntry) -> bool:
         """Return whether a step or a child was recorded after an answer. Concurrent branches are ignored."""
@@ -276,6 +288,10 @@ def current_round(journal: Journal, first: JournalKey) -> tuple[JournalKey, int]
         # Ignore the last restart, because a rollback must see the timeout that ended the attempt.
         starts.pop()
     return (name, starts[-1]), len(starts) - 1
+
+
+def _input_digest(data: bytes) -> str:
+    return hashlib.blake2b(data, digest_size=8).hexdigest()
 
 
 def _digest(value: object) -> str:

@@ -9,6 +9,9 @@ The re-run may reach a compensation that is not stored: the handler stopped betw
 ``on_rollback``, or the code has changed. It is registered only if the re-run has also reached all stored
 compensations, because it may otherwise be one of those under a new name. For the same reason, a re-run of
 another version registers it only when its next new call has passed the check for skipped steps.
+
+A re-run takes a compensation's arguments from the present input. So each registration stores their digest,
+and after a correction the handler is held back unless it registers the earlier compensations unchanged.
 """
 
 from __future__ import annotations
@@ -20,6 +23,7 @@ import inspect
 import time
 from typing import TYPE_CHECKING, Any, Final
 
+from flowfabric.contracts.executions import JOURNAL_MISFIT, JOURNAL_REMEDY
 from flowfabric.contracts.journal import CompensationState
 from flowfabric.contracts.rollback import ClaimCompensationArgs, CompensationLeft
 from flowfabric.core.roles import JournalKey, Role
@@ -27,6 +31,7 @@ from flowfabric.reruns.branches import begin_member, is_inside_step, recording
 from flowfabric.reruns.calls import engine_code
 from flowfabric.reruns.threads import run_branch_in_thread, uninterrupted
 from flowfabric.task.calls.steps import require_recordable, run_step
+from flowfabric.task.journal.bound_values import bound_digest
 from flowfabric.task.journal.compensations import Compensation
 from flowfabric.task.journal.entries import attachment_key
 from flowfabric.task.journal.exceptions import summary
@@ -63,8 +68,17 @@ async def on_rollback(
         )
     journal = runtime.journal
     compensations, journal_key = journal.compensations, journal.next_key(f"on_rollback {name}")
+    is_digested = journal_key not in journal.recorded or journal_key in compensations.inherited
+    digest = bound_digest(call, runtime.run.function) if is_digested else b""
     async with journal.call(journal_key, is_optional=True) as journal_call:
         if (entry := journal.get(journal_key, Role.COMPENSATION)) is not None:
+            if journal_key in compensations.inherited:
+                if entry.fingerprint != await _fingerprint(runtime, digest):
+                    runtime.leased.hold_back(
+                        f"{JOURNAL_MISFIT}: the compensation {name!r} would get other arguments than the "
+                        f"step that it undoes ran with. {JOURNAL_REMEDY}"
+                    )
+                compensations.inherited.remove(journal_key)
             compensations.found[journal_key] = Compensation(name, journal.value_of(entry, int), options, call)
             journal_call.ended_at(entry.recorded_at, is_wait=False)
             return
@@ -75,7 +89,7 @@ async def on_rollback(
         runtime.leased.lease.require_write(
             is_finished_work=follows_step and not journal_call.task.cancelling()
         )
-        compensations.unstored[journal_key] = Compensation(name, 0, options, call)
+        compensations.unstored[journal_key] = Compensation(name, 0, options, call, digest)
         if compensations.replay is not None:
             return
         register = functools.partial(_register, runtime, journal_call.log)
@@ -85,6 +99,13 @@ async def on_rollback(
         await register()
         if journal_call.is_cancel_requested:
             raise asyncio.CancelledError
+
+
+async def _fingerprint(runtime: Runtime, digest: bytes) -> int:
+    """Return the number to store for a compensation's digest. It is keyed if the app's codecs hide values."""
+    if runtime.leased.hides_values:
+        digest = await runtime.leased.keyed_digest(digest)
+    return int.from_bytes(digest[:6])
 
 
 async def _register(runtime: Runtime, log: GateLog | None) -> None:
@@ -107,6 +128,7 @@ async def _register(runtime: Runtime, log: GateLog | None) -> None:
                 number,
                 int,
                 compensation=CompensationState.REGISTERED,
+                fingerprint=await _fingerprint(runtime, new.digest),
                 is_finished_work=True,
             )
             compensations.found[journal_key] = new._replace(number=number)
@@ -127,6 +149,7 @@ async def roll_back(runtime: Runtime, handler: Callable[[], Any], *, is_async: b
     assert compensations.undoing is not None
     ending = await _replay(runtime, functools.partial(_call, handler, in_thread=not is_async))
     runtime.leased.lease.require_write()
+    journal.require_inherited_compensations()
     unreached = sorted(compensations.unreached)
     missing = [key for key in unreached if attachment_key(key, Role.UNDO, 0) not in journal.recorded]
     journal.guard.require_compensations(unreached if compensations.unstored else missing)
@@ -134,7 +157,7 @@ async def roll_back(runtime: Runtime, handler: Callable[[], Any], *, is_async: b
         await _register(runtime, journal.root_log)
     journal.root.cancel_scopes += (compensations.undoing,)
     failed: list[tuple[str, Exception]] = []
-    for journal_key, (name, _, options, call) in sorted(
+    for journal_key, (name, _, options, call, _) in sorted(
         compensations.found.items(), key=lambda item: -item[1].number
     ):
         if await _is_left_to_others(runtime, journal_key):

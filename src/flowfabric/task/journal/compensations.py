@@ -6,15 +6,16 @@ import asyncio
 import functools
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from flowfabric.contracts.journal import CompensationState
+from flowfabric.contracts.journal import FORMAT_4, CompensationState
 from flowfabric.core.roles import JournalKey
 from flowfabric.reruns.awaits import Join
 from flowfabric.reruns.branches import CancelScope, Member, current_cancel_scopes
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterable
+    from collections.abc import Awaitable, Callable, Sequence
 
     from flowfabric.contracts.journal import JournalEntry
+    from flowfabric.contracts.leases import ClaimedWork
     from flowfabric.task.journal.step_options import StepOptions
 
 
@@ -25,6 +26,8 @@ class Compensation(NamedTuple):
     number: int
     options: StepOptions
     call: functools.partial[Any]
+    digest: bytes = b""
+    """The digest of its plain data at the time of the call; see ``bound_values``."""
 
 
 class Compensations:
@@ -32,6 +35,7 @@ class Compensations:
 
     Attributes:
         registered: the journal keys of the compensations that any run has registered.
+        inherited: the keys of those from before a correction of the input, until this run has compared them.
         found: the registered compensations that this run has reached.
         unstored: the compensations that this run has reached, and that no run has registered yet.
         before_new_call: a function that registers ``unstored``, if that is put off until the next new call.
@@ -45,12 +49,17 @@ class Compensations:
     before_new_call: Callable[[], Awaitable[None]] | None = None
     is_caught_up = False
 
-    def __init__(self, journal: Iterable[JournalEntry], *, is_rollback: bool) -> None:
+    def __init__(self, journal: Sequence[JournalEntry], claim: ClaimedWork) -> None:
+        is_rollback = claim.rollback is not None
         self.registered = {
             (entry.name, entry.ordinal)
             for entry in journal
             if entry.compensation is CompensationState.REGISTERED
         }
+        self.inherited: set[JournalKey] = set()
+        if claim.input_revision and claim.journal_format >= FORMAT_4 and not claim.trusts_journal:
+            older = (entry for entry in journal if entry.input_revision != claim.input_revision)
+            self.inherited = self.registered & {(entry.name, entry.ordinal) for entry in older}
         self.found: dict[JournalKey, Compensation] = {}
         self.unstored: dict[JournalKey, Compensation] = {}
         self.after_finished_step: set[str] = set()

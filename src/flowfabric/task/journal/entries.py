@@ -12,7 +12,7 @@ from flowfabric.contracts.journal import (
     RecordStepArgs,
 )
 from flowfabric.contracts.limits import TEXT_CHARS_MAX
-from flowfabric.core.roles import KINDS, SUFFIXES, JournalKey, Role
+from flowfabric.core.roles import KINDS, RESULTS, SUFFIXES, JournalKey, Role
 from flowfabric.reruns.branches import journal_name, recording
 from flowfabric.task.journal.step_values import coded_step_bytes, step_bytes, step_value
 from flowfabric.task.leases.lease import Stop
@@ -34,7 +34,10 @@ class Entries:
         now_ms: the latest reading of the store's clock.
         repeats_failures: whether a stored failure is raised again even if it was marked for a retry. A
             rollback needs this in order to follow the same code path as the failed attempt.
+        has_read_state: whether the handler has read the stored state of its lock.
     """
+
+    has_read_state = False
 
     def __init__(self, leased: LeasedEngine, entries: Iterable[JournalEntry]) -> None:
         self.leased = leased
@@ -144,6 +147,7 @@ class Entries:
             value=value,
             role=str(role),
             full_name=self.full_name(journal_key) if self.full_names else "",
+            follows_state=self.has_read_state and role in RESULTS,
             **fields,
         )
         with recording():

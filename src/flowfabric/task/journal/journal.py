@@ -21,6 +21,7 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Self
 
 from flowfabric import errors
+from flowfabric.contracts.executions import JOURNAL_MISFIT, JOURNAL_REMEDY
 from flowfabric.contracts.journal import FORMAT_4, JournalKind
 from flowfabric.contracts.limits import NAME_CHARS_MAX
 from flowfabric.core.order import Flag
@@ -92,7 +93,7 @@ class Journal(Entries):
         self.guard = JournalGuard(self, entries, self.ordinals, version=code.version)
         if self._cleanups is not None:
             self.guard.failed_cleanups = self._cleanups.marked
-        self.compensations = Compensations(entries, is_rollback=claim.rollback is not None)
+        self.compensations = Compensations(entries, claim)
         self.logs: dict[Gate, GateLog] = {}
         self._broken_hooks = code.broken_hooks
         self._series = f"{claim.execution_id}/{claim.replay_count}/{claim.retry_count}"
@@ -304,6 +305,14 @@ class Journal(Entries):
         self.require_unstopped(branch)
         self.leased.lease.require_call()
 
+    def require_inherited_compensations(self) -> None:
+        """Hold the execution back if a corrected input has left out a compensation of the earlier input."""
+        if missing := self.guard.expected(self.compensations.inherited):
+            self.leased.hold_back(
+                f"{JOURNAL_MISFIT}: the handler no longer reaches {missing[0][0]!r}, so the step before it "
+                f"could not be undone. {JOURNAL_REMEDY}"
+            )
+
     def require_unstopped(self, branch: Branch) -> None:
         """Raise if the lease is gone or the branch was stopped, for example because it lost a race."""
         self.leased.lease.require_write()
@@ -330,6 +339,9 @@ class Journal(Entries):
         is_checked = is_checked and (not self._used_once or bool(gate.order.optional))
         if new is not None and self.guard.has_records and is_checked and not gate.has_history_ready:
             await self.guard.verify(*new, call.branch, is_wait=is_wait)
+        # A changed question is asked before the recorded calls that follow it, and has no effect to undo.
+        if self.compensations.inherited and new and is_checked and not (is_wait or call.is_optional):
+            self.require_inherited_compensations()
         if not self._broken_hooks:
             return
         is_concurrent = (

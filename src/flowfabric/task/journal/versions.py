@@ -29,7 +29,7 @@ from flowfabric.task.journal.signals import WAIT_ORDINAL_STRIDE
 from flowfabric.task.journal.step_values import step_value
 
 if TYPE_CHECKING:
-    from collections.abc import Container, Mapping, Sequence
+    from collections.abc import Collection, Container, Mapping, Sequence
 
     from flowfabric.contracts.journal import JournalEntry
     from flowfabric.core.roles import JournalKey
@@ -167,17 +167,23 @@ class JournalGuard:
 
         This check applies only to handlers that have a version.
         """
-        if self._version and missing and not self.may_diverge():
-            detours = _detours(self._entries)
-            for entry in self._entries:
-                journal_key = entry.name, entry.ordinal
-                if journal_key in missing and not any(
-                    start <= entry.recorded_at <= end for start, end in detours
-                ):
-                    self._leased.hold_back(
-                        f"the rollback needs {self._shown(journal_key)}, a compensation that this version "
-                        "of the code does not reach"
-                    )
+        if self._version and (expected := self.expected(missing)):
+            self._leased.hold_back(
+                f"the rollback needs {self._shown(expected[0])}, a compensation that this version of the code "
+                "does not reach"
+            )
+
+    def expected(self, journal_keys: Collection[JournalKey]) -> list[JournalKey]:
+        """Return those of the recorded keys that unchanged code must reach in this run."""
+        if not journal_keys or self.may_diverge():
+            return []
+        detours = _detours(self._entries)
+        return [
+            (entry.name, entry.ordinal)
+            for entry in self._entries
+            if (entry.name, entry.ordinal) in journal_keys
+            and not any(start <= entry.recorded_at <= end for start, end in detours)
+        ]
 
     def has_unreached_since(self, instant: int) -> bool:
         """Return whether the journal has a call that this run has not made yet.

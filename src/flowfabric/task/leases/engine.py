@@ -14,6 +14,7 @@ import asyncio
 import logging
 import math
 import time
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NoReturn, Protocol, TypeVar
 
 from flowfabric import errors
@@ -129,10 +130,21 @@ class LeasedEngine:
             Unencodable: a codec refuses the value for good.
             LeaseLostInterrupt: the lease was lost or the handler was stopped while a codec kept failing.
         """
-        pause_s, codecs = CODEC_PAUSE_S, self.engine.codecs
-        while codecs is not None:
+        codecs = self.engine.codecs
+        return (
+            (data, encoding) if codecs is None else await self._coded(partial(codecs.encode, data, encoding))
+        )
+
+    async def keyed_digest(self, data: bytes) -> bytes:
+        """Return a digest from which hidden data cannot be guessed. A failure is retried as in ``encode``."""
+        assert self.engine.codecs is not None
+        return await self._coded(partial(self.engine.codecs.digest, data))
+
+    async def _coded(self, call: Callable[[], Awaitable[R]]) -> R:
+        pause_s = CODEC_PAUSE_S
+        while True:
             try:
-                return await codecs.encode(data, encoding)
+                return await call()
             except Unencodable:
                 raise
             except Exception as error:
@@ -143,7 +155,6 @@ class LeasedEngine:
                 self.engine.fault_log.warn(log, "a codec failed and is tried again", error)
             await asyncio.sleep(pause_s)
             pause_s = min(2 * pause_s, CODEC_PAUSE_S_MAX)
-        return data, encoding
 
     def require_decoded(self, data: bytes | None, encoding: str | None) -> None:
         """Hold the execution back if a payload needs a codec that is missing or has failed."""

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from flowfabric.contracts.executions import (
     INPUT_MISFIT,
+    JOURNAL_MISFIT,
     DelayedNotPromoted,
     DelayedPromoted,
     DelayExecutionArgs,
@@ -105,7 +106,7 @@ def hold_back_execution(work: Work, args: HoldBackExecutionArgs) -> HoldBackExec
     )
     yield_lease(work, execution, HELD_BACK, blocker)
     execution.held_back_count, execution.held_back_by = times + 1, args.release
-    execution.has_unfit_input = args.reason.startswith(INPUT_MISFIT)
+    execution.has_unfit_input = args.reason.startswith((INPUT_MISFIT, JOURNAL_MISFIT))
     if not args.has_begun:
         execution.set_version(0)
     outcome = ExecutionHeldBack(

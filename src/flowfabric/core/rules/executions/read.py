@@ -206,4 +206,5 @@ def read_run(work: Work, args: ReadRunArgs) -> RunView:
         tags=execution.tags,
         created_at=execution.created_at,
         running_steps=execution.running_steps,
+        input_name=execution.input_name,
     )

@@ -444,7 +444,18 @@ def claimed_work(work: Work, execution: Execution, payload: Payload, *, resumed:
         policy=execution.policy,
         version=execution.version,
         journal_format=execution.journal_format,
+        created_at=execution.created_at,
     )
+    if execution.input_name or execution.input_revision or execution.has_stale_quota_key:
+        former = execution.forked_lock
+        claim = replace(
+            claim,
+            input_name=execution.input_name,
+            input_revision=execution.input_revision,
+            trusts_journal=execution.trusts_journal,
+            journal_lock=None if former is None or former.revision is None else former.name,
+            stale_quota_key=execution.quota_key if execution.has_stale_quota_key else None,
+        )
     if (use := execution.lock) is not None:
         claim = replace(claim, lock=use.name, state_revision=use.revision or "")
     has_time_limit = execution.deadline_at is not None or attempt.timeout_at is not None
@@ -470,5 +481,4 @@ def claimed_work(work: Work, execution: Execution, payload: Payload, *, resumed:
         retry_count=execution.retry_count,
         lost_leases=execution.lost_leases,
         cached_by=execution.cached_by,
-        stale_quota_key=execution.quota_key if execution.has_stale_quota_key else None,
     )

@@ -291,14 +291,16 @@ def _is_declared_as(
     work: Work, schedule: Schedule, values: dict[str, SettingValue], template: ScheduleTemplate
 ) -> bool:
     # Also accept a template that an earlier release stored. Its input was encoded without type information
-    # such as class tags, and its ``declared_parts`` differ.
+    # such as class tags, and its ``declared_parts`` differ. It lacks the input's name and the lock's origin.
     submission = replace(
         template.submission, declared_parts=template_of(work, schedule).submission.declared_parts
     )
     unmarked = replace(
         submission, input_payload=without_marks(submission.input_payload, submission.payload_encoding)
     )
-    templates = (replace(template, submission=submission), replace(template, submission=unmarked))
+    forms = [submission, unmarked]
+    forms += [replace(form, input_name="", has_computed_lock=False) for form in forms]
+    templates = [replace(template, submission=form) for form in forms]
     stored = _comparable(template_of(work, schedule))
     return _settings_of(schedule).declared == values and stored in map(_comparable, templates)
 

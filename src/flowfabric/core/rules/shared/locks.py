@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from flowfabric import errors
+from flowfabric.contracts.journal import FORMAT_4
 from flowfabric.contracts.limits import CHILD_DEPTH_MAX
 from flowfabric.contracts.states import BlockingReason
 from flowfabric.core.records import (
@@ -19,6 +20,7 @@ from flowfabric.core.records import (
     LockUse,
     NewestRun,
     StoppingHandler,
+    lock_identity,
 )
 from flowfabric.core.state import is_terminal
 from flowfabric.core.vocabulary import BlockerKind, LeaseState, LockPhase
@@ -43,9 +45,40 @@ def request_again(work: Work, execution: Execution, *, keep_journal: bool) -> No
         name=use.name,
         request_number=max(work.now, use.request_number + 1),
         is_handler_lock=use.is_handler_lock,
-        revision=use.revision if keep_journal and execution.version else None,
+        revision=relied_revision(execution, use) if keep_journal else None,
+        follows_state=use.follows_state and keep_journal,
         stopping=use.stopping,
     )
+
+
+def request_after(work: Work, former: LockUse | None, name: str, *, is_handler_lock: bool) -> LockUse:
+    """Return a request for the lock of a new input. ``former`` is the request for the input before it."""
+    use = LockUse(name=name, request_number=work.now, is_handler_lock=is_handler_lock)
+    if former is None:
+        return use
+    return replace(
+        use,
+        # The former ticket may not be released yet, and must not be used again.
+        request_number=max(work.now, former.request_number + 1),
+        revision=former.revision if former.name == name else None,
+        follows_state=former.follows_state,
+        stopping=former.stopping,
+    )
+
+
+def note_use_of_state(work: Work, execution: Execution) -> None:
+    """Record that the journal gets a result that may depend on the state of the execution's lock."""
+    if execution.lock is not None and not execution.lock.follows_state:
+        work.edit(execution).lock = replace(execution.lock, follows_state=True)
+
+
+def relied_revision(execution: Execution, use: LockUse) -> str | None:
+    """Return the revision of the state on which the journal relies, or None if it suits any state.
+
+    A journal of an earlier format does not say whether its handler has read the state.
+    """
+    may_follow = use.follows_state or execution.journal_format < FORMAT_4
+    return use.revision if may_follow and execution.version else None
 
 
 def note_stopping(work: Work, execution: Execution) -> None:
@@ -93,21 +126,13 @@ def close_to_submissions(work: Work, execution: Execution) -> None:
         work.remove(newest)
 
 
-def refuse_changed_state(work: Work, execution: Execution, advice: str) -> None:
-    """Raise ``ReplayNotAllowed`` if the lock's state differs from the state that the journal is based on."""
-    use = execution.lock
-    if use is None or use.revision is None or not execution.version:
-        return
-    lock = work.read_unchecked(Lock, execution.lock_id)
-    revision = "" if lock is None else lock.revision
+def state_revision(work: Work, namespace: str, name: str) -> str:
+    """Return the revision of a lock's state, including the change that its holder has yet to deliver."""
+    lock = work.read_unchecked(Lock, lock_identity(namespace, name))
     release = work.read_unchecked(LockRelease, lock.holder) if lock is not None and lock.holder else None
     if release is not None and release.revision is not None:
-        revision = release.revision
-    if revision != use.revision:
-        raise errors.ReplayNotAllowed(
-            f"The state of the lock {use.name!r} has changed since the execution ran. {advice}",
-            execution_id=execution.execution_id,
-        )
+        return release.revision
+    return "" if lock is None else lock.revision
 
 
 def refuse_lock_of_ancestor(work: Work, parent: Execution | None, name: str) -> None:

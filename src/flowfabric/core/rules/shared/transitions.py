@@ -598,7 +598,9 @@ def reopen_execution(work: Work, execution: Execution, *, keep_journal: bool) ->
     if execution.lock is not None:
         request_again(work, execution, keep_journal=keep_journal)
     if not keep_journal:
-        execution.journal_generation, execution.forked_lock = execution.replay_count, None
+        execution.journal_generation = execution.replay_count
+        if execution.forked_lock is not None:
+            execution.forked_lock = replace(execution.forked_lock, revision=None, follows_state=False)
         execution.child_count = 0
         if execution.version:
             execution.set_version(0)
