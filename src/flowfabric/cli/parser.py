@@ -277,12 +277,14 @@ def _operating_verbs(verbs: Any) -> None:
         f"held back for its input; `show` prints the stored one: {_JSON}"
     )
     verb.add("--input INPUT", text, shown="the stored input")
+    _correction(verb)
 
     summary = "submit a copy of an execution that continues from a given step"
     verb = _verb(verbs, "fork", summary, "executions:fork", writes=True)
     _id(verb)
     verb.add("STEP", "name of the first step to run again")
     verb.add("--input INPUT", f"the copy's input: {_JSON}", shown="the original input")
+    _correction(verb)
 
     summary = "prevent workers from claiming executions until they are unpaused"
     verb = _verb(verbs, "pause", summary, "executions:operate", writes=True)
@@ -778,6 +780,14 @@ def _filter_options(verb: Parser, *, by_reason: bool) -> None:
     verb.add("--schedule NAME", "only executions submitted by this schedule")
     verb.add("--open", "only unfinished executions")
     verb.add("--retrying", "only executions that are being retried after a failed attempt")
+
+
+def _correction(verb: Parser) -> None:
+    text = "lock for the new input, if the submitter chose the old one; an empty name lets the handler choose"
+    verb.add("--lock NAME", text, shown="the handler's, or the old fixed name")
+    verb.add("--quota-key KEY", "quota key for the new input", shown="the handler's, or the old key")
+    text = "keep the journal although a compensation's arguments, the lock or the lock's state has changed"
+    verb.add("--trust-journal", text)
 
 
 def _ids_or_filter(verb: Parser, *, by_reason: bool = False) -> None:

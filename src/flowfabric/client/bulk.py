@@ -116,7 +116,7 @@ class Runs:
         returns = dict[str, dict[str, int]]
         return await journalled(self._sender, ("runs.cost",), read, returns, (self._filter, by))
 
-    async def replay(self, *, keep_journal: bool = False) -> int:
+    async def replay(self, *, keep_journal: bool = False, trust_journal: bool = False) -> int:
         """Replay the matching runs that have ended, and return how many were replayed.
 
         Once started, the operation is finished by a worker or the server even if this process dies. Attached
@@ -124,8 +124,9 @@ class Runs:
 
         Args:
             keep_journal: whether recorded steps return their stored results instead of running again.
+            trust_journal: keep the journals in any case; see ``Run.replay``.
         """
-        return await self._act(BulkAct.REPLAY, keep_journal=keep_journal)
+        return await self._act(BulkAct.REPLAY, keep_journal=keep_journal, trust_journal=trust_journal)
 
     async def cancel(self, reason: str = "cancelled by its submitter") -> int:
         """Cancel the matching runs that have not ended, and return how many were cancelled."""

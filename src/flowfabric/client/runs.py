@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import nullcontext, suppress
+from contextlib import nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Generic, Literal, Protocol, TypeVar
 
 import msgspec
 
 from flowfabric import errors
+from flowfabric.client.corrections import InputForm, bound_input, plain_input
 from flowfabric.client.history import Logs, Step, read_logs, read_steps
 from flowfabric.client.links import make_link
 from flowfabric.client.run_calls import (
@@ -42,14 +43,16 @@ from flowfabric.core.topics import ended_topic
 from flowfabric.engine.ids import new_signal_id
 from flowfabric.engine.outages import reading_values
 from flowfabric.errors import RunCancelled, RunExpired, RunFailed, RunSkipped
-from flowfabric.handlers import BoundCall, encode_by_name
+from flowfabric.handlers import BoundCall
+from flowfabric.handlers.key_functions import submitted_lock
 from flowfabric.reruns.branches import waiting_for_others
 from flowfabric.reruns.calls import engine_code
-from flowfabric.util.arguments import amounts, require, seconds
+from flowfabric.util.arguments import amounts, refusal, require, seconds
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
     from datetime import timedelta
+    from uuid import UUID
 
     from flowfabric.contracts.base import Command
     from flowfabric.contracts.keyring import WaitpointToken
@@ -261,6 +264,9 @@ class Run(Generic[T]):
         keep_journal: bool = False,
         limits: Mapping[str, int] | None = None,
         input: Any = None,  # noqa: A002 - the name that submit uses
+        lock: str | Callable[..., str | int | UUID | None] | None = None,
+        quota_key: str | None = None,
+        trust_journal: bool = False,
     ) -> None:
         """Run a finished execution again, with the same id, idempotency key and parent.
 
@@ -269,19 +275,27 @@ class Run(Generic[T]):
             limits: new usage limits, by dimension. The execution's earlier usage still counts against them.
             input: an input, or a bound call of the handler, that replaces the stored input. With an input, an
                 execution that is held back because of its input can be replayed too.
+            lock: the lock for the new input, as for a submission. It is needed if the submitter computed the
+                old one; an empty name leaves the choice to the handler.
+            quota_key: the quota key for the new input. By default the handler computes it, or the old one
+                stays.
+            trust_journal: keep the journal although a compensation gets other arguments, or the lock or its
+                state has changed.
 
         Raises:
             ExecutionNotTerminal: the execution has not ended.
             MaxReplaysExhausted: the execution has been replayed as often as its policy allows.
             InvalidInput: the handler's published declaration does not accept the input.
+            ReplayNotAllowed: the journal cannot be kept, or the new input needs ``lock``.
         """
-        data, encoding = await self._encoded_input(input)
+        correction = await self._correction(input, lock)
         replay = ReplayExecutionArgs(
             execution_id=await self._id(),
             keep_journal=keep_journal,
             limits=amounts(limits, "limits") or None,
-            input_payload=data,
-            payload_encoding=encoding,
+            quota_key=quota_key,
+            trust_journal=trust_journal,
+            **correction,
         )
         if handler_calls() is None:
             await self._sender.execute(replay)
@@ -301,21 +315,40 @@ class Run(Generic[T]):
         before = await journalled(self._sender, ("run.replays", replay.execution_id), count_replays, int)
         await journalled(self._sender, ("run.replay", replay.execution_id), replay_once, None)
 
-    async def fork(self, step: str, *, input: Any = None) -> Run[T]:  # noqa: A002 - the name that submit uses
+    async def fork(
+        self,
+        step: str,
+        *,
+        input: Any = None,  # noqa: A002 - the name that submit uses
+        lock: str | Callable[..., str | int | UUID | None] | None = None,
+        quota_key: str | None = None,
+        trust_journal: bool = False,
+    ) -> Run[T]:
         """Submit a copy of this execution that continues from a step. This execution is not changed.
 
         Args:
             step: the name of the first step to run again. The copy reuses the journal entries recorded before
                 that step's first use.
             input: the copy's input, or a bound call of its handler. Defaults to this execution's input.
+            lock: the lock for the new input, as for a submission. It is needed if the submitter computed the
+                old one; an empty name leaves the choice to the handler.
+            quota_key: the quota key for the new input. By default the handler computes it, or the old one
+                stays.
+            trust_journal: keep the journal although a compensation gets other arguments, or the lock or its
+                state has changed.
 
         Raises:
             InvalidInput: the execution has no such step; the message lists its steps.
-            ReplayNotAllowed: a rollback has undone the steps before ``step``.
+            ReplayNotAllowed: a rollback has undone the steps before ``step``, they rely on another state of
+                the lock, or the new input needs ``lock``.
         """
-        data, encoding = await self._encoded_input(input)
+        correction = await self._correction(input, lock)
         fork = ForkExecutionArgs(
-            execution_id=await self._id(), step=step, input_payload=data, payload_encoding=encoding
+            execution_id=await self._id(),
+            step=step,
+            quota_key=quota_key,
+            trust_journal=trust_journal,
+            **correction,
         )
         forked = await send(self._sender, ("run.fork", fork.execution_id, step), fork)
         return Run(
@@ -326,23 +359,34 @@ class Run(Generic[T]):
             handlers=self._handlers,
         )
 
-    async def _encoded_input(self, value: Any) -> tuple[bytes, str] | tuple[None, None]:
-        """Encode a new input as a submission would: with the execution's handler, if the app has it."""
+    async def _correction(self, value: Any, lock: object) -> dict[str, Any]:
+        """Return the fields of a replay or a fork for a new input and its lock."""
         if value is None:
-            return None, None
-        if not self._handlers or isinstance(value, BoundCall):
-            return encode_by_name(None, value)
-        execution_id = await self._id()
+            if lock is not None:
+                raise refusal("lock", lock, "given together with a new input")
+            return {}
+        if isinstance(value, BoundCall):
+            handler: Handler[..., Any] | None = value.handler
+            new = bound_input(value)
+        else:
+            form = await self._input_form()
+            handler = (self._handlers or {}).get(form.kind)
+            new = plain_input(value, form, handler)
+        if lock in (None, ""):
+            return {**new, "lock": lock}
+        parameters = None if handler is None else handler.parameters
+        name = submitted_lock(lock, parameters, value, new["input_payload"], new["payload_encoding"])
+        return {**new, "lock": name or ""}
 
-        async def read_kind(sender: Sender) -> str:
-            return (await sender.execute(ReadRunArgs(execution_id=execution_id))).execution_kind
+    async def _input_form(self) -> InputForm:
+        read = ReadRunArgs(execution_id=await self._id(), with_input=True)
 
-        kind = await journalled(self._sender, ("run.kind", execution_id), read_kind, str)
-        if kind in self._handlers:
-            # The workers may have a newer handler, so their published declaration decides about a misfit.
-            with suppress(errors.InvalidInput):
-                return self._handlers[kind].encode_input(value)
-        return encode_by_name(None, value)
+        async def read_form(sender: Sender) -> InputForm | str:
+            return InputForm.of(await sender.execute(read))
+
+        form = await journalled(self._sender, ("run.kind", read.execution_id), read_form, InputForm | str)
+        # An earlier release has journalled only the kind.
+        return InputForm(form, lists_arguments=False, input_name="") if isinstance(form, str) else form
 
     async def delete(self, reason: str = "") -> None:
         """Delete the run and its attached descendants for good, and free its idempotency key.

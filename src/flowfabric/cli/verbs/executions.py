@@ -41,6 +41,7 @@ from flowfabric.contracts.deletions import DeleteExecutionArgs, DeleteFlowArgs, 
 from flowfabric.contracts.executions import CancelExecutionArgs, ExecutionCancelled, ReplayExecutionArgs
 from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.forks import ForkExecutionArgs
+from flowfabric.contracts.runs import ReadRunArgs
 from flowfabric.contracts.states import PublicState
 from flowfabric.core.instants import shown_time
 from flowfabric.engine.ids import new_uuid4
@@ -63,18 +64,42 @@ ACTS: Final[dict[str, tuple[Callable[..., Command[Any]], str, str]]] = {
 
 async def fork(arguments: Namespace) -> int:
     """Run ``flowfabric fork``."""
-    data = None if arguments.input is None else json_payload(arguments.input, "the input")
+    fields = await _correction(arguments, arguments.execution_id)
     command = ForkExecutionArgs(
-        execution_id=arguments.execution_id, step=arguments.step, input_payload=data, payload_encoding="json"
+        execution_id=arguments.execution_id,
+        step=arguments.step,
+        trust_journal=arguments.trust_journal,
+        **fields,
     )
     forked = await execute(arguments, command)
     return print_result(arguments, forked, forked.execution_id)
 
 
+async def _correction(arguments: Namespace, execution_id: str) -> dict[str, Any]:
+    """Return the fields of a replay or a fork that ``--input``, ``--lock`` and ``--quota-key`` give."""
+    from flowfabric.client.corrections import InputForm
+
+    _require_input(arguments)
+    if arguments.input is None:
+        return {}
+    data = json_payload(arguments.input, "the input")
+    stored = await execute(arguments, ReadRunArgs(execution_id=execution_id, with_input=True))
+    new = InputForm.of(stored).like_stored(data, "json")
+    return {**new, "lock": arguments.lock, "quota_key": arguments.quota_key}
+
+
+def _require_input(arguments: Namespace) -> None:
+    if arguments.input is None and (arguments.lock, arguments.quota_key) != (None, None):
+        raise UsageError("--lock and --quota-key belong to a corrected input, so they need --input.")
+
+
 def operate(arguments: Namespace) -> int:
     """Run ``flowfabric cancel``, ``replay``, ``pause``, ``unpause`` or ``delete``."""
     ids, selection = arguments.execution_ids, filter_of(arguments)
-    fields = {name: getattr(arguments, name) for name in ("reason", "keep_journal") if name in arguments}
+    names = "reason", "keep_journal", "trust_journal"
+    fields = {name: getattr(arguments, name) for name in names if name in arguments}
+    if arguments.verb == BulkAct.REPLAY:
+        _require_input(arguments)
     if getattr(arguments, "no_rollback", False):
         if not ids:
             raise UsageError(
@@ -88,7 +113,7 @@ def operate(arguments: Namespace) -> int:
                 "--input takes exactly one id, because each execution has its own input. "
                 "`show --key KEY` prints the id for a key."
             )
-        fields |= {"input_payload": json_payload(arguments.input, "the input"), "payload_encoding": "json"}
+        fields |= run(_correction(arguments, ids[0]))
     if bool(ids) == (selection != ExecutionFilter()):
         raise UsageError(
             f"{arguments.verb} takes either ids or a filter (such as --kind invoice)"
@@ -177,6 +202,7 @@ async def _prepare(arguments: Namespace, selection: ExecutionFilter) -> tuple[St
             act=BulkAct(arguments.verb),
             filter=selection.at(now),
             keep_journal=getattr(arguments, "keep_journal", False),
+            trust_journal=getattr(arguments, "trust_journal", False),
             reason=getattr(arguments, "reason", ""),
             as_of=now,
         )

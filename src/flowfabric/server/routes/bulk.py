@@ -37,6 +37,7 @@ class BulkDocument(msgspec.Struct, forbid_unknown_fields=True):
     act: BulkAct
     filter: ExecutionFilter
     keep_journal: bool = False
+    trust_journal: bool = False
     at_once: int | None = None
     reason: Text = ""
     as_of: TimestampMs | None = None

@@ -8,6 +8,7 @@ import msgspec
 from starlette.responses import Response
 
 from flowfabric import errors
+from flowfabric.client.corrections import InputForm
 from flowfabric.client.documents import RunAnswer, run_document
 from flowfabric.codec import Unencodable, encode_message
 from flowfabric.contracts.deletions import DeleteExecutionArgs
@@ -17,6 +18,8 @@ from flowfabric.server.routes.runs import given_input
 from flowfabric.server.routing import DATA_BODY_BYTES, plain_route, text
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping
+
     from flowfabric.server.request import ApiRequest
 
 
@@ -33,6 +36,9 @@ class ReplayOptions(msgspec.Struct, forbid_unknown_fields=True):
     input: Any = None
     input_base64: bytes | None = None
     keep_journal: bool = False
+    trust_journal: bool = False
+    lock: str | None = None
+    quota_key: str | None = None
 
 
 @plain_route(
@@ -64,17 +70,23 @@ async def replay_run(request: ApiRequest) -> Response:
     """Run a finished run again, optionally with a corrected input."""
     execution_id, options = request.path_id("execution_id"), await request.document(ReplayOptions)
     value = given_input(options.input, options.input_base64)
-    try:
-        data, encoding = (None, None) if value is None else encode_message(value)
-    except Unencodable as error:
-        raise errors.InvalidInput(field="input", rule=str(error)) from error
+    new: Mapping[str, Any] = {}
+    if value is not None:
+        try:
+            encoded = encode_message(value)
+        except Unencodable as error:
+            raise errors.InvalidInput(field="input", rule=str(error)) from error
+        run = await request.execute(ReadRunArgs(execution_id=execution_id, with_input=True))
+        new = InputForm.of(run).like_stored(*encoded)
     await request.execute(
         ReplayExecutionArgs(
             execution_id=execution_id,
             keep_journal=options.keep_journal,
             reason=options.reason or "",
-            input_payload=data,
-            payload_encoding=encoding,
+            trust_journal=options.trust_journal,
+            lock=options.lock,
+            quota_key=options.quota_key,
+            **new,
         )
     )
     return await _run_response(request, execution_id)

@@ -72,6 +72,7 @@ async def _bulk_dialog(request: PageRequest, bulk_act: BulkAct, text: str) -> Di
                 act=bulk_act,
                 filter=conditions,
                 keep_journal=request.form.get("journal") == "keep",
+                trust_journal=request.form.get("journal") == "trust",
                 at_once=at_once,
                 reason=reason,
                 as_of=as_of,

@@ -107,9 +107,14 @@ async def replay(request: PageRequest) -> Dialog:
     snapshot = await request.read(DescribeFlowArgs(flow_id=request.path_id("flow_id")))
 
     async def act(reason: str) -> FlashMessage:
-        keep_journal = request.form.get("journal") == "keep"
+        journal = request.form.get("journal")
         outcome = await request.execute(
-            ReplayFlowArgs(flow_id=snapshot.flow_id, keep_journal=keep_journal, reason=reason)
+            ReplayFlowArgs(
+                flow_id=snapshot.flow_id,
+                keep_journal=journal == "keep",
+                trust_journal=journal == "trust",
+                reason=reason,
+            )
         )
         return FlashMessage(
             f"{number(outcome.replayed, 'member')} replayed"

@@ -7,7 +7,7 @@ from typing import Final
 
 from flowfabric.client.runs import ENDED
 from flowfabric.contracts.declarations import ListDeclarationsArgs
-from flowfabric.contracts.executions import INPUT_MISFIT, ReplayExecutionArgs
+from flowfabric.contracts.executions import INPUT_MISFIT, JOURNAL_MISFIT, ReplayExecutionArgs
 from flowfabric.contracts.explaining import ExplainExecutionArgs, Explanation, WaitingReason
 from flowfabric.contracts.reads import DescribeExecutionArgs
 from flowfabric.contracts.runs import ReadRunArgs, RunView
@@ -23,12 +23,16 @@ INPUT_BYTES_MAX: Final = 256 * 1024
 
 
 def has_unfit_input(explanation: Explanation) -> bool:
-    """Return whether an execution is held back because its handler does not accept its input."""
-    return explanation.code is WaitingReason.NO_CAPABLE_WORKER and INPUT_MISFIT in explanation.sentence
+    """Return whether an execution is held back because its input does not fit its handler or its journal."""
+    is_misfit = INPUT_MISFIT in explanation.sentence or JOURNAL_MISFIT in explanation.sentence
+    return explanation.code is WaitingReason.NO_CAPABLE_WORKER and is_misfit
 
 
 @action(
-    "executions/{execution_id}/replay", "replay_execution", fields={**JOURNAL, "seen": ()}, payload="input"
+    "executions/{execution_id}/replay",
+    "replay_execution",
+    fields={**JOURNAL, "seen": (), "lock": ()},
+    payload="input",
 )
 async def replay(request: PageRequest) -> Dialog:
     """Replay an execution, or let one that is held back continue with a corrected input.
@@ -46,8 +50,9 @@ async def replay(request: PageRequest) -> Dialog:
         if seen not in (None, current):
             return FlashMessage(f"{kind} has already been replayed or has moved on. Nothing more was done.")
         payload = _changed_input(request, form, run.input)
-        if is_held and payload is None:
-            raise refused(400, "Change the input first. The handler does not accept the stored one.")
+        is_trusted = request.form.get("journal") == "trust"
+        if is_held and payload is None and not is_trusted:
+            raise refused(400, "Change the input first. The run cannot continue with the stored one.")
         await request.execute(
             ReplayExecutionArgs(
                 execution_id=run.execution_id,
@@ -56,6 +61,9 @@ async def replay(request: PageRequest) -> Dialog:
                 generation=None if seen is None else run.generation,
                 input_payload=payload,
                 payload_encoding=None if payload is None else run.input_encoding,
+                input_name=run.input_name,
+                lock=request.form.get("lock", "").strip() or None,
+                trust_journal=is_trusted,
             )
         )
         changed = "" if payload is None else " with the new input"
@@ -68,7 +76,11 @@ async def replay(request: PageRequest) -> Dialog:
         act=act,
         form=form,
         template="replay_execution",
-        context={"is_held": is_held, "seen": seen or current},
+        context={
+            "is_held": is_held,
+            "misfits_journal": JOURNAL_MISFIT in explanation.sentence,
+            "seen": seen or current,
+        },
     )
 
 

@@ -7,11 +7,11 @@ import pytest
 from flowfabric import FlowFabric, Task, errors
 from flowfabric.audit import audit
 from flowfabric.codec import Encrypt
-from flowfabric.contracts import CreateExecutionArgs
 from flowfabric.core.records import Execution
 from flowfabric.engine.ids import new_execution_id
 from flowfabric.engine.operations.lists import load_one
 from flowfabric.testing.dump import dump
+from tests.client.corrections.unchecked import submit_unchecked
 from tests.simulations import everywhere
 
 
@@ -27,21 +27,6 @@ def shipping(ff, **options):
         return [packed, await task.step("label", int, parcel.zip), task.lock]
 
     return ff.handler(**options)(ship)
-
-
-async def submit_unchecked(ff, payload, **fields):
-    creation = CreateExecutionArgs(
-        execution_id=new_execution_id(),
-        namespace="default",
-        lane_id="default",
-        execution_kind="ship",
-        input_payload=payload,
-        priority=0,
-        creator_identity="",
-        declared_parts=(),
-        **fields,
-    )
-    return ff.run((await ff.engine.execute(creation)).execution_id)
 
 
 @everywhere
@@ -113,8 +98,8 @@ async def test_the_lock_and_the_quota_key_follow_the_new_input(ff, sim):
     assert not (await audit(sim.engine)).violations
 
 
-async def test_a_lock_that_the_submitter_chose_stays(ff, sim):
-    run = await ff.submit(shipping(ff, lock=lambda parcel: parcel.customer), Parcel("x"), lock="chosen")
+async def test_a_fixed_lock_of_the_submitter_stays(ff, sim):
+    run = await ff.submit(shipping(ff), Parcel("x"), lock="chosen")
     await run.wait()
     await run.replay(input={"zip": "1", "customer": "bolt"})
     assert (await run.result())[2] == "chosen"
@@ -209,3 +194,47 @@ async def test_failed_children_get_the_inputs_that_a_corrected_parent_computes(f
     await run.replay(input=["10", "2", "3"], keep_journal=True)
     assert await run.result() == [1, 2, 3]
     assert not (await audit(sim.engine)).violations
+
+
+@pytest.mark.parametrize("codec", [None, Encrypt({"k1": bytes(32)})], ids=["plain", "encrypted"])
+async def test_an_approval_does_not_count_for_a_corrected_amount(simulating, codec):
+    paid = []
+
+    def release():
+        app = FlowFabric("memory://", codec=codec)
+
+        @app.handler
+        async def refund(task: Task, amounts: list[int]) -> None:
+            for cents in amounts:
+                await task.wait_for_approval(question=f"Refund {cents}?")
+                await task.step("note", int)
+            await task.sleep(60)
+            await task.step("pay", paid.extend, amounts)
+
+        return app
+
+    async with simulating(ff := release()) as sim:
+        run = await ff.submit("refund", [10, 20])
+        for _ in range(2):
+            await sim.settle()
+            await run.approve(by="ada")
+        await sim.settle()
+        await run.cancel()
+        await sim.deploy(ff := release())
+        await run.replay(input=[90_000, 20], keep_journal=True)
+        await sim.advance(120)
+        assert ([approval.question async for approval in ff.approvals()], paid) == (["Refund 90000?"], [])
+
+
+async def test_a_run_that_gets_the_id_of_a_deleted_one_has_other_step_keys(ff, sim):
+    @ff.handler
+    async def book(task: Task) -> list[str]:
+        return [task.idempotency_key, await task.step("book", lambda: task.step_key)]
+
+    keys, execution_id = [], new_execution_id()
+    for _ in range(2):
+        run = await ff.submit(book, execution_id=execution_id)
+        keys += await run.result()
+        await run.delete()
+        await sim.advance(60)
+    assert len(set(keys)) == 4

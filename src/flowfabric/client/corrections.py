@@ -1,0 +1,84 @@
+"""Encoding a corrected input for a replay or a fork, so that it fills the parameters that it is meant for."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, NamedTuple, TypedDict
+
+from flowfabric.codec import Undecodable, Unencodable, encode_message
+from flowfabric.core.coded_payloads import coded_header
+from flowfabric.core.payload_marks import ARGUMENTS
+from flowfabric.errors import InvalidInput
+from flowfabric.handlers import BoundCall, input_name_of
+
+if TYPE_CHECKING:
+    from flowfabric.contracts.runs import RunView
+    from flowfabric.handlers import Handler
+
+
+class NewInput(TypedDict):
+    """The fields of ``ReplayExecutionArgs`` and ``ForkExecutionArgs`` that make up the input."""
+
+    input_payload: bytes
+    payload_encoding: str
+    input_name: str
+
+
+class InputForm(NamedTuple):
+    """The way in which a run's stored input fills its handler's parameters."""
+
+    kind: str
+    lists_arguments: bool
+    input_name: str
+
+    @classmethod
+    def of(cls, run: RunView) -> InputForm:
+        """Return the form of a run that was read together with its input."""
+        header = coded_header(run.input, run.input_encoding)
+        encoding = run.input_encoding if header is None else header.encoding
+        return cls(run.execution_kind, encoding == ARGUMENTS, run.input_name)
+
+    def like_stored(self, data: bytes, encoding: str) -> NewInput:
+        """Return an input that means what the stored one means: arguments by name, or one argument."""
+        if self.lists_arguments and encoding == "json" and data.lstrip()[:1] == b"{":
+            encoding = ARGUMENTS
+        return NewInput(input_payload=data, payload_encoding=encoding, input_name=self.input_name)
+
+
+def bound_input(call: BoundCall[Any]) -> NewInput:
+    """Encode a bound call."""
+    data, encoding = call.encoded()
+    return NewInput(input_payload=data, payload_encoding=encoding, input_name=input_name_of(call))
+
+
+def plain_input(value: Any, form: InputForm, handler: Handler[..., Any] | None) -> NewInput:
+    """Encode a plain input as a submission would, unless it is a corrected copy of stored arguments.
+
+    Raises:
+        InvalidInput: the value may be the handler's first argument as well as its arguments by name.
+    """
+    own = None
+    if handler is not None and form.input_name in ("", handler.parameters.single):
+        # The workers may have a newer handler, so their published declaration decides about a misfit.
+        with suppress(InvalidInput):
+            own = handler.encode_input(value)
+    if handler is None or own is None:
+        return form.like_stored(*encode_message(value))
+    if form.lists_arguments and handler.parameters.single and _names_arguments(value, handler):
+        raise InvalidInput(
+            f"The input could be the argument {handler.parameters.single!r} or all arguments by name. Say "
+            f"which with {handler.kind}.bind(...).",
+            field="input",
+        )
+    return NewInput(input_payload=own[0], payload_encoding=own[1], input_name=form.input_name)
+
+
+def _names_arguments(value: Any, handler: Handler[..., Any]) -> bool:
+    if not (value and isinstance(value, Mapping) and handler.parameters.named.keys() & value.keys()):
+        return False
+    try:
+        handler.parameters.encode_call(handler.parameters.bind((), value))
+    except (Undecodable, Unencodable):
+        return False
+    return True

@@ -1,0 +1,202 @@
+"""A correction gets the lock and the quota key of its input, and no results from another state."""
+
+from contextlib import nullcontext
+
+import pytest
+
+from flowfabric import Fatal, Task, errors
+from flowfabric.audit import audit
+from flowfabric.contracts import ReplayExecutionArgs
+from flowfabric.core.records import Execution
+from flowfabric.engine.operations.lists import load_one
+from flowfabric.testing.dump import dump
+from tests.client.corrections.unchecked import submit_unchecked
+from tests.simulations import everywhere
+from tests.worker.reruns import why
+
+
+def by_account(account, cents):
+    return f"account/{account}"
+
+
+def depositing(ff, outage, *, reads_early=False, **options):
+    """Register a handler that fails at its last step while ``outage`` is not empty."""
+
+    def send():
+        if outage:
+            raise Fatal("the bank is down")
+
+    async def deposit(task: Task, account: str, cents: int) -> str:
+        await task.step("check", repr, await task.state(int) if reads_early else None)
+        balance = await task.state(int) or 0
+        await task.step("send", send)
+        await task.set_state(balance + cents)
+        return task.lock
+
+    return ff.handler(**options)(deposit)
+
+
+async def failed(submitting, outage):
+    outage.append(True)
+    run = await submitting
+    await run.wait()
+    outage.clear()
+    return run
+
+
+async def correct(run, door, **options):
+    if door == "fork":
+        return await run.fork("send", **options)
+    await run.replay(keep_journal=door == "keep", **options)
+    return run
+
+
+every_door = pytest.mark.parametrize("door", ["fresh", "keep", "fork"])
+
+
+@every_door
+@pytest.mark.parametrize("source", ["function", "function without a lock", "name", "name without the code"])
+async def test_a_computed_lock_is_not_kept_for_a_new_input(ff, sim, door, source):
+    outage = []
+    deposit = depositing(ff, outage, lock=None if source == "function" else by_account)
+    locks = {"function": by_account, "function without a lock": lambda account, cents: None}
+    submitting = (
+        submit_unchecked(ff, b'["a", 5]', "deposit", lock="account/a")
+        if source == "name without the code"
+        else ff.submit(deposit.bind("a", 5), lock=locks.get(source, "account/a"))
+    )
+    run = await failed(submitting, outage)
+    await sim.settle()
+    before = await dump(sim.engine.store)
+    with pytest.raises(errors.ReplayNotAllowed, match=r"chose (the lock 'account/a'|no lock).*lock="):
+        await correct(run, door, input=deposit.bind("b", 5))
+    assert await dump(sim.engine.store) == before
+    run = await correct(run, door, input=deposit.bind("b", 5), lock=by_account)
+    assert await run.result() == "account/b"
+    assert (await ff.state("account/a"), await ff.state("account/b")) == (None, 5)
+    assert not (await audit(sim.engine)).violations
+
+
+@every_door
+@pytest.mark.parametrize(("lock", "expected"), [("", "account/b"), ("vault", "vault"), (7, "7")])
+async def test_a_correction_names_its_lock_or_leaves_it_to_the_handler(ff, sim, door, lock, expected):
+    outage = []
+    deposit = depositing(ff, outage, lock=by_account)
+    run = await failed(ff.submit(deposit.bind("a", 5), lock="account/a"), outage)
+    assert await (await correct(run, door, input=deposit.bind("b", 5), lock=lock)).result() == expected
+
+
+@every_door
+@pytest.mark.parametrize("given", [None, "vip"])
+async def test_the_quota_key_is_computed_again_unless_it_is_given(ff, sim, door, given):
+    outage = []
+    await ff.create_quota("bank", max_concurrent=1)
+    deposit = depositing(ff, outage, lock="a", quota="bank", quota_key=lambda account: account)
+    run = await failed(ff.submit(deposit.bind("a", 5)), outage)
+    run = await correct(run, door, input=deposit.bind("b", 5), quota_key=given)
+    await run.result()
+    assert (await load_one(sim.engine.store, Execution, run.execution_id)).quota_key == (given or "b")
+
+
+async def test_a_lock_and_a_quota_key_need_an_input_and_a_quota(ff, sim):
+    outage = []
+    deposit = depositing(ff, outage, lock="a")
+    run = await failed(ff.submit(deposit.bind("a", 5)), outage)
+    for options in ({"lock": "b"}, {"quota_key": "b"}, {"quota_key": "b", "input": deposit.bind("b", 5)}):
+        with pytest.raises(errors.InvalidInput):
+            await run.replay(**options)
+    with pytest.raises(errors.InvalidInput):
+        await ff.engine.execute(ReplayExecutionArgs(execution_id=run.execution_id, lock="b"))
+
+
+@everywhere
+@pytest.mark.parametrize(
+    ("reads_early", "trusts", "states"),
+    [
+        (False, False, ["completed"] * 3),
+        (True, True, ["completed"] * 3),
+        (True, False, ["completed", "failed", "failed"]),
+    ],
+)
+async def test_a_bulk_replay_under_one_lock(ff, simulating, reads_early, trusts, states):
+    outage = []
+    deposit = depositing(ff, outage, reads_early=reads_early, lock=by_account)
+    async with simulating(ff) as sim:
+        runs = [await failed(ff.submit(deposit.bind("a", 5)), outage) for _ in range(3)]
+        await ff.runs(state="failed").replay(keep_journal=True, trust_journal=trusts)
+        await sim.advance(5)
+        assert sorted([await run.state() for run in runs]) == states
+        assert await ff.state("account/a") == 5 * states.count("completed")
+
+
+@pytest.mark.parametrize("door", ["keep", "fork"])
+@pytest.mark.parametrize("trusts", [False, True])
+async def test_results_from_one_state_do_not_go_to_a_named_lock(ff, sim, door, trusts):
+    outage = []
+    deposit = depositing(ff, outage, reads_early=True, lock=by_account)
+    run = await failed(ff.submit(deposit.bind("a", 5)), outage)
+    with (
+        nullcontext()
+        if trusts
+        else pytest.raises(errors.ReplayNotAllowed, match="'account/a'.*trust_journal")
+    ):
+        run = await correct(run, door, input=deposit.bind("b", 5), lock="account/b", trust_journal=trusts)
+    await run.wait()
+    assert await ff.state("account/b") == (5 if trusts else None)
+
+
+@pytest.mark.parametrize("door", ["keep", "fork"])
+@pytest.mark.parametrize("remedy", ["trust", "old input"])
+async def test_nor_do_they_go_to_a_lock_that_the_worker_computes(ff, sim, door, remedy):
+    outage = []
+    deposit = depositing(ff, outage, reads_early=True, lock=by_account)
+    run = await failed(ff.submit(deposit.bind("a", 5)), outage)
+    run = await correct(run, door, input=deposit.bind("b", 5))
+    await sim.settle()
+    reason = await why(sim, run)
+    assert all(text in reason for text in ("'account/a'", "'account/b'", "trust_journal"))
+    old = {"input": deposit.bind("a", 5), "keep_journal": True}
+    await run.replay(**(old if remedy == "old input" else {"trust_journal": True}))
+    assert await run.result() == ("account/a" if remedy == "old input" else "account/b")
+
+
+async def test_a_fork_from_before_the_state_was_used_suits_any_state(ff, sim):
+    @ff.handler(lock="a")
+    async def add(task: Task) -> int:
+        await task.step("prepare", int)
+        total = await task.step("add", int, (await task.state(int) or 0) + 1)
+        await task.set_state(total)
+        return await task.step("report", int, total)
+
+    run = await ff.submit(add)
+    await run.result()
+    assert await (await run.fork("add")).result() == 2
+    with pytest.raises(errors.ReplayNotAllowed, match="has changed"):
+        await run.fork("report")
+
+
+@pytest.mark.parametrize("result", ["child", "caught failure", "question", "earlier format"])
+async def test_every_sort_of_result_ties_a_journal_to_the_state(ff, simulating, monkeypatch, result):
+    if result == "earlier format":
+        monkeypatch.setattr("flowfabric.core.journal_formats.JOURNAL_FORMAT", 3)
+    writer, child = depositing(ff, [], lock="a"), ff.handler(lambda: None, name="child")
+
+    @ff.handler(lock="a")
+    async def read(task: Task) -> None:
+        await task.state()
+        if result == "child":
+            await task.call(child)
+        elif result == "question":
+            await task.wait_for_approval(question="Pay?")
+        elif result == "caught failure":
+            with pytest.raises(ValueError, match="invalid literal"):
+                await task.step("check", int, "x")
+        await task.sleep(60)
+
+    async with simulating(ff) as sim:
+        run = await ff.submit(read)
+        await sim.settle()
+        await run.cancel()
+        await (await ff.submit(writer.bind("a", 5))).result()
+        with pytest.raises(errors.ReplayNotAllowed, match="has changed"):
+            await run.replay(keep_journal=True)
