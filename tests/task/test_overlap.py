@@ -202,7 +202,7 @@ async def test_the_items_of_a_batch_keep_their_time_zones(ff, sim):
     assert await run.result() == ["None", "Asia/Tokyo", "None", "Europe/Oslo"]
 
 
-async def test_merged_submitters_share_the_first_ones_options_and_the_outcome(ff, sim):
+async def test_merged_submitters_share_the_first_ones_tags_and_the_outcome(ff, sim):
     @ff.handler(lock="embed", overlap=Batch(2, within=5))
     async def refuse(task: Task, texts: list[str]) -> None:
         raise Fatal(f"{texts} {task.tags}")

@@ -112,7 +112,7 @@ def explain(facts: Facts) -> Explanation:
         reason = _with_rollback(reason, execution)
     if execution.lock is not None:
         reason = _with_lock(reason, facts)
-    if execution.overlap is not None:
+    if execution.overlap is not None and execution.overlap.newest_id:
         reason = _with_overlap(reason, execution)
     if execution.hook_ids or execution.hook_of:
         reason = _with_hook(reason, execution)

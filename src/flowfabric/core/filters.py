@@ -47,12 +47,20 @@ def matches(execution: Execution, criteria: ExecutionFilter) -> bool:
         and (criteria.state is None or criteria.state == public_state(execution))
         and not (criteria.open and is_terminal(execution))
         and (not criteria.retrying or is_retrying(execution))
-        and criteria.required_tags.items() <= execution.tags.items()
+        and _has_tags(execution, criteria.required_tags)
         and (criteria.since is None or ended_or_created_at(execution) >= int(criteria.since))
         and (criteria.changed_after is None or execution.last_transition_at > int(criteria.changed_after))
         and (criteria.reason is None or _contains(reason_of(execution), criteria.reason.casefold()))
         and (criteria.reason_id is None or criteria.reason_id == reason_id_of(execution))
     )
+
+
+def _has_tags(execution: Execution, required: dict[str, str]) -> bool:
+    """Return whether the execution has the tags, or one of the submissions that were merged into it."""
+    if required.items() <= execution.tags.items():
+        return True
+    merged = () if execution.overlap is None else execution.overlap.merged_tags
+    return any(required.items() <= (execution.tags | own).items() for own in merged)
 
 
 def _contains(reason: str, part: str) -> bool:

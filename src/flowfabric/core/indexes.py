@@ -445,7 +445,8 @@ def _execution_rows(execution: Execution) -> set[IndexRow]:
         rows.add((KINDS, kind_scope(namespace, execution.execution_kind), execution.created_at, member))
     if execution.parent is not None and execution.parent.depth:
         rows.add((CHILDREN, execution.parent.execution_id, execution.created_at, member))
-    if execution.tags or execution.reason_id or execution.retry_count or execution.idempotency_key:
+    has_tags = execution.tags or execution.overlap is not None
+    if has_tags or execution.reason_id or execution.retry_count or execution.idempotency_key:
         rows |= _search_rows(execution)
     if execution.awaited_headroom or execution.retained_executions:
         rows |= _awaiting_rows(execution)
@@ -500,6 +501,8 @@ def _awaiting_rows(execution: Execution) -> set[IndexRow]:
 def _search_rows(execution: Execution) -> set[IndexRow]:
     namespace, member = execution.namespace, execution.execution_id
     terms = search_terms(execution.tags, retrying=is_retrying(execution)) if execution.indexed else []
+    if execution.overlap is not None:
+        terms += [digest(*tag) for own in execution.overlap.merged_tags for tag in own.items()]
     if execution.idempotency_key:
         terms.append(key_term(execution.idempotency_key))
     if execution.reason_id and execution.kind_indexed and execution.parent_id is not None:

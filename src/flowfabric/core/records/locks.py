@@ -48,18 +48,29 @@ class OverlapUse(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, 
     """The part of an execution's record through which later submissions overlap with it."""
 
     newest_id: str
-    """The identity of the ``NewestRun`` record that named the execution when it was created."""
+    """The identity of the ``NewestRun`` record that named the execution when it was created, if any."""
     policy: OverlapPolicy
     submissions: int = 1
     items: int = 0
     """The number of items in a batch."""
     not_before: int = 0
-    """The end of the delay that the first submitter asked for, which no later submission shortens."""
+    """The earliest start that the submitters of the current input allow."""
+    options: str = ""
+    """The digest of the options that a submission must have to be merged; see ``options_digest``."""
+    due_by: int | None = None
+    """The latest start time that a submission may bring along, or None if there is no limit."""
+    behind: int = 0
+    """The time at which the previous debounced run is due. This one is due later, with its newer input."""
+    merged_tags: tuple[dict[str, str], ...] = ()
+    """For each merged submission, the tags in which it differs from the execution. Searches match them."""
+    key_windows: dict[str, int | None] = {}
+    """The windows of further idempotency keys, by the key's digest. None stands for the policy's window."""
 
 
 class NewestRun(Record):
     """The newest open execution that was submitted with an overlap policy, for one lock and kind.
 
+    Batches with different options have separate records.
     Concurrent submissions conflict on this record, so each sees the execution that the previous one created.
     """
 

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from flowfabric import errors
 from flowfabric.contracts.executions import CreateExecutionArgs, DeclaredPart
 from flowfabric.core.coded_payloads import Parts, coded_header, wrap_parts
+from flowfabric.core.merges import inherited_overlap
 from flowfabric.core.payload_marks import embedded
 from flowfabric.core.records import Ending, Execution, Message, Payload, key_for
 from flowfabric.core.rules.declarations import declarations_key, with_declaration
@@ -66,7 +67,7 @@ def submit_failure_hook(work: Work, execution: Execution, ending: Ending) -> Non
     with suppress(errors.BudgetNotFound, errors.QuotaPolicyNotFound):
         created = add_execution(work, declared)
     created = created or add_execution(work, replace(declared, policy=None))
-    created.hook_of = execution.execution_id
+    created.hook_of, created.overlap = execution.execution_id, inherited_overlap(execution)
 
 
 def has_open_hook(work: Work, execution: Execution) -> bool:

@@ -12,6 +12,7 @@ from flowfabric.contracts.forks import FORKED_FROM_TAG
 from flowfabric.contracts.journal import CompensationState
 from flowfabric.contracts.schedules import SCHEDULE_TAG
 from flowfabric.core.commands import CopyJournalArgs
+from flowfabric.core.merges import inherited_overlap
 from flowfabric.core.policies import renewed_deadline
 from flowfabric.core.records import Execution, JournalRecord, Key, Notes, Payload, key_for
 from flowfabric.core.registry import no_subject, rule
@@ -165,6 +166,7 @@ def _create_fork(work: Work, original: Execution, args: CopyJournalArgs) -> Exec
     if original.submitted_deadline_at is not None:
         fork.submitted_deadline_at = fork.deadline_at
     add_blocker(fork, COPYING)
+    fork.overlap = inherited_overlap(original)
     fork.inputs_of = original.inputs_of if original.flow_id is None else original.execution_id
     if args.entries:
         fork.set_version(original.version)

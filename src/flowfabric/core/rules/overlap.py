@@ -6,11 +6,14 @@ Invariants:
   record. A claim and a change of the input conflict on the execution: the change is either in the claimed
   input or in the next execution.
 - A submission that got another id than its own leaves an *alias*, so that it counts once if it is repeated.
+- Merging starts no input before its own start time or after its own deadline, and keeps every submission's
+  tags and key window. A submission whose other options differ gets another execution; see ``core.merges``.
 """
 
 from __future__ import annotations
 
 import hashlib
+from itertools import product
 from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
@@ -24,6 +27,7 @@ from flowfabric.contracts.states import BlockingReason, LifecyclePhase
 from flowfabric.core.coded_payloads import Parts, coded_header, parts_of, wrap_parts
 from flowfabric.core.commands import Overlapped, SubmitOverlappingArgs
 from flowfabric.core.filters import digest
+from flowfabric.core.merges import CLOSED, key_window_ms, options_digest, with_key_window, with_tags
 from flowfabric.core.payload_marks import array_length, joined_arrays
 from flowfabric.core.policies import idempotency_window_ms
 from flowfabric.core.records import (
@@ -37,6 +41,7 @@ from flowfabric.core.records import (
     lock_identity,
 )
 from flowfabric.core.registry import rule
+from flowfabric.core.rules.declarations import declarations_in_force
 from flowfabric.core.rules.executions.cancel import OVERLAP, cancel
 from flowfabric.core.rules.lanes import find_lane, refuse_submission_in_lane, under_lane
 from flowfabric.core.rules.shared.idempotency import recall, remember
@@ -65,6 +70,8 @@ if TYPE_CHECKING:
 ALIASES: Final = "/overlap"
 """The suffix of a lock's scope for aliases."""
 CANCELLED_AT_ONCE: Final = 32
+CLOCK_LAG_MS: Final = 1_000
+"""The time allowed between a submitter's reading of the clock and its commit. More only costs another run."""
 
 
 def superseded_by(execution_id: str) -> str:
@@ -81,12 +88,29 @@ def _own_id(args: CreateExecutionArgs) -> str:
     return f"{_lock_id(args).rpartition(':')[0]}:{args.execution_id.rpartition(':')[2]}"
 
 
-def _newest_id(args: CreateExecutionArgs) -> str:
-    """Return the identity of the ``NewestRun`` record. Only submissions that may be merged share one."""
-    parts = [args.execution_kind]
-    if args.overlap is not None and args.overlap.action in (OverlapAction.DEBOUNCE, OverlapAction.BATCH):
-        parts += [args.overlap.action, repr(_carried(args, args.tags))]
-    return f"{_lock_id(args)}/{digest(*parts)}"
+def _newest_ids(args: CreateExecutionArgs, now: int) -> list[str]:
+    """Return the identities of the ``NewestRun`` records that a submission looks at, its own first.
+
+    Each set of options has its own open batch, and so has each period of start times and of deadlines.
+    Neighbouring periods are included, so that their boundaries separate no submissions. Debounced runs share
+    one record whatever their options are, because they must stay in order.
+    """
+    policy, parts = args.overlap, [args.execution_kind]
+    if policy is not None and policy.action in (OverlapAction.DEBOUNCE, OverlapAction.BATCH):
+        parts += [policy.action, repr(_carried(args, args.tags))]
+    if policy is None or policy.action is not OverlapAction.BATCH:
+        return [f"{_lock_id(args)}/{digest(*parts)}"]
+    parts.append(options_digest(args))
+    length_ms, start, deadline = policy.wait_ms + CLOCK_LAG_MS, start_time(args), args.execution_deadline_at
+    starts = [] if start is None else _periods(start, length_ms)
+    # The clock decides only the order, so every load of the rule asks for the same records.
+    starts.insert(len(starts) if (start or 0) > now + policy.wait_ms else 0, "")
+    deadlines = [""] if deadline is None else _periods(deadline, length_ms)
+    return [f"{_lock_id(args)}/{digest(*parts, *periods)}" for periods in product(starts, deadlines)]
+
+
+def _periods(at: int, length_ms: int) -> list[str]:
+    return [str(at // length_ms + offset) for offset in (0, 1, -1)]
 
 
 def _carried(args: CreateExecutionArgs, tags: dict[str, str]) -> list[tuple[str, str]]:
@@ -104,7 +128,8 @@ def _subject(args: SubmitOverlappingArgs) -> Key:
 def _reads(args: SubmitOverlappingArgs) -> tuple[Key, ...]:
     submission = args.submission
     alias = key_for(Dedup, "/".join(_alias(submission)))
-    return key_for(Lock, _lock_id(submission)), key_for(NewestRun, _newest_id(submission)), alias
+    newest = (key_for(NewestRun, identity) for identity in _newest_ids(submission, now=0))
+    return key_for(Lock, _lock_id(submission)), *newest, alias
 
 
 @rule(SubmitOverlappingArgs, subject=_subject, reads=_reads, creates=lambda args: (_subject(args),))
@@ -128,11 +153,13 @@ def submit_overlapping(work: Work, args: SubmitOverlappingArgs) -> Overlapped:
     require_reserved(work, submission)
     items = _count_items(submission) if policy.action is OverlapAction.BATCH else 0
     others = _open_runs(work, args)
-    if others and _is_absorbed(work, submission, others[0], items):
-        _leave_alias(work, submission, others[0])
-        return Overlapped(result=ExecutionDuplicate(execution_id=others[0].execution_id))
+    for other in others:
+        if _is_absorbed(work, submission, other, items):
+            _leave_alias(work, submission, other)
+            return Overlapped(result=ExecutionDuplicate(execution_id=other.execution_id))
     left = _cancel(work, others, _own_id(submission)) if policy.action is OverlapAction.CANCEL else ()
-    execution = _create(work, submission, policy, items)
+    is_next = policy.action is OverlapAction.DEBOUNCE and others and not others[0].lease_epoch
+    execution = _create(work, submission, policy, items, behind=(_due_at(others[0]) or 0) if is_next else 0)
     state = public_state(under_lane(execution, lane))
     created = ExecutionCreated(execution_id=execution.execution_id, public_state=state)
     return Overlapped(result=created, to_cancel=left)
@@ -151,7 +178,7 @@ def _earlier_id(work: Work, args: CreateExecutionArgs) -> str | None:
         if execution is None or execution.removing_since is not None:
             return None
         ended_at = execution.completed_at
-        if ended_at is not None and ended_at + idempotency_window_ms(args.policy) <= work.now:
+        if ended_at is not None and ended_at + key_window_ms(execution, args.idempotency_key) <= work.now:
             return None
         recall(work, *_alias(args), request_digest(args))
     return earlier
@@ -173,8 +200,8 @@ def _open_runs(work: Work, args: SubmitOverlappingArgs) -> list[Execution]:
     An execution that is rolling back does not count, because it will not do its work.
     """
     submission = args.submission
-    newest = work.read(NewestRun, _newest_id(submission))
-    ids = dict.fromkeys((*(() if newest is None else (newest.run_id,)), *args.open_ids))
+    records = work.read_all(NewestRun, _newest_ids(submission, work.now))
+    ids = dict.fromkeys((*(newest.run_id for newest in records if newest is not None), *args.open_ids))
     ids.pop(submission.submitted_by or "", None)
     return [
         execution
@@ -210,10 +237,22 @@ def _count_items(args: CreateExecutionArgs) -> int:
     raise errors.InvalidInput(field="input", rule="one list of items, because the overlap policy is a batch")
 
 
-def _create(work: Work, args: CreateExecutionArgs, policy: OverlapPolicy, items: int) -> Execution:
-    use = OverlapUse(newest_id=_newest_id(args), policy=policy, items=items, not_before=start_time(args) or 0)
+def _create(
+    work: Work, args: CreateExecutionArgs, policy: OverlapPolicy, items: int, *, behind: int
+) -> Execution:
+    start = start_time(args) or 0
+    slack_ms = policy.wait_ms if policy.action is OverlapAction.BATCH else policy.at_most_ms
+    use = OverlapUse(
+        newest_id=_newest_ids(args, work.now)[0],
+        policy=policy,
+        items=items,
+        not_before=start,
+        options=options_digest(args),
+        due_by=None if slack_ms is None else min(max(start, work.now) + slack_ms, SAFE_INTEGER_MAX),
+        behind=behind,
+    )
     is_full = 0 < policy.size <= items
-    due_at = max(use.not_before, min(work.now + (0 if is_full else policy.wait_ms), SAFE_INTEGER_MAX))
+    due_at = min(max(start, behind + 1, work.now + (0 if is_full else policy.wait_ms)), SAFE_INTEGER_MAX)
     execution = add_execution(work, replace(args, execution_id=_own_id(args), delay_until=due_at))
     execution.overlap = use
     if not is_full:
@@ -234,18 +273,41 @@ def _is_absorbed(work: Work, args: CreateExecutionArgs, other: Execution, items:
                 f"with other values of {', '.join(args.carried_tags)}. Make them part of the lock's name.",
                 lock=args.lock,
             )
+        is_local = partition_of(other.execution_id) == partition_of(_own_id(args))
+        if (
+            args.idempotency_key
+            and is_local
+            and (keyed := _with_key(work, args, other, other.overlap or CLOSED))
+        ):
+            work.edit(other).overlap = keyed
         return True
-    if other.overlap is None or other.overlap.newest_id != _newest_id(args) or not _is_unbegun(other):
+    use = other.overlap
+    if action is OverlapAction.CANCEL or use is None or use.options != options_digest(args):
+        return False
+    if not _is_unbegun(other):
         return False
     if action is OverlapAction.DEBOUNCE:
-        # A run that would expire before it is due keeps its input, and the submission opens the next run.
-        if other.deadline_at is not None and other.deadline_at <= _debounced_until(
-            work, other, other.overlap
-        ):
-            return False
-        _debounce(work, work.edit(other), other.overlap, args)
-        return True
-    return action is OverlapAction.BATCH and _append(work, work.edit(other), other.overlap, args, items)
+        return _debounce(work, other, use, args)
+    return _append(work, other, use, args, items)
+
+
+def _merged(
+    work: Work, args: CreateExecutionArgs, execution: Execution, use: OverlapUse
+) -> OverlapUse | None:
+    """Add a submission with its tags and its key's window, or return None if there is no room for them."""
+    tagged = with_tags(replace(use, submissions=use.submissions + 1), execution, args.tags)
+    return _with_key(work, args, execution, tagged) if tagged and args.idempotency_key else tagged
+
+
+def _with_key(
+    work: Work, args: CreateExecutionArgs, execution: Execution, use: OverlapUse
+) -> OverlapUse | None:
+    window_ms = None if args.policy is None else args.policy.dedup_window_ms
+    if window_ms is None and execution.policy is not None and execution.policy.dedup_window_ms is not None:
+        # The execution's window may be its submitter's choice, so it does not tell the handler's default.
+        declarations = declarations_in_force(work, args.namespace, args.execution_kind)
+        window_ms = idempotency_window_ms(declarations[0].policy if declarations else None)
+    return with_key_window(use, args.idempotency_key or "", window_ms)
 
 
 def _is_unbegun(execution: Execution) -> bool:
@@ -254,43 +316,69 @@ def _is_unbegun(execution: Execution) -> bool:
     return execution.phase is LifecyclePhase.RUNNABLE and not execution.lease_epoch and not is_promised
 
 
-def _debounced_until(work: Work, execution: Execution, use: OverlapUse) -> int:
-    at_most_ms = use.policy.at_most_ms
-    latest = SAFE_INTEGER_MAX if at_most_ms is None else execution.created_at + at_most_ms
-    return min(work.now + use.policy.wait_ms, latest, SAFE_INTEGER_MAX)
-
-
-def _debounce(work: Work, execution: Execution, use: OverlapUse, args: CreateExecutionArgs) -> None:
+def _debounce(work: Work, execution: Execution, use: OverlapUse, args: CreateExecutionArgs) -> bool:
+    """Replace the input and its start time, and restart the wait. Return False if that is not possible."""
+    policy, start = use.policy, start_time(args) or 0
+    # A start time may postpone the run only as far as any other submission could.
+    if start > min(max(use.not_before, work.now) + policy.wait_ms, use.due_by or SAFE_INTEGER_MAX):
+        return False
+    latest = SAFE_INTEGER_MAX if policy.at_most_ms is None else execution.created_at + policy.at_most_ms
+    due_at = min(max(start, use.behind + 1, min(work.now + policy.wait_ms, latest)), SAFE_INTEGER_MAX)
+    deadlines = _deadlines(execution, args)
+    # Equal relative deadlines differ by the run's age.
+    slack_ms = work.now - execution.created_at + CLOCK_LAG_MS
+    if deadlines and (deadlines[0] <= due_at or deadlines[-1] - deadlines[0] > slack_ms):
+        return False
+    if (merged := _merged(work, args, execution, use)) is None:
+        return False
+    execution = work.edit(execution)
     _set_input(work, execution, args.input_payload, args.payload_encoding)
-    execution.overlap = replace(use, submissions=use.submissions + 1)
-    due_at, delayed_until = _debounced_until(work, execution, use), _due_at(execution)
-    if due_at <= max(work.now, delayed_until or 0):
-        return
-    if delayed_until is None:
-        # The execution is in the lock's queue, or holds the lock. It must block no other while it is delayed.
-        release_lock(work, execution)
-        request_again(work, execution, keep_journal=False)
-    for blocker in filter(
-        None, (time_blocker(due_at, BlockingReason.WAITING_FOR_DELAY), lock_blocker(execution))
-    ):
-        add_blocker(execution, blocker)
-    mark_transition(work, execution)
+    _keep_deadline(execution, args)
+    execution.overlap = replace(merged, not_before=start)
+    _set_due(work, execution, due_at)
+    return True
 
 
 def _append(work: Work, execution: Execution, use: OverlapUse, args: CreateExecutionArgs, items: int) -> bool:
     """Append the submission's items if they fit, and make the batch due if it can take no more."""
+    assert use.due_by is not None
+    start, was_due_at = start_time(args) or 0, _due_at(execution) or work.now
+    due_at, due_by = max(was_due_at, start), min(use.due_by, max(start, work.now) + use.policy.wait_ms)
+    # A batch that is due already, and waits for its lock or a worker, is not postponed again.
+    if due_at > work.now and (due_at > due_by or was_due_at <= work.now):
+        return False
+    if deadlines := _deadlines(execution, args):
+        # The batch gets the earliest deadline, which must not expire items that would have started in time.
+        is_harmful = deadlines[0] <= due_at and (due_at < deadlines[-1] or due_at > was_due_at)
+        if is_harmful or deadlines[-1] - deadlines[0] > use.policy.wait_ms + CLOCK_LAG_MS:
+            return False
     stored = work.read(Payload, execution.execution_id)
     assert stored is not None
     lists = (stored.data, execution.payload_encoding), (args.input_payload, args.payload_encoding)
-    joined = _joined(*lists) if use.items + items <= use.policy.size else None
+    merged = _merged(work, args, execution, use) if use.items + items <= use.policy.size else None
+    joined = None if merged is None else _joined(*lists)
     fits = joined is not None and len(joined[0]) <= PAYLOAD_BYTES_MAX
-    if joined is not None and fits:
+    execution = work.edit(execution)
+    if merged is not None and joined is not None and fits:
         _set_input(work, execution, *joined)
-        execution.overlap = replace(use, submissions=use.submissions + 1, items=use.items + items)
-    if not fits or use.items + items == use.policy.size:
+        _keep_deadline(execution, args)
+        use = replace(merged, items=use.items + items, not_before=max(use.not_before, start), due_by=due_by)
+        execution.overlap = use
+    if not fits or use.items == use.policy.size:
         close_to_submissions(work, execution)
-        _end_wait(work, execution, use)
+        due_at = use.not_before
+    _set_due(work, execution, due_at)
     return fits
+
+
+def _deadlines(execution: Execution, args: CreateExecutionArgs) -> list[int]:
+    """Return the deadlines of an execution and of a submission, the earlier one first."""
+    return sorted(at for at in (execution.deadline_at, args.execution_deadline_at) if at is not None)
+
+
+def _keep_deadline(execution: Execution, args: CreateExecutionArgs) -> None:
+    if args.execution_deadline_at is not None:
+        execution.deadline_at = execution.submitted_deadline_at = _deadlines(execution, args)[0]
 
 
 def _joined(first: tuple[bytes, str | None], second: tuple[bytes, str | None]) -> tuple[bytes, str | None]:
@@ -300,13 +388,22 @@ def _joined(first: tuple[bytes, str | None], second: tuple[bytes, str | None]) -
     return wrap_parts(Parts(payloads=[*earlier.payloads, second]))
 
 
-def _end_wait(work: Work, execution: Execution, use: OverlapUse) -> None:
-    if _due_at(execution) is None:
+def _set_due(work: Work, execution: Execution, due_at: int) -> None:
+    """Move the time at which an unbegun execution is due. ``execution`` must be an editable copy."""
+    delayed_until = _due_at(execution)
+    if due_at == delayed_until or (delayed_until is None and due_at <= work.now):
         return
-    remove_blocker(execution, BlockerKind.TIME)
-    mark_due(execution, work.now)
-    if use.not_before > work.now:
-        add_blocker(execution, time_blocker(use.not_before, BlockingReason.WAITING_FOR_DELAY))
+    if delayed_until is None:
+        # The execution is in the lock's queue, or holds the lock. It must block no other while it is delayed.
+        release_lock(work, execution)
+        request_again(work, execution, keep_journal=False)
+    if due_at <= work.now:
+        remove_blocker(execution, BlockerKind.TIME)
+        mark_due(execution, work.now)
+    else:
+        for blocker in (time_blocker(due_at, BlockingReason.WAITING_FOR_DELAY), lock_blocker(execution)):
+            if blocker is not None:
+                add_blocker(execution, blocker)
     mark_transition(work, execution)
 
 

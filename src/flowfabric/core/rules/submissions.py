@@ -36,6 +36,7 @@ from flowfabric.core.commands import (
 )
 from flowfabric.core.events import Family
 from flowfabric.core.indexes import requirement_of
+from flowfabric.core.merges import key_window_ms
 from flowfabric.core.payload_marks import without_marks
 from flowfabric.core.policies import idempotency_window_ms, resolve_names
 from flowfabric.core.records import (
@@ -418,6 +419,9 @@ def _bound_until(work: Work, bound: KeyReservation) -> int:
         return 0 if bound.outlived else bound.expires_at
     if not is_terminal(execution):
         return SAFE_INTEGER_MAX
+    if execution.overlap is not None and execution.overlap.key_windows:
+        window_ms = key_window_ms(execution, bound.idempotency_key)
+        return min((execution.completed_at or 0) + window_ms, SAFE_INTEGER_MAX)
     return bound.expires_at if execution.keyed_until is None else execution.keyed_until
 
 

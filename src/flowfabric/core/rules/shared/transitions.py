@@ -20,7 +20,8 @@ from flowfabric.contracts.states import (
 )
 from flowfabric.core.events import Event, Family
 from flowfabric.core.filters import reason_id_of
-from flowfabric.core.policies import idempotency_window_ms, renewed_deadline
+from flowfabric.core.merges import longest_key_window_ms
+from flowfabric.core.policies import renewed_deadline
 from flowfabric.core.records import (
     Attempt,
     Blocker,
@@ -531,8 +532,7 @@ def end_execution(
     execution.failure_category = failure_category
     execution.completed_at = execution.retention_from = work.now
     if execution.keyed_until is not None:
-        window_ms = idempotency_window_ms(execution.policy)
-        execution.keyed_until = min(work.now + window_ms, SAFE_INTEGER_MAX)
+        execution.keyed_until = min(work.now + longest_key_window_ms(execution), SAFE_INTEGER_MAX)
     mark_transition(work, execution)
     mailbox = find_mailbox(work, execution) if execution.signal_count else None
     if mailbox is not None and (unread := count_by_name(mailbox).total()):
@@ -550,7 +550,7 @@ def end_execution(
     queue_status_message(work, execution, MEMBER_ENDED)
     if execution.lock is not None:
         release_lock(work, execution)
-    if execution.overlap is not None:
+    if execution.overlap is not None and execution.overlap.newest_id:
         close_to_submissions(work, execution)
     clear_wake_conditions(execution)
     execution.retained_executions = ()
