@@ -306,7 +306,7 @@ async def test_a_wrong_signal_is_put_aside_when_it_is_read(options, wrong, right
         assert await run.result() == right
 
 
-async def test_a_submitter_without_the_handler_is_not_checked_and_joins_a_declared_batch():
+async def test_a_submitter_without_the_handler_joins_a_declared_batch():
     ff = coded_app()
 
     @ff.handler(lock="a", overlap=Batch(3, within=600))

@@ -46,7 +46,7 @@ from flowfabric.core.rules.shared.mailbox import unread_names
 from flowfabric.core.rules.shared.mailbox_pages import count_by_name
 from flowfabric.core.rules.shared.transitions import SUSPECT_LOSSES
 from flowfabric.core.rules.suspensions.resume import resume_condition
-from flowfabric.core.state import first_blocker, public_state
+from flowfabric.core.state import first_blocker, is_terminal, public_state
 from flowfabric.core.vocabulary import BlockerKind, LeaseState
 
 if TYPE_CHECKING:
@@ -181,6 +181,11 @@ def _with_overlap(reason: Reason, execution: Execution) -> Reason:
             change = f"{change} It is due earlier if {policy.size - use.items} more arrive."
         elif policy.action is OverlapAction.DEBOUNCE:
             sentence += f" It is a {summary}; another one replaces the input and restarts the wait."
+    if execution.has_unfit_input and use.items and use.submissions > 1 and not is_terminal(execution):
+        change = (
+            f"{change} The input has the items of {use.submissions} submissions, so keep the right ones in the "
+            "corrected list. ReadRunArgs(execution_id=..., with_input=True) reads it, also under a codec."
+        )
     return Reason(reason.code, sentence, change, {**reason.details, "overlap": summary})
 
 

@@ -20,6 +20,7 @@ import operator
 import re
 from collections.abc import Awaitable, Iterable, Iterator, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar, Unpack, cast
 
 import msgspec
@@ -30,6 +31,7 @@ from flowfabric.codec import Offload, Undecodable, Unencodable
 from flowfabric.codec.errors import WITHHELD
 from flowfabric.contracts.branches import SuspendBranchesArgs
 from flowfabric.contracts.children import SubmitChildrenArgs
+from flowfabric.contracts.declarations import ListDeclarationsArgs
 from flowfabric.contracts.executions import CreateExecutionArgs, ReplayExecutionArgs
 from flowfabric.contracts.flows import ParentResult, SubmitFlowArgs
 from flowfabric.contracts.forks import ForkExecutionArgs
@@ -52,12 +54,14 @@ from flowfabric.core.coded_payloads import (
     wrap,
 )
 from flowfabric.core.payload_marks import array_length, embedded, joined_arrays, without_marks
+from flowfabric.engine.coded_inputs import unfit_inputs
 from flowfabric.engine.outages import current_guard, needs_values
 from flowfabric.util.arguments import refusal
 from flowfabric.util.threads import ThreadPool
 
 if TYPE_CHECKING:
     from flowfabric.contracts.base import Command
+    from flowfabric.contracts.declarations import HandlerDeclaration
     from flowfabric.engine.layers import BatchOptions, CallOptions, EntryPoint
 
 R = TypeVar("R")
@@ -308,12 +312,26 @@ class _Coding:
         self._inner, self._codecs = inner, codecs
 
     async def execute(self, command: Command[R], **options: Unpack[CallOptions]) -> R:
+        if refusals := await self._unfit_inputs([command], options.get("namespace")):
+            raise refusals[0]
         outcome = await self._inner.execute(await self._codecs.encode_command(command), **options)
         decoded: R = await self._codecs.decode_reply(command, outcome)
         return decoded
 
     async def execute_many(
         self, commands: Sequence[Command[R]], **options: Unpack[BatchOptions]
+    ) -> list[R | Exception]:
+        refusals = await self._unfit_inputs(commands, options.get("namespace"))
+        if not refusals:
+            return await self._execute_coded(commands, options)
+        kept = [position for position in range(len(commands)) if position not in refusals]
+        if (ids := options.get("request_ids")) is not None:
+            options["request_ids"] = [ids[position] for position in kept]
+        outcomes = iter(await self._execute_coded([commands[position] for position in kept], options))
+        return [refusals.get(position) or next(outcomes) for position in range(len(commands))]
+
+    async def _execute_coded(
+        self, commands: Sequence[Command[R]], options: BatchOptions
     ) -> list[R | Exception]:
         encoded = [await self._codecs.encode_command(command) for command in commands]
         outcomes = await self._inner.execute_many(encoded, **options)
@@ -324,6 +342,17 @@ class _Coding:
             except errors.CodecUnavailable as error:
                 decoded.append(error)
         return decoded
+
+    async def _unfit_inputs(
+        self, commands: Sequence[object], caller_namespace: str | None
+    ) -> dict[int, errors.InvalidInput]:
+        execute = partial(self._inner.execute, namespace=caller_namespace)
+
+        async def declared(namespace: str, kind: str) -> list[HandlerDeclaration]:
+            page = await execute(ListDeclarationsArgs(namespace=namespace, kind=kind))
+            return [one.declaration for one in page.declarations if one.is_served or one.is_current]
+
+        return await unfit_inputs(commands, declared, execute)
 
 
 def payloads_in(result: object) -> Iterator[tuple[bytes | None, str | None]]:

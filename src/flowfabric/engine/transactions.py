@@ -16,10 +16,13 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 from flowfabric import errors
 from flowfabric.contracts.check import check
 from flowfabric.contracts.executions import CreateExecutionArgs
+from flowfabric.core.records import KindDeclarations, kind_identity
 from flowfabric.core.work import Envelope, WorkingSet
 from flowfabric.engine.batch import CONFLICTS_MAX
+from flowfabric.engine.coded_inputs import unfit_inputs
 from flowfabric.engine.commits import build_commit
 from flowfabric.engine.decisions import Request, decide
+from flowfabric.engine.operations.lists import load_one
 from flowfabric.engine.operations.overlap import with_overlaps
 from flowfabric.engine.operations.registry import unwrap
 from flowfabric.engine.operations.submissions import create_once, has_key
@@ -30,6 +33,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Sequence
 
     from flowfabric.contracts.base import Command
+    from flowfabric.contracts.declarations import HandlerDeclaration
     from flowfabric.engine.codecs import Codecs
     from flowfabric.stores.base import Borrowed
 
@@ -67,6 +71,7 @@ class InlineEngine:
     async def execute(self, command: Command[R], *, namespace: str | None = None) -> R:
         """Execute one command inside an ``act()`` block, and raise the error if the command is refused."""
         if isinstance(command, CreateExecutionArgs) and has_key(command):
+            await self._refuse_unfit_inputs([command])
             check(creation := await self._encoded(command))
             return cast("R", await create_once(self, creation, self._envelope()))
         return (await self.execute_many([command]))[0]
@@ -75,6 +80,7 @@ class InlineEngine:
         """Execute several commands inside an ``act()`` block, and raise the first error, if any."""
         if any(isinstance(command, CreateExecutionArgs) and has_key(command) for command in commands):
             return [await self.execute(command) for command in commands]
+        await self._refuse_unfit_inputs(commands)
         results: list[R] = []
         commands = [await self._encoded(command) for command in commands]
         while rest := commands[len(results) :]:
@@ -99,6 +105,14 @@ class InlineEngine:
         else:
             raise errors.TransactionOutdated(_OUTDATED)
         return await with_overlaps(self, None, requests, [request.answer for request in batch])
+
+    async def _refuse_unfit_inputs(self, commands: Sequence[object]) -> None:
+        async def declared(namespace: str, kind: str) -> list[HandlerDeclaration]:
+            record = await load_one(self.store, KindDeclarations, kind_identity(namespace, kind))
+            return [] if record is None else record.in_force
+
+        if self._codecs is not None and (refusals := await unfit_inputs(commands, declared, self.execute)):
+            raise refusals[min(refusals)]
 
     async def _encoded(self, command: R) -> R:
         if self._codecs is None:
