@@ -168,9 +168,9 @@ async def test_a_run_its_fork_and_its_hook_are_found_by_the_tags_of_every_submis
 
 
 @both
-@pytest.mark.parametrize(("bound", "value"), [("MERGED_TAGS_MAX", 2), ("MERGED_TAG_CHARS_MAX", 5)])
-async def test_too_many_tags_open_the_next_run(ff, sim, monkeypatch, overlap, bound, value):
-    monkeypatch.setattr(merges, bound, value)
+@pytest.mark.parametrize("bound", [("MERGED_TAGS_MAX", 2), ("MERGED_TAG_CHARS_MAX", 5)])
+async def test_too_many_tags_open_the_next_run(ff, sim, monkeypatch, overlap, bound):
+    monkeypatch.setattr(merges, *bound)
     handler = ff.handler(lock="a", overlap=overlap)(echo)
     runs = [await ff.submit(handler, [name], tags={"shop": "x", "c": name}) for name in "abcbde"]
     assert [run.duplicate for run in runs] == [False, True, True, True, False, True]

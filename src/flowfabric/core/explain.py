@@ -183,8 +183,8 @@ def _with_overlap(reason: Reason, execution: Execution) -> Reason:
             sentence += f" It is a {summary}; another one replaces the input and restarts the wait."
     if execution.has_unfit_input and use.items and use.submissions > 1 and not is_terminal(execution):
         change = (
-            f"{change} The input has the items of {use.submissions} submissions, so keep the right ones in the "
-            "corrected list. ReadRunArgs(execution_id=..., with_input=True) reads it, also under a codec."
+            f"{change} The input has the items of {use.submissions} submissions, so keep the right ones. "
+            "ReadRunArgs(execution_id=..., with_input=True) reads it, also under a codec."
         )
     return Reason(reason.code, sentence, change, {**reason.details, "overlap": summary})
 
