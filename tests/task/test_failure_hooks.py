@@ -7,7 +7,9 @@ import httpx
 import pydantic
 import pytest
 
-from flowfabric import Every, Failure, Fatal, SyncTask, Task, sync
+from flowfabric import Every, Failure, Fatal, FlowFabric, SyncTask, Task, sync
+from flowfabric.codec import Encrypt
+from flowfabric.contracts import LaneState, SetLaneStateArgs
 from flowfabric.contracts.declarations import DeleteDeclarationsArgs
 from flowfabric.contracts.policy import ExecutionPolicy
 from flowfabric.errors import ExecutionNotFound, InvalidInput
@@ -252,3 +254,78 @@ async def test_a_hook_is_given_over_http_and_linked_on_the_page(ff, sim):
         page = await http.get(f"/ui/executions/{reply.json()['execution_id']}", follow_redirects=True)
     service.close()
     assert (len(seen), "Failure hook" in page.text) == (1, True)
+
+
+@everywhere
+@pytest.mark.parametrize("is_coded", [False, True], ids=["plain", "coded"])
+async def test_a_failure_names_its_generation_its_end_and_the_run_that_superseded_it(simulating, is_coded):
+    ff = FlowFabric("memory://", codec=Encrypt({"key": bytes(range(32))}) if is_coded else None)
+    hook, seen = hooked(ff, datetime)
+    due = datetime(2027, 1, 1, tzinfo=ZoneInfo("Asia/Tokyo"))
+
+    @ff.handler(lock="doc", overlap="cancel", on_failure=hook)
+    async def render(task: Task, due: datetime) -> None:
+        await task.on_rollback("undo", task.sleep, 5)
+        await task.sleep(10)
+        raise Fatal("no")
+
+    async with simulating(ff) as sim:
+        runs = []
+        for _ in range(3):
+            runs.append(await ff.submit(render, due))
+            await sim.advance(1)
+        first, second, third = (run.execution_id for run in runs)
+        await runs[2].wait()
+        assert [(await run.view()).superseded_by for run in runs] == [second, third, None]
+        await runs[0].replay()
+        replayed = await runs[0].wait()
+        await sim.advance(1)
+    assert [(failure.execution_id, failure.generation, failure.superseded_by) for failure in seen] == [
+        (second, 0, third),
+        (first, 0, second),
+        (third, 0, None),
+        (first, 1, None),
+    ]
+    assert round(seen[-1].ended_at.timestamp() * 1_000) == replayed.completed_at
+    assert {failure.input.tzinfo for failure in seen} == {due.tzinfo}
+
+
+async def test_an_input_of_an_earlier_release_is_still_a_failure(ff, sim):
+    hook, seen = hooked(ff, int)
+    await (await ff.submit(hook, {"execution_id": "a", "kind": "b", "state": "failed", "input": 7})).result()
+    assert (seen[0].generation, seen[0].ended_at, seen[0].superseded_by) == (None, None, None)
+
+
+@pytest.mark.parametrize("is_late", [False, True], ids=["prompt", "late"])
+@pytest.mark.parametrize("sequel", ["superseded", "replayed", "submitted again", "nothing"])
+async def test_the_manuals_hook_overwrites_no_newer_success(ff, sim, sequel, is_late):
+    statuses, outcomes = {}, iter(["succeed", "wait" if sequel == "superseded" else "fail", "succeed"])
+
+    @ff.handler(lock=lambda failure: f"doc/{failure.input}", lane="hooks")
+    async def render_failed(task: Task, failure: Failure[int]) -> None:
+        view = await ff.run(failure.execution_id).view()
+        if failure.superseded_by or failure.generation not in (None, view.generation):
+            return
+        tags = {"doc": str(failure.input)}
+        if not await ff.runs(kind=failure.kind, tags=tags, state="completed", since=failure.ended_at).count():
+            await task.step("mark", statuses.__setitem__, failure.input, "failed")
+
+    @ff.handler(lock=lambda doc: f"doc/{doc}", overlap="cancel", on_failure=render_failed)
+    async def render(task: Task, doc: int) -> None:
+        await export(task, await task.step("outcome", next, outcomes))
+        await task.step("mark", statuses.__setitem__, doc, "ready")
+
+    if is_late:
+        await ff.engine.execute(
+            SetLaneStateArgs(namespace=ff.namespace, lane_id="hooks", state=LaneState.PAUSED)
+        )
+    for _ in range(2):
+        run = await ff.submit(render, 7, tags={"doc": "7"})
+        await sim.advance(1)
+    if sequel != "nothing":
+        await (run.replay() if sequel == "replayed" else ff.submit(render, 7, tags={"doc": "7"}))
+    await sim.advance(1)
+    await ff.engine.execute(SetLaneStateArgs(namespace=ff.namespace, lane_id="hooks", state=LaneState.ACTIVE))
+    await sim.advance(5)
+    assert await ff.runs(kind="render_failed", state="completed").count() == 1
+    assert statuses == {7: "failed" if sequel == "nothing" else "ready"}

@@ -47,6 +47,8 @@ class RunView(Value):
     """A key that sorts the progress among the frames and the notes, or empty if that is unknown."""
     input_name: str = ""
     """The parameter that a plain input was given for, if it was given by name."""
+    superseded_by: ExecutionId | None = None
+    """The execution whose overlap policy ``cancel`` has cancelled this one."""
 
 
 class ReadRunArgs(Command[RunView]):

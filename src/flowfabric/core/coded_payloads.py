@@ -42,6 +42,8 @@ class Parts(msgspec.Struct, frozen=True, kw_only=True):
 
     payloads: list[tuple[bytes, str | None]]
     fields: dict[str, str] | None = None
+    numbers: dict[str, int] = {}
+    """Further fields. They are kept apart because earlier releases accept only texts in ``fields``."""
 
 
 _read_header = msgspec.json.Decoder(Header).decode

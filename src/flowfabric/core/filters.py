@@ -23,6 +23,11 @@ FAILURES: Final = frozenset({TerminalOutcome.FAILED, TerminalOutcome.EXPIRED})
 RETRYING: Final = "retrying"
 """The search term under which executions that are being retried are indexed."""
 
+OVERLAP: Final = "overlap"
+"""The source of a cancellation by a newer submission."""
+SUPERSEDED_BY: Final = "superseded by "
+"""The start of such a cancellation's reason. The id of the newer execution follows."""
+
 REASON_CHARS_COMPARED: Final = 300
 ELLIPSIS: Final = "…"
 _WORD: Final = re.compile(r"""\bb?'[^']*'|(?<!\w)'[^']*'|"[^"]*"|[^\s,;()\[\]{}<>='"]+""")
@@ -119,6 +124,13 @@ def reason_of(execution: Execution) -> str:
     """Return why the execution failed, was cancelled or is being retried; ``""`` if none of these applies."""
     retried = execution.retry_reason if is_retrying(execution) else ""
     return execution.failure_reason or execution.cancellation_reason or retried
+
+
+def successor_of(execution: Execution) -> str | None:
+    """Return the id of the execution whose submission has cancelled this one, or None."""
+    reason = execution.cancellation_reason
+    is_superseded = execution.cancelled_by == OVERLAP and reason.startswith(SUPERSEDED_BY)
+    return reason.removeprefix(SUPERSEDED_BY) if is_superseded else None
 
 
 def failure_step_of(execution: Execution) -> str:

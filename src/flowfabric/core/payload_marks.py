@@ -106,7 +106,7 @@ def joined_arrays(*documents: bytes) -> bytes:
     return with_labels(joined, all_labels)
 
 
-def embedded(fields: dict[str, str], name: str, data: bytes, encoding: str | None) -> bytes:
+def embedded(fields: dict[str, str | int], name: str, data: bytes, encoding: str | None) -> bytes:
     """Return a JSON object of ``fields`` and of a payload with its marks. Binary data becomes base64.
 
     >>> embedded({"a": "b"}, "input", b"[1]", "json"), embedded({}, "input", b"[1]", "bytes")

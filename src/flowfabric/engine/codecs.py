@@ -187,7 +187,7 @@ class Codecs:
                 for payload in parts.payloads
             ]
             if parts.fields is not None:
-                return embedded(parts.fields, "input", *plain[0]), "json"
+                return embedded({**parts.fields, **parts.numbers}, "input", *plain[0]), "json"
             return joined_arrays(*(array for array, _ in plain)), "json"
         body = body_of(data)
         for name in reversed(header.codecs):

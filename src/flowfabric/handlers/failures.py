@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from datetime import datetime
 from typing import Generic, Literal, TypeVar
 
 T = TypeVar("T")
@@ -20,6 +21,10 @@ class Failure(Generic[T]):
         category: the failure's category, such as ``timeout``, or an empty string.
         step: the name of the step that failed, or an empty string.
         input: its input. The arguments of a bound call are a dict, by name.
+        generation: the number of replays before this ending. If ``RunView.generation`` is higher, the
+            execution has been replayed since.
+        ended_at: when it ended. This and ``generation`` are None if an earlier release recorded the ending.
+        superseded_by: the id of the execution whose ``overlap="cancel"`` cancelled this one, or None.
     """
 
     execution_id: str
@@ -29,3 +34,6 @@ class Failure(Generic[T]):
     category: str = ""
     step: str = ""
     input: T
+    generation: int | None = None
+    ended_at: datetime | None = None
+    superseded_by: str | None = None

@@ -29,6 +29,9 @@ class Ending(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     reason: str
     category: str
     step: str
+    generation: int | None = None
+    ended_at: int | None = None
+    superseded_by: str | None = None
 
 
 class Message(Record):

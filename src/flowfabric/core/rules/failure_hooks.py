@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from flowfabric import errors
 from flowfabric.contracts.executions import CreateExecutionArgs, DeclaredPart
 from flowfabric.core.coded_payloads import Parts, coded_header, wrap_parts
+from flowfabric.core.instants import shown_time
 from flowfabric.core.merges import inherited_overlap
 from flowfabric.core.payload_marks import embedded
 from flowfabric.core.records import Ending, Execution, Message, Payload, key_for
@@ -44,12 +45,16 @@ def submit_failure_hook(work: Work, execution: Execution, ending: Ending) -> Non
         "category": ending.category,
         "step": ending.step,
     }
-    if coded_header(payload.data, execution.payload_encoding):
-        data, encoding = wrap_parts(
-            Parts(payloads=[(payload.data, execution.payload_encoding)], fields=fields)
-        )
+    if ending.ended_at is not None:
+        fields["ended_at"] = shown_time(ending.ended_at).replace(" ", "T")
+    if ending.superseded_by is not None:
+        fields["superseded_by"] = ending.superseded_by
+    numbers = {} if ending.generation is None else {"generation": ending.generation}
+    own = payload.data, execution.payload_encoding
+    if coded_header(*own):
+        data, encoding = wrap_parts(Parts(payloads=[own], fields=fields, numbers=numbers))
     else:
-        data, encoding = embedded(fields, "input", payload.data, execution.payload_encoding), "json"
+        data, encoding = embedded({**fields, **numbers}, "input", *own), "json"
     bare = CreateExecutionArgs(
         execution_id=ending.hook_id,
         namespace=execution.namespace,

@@ -26,7 +26,7 @@ from flowfabric.contracts.overlap import OverlapAction, OverlapPolicy
 from flowfabric.contracts.states import BlockingReason, LifecyclePhase
 from flowfabric.core.coded_payloads import Parts, coded_header, parts_of, wrap_parts
 from flowfabric.core.commands import Overlapped, SubmitOverlappingArgs
-from flowfabric.core.filters import digest
+from flowfabric.core.filters import OVERLAP, SUPERSEDED_BY, digest
 from flowfabric.core.merges import CLOSED, key_window_ms, options_digest, with_key_window, with_tags
 from flowfabric.core.payload_marks import array_length, joined_arrays
 from flowfabric.core.policies import idempotency_window_ms
@@ -42,7 +42,7 @@ from flowfabric.core.records import (
 )
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.declarations import declarations_in_force
-from flowfabric.core.rules.executions.cancel import OVERLAP, cancel
+from flowfabric.core.rules.executions.cancel import cancel
 from flowfabric.core.rules.lanes import find_lane, refuse_submission_in_lane, under_lane
 from flowfabric.core.rules.shared.idempotency import recall, remember
 from flowfabric.core.rules.shared.locks import close_to_submissions, lock_blocker, release_lock, request_again
@@ -76,7 +76,7 @@ CLOCK_LAG_MS: Final = 1_000
 
 def superseded_by(execution_id: str) -> str:
     """Return the reason for a cancellation by a newer submission."""
-    return f"superseded by {execution_id}"
+    return SUPERSEDED_BY + execution_id
 
 
 def _lock_id(args: CreateExecutionArgs) -> str:

@@ -12,8 +12,8 @@ from flowfabric import errors
 from flowfabric.contracts.executions import CancelExecutionArgs
 from flowfabric.contracts.overlap import OverlapAction
 from flowfabric.core.commands import Overlapped, SubmitOverlappingArgs
+from flowfabric.core.filters import OVERLAP
 from flowfabric.core.indexes import LOCKED, locked_scope
-from flowfabric.core.rules.executions.cancel import OVERLAP
 from flowfabric.core.rules.overlap import superseded_by
 from flowfabric.core.rules.submissions import NeedsOverlap
 from flowfabric.engine.operations.lists import index_pages, members

@@ -17,6 +17,7 @@ from flowfabric.contracts.executions import (
 )
 from flowfabric.contracts.ids import OPERATOR_OVERRIDE
 from flowfabric.contracts.states import AttemptLifecycle, LifecyclePhase, TerminalOutcome
+from flowfabric.core.filters import OVERLAP
 from flowfabric.core.policies import may_retry
 from flowfabric.core.records import Execution
 from flowfabric.core.registry import rule
@@ -34,8 +35,6 @@ if TYPE_CHECKING:
 
 FLOW_CASCADE: Final = "flow_cascade"
 SYSTEM_TIMEOUT: Final = "system_timeout"
-OVERLAP: Final = "overlap"
-"""The source of a cancellation by a newer submission."""
 UNFENCED: Final = frozenset({OPERATOR_OVERRIDE, FLOW_CASCADE, SYSTEM_TIMEOUT, OVERLAP})
 """The cancellation sources that may cancel a running execution without holding its lease."""
 

@@ -17,7 +17,7 @@ from flowfabric.contracts.reads import (
 )
 from flowfabric.contracts.runs import ReadRunArgs, RunView
 from flowfabric.contracts.states import BlockingReason, PublicState
-from flowfabric.core.filters import FAILURES, failure_step_of
+from flowfabric.core.filters import FAILURES, failure_step_of, successor_of
 from flowfabric.core.projection import project
 from flowfabric.core.records import Execution, ExecutionResult, Payload, key_for
 from flowfabric.core.registry import rule
@@ -207,4 +207,5 @@ def read_run(work: Work, args: ReadRunArgs) -> RunView:
         created_at=execution.created_at,
         running_steps=execution.running_steps,
         input_name=execution.input_name,
+        superseded_by=successor_of(execution),
     )

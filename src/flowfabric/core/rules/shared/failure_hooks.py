@@ -5,7 +5,7 @@ from __future__ import annotations
 import uuid
 from typing import TYPE_CHECKING, Final
 
-from flowfabric.core.filters import failure_step_of
+from flowfabric.core.filters import failure_step_of, successor_of
 from flowfabric.core.records import Ending, Execution, Message
 from flowfabric.core.state import PUBLIC_OF_OUTCOME
 
@@ -32,6 +32,9 @@ def queue_failure_hook(work: Work, execution: Execution) -> None:
         reason=execution.failure_reason or execution.cancellation_reason,
         category=execution.failure_category,
         step=failure_step_of(execution),
+        generation=execution.replay_count,
+        ended_at=work.now,
+        superseded_by=successor_of(execution),
     )
     execution.hook_ids = (*execution.hook_ids, ending.hook_id)[-HOOKS_LISTED_MAX:]
     work.add(
