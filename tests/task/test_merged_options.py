@@ -134,6 +134,19 @@ async def test_only_similar_deadlines_share_a_run_which_has_the_earliest(ff, sim
     assert await first.state() == "expired"
 
 
+async def test_relative_deadlines_share_a_batch_behind_a_busy_lock_for_half_their_time(ff, sim):
+    @ff.handler(lock="a", overlap=Batch(9, within=1))
+    async def slow(task: Task, items: list) -> None:
+        await task.sleep(600)
+
+    await ff.submit(slow, [0])
+    duplicates = []
+    for _ in range(4):
+        await sim.advance(20)
+        duplicates.append([(await ff.submit(slow, [1], deadline=limit)).duplicate for limit in (100, 500)])
+    assert duplicates == [[False, False], [True, True], [True, True], [False, True]]
+
+
 async def test_an_item_does_not_postpone_a_batch_beyond_its_deadline(ff, sim):
     handler = ff.handler(lock="a", overlap=Batch(9, within=5))(echo)
     runs = [await ff.submit(handler, [delay], delay=delay, deadline=delay + 2) for delay in (60, 63)]

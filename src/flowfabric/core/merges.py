@@ -69,8 +69,9 @@ def inherited_overlap(original: Execution) -> OverlapUse | None:
     return replace(CLOSED, submissions=use.submissions, merged_tags=use.merged_tags)
 
 
-def with_key_window(use: OverlapUse, key: str, window_ms: int | None) -> OverlapUse | None:
-    """Add the window of a further idempotency key, or return None if there is no room."""
+def with_key_window(use: OverlapUse, args: CreateExecutionArgs) -> OverlapUse | None:
+    """Add the window of a submission's idempotency key, or return None if there is no room."""
+    key, window_ms = args.idempotency_key or "", idempotency_window_ms(args.policy)
     windows = dict(use.key_windows or {OTHER_KEYS: window_ms})
     windows.pop(digest(key), None)
     if window_ms != windows[OTHER_KEYS]:
@@ -82,13 +83,13 @@ def with_key_window(use: OverlapUse, key: str, window_ms: int | None) -> Overlap
 
 def key_window_ms(execution: Execution, key: str) -> int:
     """Return how long one of the idempotency keys that are bound to an execution outlasts its end."""
-    use, window_ms = execution.overlap, None
-    if use is not None and use.key_windows and key != execution.idempotency_key:
-        window_ms = use.key_windows.get(digest(key), use.key_windows[OTHER_KEYS])
-    return idempotency_window_ms(execution.policy) if window_ms is None else window_ms
+    use = execution.overlap
+    if use is None or not use.key_windows or key == execution.idempotency_key:
+        return idempotency_window_ms(execution.policy)
+    return use.key_windows.get(digest(key), use.key_windows[OTHER_KEYS])
 
 
 def longest_key_window_ms(execution: Execution) -> int:
     """Return how long an execution must be kept after its end for all its idempotency keys."""
     merged = () if execution.overlap is None else execution.overlap.key_windows.values()
-    return max([idempotency_window_ms(execution.policy), *filter(None, merged)])
+    return max([idempotency_window_ms(execution.policy), *merged])

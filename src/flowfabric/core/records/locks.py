@@ -63,8 +63,8 @@ class OverlapUse(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, 
     """The time at which the previous debounced run is due. This one is due later, with its newer input."""
     merged_tags: tuple[dict[str, str], ...] = ()
     """For each merged submission, the tags in which it differs from the execution. Searches match them."""
-    key_windows: dict[str, int | None] = {}
-    """The windows of further idempotency keys, by the key's digest. None stands for the policy's window."""
+    key_windows: dict[str, int] = {}
+    """The windows of further idempotency keys, by the key's digest."""
 
 
 class NewestRun(Record):

@@ -13,7 +13,6 @@ Invariants:
 from __future__ import annotations
 
 import hashlib
-from itertools import product
 from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
@@ -41,7 +40,6 @@ from flowfabric.core.records import (
     lock_identity,
 )
 from flowfabric.core.registry import rule
-from flowfabric.core.rules.declarations import declarations_in_force
 from flowfabric.core.rules.executions.cancel import cancel
 from flowfabric.core.rules.lanes import find_lane, refuse_submission_in_lane, under_lane
 from flowfabric.core.rules.shared.idempotency import recall, remember
@@ -72,6 +70,8 @@ ALIASES: Final = "/overlap"
 CANCELLED_AT_ONCE: Final = 32
 CLOCK_LAG_MS: Final = 1_000
 """The time allowed between a submitter's reading of the clock and its commit. More only costs another run."""
+DEADLINE_SLOTS: Final = 4
+"""The number of batches that are open at once and differ only in their deadlines."""
 
 
 def superseded_by(execution_id: str) -> str:
@@ -91,9 +91,9 @@ def _own_id(args: CreateExecutionArgs) -> str:
 def _newest_ids(args: CreateExecutionArgs, now: int) -> list[str]:
     """Return the identities of the ``NewestRun`` records that a submission looks at, its own first.
 
-    Each set of options has its own open batch, and so has each period of start times and of deadlines.
-    Neighbouring periods are included, so that their boundaries separate no submissions. Debounced runs share
-    one record whatever their options are, because they must stay in order.
+    Each set of options has its own open batch, and so has each period of start times. Neighbouring periods
+    are included, so that their boundaries separate no submissions. Debounced runs share one record whatever
+    their options are, because they must stay in order.
     """
     policy, parts = args.overlap, [args.execution_kind]
     if policy is not None and policy.action in (OverlapAction.DEBOUNCE, OverlapAction.BATCH):
@@ -101,16 +101,25 @@ def _newest_ids(args: CreateExecutionArgs, now: int) -> list[str]:
     if policy is None or policy.action is not OverlapAction.BATCH:
         return [f"{_lock_id(args)}/{digest(*parts)}"]
     parts.append(options_digest(args))
-    length_ms, start, deadline = policy.wait_ms + CLOCK_LAG_MS, start_time(args), args.execution_deadline_at
-    starts = [] if start is None else _periods(start, length_ms)
+    periods = []
+    if (start := start_time(args)) is not None:
+        periods = [str(start // (policy.wait_ms + CLOCK_LAG_MS) + offset) for offset in (0, 1, -1)]
     # The clock decides only the order, so every load of the rule asks for the same records.
-    starts.insert(len(starts) if (start or 0) > now + policy.wait_ms else 0, "")
-    deadlines = [""] if deadline is None else _periods(deadline, length_ms)
-    return [f"{_lock_id(args)}/{digest(*parts, *periods)}" for periods in product(starts, deadlines)]
+    periods.insert(len(periods) if (start or 0) > now + policy.wait_ms else 0, "")
+    slots = range(1 if args.execution_deadline_at is None else DEADLINE_SLOTS)
+    return [f"{_lock_id(args)}/{digest(*parts, period, str(slot))}" for period in periods for slot in slots]
 
 
-def _periods(at: int, length_ms: int) -> list[str]:
-    return [str(at // length_ms + offset) for offset in (0, 1, -1)]
+def _own_newest_id(work: Work, args: CreateExecutionArgs) -> str:
+    """Return the ``NewestRun`` record for a new execution: a free one, or that of the oldest execution."""
+    identities = _newest_ids(args, work.now)[: 1 if args.execution_deadline_at is None else DEADLINE_SLOTS]
+
+    def opened_at(identity: str) -> int:
+        newest = work.read(NewestRun, identity)
+        execution = None if newest is None else work.read(Execution, newest.run_id)
+        return execution.created_at if execution is not None and _is_unbegun(execution) else 0
+
+    return min(identities, key=opened_at)
 
 
 def _carried(args: CreateExecutionArgs, tags: dict[str, str]) -> list[tuple[str, str]]:
@@ -243,7 +252,7 @@ def _create(
     start = start_time(args) or 0
     slack_ms = policy.wait_ms if policy.action is OverlapAction.BATCH else policy.at_most_ms
     use = OverlapUse(
-        newest_id=_newest_ids(args, work.now)[0],
+        newest_id=_own_newest_id(work, args),
         policy=policy,
         items=items,
         not_before=start,
@@ -274,11 +283,7 @@ def _is_absorbed(work: Work, args: CreateExecutionArgs, other: Execution, items:
                 lock=args.lock,
             )
         is_local = partition_of(other.execution_id) == partition_of(_own_id(args))
-        if (
-            args.idempotency_key
-            and is_local
-            and (keyed := _with_key(work, args, other, other.overlap or CLOSED))
-        ):
+        if args.idempotency_key and is_local and (keyed := with_key_window(other.overlap or CLOSED, args)):
             work.edit(other).overlap = keyed
         return True
     use = other.overlap
@@ -291,23 +296,10 @@ def _is_absorbed(work: Work, args: CreateExecutionArgs, other: Execution, items:
     return _append(work, other, use, args, items)
 
 
-def _merged(
-    work: Work, args: CreateExecutionArgs, execution: Execution, use: OverlapUse
-) -> OverlapUse | None:
+def _merged(args: CreateExecutionArgs, execution: Execution, use: OverlapUse) -> OverlapUse | None:
     """Add a submission with its tags and its key's window, or return None if there is no room for them."""
     tagged = with_tags(replace(use, submissions=use.submissions + 1), execution, args.tags)
-    return _with_key(work, args, execution, tagged) if tagged and args.idempotency_key else tagged
-
-
-def _with_key(
-    work: Work, args: CreateExecutionArgs, execution: Execution, use: OverlapUse
-) -> OverlapUse | None:
-    window_ms = None if args.policy is None else args.policy.dedup_window_ms
-    if window_ms is None and execution.policy is not None and execution.policy.dedup_window_ms is not None:
-        # The execution's window may be its submitter's choice, so it does not tell the handler's default.
-        declarations = declarations_in_force(work, args.namespace, args.execution_kind)
-        window_ms = idempotency_window_ms(declarations[0].policy if declarations else None)
-    return with_key_window(use, args.idempotency_key or "", window_ms)
+    return with_key_window(tagged, args) if tagged and args.idempotency_key else tagged
 
 
 def _is_unbegun(execution: Execution) -> bool:
@@ -325,11 +317,9 @@ def _debounce(work: Work, execution: Execution, use: OverlapUse, args: CreateExe
     latest = SAFE_INTEGER_MAX if policy.at_most_ms is None else execution.created_at + policy.at_most_ms
     due_at = min(max(start, use.behind + 1, min(work.now + policy.wait_ms, latest)), SAFE_INTEGER_MAX)
     deadlines = _deadlines(execution, args)
-    # Equal relative deadlines differ by the run's age.
-    slack_ms = work.now - execution.created_at + CLOCK_LAG_MS
-    if deadlines and (deadlines[0] <= due_at or deadlines[-1] - deadlines[0] > slack_ms):
+    if deadlines and (deadlines[0] <= due_at or not _are_close(work, execution, deadlines)):
         return False
-    if (merged := _merged(work, args, execution, use)) is None:
+    if (merged := _merged(args, execution, use)) is None:
         return False
     execution = work.edit(execution)
     _set_input(work, execution, args.input_payload, args.payload_encoding)
@@ -350,12 +340,12 @@ def _append(work: Work, execution: Execution, use: OverlapUse, args: CreateExecu
     if deadlines := _deadlines(execution, args):
         # The batch gets the earliest deadline, which must not expire items that would have started in time.
         is_harmful = deadlines[0] <= due_at and (due_at < deadlines[-1] or due_at > was_due_at)
-        if is_harmful or deadlines[-1] - deadlines[0] > use.policy.wait_ms + CLOCK_LAG_MS:
+        if is_harmful or not _are_close(work, execution, deadlines):
             return False
     stored = work.read(Payload, execution.execution_id)
     assert stored is not None
     lists = (stored.data, execution.payload_encoding), (args.input_payload, args.payload_encoding)
-    merged = _merged(work, args, execution, use) if use.items + items <= use.policy.size else None
+    merged = _merged(args, execution, use) if use.items + items <= use.policy.size else None
     joined = None if merged is None else _joined(*lists)
     fits = joined is not None and len(joined[0]) <= PAYLOAD_BYTES_MAX
     execution = work.edit(execution)
@@ -374,6 +364,15 @@ def _append(work: Work, execution: Execution, use: OverlapUse, args: CreateExecu
 def _deadlines(execution: Execution, args: CreateExecutionArgs) -> list[int]:
     """Return the deadlines of an execution and of a submission, the earlier one first."""
     return sorted(at for at in (execution.deadline_at, args.execution_deadline_at) if at is not None)
+
+
+def _are_close(work: Work, execution: Execution, deadlines: list[int]) -> bool:
+    """Return whether the earlier deadline may stand for the later one.
+
+    Equal relative deadlines differ by the execution's age. The later one keeps at least half of its time.
+    """
+    slack_ms = min(work.now - execution.created_at, (deadlines[-1] - work.now) // 2)
+    return deadlines[-1] - deadlines[0] <= slack_ms + CLOCK_LAG_MS
 
 
 def _keep_deadline(execution: Execution, args: CreateExecutionArgs) -> None:
