@@ -12,7 +12,6 @@ Invariants:
 
 from __future__ import annotations
 
-import hashlib
 from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
@@ -56,6 +55,7 @@ from flowfabric.core.rules.submissions import (
     find_existing,
     request_digest,
     require_reserved,
+    set_input,
     start_time,
 )
 from flowfabric.core.state import is_terminal, public_state
@@ -322,8 +322,8 @@ def _debounce(work: Work, execution: Execution, use: OverlapUse, args: CreateExe
     if (merged := _merged(args, execution, use)) is None:
         return False
     execution = work.edit(execution)
-    _set_input(work, execution, args.input_payload, args.payload_encoding)
-    _keep_deadline(execution, args)
+    set_input(work, execution, args.input_payload, args.payload_encoding, args.input_name)
+    _keep_limits(execution, args)
     execution.overlap = replace(merged, not_before=start)
     _set_due(work, execution, due_at)
     return True
@@ -350,8 +350,8 @@ def _append(work: Work, execution: Execution, use: OverlapUse, args: CreateExecu
     fits = joined is not None and len(joined[0]) <= PAYLOAD_BYTES_MAX
     execution = work.edit(execution)
     if merged is not None and joined is not None and fits:
-        _set_input(work, execution, *joined)
-        _keep_deadline(execution, args)
+        set_input(work, execution, *joined, execution.input_name)
+        _keep_limits(execution, args)
         use = replace(merged, items=use.items + items, not_before=max(use.not_before, start), due_by=due_by)
         execution.overlap = use
     if not fits or use.items == use.policy.size:
@@ -375,7 +375,9 @@ def _are_close(work: Work, execution: Execution, deadlines: list[int]) -> bool:
     return deadlines[-1] - deadlines[0] <= slack_ms + CLOCK_LAG_MS
 
 
-def _keep_deadline(execution: Execution, args: CreateExecutionArgs) -> None:
+def _keep_limits(execution: Execution, args: CreateExecutionArgs) -> None:
+    """Keep the earlier deadline, and the fact that a correction needs a new lock."""
+    execution.has_computed_lock |= args.has_computed_lock
     if args.execution_deadline_at is not None:
         execution.deadline_at = execution.submitted_deadline_at = _deadlines(execution, args)[0]
 
@@ -408,10 +410,3 @@ def _set_due(work: Work, execution: Execution, due_at: int) -> None:
 
 def _due_at(execution: Execution) -> int | None:
     return next((one.until_ms for one in execution.blockers if one.kind is BlockerKind.TIME), None)
-
-
-def _set_input(work: Work, execution: Execution, data: bytes, encoding: str | None) -> None:
-    work.read(Payload, execution.execution_id)
-    work.add(Payload(execution_id=execution.execution_id, data=data))
-    execution.payload_encoding, execution.input_sha256 = encoding, hashlib.sha256(data).digest()
-    execution.last_mutation_at = work.now
