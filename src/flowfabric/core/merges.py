@@ -91,5 +91,5 @@ def key_window_ms(execution: Execution, key: str) -> int:
 
 def longest_key_window_ms(execution: Execution) -> int:
     """Return how long an execution must be kept after its end for all its idempotency keys."""
-    merged = () if execution.overlap is None else execution.overlap.key_windows.values()
+    merged = [] if execution.overlap is None else list(execution.overlap.key_windows.values())
     return max([idempotency_window_ms(execution.policy), *merged])
