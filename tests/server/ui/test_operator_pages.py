@@ -359,6 +359,27 @@ async def test_a_held_back_execution_continues_once_with_a_corrected_input(clien
     assert (calls, await run.state()) == ([4], "completed")
 
 
+async def test_a_correction_is_told_to_name_its_lock_and_may_trust_the_journal(client, ff, sim, calls):
+    @ff.handler
+    async def book(task: Task, account: str, cents: int):
+        await task.on_rollback("refund", int, cents)
+        await task.sleep(60)
+        calls.append((task.lock, cents))
+
+    run = await ff.submit(book.bind("a", 1), lock=lambda account: account)
+    await sim.settle()
+    await run.cancel(rollback=False)
+    form = await open_form(client, f"{address_of(run)}/replay")
+    changes = REASON | {"input.account": "b", "input.cents": "2", "journal": "keep"}
+    assert "Give the lock for the new input" in (await form.send(client, changes)).text
+    assert (await form.send(client, changes | {"lock": "b"})).status_code == 303
+    await sim.settle()
+    form = await open_form(client, link(await read(client, address_of(run)), "Correct the input…"))
+    assert (await form.send(client, REASON | {"journal": "trust"})).status_code == 303
+    await run.result()
+    assert calls == [("b", 2)]
+
+
 async def test_arguments_keep_their_encoding(client, ff, sim, ran, calls):
     @ff.handler
     async def mail(to: str, copies: int):
