@@ -33,8 +33,8 @@ async def settle_keys(handler: Handler[..., Any], leased: LeasedEngine) -> Outco
         lock = claim.lock or handler.lock_of(claim.input_payload, claim.payload_encoding)
         if claim.journal_lock not in (None, lock):
             return HeldBack(
-                f"{JOURNAL_MISFIT}: it needs {f'the lock {lock!r}' if lock else 'no lock'}, but the journal has "
-                f"results from the state of {claim.journal_lock!r}. {JOURNAL_REMEDY}"
+                f"{JOURNAL_MISFIT}: it needs {f'the lock {lock!r}' if lock else 'no lock'}, but the journal "
+                f"has results from the state of {claim.journal_lock!r}. {JOURNAL_REMEDY}"
             )
         if (key := claim.stale_quota_key) is not None:
             if handler.quota_key is not None:

@@ -226,8 +226,7 @@ class Runner:
         if handler is None:
             known = ", ".join(sorted(self._handlers)) or "none"
             return HeldBack(f"no handler for kind {claim.execution_kind!r}; there are: {known}")
-        if claim.input_name:
-            lease.claim = claim = with_named_input(handler, claim)
+        lease.claim = claim = with_named_input(handler, claim) if claim.input_name else claim
         needs_lock = claim.lock is None and (handler.lock is not None or claim.journal_lock is not None)
         needs_keys = needs_lock or claim.stale_quota_key is not None
         if needs_keys and (outcome := await settle_keys(handler, leased)) is not None:

@@ -200,7 +200,7 @@ async def test_the_compensations_of_an_earlier_format_need_trust(ff, simulating,
             functools.partial(run.replay, keep_journal=True),
             functools.partial(run.fork, "invoice"),
         ):
-            with pytest.raises(errors.ReplayNotAllowed, match="earlier release.*trust_journal"):
+            with pytest.raises(errors.ReplayNotAllowed, match=r"earlier release.*trust_journal"):
                 await correct(input=corrected)
         assert await dump(sim.engine.store) == before
         await run.replay(input=corrected, trust_journal=True)

@@ -138,7 +138,7 @@ async def test_results_from_one_state_do_not_go_to_a_named_lock(ff, sim, door, t
     with (
         nullcontext()
         if trusts
-        else pytest.raises(errors.ReplayNotAllowed, match="'account/a'.*trust_journal")
+        else pytest.raises(errors.ReplayNotAllowed, match=r"'account/a'.*trust_journal")
     ):
         run = await correct(run, door, input=deposit.bind("b", 5), lock="account/b", trust_journal=trusts)
     await run.wait()

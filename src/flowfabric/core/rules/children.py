@@ -138,9 +138,9 @@ def submit_children(work: Work, args: SubmitChildrenArgs) -> SubmitChildrenResul
     # Some of the children may already have been created under an earlier lease, so load them together.
     if group.lease_epoch != parent.lease_epoch:
         work.read_all(Execution, ids)
-    for position, (execution_id, creation) in enumerate(zip(ids, args.children, strict=True), args.offset):
+    for position, (execution_id, given) in enumerate(zip(ids, args.children, strict=True), args.offset):
         child = work.read_new(Execution, execution_id)
-        creation, revision = replace(creation, execution_id=execution_id), parent.input_revision
+        creation, revision = replace(given, execution_id=execution_id), parent.input_revision
         if child is None:
             child = _create(work, parent, creation, detach=args.detach)
         elif child.parent is None or child.removing_since is not None:

@@ -2,8 +2,8 @@
 
 An answer is valid only for the text that was shown, so the journal records each question before it is asked.
 If a re-run has a different text or different choices, the old question is withdrawn, and the wait starts
-again with a new journal key and a new waitpoint. Unless the execution's input has been corrected since, a changed
-question is not asked again in these cases:
+again with a new journal key and a new waitpoint. Unless the execution's input has been corrected since, a
+changed question is not asked again in these cases:
 
 - The text is volatile, which means that it differs in every run, for example because it contains a timestamp.
   The handler is re-run one extra time to detect this.

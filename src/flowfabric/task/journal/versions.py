@@ -169,8 +169,8 @@ class JournalGuard:
         """
         if self._version and (expected := self.expected(missing)):
             self._leased.hold_back(
-                f"the rollback needs {self._shown(expected[0])}, a compensation that this version of the code "
-                "does not reach"
+                f"the rollback needs {self._shown(expected[0])}, a compensation that this version of the "
+                "code does not reach"
             )
 
     def expected(self, journal_keys: Collection[JournalKey]) -> list[JournalKey]:
