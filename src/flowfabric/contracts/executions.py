@@ -131,6 +131,11 @@ class CreateExecutionArgs(Command[CreateExecutionResult]):
     """The tags, such as a tenant, whose values must be equal for ``overlap`` to return another execution."""
     submitted_by: ExecutionId | None = None
     """The execution whose handler submits this one. ``overlap`` ignores that execution."""
+    call_digests: Annotated[tuple[Annotated[bytes, Meta(max_length=32)], ...], Meta(max_length=2)] = ()
+    """Digests by which a repeated key recognises the same arguments in another encoding.
+
+    They are optional, unless a codec keeps the engine from reading the input.
+    """
 
     @property
     def overlaps(self) -> bool:

@@ -58,8 +58,8 @@ class ReserveIdempotencyKeyArgs(Command[KeyReserved]):
     execution_id: ExecutionId
     digest: bytes
     window_ms: int
-    by_name: CreateExecutionArgs | None = None
-    """The full submission, if it was made by handler name and so depends on a published handler declaration.
+    submission: CreateExecutionArgs | None = None
+    """The full submission, which may depend on a published handler declaration.
 
     If the declaration rejects the submission's input, the idempotency key is not reserved.
     """

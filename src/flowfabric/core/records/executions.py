@@ -730,6 +730,10 @@ class KeyReservation(Record):
 
     This is used only for submissions by handler name. It is empty if it would equal ``digest``.
     """
+    call_digests: tuple[bytes, ...] = ()
+    """The digests of the request's arguments; see ``core.call_digests``. Empty before format 4."""
+    option_digests: tuple[bytes, ...] = ()
+    """The digests of the request without its input: as sent, and with the handler declaration applied."""
 
     @property
     def identity(self) -> str:

@@ -49,6 +49,8 @@ class Flow(Record):
     """The number of joins that currently have fewer incoming edges than the successes that they require."""
     submission_sha256: bytes = b""
     """A digest of the command that submitted the whole flow. Empty if the flow was built step by step."""
+    calls_sha256: bytes = b""
+    """The same digest with the members' arguments in place of their inputs' bytes. Empty before format 4."""
     sealed_at: int | None = None
     """The time at which the flow was sealed. A sealed flow accepts no more members or edges."""
     tags: dict[str, str] = {}

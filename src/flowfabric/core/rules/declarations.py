@@ -26,6 +26,8 @@ from flowfabric.contracts.declarations import (
 )
 from flowfabric.contracts.executions import CreateExecutionArgs, DeclaredPart
 from flowfabric.contracts.limits import TAGS_MAX, WORKER_TTL_MS
+from flowfabric.core.call_digests import call_digests, declared_names
+from flowfabric.core.payload_marks import ARGUMENTS
 from flowfabric.core.payload_schemas import input_misfit
 from flowfabric.core.policies import with_early_parts
 from flowfabric.core.records import (
@@ -101,6 +103,21 @@ def with_declaration(work: Work, args: CreateExecutionArgs) -> CreateExecutionAr
         policy=with_early_parts(args.policy, newest.policy) if DeclaredPart.POLICY in parts else args.policy,
         declared_parts=(),
     )
+
+
+def call_digests_of(work: Work, args: CreateExecutionArgs) -> tuple[bytes, ...]:
+    """Return the digests of a submission's arguments; see ``core.call_digests``.
+
+    If the submitter lacks the handler, the parameter names come from the declarations, provided that all
+    agree on them. The submitter's digests stand for an input that the engine cannot read.
+    """
+    payload, encoding = args.input_payload, args.payload_encoding
+    if args.declared_parts or (encoding == ARGUMENTS and not args.call_digests):
+        declarations = declarations_in_force(work, args.namespace, args.execution_kind)
+        names = [declared_names(declaration.input_schema) for declaration in declarations]
+        if names and names[0] is not None and names.count(names[0]) == len(names):
+            return call_digests(payload, encoding, names[0]) or args.call_digests
+    return args.call_digests or call_digests(payload, encoding, None)
 
 
 def without_input_check(args: CreateExecutionArgs) -> CreateExecutionArgs:

@@ -27,6 +27,7 @@ from flowfabric.contracts.policy import ExecutionPolicy
 from flowfabric.contracts.runs import FindRunArgs
 from flowfabric.contracts.states import BlockingReason
 from flowfabric.core import records
+from flowfabric.core.call_digests import DIGEST_BYTES, is_same_call
 from flowfabric.core.commands import (
     KeyReserved,
     RebindIdempotencyKeyArgs,
@@ -52,7 +53,12 @@ from flowfabric.core.records import (
 )
 from flowfabric.core.registry import execution_subject, no_subject, rule
 from flowfabric.core.rules.admission import require_budgets_and_quota
-from flowfabric.core.rules.declarations import declarations_key, with_declaration, without_input_check
+from flowfabric.core.rules.declarations import (
+    call_digests_of,
+    declarations_key,
+    with_declaration,
+    without_input_check,
+)
 from flowfabric.core.rules.lanes import find_lane, lane_subject, refuse_submission_in_lane, under_lane
 from flowfabric.core.rules.shared.locks import lock_blocker
 from flowfabric.core.rules.shared.transitions import add_blocker, publish, publish_tags, time_blocker
@@ -336,9 +342,9 @@ def _key_reservation_subject(args: ReserveIdempotencyKeyArgs | RebindIdempotency
 
 
 def _reserving_keys(args: ReserveIdempotencyKeyArgs) -> tuple[Key, ...]:
-    if args.by_name is None:
+    if args.submission is None or not args.submission.declared_parts:
         return (_key_reservation_subject(args),)
-    return _key_reservation_subject(args), declarations_key(args.namespace, args.by_name.execution_kind)
+    return _key_reservation_subject(args), declarations_key(args.namespace, args.submission.execution_kind)
 
 
 @rule(ReserveIdempotencyKeyArgs, subject=no_subject, reads=_reserving_keys)
@@ -347,7 +353,8 @@ def reserve_idempotency_key(work: Work, args: ReserveIdempotencyKeyArgs) -> KeyR
 
     A submission by name matches an earlier submission if the two are equal as sent, or equal once the handler
     declaration has been applied. A repeated key therefore still finds its execution after a deployment has
-    changed the declaration, or if one caller submits by name and another has the handler's code.
+    changed the declaration, or if one caller submits by name and another has the handler's code. Inputs
+    are equal if they have the same bytes or the same arguments.
     """
     work.require_namespace(args.namespace)
     identity = key_reservation_identity(args.namespace, args.idempotency_key)
@@ -355,14 +362,17 @@ def reserve_idempotency_key(work: Work, args: ReserveIdempotencyKeyArgs) -> KeyR
     if bound is not None and _bound_until(work, bound) > work.now:
         known = bound.digest, bound.declared_digest
         if args.digest not in known and _declared_digest(work, args, checks_input=False) not in known:
-            raise errors.IdempotencyConflict(
-                idempotency_key=args.idempotency_key, execution_id=bound.execution_id
-            )
+            calls, options = _digests_apart(work, args.submission)
+            if not is_same_call(calls, bound.call_digests) or set(options).isdisjoint(bound.option_digests):
+                raise errors.IdempotencyConflict(
+                    idempotency_key=args.idempotency_key, execution_id=bound.execution_id
+                )
         if bound.closing_at is not None:
             opened = work.edit(bound)
             opened.created_at, opened.closing_at = work.now, None
         return KeyReserved(execution_id=bound.execution_id)
     declared_digest = _declared_digest(work, args, checks_input=True)
+    calls, options = _digests_apart(work, args.submission)
     work.add(
         KeyReservation(
             partition_tag=identity.partition("/")[0],
@@ -371,6 +381,8 @@ def reserve_idempotency_key(work: Work, args: ReserveIdempotencyKeyArgs) -> KeyR
             execution_id=args.execution_id,
             digest=args.digest,
             declared_digest=b"" if declared_digest == args.digest else declared_digest,
+            call_digests=calls,
+            option_digests=options,
             created_at=work.now,
             # A key stays bound while its execution is being created, even if its lifetime is very short.
             expires_at=min(work.now + max(args.window_ms, KEY_RESERVATION_GRACE_MS), SAFE_INTEGER_MAX),
@@ -380,11 +392,23 @@ def reserve_idempotency_key(work: Work, args: ReserveIdempotencyKeyArgs) -> KeyR
 
 
 def _declared_digest(work: Work, args: ReserveIdempotencyKeyArgs, *, checks_input: bool) -> bytes:
-    if args.by_name is None:
+    if args.submission is None:
         return args.digest
-    submission = args.by_name if checks_input else without_input_check(args.by_name)
+    submission = args.submission if checks_input else without_input_check(args.submission)
     declared = with_declaration(work, submission)
     return args.digest if declared is submission else request_digest(declared)
+
+
+def _digests_apart(
+    work: Work, args: CreateExecutionArgs | None
+) -> tuple[tuple[bytes, ...], tuple[bytes, ...]]:
+    """Return the digests of a submission's arguments and those of its options; see ``KeyReservation``."""
+    if args is None or not (calls := call_digests_of(work, args)):
+        return (), ()
+    forms = [replace(args, input_payload=b"", payload_encoding=None)]
+    if args.declared_parts:
+        forms.append(with_declaration(work, without_input_check(forms[0])))
+    return calls, tuple(dict.fromkeys(request_digest(form)[:DIGEST_BYTES] for form in forms))
 
 
 @rule(RebindIdempotencyKeyArgs, subject=no_subject, reads=lambda args: (_key_reservation_subject(args),))

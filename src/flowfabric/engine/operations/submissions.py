@@ -66,7 +66,7 @@ async def create_once(
         execution_id=args.execution_id,
         digest=request_digest(args),
         window_ms=idempotency_window_ms(args.policy),
-        by_name=args if args.declared_parts else None,
+        submission=args,
     )
     # The command that reserves the key validates the input, so it need not be validated again.
     args = without_input_check(args)

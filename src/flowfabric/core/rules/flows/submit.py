@@ -41,7 +41,12 @@ from flowfabric.core.records import (
     quota_identity,
 )
 from flowfabric.core.registry import rule
-from flowfabric.core.rules.declarations import declarations_key, with_declaration
+from flowfabric.core.rules.declarations import (
+    call_digests_of,
+    declarations_key,
+    with_declaration,
+    without_input_check,
+)
 from flowfabric.core.rules.flows.edges import add_edges
 from flowfabric.core.rules.flows.graph import flow_subject, get_flow, progress_of
 from flowfabric.core.rules.flows.joins import wait_for
@@ -130,7 +135,7 @@ def submit_flow(work: Work, args: SubmitFlowArgs) -> SubmitFlowResult:
             # of their digests.
             submission_digest(args, [hashlib.sha256(data).digest() for data in inputs], "digests"),
             submission_digest(args, inputs),
-        ):
+        ) and flow.calls_sha256 != _calls_digest(work, args):
             raise errors.IdempotencyConflict(flow_id=args.flow_id)
         return created
     ids = tuple(submission.execution_id for submission in args.executions)
@@ -153,6 +158,7 @@ def submit_flow(work: Work, args: SubmitFlowArgs) -> SubmitFlowResult:
         _input_digest(one, member.input_sha256) for one, member in zip(executions, members, strict=True)
     ]
     flow.submission_sha256 = submission_digest(args, digests, "digests")
+    flow.calls_sha256 = _calls_digest(work, args)
     if flow.graph is None:
         add_edges(
             work, AddEdgesArgs(flow_id=args.flow_id, edges=args.edges, groups=args.groups, seal=args.seal)
@@ -164,6 +170,17 @@ def submit_flow(work: Work, args: SubmitFlowArgs) -> SubmitFlowResult:
         flow.graph_revision += flow.edge_count
         work.edit(progress_of(work, flow)).is_inline = True
     return FlowSubmitted(flow_id=args.flow_id, execution_ids=ids)
+
+
+def _calls_digest(work: Work, args: SubmitFlowArgs) -> bytes:
+    """Return a digest of a flow that is the same whether its members were given by handler or by name."""
+    members, inputs = [], []
+    for submission in args.executions:
+        member = with_declaration(work, without_input_check(submission))
+        calls = call_digests_of(work, submission)
+        members.append(msgspec.structs.replace(member, payload_encoding="call") if calls else member)
+        inputs.append(calls[0] if calls else _input_digest(submission))
+    return submission_digest(msgspec.structs.replace(args, executions=tuple(members)), inputs, "calls")
 
 
 def _may_be_inline(args: SubmitFlowArgs) -> bool:

@@ -1,0 +1,110 @@
+"""Equal arguments under one idempotency key are one submission, however they are encoded."""
+
+import itertools
+
+import pytest
+
+from flowfabric import Debounce
+from flowfabric.core.call_digests import ArgumentNames, call_digests, is_same_call
+from flowfabric.core.payload_marks import ARGUMENTS
+from flowfabric.errors import IdempotencyConflict
+from tests.app.clients import stranger
+from tests.simulations import everywhere
+
+NAMES = ArgumentNames(["a", "b"], {"A": "a"})
+
+
+async def ship(item: str, count: int, options: dict | None = None) -> None: ...
+
+
+def submitters(ff, handler):
+    by_name, options = stranger(ff), {"x": 1, "y": 2}
+    return [
+        lambda key: ff.submit(handler.bind("lamp", 2, options), idempotency_key=key),
+        lambda key: ff.submit(handler, {"options": options, "item": "lamp", "count": 2}, idempotency_key=key),
+        lambda key: by_name(
+            "ship", {"count": 2, "options": {"y": 2, "x": 1}, "item": "lamp"}, idempotency_key=key
+        ),
+        lambda key: by_name("ship", ["lamp", 2, options], idempotency_key=key),
+    ]
+
+
+@everywhere
+@pytest.mark.parametrize("options", [{"lane": "post", "retries": 1}, {"lock": "a", "overlap": Debounce(5)}])
+async def test_a_call_is_one_submission_whichever_form_comes_first(ff, simulating, options):
+    handler = ff.handler(**options)(ship)
+    async with simulating(ff):
+        for number, (one, other) in enumerate(itertools.permutations(submitters(ff, handler), 2)):
+            first, again = await one(f"key {number}"), await other(f"key {number}")
+            assert (again.execution_id, again.duplicate) == (first.execution_id, True)
+        for call, more in (
+            (handler.bind("lamp", 2), {}),
+            (handler.bind("lamp", 2, {"y": 2, "x": 1}), {"priority": 1}),
+        ):
+            with pytest.raises(IdempotencyConflict):
+                await ff.submit(call, idempotency_key="key 0", **more)
+
+
+async def test_an_object_for_one_parameter_is_not_a_call_with_its_members(ff, simulating):
+    @ff.handler
+    async def scale(a: dict | int, b: int = 5) -> None: ...
+
+    async with simulating(ff):
+        await ff.submit(scale.bind(1, 2), idempotency_key="key")
+        for submit in (ff.submit, stranger(ff)):
+            with pytest.raises(IdempotencyConflict):
+                await submit("scale", {"a": 1, "b": 2}, idempotency_key="key")
+
+
+@everywhere
+async def test_a_flow_is_one_submission_whichever_form_its_members_have(ff, simulating):
+    handler = ff.handler(lane="post")(ship)
+
+    def flow_of(*member):
+        flow = ff.flow("orders")
+        flow.add(*member)
+        return flow
+
+    async with simulating(ff):
+        first = await ff.submit_flow(flow_of(handler.bind("lamp", 2)), idempotency_key="key")
+        del ff.handlers["ship"]
+        for value in (["lamp", 2], {"item": "lamp", "count": 2}):
+            again = await ff.submit_flow(flow_of("ship", value), idempotency_key="key")
+            assert again.flow_id == first.flow_id
+        with pytest.raises(IdempotencyConflict):
+            await ff.submit_flow(flow_of("ship", ["lamp", 3]), idempotency_key="key")
+
+
+def test_different_arguments_never_have_one_digest():
+    values = [
+        b"1",
+        b"1.0",
+        b"1.00",
+        b"true",
+        b'"1"',
+        b"null",
+        b"[1]",
+        b"[]",
+        b"{}",
+        b"NaN",
+        b'"NaN"',
+        b"0",
+        b"-0",
+    ]
+    inputs = [b'{"a":%b}' % value for value in values]
+    inputs += [b"{}", b'{"b":1}', b'{"a":1,"b":null}', b'{"a":1,"a":1}', b'{"a":1,"A":1}', b"[1,2]", b"[2,1]"]
+    for first, second in itertools.combinations(inputs, 2):
+        assert not is_same_call(call_digests(first, "json", NAMES), call_digests(second, "json", NAMES))
+
+
+@pytest.mark.parametrize(
+    "data", [b' { "b" : 2,\n"a":"\\u00e9" }', '["é", 2]'.encode(), '{"A":"é","b":2}'.encode()]
+)
+def test_the_spelling_of_json_does_not_count(data):
+    assert call_digests(data, "json", NAMES) == call_digests('{"a":"é","b":2}'.encode(), ARGUMENTS, NAMES)
+
+
+def test_reordered_parameters_do_not_make_other_arguments_equal():
+    before = call_digests(b'{"a":1,"b":2}', ARGUMENTS, NAMES)
+    after = call_digests(b'{"a":2,"b":1}', ARGUMENTS, ArgumentNames(["b", "a"], {}))
+    assert not is_same_call(before, after)
