@@ -26,6 +26,7 @@ from typing import Annotated, Any, Final, Literal, TypeAlias, get_origin
 
 import msgspec
 
+from flowfabric.codec.dataclass_fields import completed, described_fields, with_field_names
 from flowfabric.codec.json_form import (
     expanded,
     fields_of,
@@ -139,7 +140,10 @@ class Reader:
             validate = self.shape.bare.model_validate_json
             names = inspect.signature(validate).parameters.keys() & {"by_alias", "by_name"}
             return functools.partial(validate, **dict.fromkeys(names, True))
-        return self._msgspec_reader or (self.adapter.read if self.adapter else None)
+        if self.adapter:
+            return self._msgspec_reader or self.adapter.read
+        is_described = any(described_fields(part.origin) for part in self.shape.reachable(into_models=False))
+        return None if is_described else self._msgspec_reader
 
     @cached_property
     def adapter(self) -> Adapter | None:
@@ -518,6 +522,7 @@ class _DocumentReader:
             # The data is not a JSON object, so the class must have a custom JSON form.
             return direct(data)
         members = {"root": data} if is_root_model(kind) else split_object(_without_own_tag(data))
+        members = with_field_names(kind, members)
         if self._checks is not Checks.ALL:
             return self._unvalidated_record(shape, members, data, path)
         if direct is None:
@@ -597,6 +602,8 @@ def _constructed(
         if config.forbid_unknown_fields and unknown - {config.tag_field}:
             raise ValueError(f"{name_of(kind)} has no field {min(unknown - {config.tag_field})!r}")
         return kind(**values)
+    if described_fields(kind):
+        return _built(kind, completed(kind, values, is_validated=is_validated), is_validated=is_validated)
     if dataclasses.is_dataclass(kind):
         parameters = {name: name for name in signature_of(shape.origin).parameters}
     else:
@@ -610,6 +617,20 @@ def _constructed(
         return object.__new__(kind)
     for name in values.keys() - parameters:
         object.__setattr__(record, name, values[name])
+    return record
+
+
+def _built(kind: Any, values: dict[str, Any], *, is_validated: bool) -> Any:
+    """Build a dataclass as msgspec does: without its constructor, but with its ``__post_init__``."""
+    record = object.__new__(kind)
+    for field in dataclasses.fields(kind):
+        if field.name in values or field.default is not dataclasses.MISSING:
+            object.__setattr__(record, field.name, values.get(field.name, field.default))
+        elif field.default_factory is not dataclasses.MISSING:
+            object.__setattr__(record, field.name, field.default_factory())
+    if hasattr(kind, "__post_init__"):
+        with suppress(*(() if is_validated else (Exception,))):
+            record.__post_init__()
     return record
 
 

@@ -18,6 +18,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from flowfabric.codec.dataclass_fields import described_fields
 from flowfabric.codec.json_form import (
     expanded,
     fields_of,
@@ -37,7 +38,7 @@ SECRET_MASK: Final = b"**********"
 """The placeholder that Pydantic writes instead of a secret."""
 
 _ABSENT: Final = object()
-_EMPTY_FACTORIES: Final = (list, dict, set, frozenset, tuple, bytearray)
+EMPTY_FACTORIES: Final = (list, dict, set, frozenset, tuple, bytearray)
 
 
 class _Part(NamedTuple):
@@ -84,9 +85,9 @@ def _has_computed_defaults(kind: Any) -> bool:
     fields = kind.model_fields if is_pydantic(kind) else own
     defaults = [field.default for field in getattr(kind, "__attrs_attrs__", ())]
     defaults += getattr(kind, "__struct_defaults__", ())
-    factories = [field.default_factory for field in fields.values()]
+    factories = [field.default_factory for field in (*fields.values(), *described_fields(kind).values())]
     factories += [getattr(default, "factory", None) for default in defaults]
-    return any(callable(factory) and factory not in _EMPTY_FACTORIES for factory in factories)
+    return any(callable(factory) and factory not in EMPTY_FACTORIES for factory in factories)
 
 
 def _has_hooks(kind: Any) -> bool:
