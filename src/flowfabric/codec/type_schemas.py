@@ -19,12 +19,14 @@ from uuid import UUID
 
 import msgspec
 
+from flowfabric.codec.constraints import Constraints
 from flowfabric.codec.json_form import is_pydantic
 from flowfabric.codec.json_readers import reader_of
 from flowfabric.codec.type_hints import name_of, union_members
 from flowfabric.codec.type_shapes import UNTYPED, Form, Shape, shape_of, subclasses_of
 from flowfabric.contracts.limits import JSON_CHARS_MAX
 from flowfabric.core.payload_schemas import (
+    ALIASES,
     COERCING,
     LISTS_ARGUMENTS,
     UNCHECKED,
@@ -63,8 +65,22 @@ def input_schema(kind: Any) -> str:
     return text if len(text) <= JSON_CHARS_MAX else ""
 
 
+def constrained_schema(constraints: Constraints) -> str:
+    """Return the ``input_schema`` of a parameter with constraints, including the limits that it can state."""
+    if not (text := input_schema(constraints.published) or input_schema(constraints.bare)):
+        return ""
+    marks = {VALIDATED: True, **({UNCHECKED: True} if constraints.accepts_other_forms else {})}
+    text = msgspec.json.encode(msgspec.json.decode(text) | marks).decode()
+    return text if len(text) <= JSON_CHARS_MAX else ""
+
+
 def arguments_schema(
-    schemas: Mapping[str, str], *, positional: Sequence[str], required: Sequence[str], others: str | None
+    schemas: Mapping[str, str],
+    *,
+    positional: Sequence[str],
+    required: Sequence[str],
+    others: str | None,
+    aliases: Mapping[str, str],
 ) -> str:
     """Return the schema of an input that lists arguments, as an object by name or an array by position.
 
@@ -73,8 +89,13 @@ def arguments_schema(
         positional: the names of the parameters that can be given by position.
         required: the names of the parameters without a default.
         others: the schema of the arguments with other names, or None if there may be none.
+        aliases: the name of the parameter that each alias stands for.
     """
     top: dict[str, Any] = {LISTS_ARGUMENTS: True}
+    if aliases:
+        top[ALIASES] = {name: alias for alias, name in aliases.items()}
+        if len(top[ALIASES]) < len(aliases):  # The keyword has room for one alias of each name.
+            top[UNCHECKED] = True
     definitions: dict[str, Any] = {}
 
     def embedded(text: str) -> dict[str, Any]:

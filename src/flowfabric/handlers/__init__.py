@@ -175,6 +175,11 @@ class Handler(Generic[P, R]):
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> Any:
         """Call the function directly, outside any execution. This is meant for tests."""
+        if self.parameters.fields:
+            call = signature_of(self.function).bind_partial(*args, **kwargs)
+            call.arguments.update(self.parameters.with_field_defaults(call.arguments))
+            call.apply_defaults()
+            return self.function(*call.args, **call.kwargs)
         return self.function(*args, **kwargs)
 
     def __repr__(self) -> str:
@@ -216,9 +221,7 @@ class Handler(Generic[P, R]):
             return
         with suppress(Undecodable):
             if self.parameters.single is not None:
-                expected = self.parameters.type_of(self.parameters.single)
-                is_constrained = typing.get_origin(expected) is typing.Annotated
-                decode_value(b"[]", "json", typing.get_args(expected)[0] if is_constrained else expected)
+                decode_value(b"[]", "json", self.parameters.type_of(self.parameters.single))
                 return
         raise refusal("overlap", "Batch", f"used with a handler that takes one list, unlike {self.kind!r}")
 

@@ -9,6 +9,7 @@ from flowfabric.codec import decode_value
 from flowfabric.codec.type_hints import signature_of
 from flowfabric.contracts.ids import Name
 from flowfabric.contracts.limits import NAME_CHARS_MAX
+from flowfabric.errors import InvalidInput
 from flowfabric.handlers.signatures import POSITIONAL, VARIADIC
 from flowfabric.util.arguments import refusal, require
 
@@ -88,13 +89,27 @@ class KeyFunction:
         args = [values.pop(name) for name in self._by_position]
         return args, {name: values[name] for name in values if self._names is None or name in self._names}
 
+    def _gets(self, name: str) -> bool:
+        if self.takes_first:
+            return name == next(iter(self._parameters.named))
+        return name in self._by_position or self._names is None or name in self._names
+
     def key_of(self, payload: bytes, encoding: str | None) -> str | None:
         """Call the function with the arguments that the handler will get, including defaults.
 
         Raises:
-            InvalidInput: the function did not return a str, an int, a UUID or None.
+            InvalidInput: the function did not return a str, an int, a UUID or None, or it would get the
+                value of a default factory.
         """
-        values = self._parameters.with_defaults(self._parameters.decode(payload, encoding))
+        given = self._parameters.decode(payload, encoding)
+        values = self._parameters.with_defaults(given)
+        for name in self._parameters.computed_defaults(given) if self._parameters.fields else ():
+            if self._gets(name):
+                raise InvalidInput(
+                    field="input",
+                    rule=f"the {self._option} function gets the argument {name!r}, whose default factory may "
+                    "give the handler another value; pass that argument",
+                )
         if not self.takes_first:
             args, kwargs = self._arguments(values)
             key: object = self._function(*args, **kwargs)

@@ -8,14 +8,16 @@ is stored as an object with the encoding ``json+arguments``, which always means 
 from __future__ import annotations
 
 import inspect
+import itertools
 import logging
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 from flowfabric.codec import (
     BYTES,
+    JSON,
     Undecodable,
     Unencodable,
     decode_accepted,
@@ -32,14 +34,17 @@ from flowfabric.codec.arguments import (
     reusable,
     split_arguments,
 )
+from flowfabric.codec.constraints import Constraints, Converter
 from flowfabric.codec.json_form import fields_of
 from flowfabric.codec.json_readers import reader_of
 from flowfabric.codec.type_hints import signature_of
+from flowfabric.core.call_digests import ArgumentNames, call_digests
 from flowfabric.core.payload_marks import ARGUMENTS
-from flowfabric.handlers.signatures import POSITIONAL, VARIADIC, task_class_of, type_of
+from flowfabric.handlers.fields import Field, field_of, merged
+from flowfabric.handlers.signatures import POSITIONAL, VARIADIC, annotation_of, task_class_of, type_of
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Container, Sequence
+    from collections.abc import Callable, Collection, Container, Iterable, Sequence
 
 _NO_INPUT: Final = (b"null", b"", b"{}")
 """The payloads that mean "no arguments"."""
@@ -60,6 +65,7 @@ class Parameters:
         single: the parameter that takes a plain input, or None if a plain input lists the arguments.
         others: the name of the ``**kwargs`` parameter, if there is one.
         is_empty: whether there are no parameters at all. Such a handler ignores a plain input.
+        fields: the parameters whose default comes from a field specifier, such as ``Field(3)``.
 
     Raises:
         TypeError: the task parameter has the wrong class, or a required argument could never be decoded.
@@ -75,17 +81,33 @@ class Parameters:
         rest = [p for p in rest[self.takes_task :] if p.name not in getattr(function, "keywords", ())]
         self.named = {parameter.name: parameter for parameter in rest if parameter.kind not in VARIADIC}
         self.positional = [parameter.name for parameter in rest if parameter.kind in POSITIONAL]
-        self.required = [name for name, p in self.named.items() if p.default is p.empty]
         first = self.positional[:1]
-        self.single = first[0] if first and self.required in ([], first) else None
         self.others = next((p.name for p in rest if p.kind is p.VAR_KEYWORD), None)
         self.is_empty = not rest
         self._has_varargs = any(parameter.kind is parameter.VAR_POSITIONAL for parameter in rest)
         self._reserved = {*listed, *getattr(function, "keywords", ())} - {p.name for p in rest}
         # The types of optional parameters are resolved on first use, because a parameter that no input ever
         # fills may have any annotation.
-        self._types = {name: type_of(function, name) for name in (*first, *self.required)}
-        for name in self.required:
+        self._types: dict[str, Any] = {}
+        self._constraints: dict[str, Constraints] = {}
+        self._specified = {name: one for name, p in self.named.items() if (one := field_of(p.default))}
+        written = [name for name, p in self.named.items() if p.default is p.empty]
+        without_default = [name for name, field in self._specified.items() if not field.has_default]
+        for name in (*first, *written):
+            self._resolve(name)
+        for name in without_default:
+            with suppress(TypeError):
+                self._resolve(name)
+        lacking = [name for name in self.named if name in written or name in without_default]
+        self.fields = {
+            name: self._specified[name]
+            for name in self.named
+            if name in self._specified and self._specified[name].has_default
+        }
+        self.required = [name for name in lacking if name not in self.fields]
+        # A default inside `Annotated` does not count, because it never has: stored inputs keep their meaning.
+        self.single = first[0] if first and lacking in ([], first) else None
+        for name in written:
             label = "the input" if name == self.single else f"the parameter {name!r}"
             require_type(self._types[name], f"{label} of handler {kind!r}")
         self._has_warned = False
@@ -99,15 +121,56 @@ class Parameters:
         parameter = name if name in self.named else self.others or name
         if parameter not in self._types:
             try:
-                self._types[parameter] = type_of(self._function, parameter)
+                self._resolve(parameter)
             except TypeError as error:
                 raise Undecodable(str(error)) from None
         return self._types[parameter]
 
+    def _resolve(self, name: str) -> None:
+        """Read a parameter's annotation: its type, its constraints and its field specifiers."""
+        hint = annotation_of(self._function, name)
+        fields = [*filter(None, map(field_of, getattr(hint, "__metadata__", ())))]
+        own = self._specified.get(name)
+        # `Constraints` reads Pydantic's fields in an annotation itself, at any depth.
+        added = [item for field in fields for item in field.metadata if isinstance(item, Converter)]
+        added += own.metadata if own else ()
+        if constraints := Constraints(Annotated[hint, *added] if added else hint):
+            self._constraints[name] = constraints
+        if fields and name in self.named:
+            default = self.named[name].default
+            self._specified[name] = merged([*fields, own or Field(default=default)])
+        self._types[name] = constraints.bare
+
+    def _constraints_of(self, name: str) -> Constraints | None:
+        self.type_of(name)
+        return self._constraints.get(name if name in self.named else self.others or name)
+
+    @cached_property
+    def aliases(self) -> dict[str, str]:
+        """The name of the parameter that each alias stands for. A parameter's own name is never an alias."""
+        for name in self.named:
+            with suppress(Undecodable):
+                self.type_of(name)
+        return {
+            alias: name
+            for name, field in self._specified.items()
+            for alias in field.aliases
+            if alias not in self.named
+        }
+
+    def _renamed(self, values: Mapping[str, Any]) -> dict[str, Any]:
+        renamed: dict[str, Any] = {}
+        for given, value in values.items():
+            name = given if given in self.named else self.aliases.get(given, given)
+            if name in renamed:
+                raise Undecodable(f"argument {name!r} is given twice")
+            renamed[name] = value
+        return renamed
+
     @cached_property
     def has_plain_types(self) -> bool:
         """Whether it is known that no parameter's type has validators. Read it only after ``decode``."""
-        if self.others is not None or self.named.keys() - self._types.keys():
+        if self.others is not None or self._constraints or self.named.keys() - self._types.keys():
             return False
         try:
             return all(reader_of(kind).is_plain for kind in self._types.values())
@@ -116,10 +179,13 @@ class Parameters:
 
     def schema_of(self, name: str) -> str:
         """Return the JSON Schema of an argument, or an empty string if its annotation cannot be resolved."""
-        from flowfabric.codec.type_schemas import input_schema  # noqa: PLC0415 - submitters need no schemas
+        from flowfabric.codec.type_schemas import constrained_schema, input_schema  # noqa: PLC0415 - for workers
 
         try:
-            return input_schema(self.type_of(name))
+            constraints = self._constraints_of(name)
+            return (
+                input_schema(self.type_of(name)) if constraints is None else constrained_schema(constraints)
+            )
         except Undecodable:
             return ""
 
@@ -131,7 +197,7 @@ class Parameters:
         """
         if self._has_varargs and len(args) > len(self.positional):
             raise Undecodable("arguments are stored by name, so *args cannot be filled; take a list instead")
-        values = by_position(args, self.positional)
+        values, kwargs = by_position(args, self.positional), self._renamed(kwargs)
         if twice := values.keys() & kwargs.keys():
             raise Undecodable(f"argument {min(twice)!r} is given twice")
         values.update(kwargs)
@@ -163,11 +229,34 @@ class Parameters:
             Undecodable, Unencodable: an argument has the wrong type, or cannot be stored.
         """
         if not self.is_plain(values):
-            return encode_arguments(values, self.type_of), ARGUMENTS
+            return self._checked(self.encode_by_name(values), ARGUMENTS)
         try:
             return self.encode(next(iter(values.values()), None))
         except (Undecodable, Unencodable) as error:
             raise type(error)(f"argument {self.single!r}: {error}") from None
+
+    def encode_by_name(self, values: Mapping[str, Any]) -> bytes:
+        """Encode arguments as a JSON object, and check their types but not their constraints.
+
+        Raises:
+            Undecodable, Unencodable: an argument has the wrong type, or cannot be stored.
+        """
+        return encode_arguments(values, lambda name: self._form_of(name, encode_value, values[name]))
+
+    def _form_of(self, name: str, convert: Callable[..., Any], *given: Any) -> Any:
+        """Return an argument's type, or ``Any`` if ``convert`` refuses it but a validator may accept it."""
+        expected, constraints = self.type_of(name), self._constraints_of(name)
+        if constraints is not None and constraints.accepts_other_forms:
+            try:
+                convert(*given, expected)
+            except Undecodable:
+                return Any
+        return expected
+
+    def _checked(self, payload: bytes, encoding: str) -> tuple[bytes, str]:
+        if self._constraints:
+            self.decode(payload, encoding)
+        return payload, encoding
 
     def encode(self, value: Any) -> tuple[bytes, str]:
         """Encode a plain input, and return the bytes with their encoding.
@@ -177,7 +266,10 @@ class Parameters:
         """
         if self.single is not None and (self.required or value is not None):
             expected = self._types[self.single]
-            return encode_value(reusable(value, expected), expected)
+            value = reusable(value, expected)
+            if self.single not in self._constraints:
+                return encode_value(value, expected)
+            return self._checked(*encode_value(value, self._form_of(self.single, encode_value, value)))
         if self.is_empty or value is None:
             payload, encoding = encode_value(value)
             self.decode(payload, encoding)
@@ -190,7 +282,7 @@ class Parameters:
             values = self.bind((), fields)
         else:
             raise Undecodable(f"one value does not fill {self._listed()}; use {self._kind}.bind(...)")
-        payload = encode_arguments(values, self.type_of)
+        payload, _ = self._checked(self.encode_by_name(values), ARGUMENTS)
         # A submitter without the handler sends the value as it is. Store the same bytes if nothing is lost,
         # so that both can use one idempotency key.
         with suppress(Unencodable, Undecodable):
@@ -202,7 +294,16 @@ class Parameters:
     def _listed(self) -> str:
         return f"the parameters {', '.join(self.named)}" if self.named else "any parameter"
 
-    def decode(self, payload: bytes, encoding: str | None, *, has_begun: bool = False) -> dict[str, Any]:
+    def call_digests(self, payload: bytes, encoding: str | None) -> tuple[bytes, ...]:
+        """Return the digests by which a repeated key recognises an input's arguments in another encoding."""
+        is_listed = self.single is None and not self.is_empty
+        return call_digests(
+            payload, encoding, ArgumentNames(self.positional, self.aliases) if is_listed else None
+        )
+
+    def decode(
+        self, payload: bytes, encoding: str | None, *, has_begun: bool = False, is_constrained: bool = True
+    ) -> dict[str, Any]:
         """Decode an input into arguments by name. Arguments that were omitted are left out.
 
         Args:
@@ -210,6 +311,7 @@ class Parameters:
             encoding: the payload's encoding.
             has_begun: whether an earlier run has already accepted the input. If so, validators cannot reject
                 it, so that the execution is not stopped half-way.
+            is_constrained: whether to apply the constraints and validators of the parameters themselves.
 
         Raises:
             Undecodable: the input does not fit the parameters.
@@ -220,7 +322,11 @@ class Parameters:
                 if payload == b"null" and not self.required:
                     return {}
                 decode = decode_accepted if has_begun else decode_value
-                return {self.single: decode(payload, encoding, self._types[self.single])}
+                if self.single not in self._constraints or not is_constrained:
+                    return {self.single: decode(payload, encoding, self._types[self.single])}
+                value = decode(payload, encoding, self._form_of(self.single, decode, payload, encoding))
+                data = payload if encoding in (JSON, None) else None
+                return {self.single: self._constraints[self.single].apply(value, data, is_accepted=has_begun)}
             if payload in _NO_INPUT:
                 self._require_names(())
                 return {}
@@ -229,9 +335,53 @@ class Parameters:
                 return {}
             if encoding == BYTES and payload.lstrip()[:1] not in (b"{", b"["):
                 raise Undecodable(f"raw bytes do not fill {self._listed()}")
-        members = split_arguments(payload, self.positional)
+        members = self._renamed(split_arguments(payload, self.positional))
         self._require_names(members)
-        return decode_arguments(payload, members, self.type_of, is_accepted=has_begun)
+        values = decode_arguments(
+            payload,
+            members,
+            lambda name: self._form_of(name, decode_value, members[name], JSON),
+            is_accepted=has_begun,
+        )
+        for name in values if self._constraints and is_constrained else ():
+            values[name] = self._applied(name, values[name], members[name], is_accepted=has_begun)
+        return values
+
+    def _applied(self, name: str, value: Any, data: bytes | None, *, is_accepted: bool) -> Any:
+        try:
+            constraints = self._constraints_of(name)
+            return value if constraints is None else constraints.apply(value, data, is_accepted=is_accepted)
+        except Undecodable as error:
+            raise Undecodable(f"argument {name!r}: {error}") from None
+
+    def with_field_defaults(self, values: Mapping[str, Any], *, has_begun: bool = False) -> dict[str, Any]:
+        """Add the defaults that Python would not pass: those of omitted arguments with a field specifier.
+
+        Raises:
+            Undecodable: a default that its specifier wants validated violates a constraint.
+        """
+        completed = dict(values)
+        for name in self.fields:
+            if name not in completed:
+                with suppress(Undecodable):  # An omitted parameter may have any annotation.
+                    self.type_of(name)
+                field = self._specified[name]
+                earlier = itertools.takewhile(name.__ne__, self.named)
+                value = field.default_for(
+                    {one: completed.get(one, self.named[one].default) for one in earlier}
+                )
+                if field.validates_default:
+                    value = self._applied(name, value, None, is_accepted=has_begun)
+                completed[name] = value
+        return completed
+
+    def computed_defaults(self, given: Container[str]) -> list[str]:
+        """Return the omitted parameters whose default comes from a factory, and so may differ each time."""
+        return [name for name, field in self.fields.items() if field.factory and name not in given]
+
+    def validated(self, given: Iterable[str]) -> list[str]:
+        """Return the given arguments that a validator of their parameter may change."""
+        return [name for name in given if (own := self._constraints_of(name)) and own.runs_code]
 
     def _warn_of_ignored_input(self) -> None:
         if not self._has_warned:
@@ -252,7 +402,8 @@ class Parameters:
 
     def with_defaults(self, values: Mapping[str, Any]) -> dict[str, Any]:
         """Return decoded arguments in the order of the parameters, with the defaults of omitted arguments."""
-        return {name: parameter.default for name, parameter in self.named.items()} | dict(values)
+        defaults = {name: parameter.default for name, parameter in self.named.items()}
+        return defaults | (self.with_field_defaults(values) if self.fields else dict(values))
 
 
 def _is_task(function: Callable[..., Any], parameter: inspect.Parameter, *, is_async: bool | None) -> bool:

@@ -37,6 +37,11 @@ def underlying_function(function: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def type_of(function: Callable[..., Any], name: str, default: Any = Any) -> Any:
+    """Return the ``annotation_of`` a parameter or of the result, without its ``Annotated`` metadata."""
+    return without_metadata(annotation_of(function, name, default))
+
+
+def annotation_of(function: Callable[..., Any], name: str, default: Any = Any) -> Any:
     """Resolve the annotation of one parameter, or the return annotation.
 
     The function's other annotations are not evaluated, so they may contain undefined names.
@@ -49,7 +54,7 @@ def type_of(function: Callable[..., Any], name: str, default: Any = Any) -> Any:
     if name not in annotations:
         return default
     try:
-        return without_metadata(resolve(annotations[name], names_in_function(written)))
+        return resolve(annotations[name], names_in_function(written))
     except NameError as error:
         raise TypeError(
             f"the type annotations of {getattr(function, '__name__', function)!r} cannot be resolved "

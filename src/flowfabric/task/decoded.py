@@ -12,19 +12,21 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from flowfabric.codec import Unencodable, as_recorded
+from flowfabric.codec import Undecodable, Unencodable, as_recorded
+from flowfabric.codec.arguments import decode_arguments, encode_arguments, split_arguments
 from flowfabric.codec.json_form import has_zone
 from flowfabric.codec.json_readers import reader_of
 from flowfabric.codec.recorded import runs_own_code, written
-from flowfabric.codec.roundtrip import with_zones
+from flowfabric.codec.roundtrip import is_equal, with_zones
 from flowfabric.core.payload_marks import without_marks
 from flowfabric.core.roles import STATE_COPY_SUFFIX, Role
 from flowfabric.reruns.calls import engine_code
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Collection
 
     from flowfabric.contracts.signals import ResumeSignal
+    from flowfabric.handlers.parameters import Parameters
     from flowfabric.task.runtime import Runtime
 
 log = logging.getLogger("flowfabric.worker")
@@ -83,6 +85,65 @@ async def keep_decoded(
         except Unencodable as error:
             log.warning("the computed fields of %s may differ in a re-run: %s", label, error)
     return values
+
+
+async def keep_arguments(
+    runtime: Runtime, parameters: Parameters, values: dict[str, Any], given: Collection[str], *, is_new: bool
+) -> dict[str, Any]:
+    """Return a handler's arguments as they were in the first run. ``given`` names those in the input."""
+    payload, type_of = runtime.claim.input_payload, parameters.type_of
+    if computed := {name: values[name] for name in parameters.computed_defaults(given)}:
+        # The steps of a kept journal have used these values, so a corrected input does not change them.
+        values = values | await _keep_whole(runtime, "defaults", b"", computed, type_of)
+    if validated := {name: values[name] for name in parameters.validated(given)}:
+        values = values | await _keep_whole(runtime, "arguments", payload, validated, type_of)
+    rest = {name: values[name] for name in given if name not in validated}
+    kept = await keep_decoded(runtime, "input", payload, rest, type_of, is_new=is_new)
+    return values if kept is rest else values | kept
+
+
+async def _keep_whole(
+    runtime: Runtime, label: str, payload: bytes, values: dict[str, Any], type_of: Callable[[str], Any]
+) -> dict[str, Any]:
+    """Return the recorded values of some arguments, after recording those that have no record yet."""
+    journal, digest = runtime.journal, hashlib.sha256(payload).hexdigest()
+    key, count = label + STATE_COPY_SUFFIX, 0
+    copies: dict[str, str] = {}
+    while (entry := journal.recorded.get((key, count))) is not None:
+        earlier: Decoded = journal.value_of(entry, Decoded)
+        copies |= earlier.values if earlier.digest == digest else {}
+        count += 1
+    kept, new = {}, {}
+    for name, value in values.items():
+        try:
+            kind = type_of(name)
+            text = copies.get(name) or encode_arguments({name: value}, type_of).decode()
+            read = _argument_from(text, name, kind)
+        except (Undecodable, Unencodable) as error:
+            if name in copies:
+                runtime.leased.hold_back(f"the recorded argument {name!r} no longer has its parameter's type")
+            log.warning("the argument %r may differ in a re-run: %s", name, error)
+            continue
+        if name in copies:
+            kept[name] = read
+        elif is_equal(value, read) and (type(value) is type(read) or isinstance(value, (int, float))):
+            new[name] = text
+        else:
+            log.warning(
+                "the argument %r may differ in a re-run: annotate it as %s", name, type(value).__name__
+            )
+    if new and runtime.claim.rollback is None:
+        with engine_code():
+            entry = await journal.record_result((key, count), Role.DECODED, Decoded(digest, new), Decoded)
+        journal.keep(entry)
+    return kept
+
+
+def _argument_from(text: str, name: str, kind: Any) -> Any:
+    data = text.encode()
+    members = split_arguments(data, ())
+    value = decode_arguments(data, members, lambda _: kind, is_accepted=True)[name]
+    return as_recorded(value, members[name], kind)
 
 
 async def keep_payload(runtime: Runtime, signal: ResumeSignal, value: Any, kind: Any, *, is_new: bool) -> Any:

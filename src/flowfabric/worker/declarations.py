@@ -169,4 +169,5 @@ def _input_schema(parameters: Parameters) -> str:
         positional=parameters.positional,
         required=parameters.required,
         others=None if parameters.others is None else parameters.schema_of(parameters.others),
+        aliases=parameters.aliases,
     )

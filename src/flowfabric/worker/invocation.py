@@ -28,7 +28,7 @@ from flowfabric.task.base import runtime_of
 from flowfabric.task.calls.rollback import roll_back
 from flowfabric.task.calls.run_calls import JournalledCalls
 from flowfabric.task.calls.steps import call_in_process
-from flowfabric.task.decoded import keep_decoded
+from flowfabric.task.decoded import keep_arguments
 from flowfabric.task.journal.deployment import Deployment
 from flowfabric.task.leases.lease import LEASE_HOLDER, Phase
 from flowfabric.worker.failures import FINAL, category_of, describe, printable, printable_name
@@ -80,6 +80,9 @@ class Invocation:
     runtime: Runtime | None = None
     _run_with_tasks: BranchingRun | None = None
     _input: dict[str, Any]
+    _given: dict[str, Any]
+    """The arguments without the defaults of field specifiers."""
+    _has_factories = False
     _thread: HandlerThread | None = None
     _has_begun = True
     _failed_step = _unreached_steps = ""
@@ -104,7 +107,12 @@ class Invocation:
         leased.stores_logs = not leased.hides_values if wanted is None else wanted
         try:
             try:
-                self._input = arguments_of(handler, claim, has_begun=bool(self._entries))
+                self._input = self._given = arguments_of(handler, claim, has_begun=bool(self._entries))
+                if handler.parameters.fields:
+                    self._has_factories = bool(handler.parameters.computed_defaults(self._given))
+                    self._input = handler.parameters.with_field_defaults(
+                        self._input, has_begun=bool(self._entries)
+                    )
             except Undecodable as error:
                 self._has_begun = bool(self._entries)
                 leased.lease.hold_back(f"{INPUT_MISFIT}: {error}")
@@ -159,7 +167,7 @@ class Invocation:
             run.function = handler.function
             run.package = str(getattr(handler.function, "__module__", "")).partition(".")[0]
             try:
-                if handler.takes_task or handler.process or lease.claim.rollback:
+                if handler.takes_task or handler.process or lease.claim.rollback or self._has_factories:
                     value = await self._call_with_task(run, arguments, named)
                 else:
                     value = await self._invoke(arguments, named)
@@ -189,11 +197,9 @@ class Invocation:
         self.runtime = runtime = runtime_of(task)
         is_new, self._entries = not self._entries, ()
         try:
-            if handler.takes_task and not handler.parameters.has_plain_types:
+            if self._has_factories or (handler.takes_task and not handler.parameters.has_plain_types):
                 parameters, values = handler.parameters, self._input
-                kept = await keep_decoded(
-                    runtime, "input", claim.input_payload, values, parameters.type_of, is_new=is_new
-                )
+                kept = await keep_arguments(runtime, parameters, values, self._given, is_new=is_new)
                 if kept is not values:
                     arguments, own = parameters.arranged(kept)
                     named |= own
@@ -304,7 +310,11 @@ def arguments_of(handler: Handler[..., Any], claim: ClaimedWork, *, has_begun: b
     if has_begun and claim.journal_format < FORMAT_3 and not (parameters.single or parameters.required):
         # An earlier release began this run, and gave such a handler no arguments.
         return {}
-    return parameters.decode(claim.input_payload, claim.payload_encoding, has_begun=has_begun)
+    # The releases that began runs in earlier formats did not let a parameter's validators change its value.
+    is_constrained = not has_begun or claim.journal_format >= FORMAT_4
+    return parameters.decode(
+        claim.input_payload, claim.payload_encoding, has_begun=has_begun, is_constrained=is_constrained
+    )
 
 
 def _encoded(claim: ClaimedWork, result: Any, expected: Any) -> tuple[bytes, str]:

@@ -112,6 +112,8 @@ class ApprovalWait:
         self._question = Question(
             runtime, self._first, Prompt(signal_name=name, question=question, choices=choices)
         )
+        if call is not None and self._question.has_new_choices:
+            call.require_valid(name)
         self._edit: bytes | None = None
         self._notified: set[tuple[str, int, int]] = set()
         self._set_aside: Counter[str] = Counter()

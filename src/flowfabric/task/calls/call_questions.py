@@ -5,12 +5,10 @@ from __future__ import annotations
 import hashlib
 import json
 from contextlib import suppress
-from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric.codec import Undecodable, Unencodable
-from flowfabric.codec.arguments import encode_arguments
 from flowfabric.codec.json_form import split_object
 from flowfabric.codec.type_schemas import arguments_schema
 from flowfabric.contracts.limits import ARGUMENTS_CHARS_MAX, PAYLOAD_SCHEMA_CHARS_MAX, TEXT_CHARS_MAX
@@ -40,7 +38,7 @@ class CallQuestion:
         editable: whether approvers may change the arguments.
         decode: a function that decodes arguments. It is told whether they were accepted before, and raises
             ``Undecodable`` for invalid arguments.
-        encode: a function that encodes decoded arguments, if decoding may add or drop parts of them.
+        complete: a function that decodes and encodes arguments, if decoding may add or drop parts of them.
 
     Attributes:
         data: the arguments that people are asked about, and after the decision those that they approved.
@@ -53,16 +51,23 @@ class CallQuestion:
         decode: Callable[[bytes, bool], Any],
         *,
         editable: bool,
-        encode: Callable[[Any], bytes] | None = None,
+        complete: Callable[[bytes], bytes] | None = None,
     ) -> None:
         self.data, self.editable, self.decode = data, editable, decode
-        self._schema, self._encode = schema, encode
+        self._schema, self._complete = schema, complete
+
+    def require_valid(self, name: str) -> None:
+        """Raise ``InvalidInput`` if the arguments violate a constraint of the function ``name``."""
+        try:
+            self.decode(self.data, False)  # noqa: FBT003
+        except Undecodable as error:
+            raise InvalidInput(field="arguments", rule=f"{name} cannot take them: {error}") from None
 
     def effective(self) -> bytes:
         """Return the arguments as the function would get them: with nested defaults, and no unknown keys."""
         with suppress(Undecodable, Unencodable):
-            if self._encode is not None:
-                return self._encode(self.decode(self.data, False))  # noqa: FBT003
+            if self._complete is not None:
+                return self._complete(self.data)
         return self.data
 
     @property
@@ -114,24 +119,34 @@ def question_about(
     else:
         parameters = Parameters(function, name, (), is_async=None)
     try:
-        data = encode_arguments(parameters.bind((), arguments), parameters.type_of)
+        data = parameters.encode_by_name(parameters.bind((), arguments))
     except (Undecodable, Unencodable) as error:
         raise InvalidInput(field="arguments", rule=f"{name} cannot take them: {error}") from None
     if len(data) > ARGUMENTS_CHARS_MAX:
         raise InvalidInput(field="arguments", value=len(data), rule=f"at most {ARGUMENTS_CHARS_MAX} bytes")
     schemas = {one: parameters.schema_of(one) for one in parameters.named}
     others = None if parameters.others is None else ""
-    text = arguments_schema(schemas, positional=(), required=parameters.required, others=others)
+    text = arguments_schema(schemas, positional=(), required=parameters.required, others=others, aliases={})
     schema = json.loads(text or "{}")
     for one, part in schema.get("properties", {}).items():
-        if type(default := parameters.named[one].default) in (str, int, float, bool):
+        if type(default := parameters.fields.get(one, parameters.named[one]).default) in (
+            str,
+            int,
+            float,
+            bool,
+        ):
             part["default"] = default
 
     def decode(payload: bytes, was_accepted: bool) -> dict[str, Any]:  # noqa: FBT001
-        return parameters.decode(payload, ARGUMENTS, has_begun=was_accepted)
+        values = parameters.decode(payload, ARGUMENTS, has_begun=was_accepted)
+        return parameters.with_field_defaults(values, has_begun=was_accepted)
 
-    encode = partial(encode_arguments, type_of=parameters.type_of)
-    return name, CallQuestion(data, schema, decode, editable=editable, encode=encode)
+    def complete(payload: bytes) -> bytes:
+        # The parameters' validators change the arguments once, when they have been approved.
+        values = parameters.decode(payload, ARGUMENTS, is_constrained=False)
+        return parameters.encode_by_name(parameters.with_field_defaults(values))
+
+    return name, CallQuestion(data, schema, decode, editable=editable, complete=complete)
 
 
 def question_text(name: str, shown: str, notice: str = "") -> str:

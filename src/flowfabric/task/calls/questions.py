@@ -129,6 +129,11 @@ class Question:
         return Prompt(signal_name=self._name, question=self._current.text, choices=choices)
 
     @property
+    def has_new_choices(self) -> bool:
+        """Whether no earlier run has offered the choices of this run."""
+        return all(question.choices != self._own.choices for question in self._history)
+
+    @property
     def is_waitpoint_withdrawn(self) -> bool:
         """Whether the published waitpoint can no longer be used.
 
