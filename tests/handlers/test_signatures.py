@@ -14,6 +14,7 @@ import attrs
 import fastapi
 import msgspec
 import pydantic
+import pydantic.v1
 import pytest
 from pydantic import AfterValidator, BeforeValidator, Field
 
@@ -89,6 +90,10 @@ CONSTRAINED = [
     (Annotated[bytes, msgspec.Meta(max_length=1)], EMPTY, b"a", b"ab"),
     (Annotated[datetime, msgspec.Meta(tz=False)], EMPTY, NOON.replace(tzinfo=None), NOON.astimezone(UTC)),
     (Annotated[Cat | Dog, Field(discriminator="kind")], EMPTY, Dog(), {}),
+    (int, pydantic.v1.Field(3, gt=0), 1, 0),
+    (Annotated[str, Field(pattern="^(?!b)")], EMPTY, "a", "b"),
+    (Annotated[int | str, Field(union_mode="left_to_right"), at.Predicate(bool)], EMPTY, "a", 0),
+    ("Annotated[int, at.Predicate(lambda year: year >= NOON.year)]", EMPTY, 2027, 2026),
     (int, attrs.field(validator=attrs.validators.gt(0)), 1, 0),
 ]
 
@@ -123,6 +128,7 @@ def test_a_constraint_refuses_only_what_violates_it_and_no_run_that_has_begun(
         (Annotated[int, Field(default=4)], 3, 3),
         (Annotated[str, AfterValidator(str.upper)], Field("a", validate_default=True), "A"),
         (int, fastapi.Body(3), 3),
+        (int, pydantic.v1.Field(3), 3),
         (int, dataclasses.field(default=3), 3),
         (list[int], dataclasses.field(default_factory=lambda: [3]), [3]),
         (int, msgspec.field(default=3), 3),
@@ -158,7 +164,7 @@ def test_a_field_without_a_default_is_required(default):
         (Annotated[datetime, BeforeValidator(lambda value: value)], NOON, NOON),
         (Annotated[list[Point], AfterValidator(lambda points: points[:1])], [Point(1), Point(2)], [Point(1)]),
         (pydantic.Base64Bytes, b"hi", b"hi"),
-        (Annotated[int, "a count", {"unit": "pieces"}, Field(title="Count"), at.Unit("m")], -1, -1),
+        (Annotated[int, "a count", {"unit": "pieces"}, Field(title="Count"), at.Unit("m"), Cat], -1, -1),
     ],
 )
 def test_a_validator_changes_an_argument_once(hint, given, expected, is_single):
@@ -204,7 +210,7 @@ async def test_a_default_inside_annotated_keeps_the_form_of_a_plain_input(ff, si
 async def test_a_factory_gives_every_attempt_the_same_value(ff, sim, takes_task):
     seen = []
 
-    async def pay(cents: int, token: UUID = NEW_TOKEN) -> None:
+    async def pay(cents: int, token=NEW_TOKEN) -> None:
         seen.append(token)
         if len(seen) == 1:
             raise ConnectionError

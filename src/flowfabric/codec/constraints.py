@@ -51,6 +51,8 @@ _WITHOUT_EFFECT: Final = (
 )  # fmt: skip
 """Pydantic's metadata that checks no input. Bytes in JSON have already been decoded from base64."""
 _ONLY_CHECKS: Final = ("Strict", "AllowInfNan", "UuidVersion", "FailFast", "Tag")
+_GENERAL: Final = "_PydanticGeneralMetadata"
+"""The class of the options of ``Field`` that have no class of their own, such as ``pattern``."""
 _REJECTIONS: Final = (ValueError, TypeError, ArithmeticError)
 
 
@@ -58,6 +60,13 @@ class Converter(NamedTuple):
     """Metadata with a function that checks a value and returns the value to use."""
 
     function: Callable[[Any], Any]
+
+
+class _Limits:
+    """Metadata with limits that have the names in ``_LIMITS``."""
+
+    def __init__(self, **limits: Any) -> None:
+        vars(self).update(limits)
 
 
 class Constraints:
@@ -188,21 +197,34 @@ class Constraints:
         if type(item).__name__ in ("Strict", "Discriminator", "Tag", "FailFast"):
             return value  # Decoding is strict already, and has chosen the member of a union.
         # A scalar's own type selects Pydantic's native checks. Any other value must stay as it was decoded.
-        is_native = type(value) in (str, bytes, int, float, Decimal) or not hasattr(item, "func")
-        kind = type(value) if is_native and shape_of(type(value)).form is Form.SCALAR else Any
+        is_native = not hasattr(item, "func") and shape_of(type(value)).form is Form.SCALAR
+        kind = type(value) if is_native else Any
         if (id(item), kind) not in self._adapters:
-            adapter = sys.modules["pydantic"].TypeAdapter
-            self._adapters[id(item), kind] = adapter(
-                tuple[Annotated[kind, item]],  # type: ignore[valid-type]
-                config={"arbitrary_types_allowed": True},
-            )
+            self._adapters[id(item), kind] = _adapter_for(kind, item)
         return self._adapters[id(item), kind].validate_python((value,))[0]
+
+
+def _adapter_for(kind: Any, item: Any) -> Any:
+    """Return Pydantic's adapter for a tuple of one value, because a bare class takes no configuration."""
+    hint, reason = tuple[Annotated[kind, item]], ""  # type: ignore[valid-type]
+    for engine in ("rust-regex", "python-re"):  # Only the second knows patterns that look ahead or behind.
+        try:
+            settings = {"arbitrary_types_allowed": True, "regex_engine": engine}
+            return sys.modules["pydantic"].TypeAdapter(hint, config=settings)
+        except Exception as error:  # noqa: BLE001 - building a schema may raise any error
+            reason = str(error).partition("\n")[0]
+    raise ValueError(f"Pydantic cannot apply the parameter's annotation ({reason}); correct the annotation")
 
 
 def is_pydantic_field(item: object) -> bool:
     """Return whether a value is the result of Pydantic's ``Field``, FastAPI's ``Query`` or the like."""
     module = sys.modules.get("pydantic.fields")
-    return module is not None and isinstance(item, module.FieldInfo)
+    return module is not None and isinstance(item, module.FieldInfo) and hasattr(item, "metadata")
+
+
+def is_old_pydantic_field(item: object) -> bool:
+    """Return whether a value is the result of ``Field`` in Pydantic 1."""
+    return type(item).__module__.startswith("pydantic") and hasattr(type(item), "__field_constraints__")
 
 
 def expanded_metadata(items: Iterable[Any]) -> tuple[Any, ...]:
@@ -213,6 +235,9 @@ def expanded_metadata(items: Iterable[Any]) -> tuple[Any, ...]:
             if isinstance(chooser := item.discriminator, str):
                 chooser = sys.modules["pydantic"].Discriminator(chooser)
             expanded += [*filter(None, [chooser]), *expanded_metadata(item.metadata)]
+        elif is_old_pydantic_field(item):
+            lengths = {"min_length": item.min_items, "max_length": item.max_items, "pattern": item.regex}
+            expanded.append(_Limits(**{name: one for name, one in lengths.items() if one} | _limits_of(item)))
         elif hasattr(type(item), "__is_annotated_types_grouped_metadata__") and not _is_pydantics(item):
             expanded += expanded_metadata(item)
         else:
@@ -241,8 +266,12 @@ def _is_meta(item: object) -> bool:
 
 
 def _is_pydantics(item: object) -> bool:
-    is_own = type(item).__module__.startswith("pydantic")
-    return "pydantic" in sys.modules and (is_own or hasattr(item, "__get_pydantic_core_schema__"))
+    is_own = type(item).__module__.startswith("pydantic") or hasattr(item, "__get_pydantic_core_schema__")
+    return is_own and "pydantic_core" in sys.modules and not hasattr(item, "__pydantic_validator__")
+
+
+def _name_of(item: object) -> str:
+    return item.__name__ if isinstance(item, type) else type(item).__name__
 
 
 def _is_annotated_type(item: object) -> bool:
@@ -251,22 +280,24 @@ def _is_annotated_type(item: object) -> bool:
 
 def _has_effect(item: Any) -> bool:
     if _is_pydantics(item):
-        return type(item).__name__ not in _WITHOUT_EFFECT
-    if _is_meta(item) or _is_annotated_type(item):
+        if _name_of(item) == _GENERAL:
+            return not vars(item).keys() <= {"union_mode", "coerce_numbers_to_str"}
+        return _name_of(item) not in _WITHOUT_EFFECT
+    if isinstance(item, (msgspec.Meta, _Limits)) or _is_annotated_type(item):
         has_zone = hasattr(item, "tz") and not (_is_meta(item) and item.tz is None)
         return bool(_limits_of(item)) or has_zone or hasattr(item, "func")
     return isinstance(item, Converter)
 
 
 def _reads_json(item: Any) -> bool:
-    return _is_pydantics(item) and type(item).__name__ in _READS_JSON
+    return _is_pydantics(item) and _name_of(item) in _READS_JSON
 
 
 def _may_change(item: Any) -> bool:
     if not _is_pydantics(item):
         return isinstance(item, Converter)
-    name = type(item).__name__
-    if name in ("StringConstraints", "_PydanticGeneralMetadata"):
+    name = _name_of(item)
+    if name in ("StringConstraints", _GENERAL):
         return any(getattr(item, option, None) for option in ("strip_whitespace", "to_lower", "to_upper"))
     return callable(item.discriminator) if name == "Discriminator" else name not in _ONLY_CHECKS
 

@@ -38,17 +38,17 @@ class VisibleNames(dict[str, Any]):
         self, module: Mapping[str, Any], names: Mapping[str, Any] | None = None, *, may_import: bool = True
     ) -> None:
         super().__init__(names or {})
-        self._module = module
+        self.module = module
         self._may_import = may_import
 
     def __missing__(self, name: str) -> Any:
-        for names in (self._module, vars(builtins)):
+        for names in (self.module, vars(builtins)):
             if name in names:
                 return names[name]
         if not self._may_import:
             raise KeyError(name)
-        imported = {key: self._module.get(key) for key in ("__name__", "__package__", "__spec__")}
-        for statement in _type_checking_imports(self._module.get("__name__", "")).get(name, ()):
+        imported = {key: self.module.get(key) for key in ("__name__", "__package__", "__spec__")}
+        for statement in _type_checking_imports(self.module.get("__name__", "")).get(name, ()):
             # The import may fail because it is circular or exists only in stubs. The name then stays
             # undefined.
             with suppress(Exception):
@@ -134,7 +134,9 @@ def resolve(hint: Any, visible: VisibleNames | None, aliases: Mapping[str, type[
     if module := getattr(hint, "__forward_module__", None):
         visible = VisibleNames(globals_of(module), visible)
     try:
-        value = eval(text, {}, VisibleNames({}) if visible is None else visible)  # noqa: S307 - typing.get_type_hints also uses eval
+        # A lambda in the annotation, such as a validator, looks its names up in the globals.
+        names = VisibleNames({}) if visible is None else visible
+        value = eval(text, names.module if "lambda" in text and type(names.module) is dict else {}, names)  # noqa: S307 - typing.get_type_hints also uses eval
     except NameError:
         if (value := _recursive_alias_named(text)) is None:
             raise

@@ -10,12 +10,18 @@ import copy
 import dataclasses
 import inspect
 import sys
+from collections.abc import Hashable
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
-from flowfabric.codec.constraints import Converter, expanded_metadata, is_pydantic_field
+from flowfabric.codec.constraints import (
+    Converter,
+    expanded_metadata,
+    is_old_pydantic_field,
+    is_pydantic_field,
+)
 from flowfabric.codec.recorded import EMPTY_FACTORIES
 
 if TYPE_CHECKING:
@@ -45,13 +51,19 @@ class Field(NamedTuple):
         """Return the value of the omitted argument, which no other run shares."""
         if self.factory is not None:
             return self.factory(arguments)
-        return self.default if self.default.__hash__ else copy.deepcopy(self.default)
+        return self.default if isinstance(self.default, Hashable) else copy.deepcopy(self.default)
 
 
 def field_of(specifier: Any) -> Field | None:
     """Read a specifier of Pydantic, FastAPI, ``dataclasses``, msgspec or attrs. Return None for any other."""
     if is_pydantic_field(specifier):
         return _pydantic_field(specifier)
+    if is_old_pydantic_field(specifier):
+        missing = sys.modules[type(specifier).__module__].__dict__.get("Undefined")
+        default = missing if specifier.default is ... else specifier.default
+        return _field(default, specifier.default_factory, missing)._replace(
+            aliases=(specifier.alias,) if specifier.alias else (), metadata=expanded_metadata([specifier])
+        )
     if isinstance(specifier, dataclasses.Field):
         return _field(specifier.default, specifier.default_factory, dataclasses.MISSING)
     if isinstance(specifier, _MSGSPEC_FIELD):

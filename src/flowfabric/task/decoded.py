@@ -116,8 +116,8 @@ async def _keep_whole(
     kept, new = {}, {}
     for name, value in values.items():
         try:
-            kind = type_of(name)
-            text = copies.get(name) or encode_arguments({name: value}, type_of).decode()
+            kind = type(value) if type_of(name) is Any else type_of(name)
+            text = copies.get(name) or encode_arguments({name: value}, {name: kind}.get).decode()
             read = _argument_from(text, name, kind)
         except (Undecodable, Unencodable) as error:
             if name in copies:
