@@ -55,6 +55,10 @@ def parameters_with(hint, default=EMPTY, *, is_single):
     return Parameters(function, "kind", (), is_async=None)
 
 
+def from_year(value):
+    return date(int(value), 1, 1) if isinstance(value, str) else value
+
+
 def stored(parameters, **arguments):
     others = {} if "other" not in parameters.named else {"other": 0}
     return parameters.encode_call(parameters.bind((), arguments | others))
@@ -73,6 +77,8 @@ CONSTRAINED = [
     (pydantic.PositiveInt, EMPTY, 1, -1),
     (pydantic.PositiveInt | None, None, None, -1),
     (pydantic.PositiveInt | Literal["all"], EMPTY, "all", -1),
+    (pydantic.AwareDatetime, EMPTY, NOON, NOON.replace(tzinfo=None)),
+    (list[pydantic.PastDate], EMPTY, [date(2000, 1, 1)], [date(9000, 1, 1)]),
     (pydantic.FiniteFloat, EMPTY, 1.5, float("inf")),
     (pydantic.UUID4, EMPTY, uuid4(), UUID(int=1)),
     (pydantic.constr(max_length=2), EMPTY, "ab", "abc"),
@@ -163,6 +169,8 @@ def test_a_field_without_a_default_is_required(default):
         ),
         (Annotated[datetime, BeforeValidator(lambda value: value)], NOON, NOON),
         (Annotated[list[Point], AfterValidator(lambda points: points[:1])], [Point(1), Point(2)], [Point(1)]),
+        (Annotated[date, BeforeValidator(from_year)], "2027", date(2027, 1, 1)),
+        (Annotated[date, BeforeValidator(from_year)], NOON.date(), NOON.date()),
         (pydantic.Base64Bytes, b"hi", b"hi"),
         (Annotated[int, "a count", {"unit": "pieces"}, Field(title="Count"), at.Unit("m"), Cat], -1, -1),
     ],

@@ -13,6 +13,7 @@ import sys
 import typing
 from collections import abc
 from contextlib import suppress
+from datetime import date, datetime
 from decimal import Decimal
 from fractions import Fraction
 from functools import cached_property
@@ -22,7 +23,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple
 import msgspec
 
 from flowfabric.codec.errors import Undecodable
-from flowfabric.codec.json_form import fields_of, why, with_fields
+from flowfabric.codec.json_form import fields_of, parse_json, why, with_fields
 from flowfabric.codec.json_marks import restore_unset
 from flowfabric.codec.roundtrip import is_equal
 from flowfabric.codec.type_hints import map_arguments, parts_of, union_members, without_metadata
@@ -50,7 +51,20 @@ _WITHOUT_EFFECT: Final = (
     "SkipValidation", "EncodedBytes",
 )  # fmt: skip
 """Pydantic's metadata that checks no input. Bytes in JSON have already been decoded from base64."""
-_ONLY_CHECKS: Final = ("Strict", "AllowInfNan", "UuidVersion", "FailFast", "Tag")
+_STANDS_FOR: Final = {
+    **dict.fromkeys(("AwareDatetime", "NaiveDatetime", "PastDatetime", "FutureDatetime"), datetime),
+    **dict.fromkeys(("PastDate", "FutureDate"), date),
+    "EmailStr": str,
+}
+"""Pydantic's classes that have no instances, but constrain the values of another class."""
+_ONLY_CHECKS: Final = (
+    "Strict",
+    "AllowInfNan",
+    "UuidVersion",
+    "FailFast",
+    "Tag",
+    *_STANDS_FOR.keys() - {"EmailStr"},
+)
 _GENERAL: Final = "_PydanticGeneralMetadata"
 """The class of the options of ``Field`` that have no class of their own, such as ``pattern``."""
 _REJECTIONS: Final = (ValueError, TypeError, ArithmeticError)
@@ -80,7 +94,8 @@ class Constraints:
     """
 
     def __init__(self, hint: Any) -> None:
-        self.hint, self.bare = _filtered(hint, _has_effect), without_metadata(hint)
+        self.hint = _filtered(hint, _has_effect)
+        self.bare = without_metadata(self.hint)
         self._items = _metadata_in(self.hint)
         self.reads_json = any(map(_reads_json, self._items))
         self.runs_code = any(map(_may_change, self._items))
@@ -130,7 +145,14 @@ class Constraints:
         return []
 
     def _read(self, adapter: Any, decoded: Any, data: bytes) -> Any:
-        [value] = adapter.validate_json(b"[" + without_class_tags(data) + b"]", by_alias=True, by_name=True)
+        plain = without_class_tags(data)
+        try:
+            [value] = adapter.validate_json(b"[" + plain + b"]", by_alias=True, by_name=True)
+        except _REJECTIONS:
+            # A validator that parses a form of its own may not know the JSON of a value that Python has sent.
+            if not self.runs_code or is_equal(decoded, parse_json(plain)):
+                raise
+            [value] = adapter.validate_python([decoded])
         if adapter is self._json_adapters[0]:
             self._applied(value, _filtered(self.hint, _is_meta), is_accepted=False)
         # Pydantic knows nothing of the marks that record subclasses, time zones and unset fields.
@@ -247,6 +269,8 @@ def expanded_metadata(items: Iterable[Any]) -> tuple[Any, ...]:
 
 def _filtered(hint: Any, is_kept: Callable[[Any], bool]) -> Any:
     """Return a type with only some of its metadata, at any depth."""
+    if isinstance(hint, type) and hint.__name__ in _STANDS_FOR and hint.__module__.startswith("pydantic."):
+        return Annotated[_STANDS_FOR[hint.__name__], hint]
     if typing.get_origin(hint) is not Annotated:
         return map_arguments(hint, lambda part: _filtered(part, is_kept))
     inner, kept = (
