@@ -232,7 +232,8 @@ async def test_a_factory_gives_every_attempt_the_same_value(ff, sim, takes_task)
     assert seen[0] == seen[1] != seen[2]
 
 
-async def test_a_rerun_sees_what_a_validator_returned_in_the_first_run(ff, sim):
+@pytest.mark.parametrize("lock", [None, lambda _: None])
+async def test_a_rerun_sees_what_a_validator_returned_in_the_first_run(ff, sim, lock):
     numbers, seen = itertools.count(), []
 
     def stamp(text):
@@ -240,13 +241,13 @@ async def test_a_rerun_sees_what_a_validator_returned_in_the_first_run(ff, sim):
             raise ValueError("too late")
         return f"{text} {next(numbers)}"
 
-    @ff.handler(resident=False)
+    @ff.handler(resident=False, lock=lock)
     async def wait(task: Task, text: Annotated[str, AfterValidator(stamp)]) -> None:
         seen.append(text)
         await task.sleep(60)
 
     await (await ff.submit(wait, "a")).result()
-    assert seen == ["a 1", "a 1"]
+    assert seen == [seen[0]] * 2 != ["a"] * 2
 
 
 async def test_a_key_function_gets_the_default_of_a_field_but_not_of_a_factory(ff):

@@ -32,6 +32,7 @@ from flowfabric.contracts.policy import (
     policy_from_builtins,
 )
 from flowfabric.contracts.schedules import ScheduleTiming
+from flowfabric.core.call_digests import call_digests
 from flowfabric.errors import InvalidInput
 from flowfabric.handlers.dependencies import dependencies_of
 from flowfabric.handlers.exceptions import Fatal
@@ -203,7 +204,7 @@ class Handler(Generic[P, R]):
             """
             return BoundCall(self, args, kwargs)
 
-    def quota_key_of(self, payload: bytes, encoding: str) -> str | None:
+    def quota_key_of(self, payload: bytes, encoding: str, *, has_begun: bool = False) -> str | None:
         """Return the quota key for an encoded input. The key function receives the decoded arguments.
 
         Raises:
@@ -213,7 +214,7 @@ class Handler(Generic[P, R]):
         is_omitted = payload == b"null" and parameters.single is not None and not parameters.required
         if function is None or (function.takes_first and is_omitted):
             return None
-        return function.key_of(payload, encoding)
+        return function.key_of(payload, encoding, has_begun=has_begun)
 
     def require_fit_for(self, overlap: OverlapPolicy | None) -> None:
         """Raise ``InvalidInput`` if the policy is a batch, but the handler does not take one list."""
@@ -225,14 +226,14 @@ class Handler(Generic[P, R]):
                 return
         raise refusal("overlap", "Batch", f"used with a handler that takes one list, unlike {self.kind!r}")
 
-    def lock_of(self, payload: bytes, encoding: str | None) -> str | None:
+    def lock_of(self, payload: bytes, encoding: str | None, *, has_begun: bool = False) -> str | None:
         """Return the name of the lock for an encoded input, or None if it needs no lock.
 
         Raises:
             InvalidInput: the lock function did not return a valid name or None.
         """
         return (
-            lock_name(self.lock.key_of(payload, encoding))
+            lock_name(self.lock.key_of(payload, encoding, has_begun=has_begun))
             if isinstance(self.lock, KeyFunction)
             else self.lock
         )
@@ -325,6 +326,15 @@ def input_name_of(value: Any) -> str:
         if is_named and value.handler.parameters.is_plain(value.arguments)
         else ""
     )
+
+
+def call_digests_for(
+    handler: Handler[..., Any] | None, value: Any, payload: bytes, encoding: str
+) -> tuple[bytes, ...]:
+    """Return a submission's ``call_digests``, with the parameter names if the submitter has the handler."""
+    if handler is None and isinstance(value, BoundCall):
+        handler = value.handler
+    return call_digests(payload, encoding, None if handler is None else handler.parameters.argument_names)
 
 
 def encode_by_name(kind: str | None, value: Any) -> tuple[bytes, str]:

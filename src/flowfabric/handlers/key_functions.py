@@ -94,14 +94,14 @@ class KeyFunction:
             return name == next(iter(self._parameters.named))
         return name in self._by_position or self._names is None or name in self._names
 
-    def key_of(self, payload: bytes, encoding: str | None) -> str | None:
+    def key_of(self, payload: bytes, encoding: str | None, *, has_begun: bool = False) -> str | None:
         """Call the function with the arguments that the handler will get, including defaults.
 
         Raises:
             InvalidInput: the function did not return a str, an int, a UUID or None, or it would get the
                 value of a default factory.
         """
-        given = self._parameters.decode(payload, encoding)
+        given = self._parameters.decode(payload, encoding, has_begun=has_begun)
         values = self._parameters.with_defaults(given)
         for name in self._parameters.computed_defaults(given) if self._parameters.fields else ():
             if self._gets(name):

@@ -17,10 +17,13 @@ if TYPE_CHECKING:
     from flowfabric.task.leases.engine import LeasedEngine
 
 
-async def settle_keys(handler: Handler[..., Any], leased: LeasedEngine) -> Outcome | None:
+async def settle_keys(
+    handler: Handler[..., Any], leased: LeasedEngine, *, has_begun: bool = False
+) -> Outcome | None:
     """Return an execution to its queue with a missing lock or a corrected quota key.
 
-    Return the outcome of this run, or None if the execution has the right lock and key already.
+    Return the outcome of this run, or None if the execution has the right lock and key already. With
+    ``has_begun``, no constraint can reject the input.
     """
     claim = leased.lease.claim
     fields: dict[str, Any] = {
@@ -30,7 +33,7 @@ async def settle_keys(handler: Handler[..., Any], leased: LeasedEngine) -> Outco
     }
     command: Command[Any] | None = None
     try:
-        lock = claim.lock or handler.lock_of(claim.input_payload, claim.payload_encoding)
+        lock = claim.lock or handler.lock_of(claim.input_payload, claim.payload_encoding, has_begun=has_begun)
         if claim.journal_lock not in (None, lock):
             return HeldBack(
                 f"{JOURNAL_MISFIT}: it needs {f'the lock {lock!r}' if lock else 'no lock'}, but the journal "
@@ -38,13 +41,20 @@ async def settle_keys(handler: Handler[..., Any], leased: LeasedEngine) -> Outco
             )
         if (key := claim.stale_quota_key) is not None:
             if handler.quota_key is not None:
-                key = handler.quota_key_of(claim.input_payload, claim.payload_encoding or "json") or ""
+                key = (
+                    handler.quota_key_of(
+                        claim.input_payload, claim.payload_encoding or "json", has_begun=has_begun
+                    )
+                    or ""
+                )
             # A claim with a stale key has not counted under that key, so an unchanged key must admit it too.
             command = ChangeQuotaKeyArgs(**fields, quota_key=key) if key or claim.stale_quota_key else None
         if command is None and claim.lock is None and lock is not None:
             command = RequestLockArgs(**fields, lock=lock)
     except Undecodable as error:
         entries = (await leased.execute(ListStepsArgs(execution_id=claim.execution_id))).steps
+        if entries and not has_begun:
+            return await settle_keys(handler, leased, has_begun=True)
         return HeldBack(leased.lease.storable(f"{INPUT_MISFIT}: {error}", error), has_begun=bool(entries))
     if command is None:
         return None
