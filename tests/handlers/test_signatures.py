@@ -261,6 +261,17 @@ async def test_a_key_function_gets_the_default_of_a_field_but_not_of_a_factory(f
         by_token.lock_of(*by_token.encode_input("hi"))
 
 
+async def test_a_function_that_validates_its_calls_is_left_to_do_so(ff, sim):
+    @ff.handler
+    @pydantic.validate_call
+    async def pay(
+        euros: Annotated[int, AfterValidator(lambda n: n * 100)], *, fee: int = Field(3, alias="f")
+    ) -> int:
+        return euros + fee
+
+    assert await (await ff.submit(pay, 2)).result() == 203
+
+
 async def test_a_direct_call_gets_the_default_of_a_field(ff):
     @ff.handler
     async def clean_up(folder: str, really: bool = Field(False)) -> bool:

@@ -376,7 +376,7 @@ def _published(hint: Any) -> Any:
         return map_arguments(hint, _published)
     items, bare = hint.__metadata__, without_metadata(hint.__origin__)
     members = [member for member in union_members(hint.__origin__) if member is not NoneType]
-    if any(map(_may_change, _metadata_in(hint))) or len(members) > 1:
+    if any(map(_may_change, _metadata_in(hint))) or len(members) != 1:
         return bare
     kind = _published(members[0])
     # The length of a set or of bytes is not the length of its JSON.

@@ -41,7 +41,14 @@ from flowfabric.codec.type_hints import signature_of
 from flowfabric.core.call_digests import ArgumentNames
 from flowfabric.core.payload_marks import ARGUMENTS
 from flowfabric.handlers.fields import Field, field_of, merged
-from flowfabric.handlers.signatures import POSITIONAL, VARIADIC, annotation_of, task_class_of, type_of
+from flowfabric.handlers.signatures import (
+    POSITIONAL,
+    VARIADIC,
+    annotation_of,
+    task_class_of,
+    type_of,
+    underlying_function,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Container, Iterable, Sequence
@@ -90,7 +97,10 @@ class Parameters:
         # fills may have any annotation.
         self._types: dict[str, Any] = {}
         self._constraints: dict[str, Constraints] = {}
-        self._specified = {name: one for name, p in self.named.items() if (one := field_of(p.default))}
+        # Pydantic's `validate_call` applies the signature itself, and no validator may run twice.
+        self._validates_itself = hasattr(underlying_function(function), "raw_function")
+        own = {} if self._validates_itself else self.named
+        self._specified = {name: one for name, p in own.items() if (one := field_of(p.default))}
         written = [name for name, p in self.named.items() if p.default is p.empty]
         without_default = [name for name, field in self._specified.items() if not field.has_default]
         for name in (*first, *written):
@@ -128,7 +138,7 @@ class Parameters:
 
     def _resolve(self, name: str) -> None:
         """Read a parameter's annotation: its type, its constraints and its field specifiers."""
-        hint = annotation_of(self._function, name)
+        hint = (type_of if self._validates_itself else annotation_of)(self._function, name)
         fields = [*filter(None, map(field_of, getattr(hint, "__metadata__", ())))]
         own = self._specified.get(name)
         # `Constraints` reads Pydantic's fields in an annotation itself, at any depth.
