@@ -131,11 +131,13 @@ class CreateExecutionArgs(Command[CreateExecutionResult]):
     """The tags, such as a tenant, whose values must be equal for ``overlap`` to return another execution."""
     submitted_by: ExecutionId | None = None
     """The execution whose handler submits this one. ``overlap`` ignores that execution."""
-    call_digests: Annotated[tuple[Annotated[bytes, Meta(max_length=32)], ...], Meta(max_length=2)] = ()
-    """Digests by which a repeated key recognises the same arguments in another encoding.
+    positional_names: Annotated[tuple[Name, ...], Meta(max_length=256)] | None = None
+    """The handler's positional parameters, if the submitter knows that a plain input lists the arguments.
 
-    They are optional, unless a codec keeps the engine from reading the input.
+    They let a repeated key recognise the same arguments in another encoding.
     """
+    call_digests: Annotated[tuple[Annotated[bytes, Meta(max_length=256)], ...], Meta(max_length=2)] = ()
+    """The digests of the arguments in a coded input, which the engine cannot read. The codecs add them."""
 
     @property
     def overlaps(self) -> bool:

@@ -20,6 +20,8 @@ from flowfabric.core.payload_schemas import ALIASES, LISTS_ARGUMENTS
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
+    from flowfabric.contracts.executions import CreateExecutionArgs
+
 DIGEST_BYTES: Final = 16
 
 
@@ -76,6 +78,12 @@ def call_digests(payload: bytes, encoding: str | None, names: ArgumentNames | No
         return _digest(value), _digest([value[name] for name in first])
     except (ValueError, RecursionError):
         return ()
+
+
+def submitted_digests(args: CreateExecutionArgs) -> tuple[bytes, ...]:
+    """Return the ``call_digests`` of a submission, with the names that its submitter knows."""
+    names = None if args.positional_names is None else ArgumentNames(args.positional_names, {})
+    return call_digests(args.input_payload, args.payload_encoding, names)
 
 
 def is_same_call(first: Sequence[bytes], second: Sequence[bytes]) -> bool:

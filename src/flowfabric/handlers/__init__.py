@@ -32,7 +32,6 @@ from flowfabric.contracts.policy import (
     policy_from_builtins,
 )
 from flowfabric.contracts.schedules import ScheduleTiming
-from flowfabric.core.call_digests import call_digests
 from flowfabric.errors import InvalidInput
 from flowfabric.handlers.dependencies import dependencies_of
 from flowfabric.handlers.exceptions import Fatal
@@ -328,13 +327,13 @@ def input_name_of(value: Any) -> str:
     )
 
 
-def call_digests_for(
-    handler: Handler[..., Any] | None, value: Any, payload: bytes, encoding: str
-) -> tuple[bytes, ...]:
-    """Return a submission's ``call_digests``, with the parameter names if the submitter has the handler."""
+def positional_names_of(handler: Handler[..., Any] | None, value: Any) -> tuple[str, ...] | None:
+    """Return a submission's ``positional_names``. A bound call knows its handler."""
     if handler is None and isinstance(value, BoundCall):
         handler = value.handler
-    return call_digests(payload, encoding, None if handler is None else handler.parameters.argument_names)
+    if handler is None or handler.parameters.single is not None or handler.parameters.is_empty:
+        return None
+    return tuple(handler.parameters.positional)
 
 
 def encode_by_name(kind: str | None, value: Any) -> tuple[bytes, str]:

@@ -38,7 +38,6 @@ from flowfabric.codec.constraints import Constraints, Converter
 from flowfabric.codec.json_form import fields_of
 from flowfabric.codec.json_readers import reader_of
 from flowfabric.codec.type_hints import signature_of
-from flowfabric.core.call_digests import ArgumentNames
 from flowfabric.core.payload_marks import ARGUMENTS
 from flowfabric.handlers.fields import Field, field_of, merged
 from flowfabric.handlers.signatures import (
@@ -303,12 +302,6 @@ class Parameters:
 
     def _listed(self) -> str:
         return f"the parameters {', '.join(self.named)}" if self.named else "any parameter"
-
-    @cached_property
-    def argument_names(self) -> ArgumentNames | None:
-        """The names by which a plain input lists the arguments, or None if it does not list them."""
-        is_listed = self.single is None and not self.is_empty
-        return ArgumentNames(self.positional, self.aliases) if is_listed else None
 
     def decode(
         self, payload: bytes, encoding: str | None, *, has_begun: bool = False, is_constrained: bool = True

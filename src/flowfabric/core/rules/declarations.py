@@ -26,7 +26,8 @@ from flowfabric.contracts.declarations import (
 )
 from flowfabric.contracts.executions import CreateExecutionArgs, DeclaredPart
 from flowfabric.contracts.limits import TAGS_MAX, WORKER_TTL_MS
-from flowfabric.core.call_digests import call_digests, declared_names
+from flowfabric.core.call_digests import call_digests, declared_names, submitted_digests
+from flowfabric.core.coded_payloads import coded_header
 from flowfabric.core.payload_marks import ARGUMENTS
 from flowfabric.core.payload_schemas import input_misfit
 from flowfabric.core.policies import with_early_parts
@@ -109,15 +110,17 @@ def call_digests_of(work: Work, args: CreateExecutionArgs) -> tuple[bytes, ...]:
     """Return the digests of a submission's arguments; see ``core.call_digests``.
 
     If the submitter lacks the handler, the parameter names come from the declarations, provided that all
-    agree on them. The submitter's digests stand for an input that the engine cannot read.
+    agree on them.
     """
     payload, encoding = args.input_payload, args.payload_encoding
-    if args.declared_parts or (encoding == ARGUMENTS and not args.call_digests):
+    if coded_header(payload, encoding) is not None:
+        return args.call_digests
+    if args.positional_names is None and (args.declared_parts or encoding == ARGUMENTS):
         declarations = declarations_in_force(work, args.namespace, args.execution_kind)
         names = [declared_names(declaration.input_schema) for declaration in declarations]
-        if names and names[0] is not None and names.count(names[0]) == len(names):
-            return call_digests(payload, encoding, names[0]) or args.call_digests
-    return args.call_digests or call_digests(payload, encoding, None)
+        if names and names.count(names[0]) == len(names):
+            return call_digests(payload, encoding, names[0])
+    return submitted_digests(args)
 
 
 def without_input_check(args: CreateExecutionArgs) -> CreateExecutionArgs:
