@@ -228,7 +228,7 @@ class Constraints:
 
 def _adapter_for(kind: Any, item: Any) -> Any:
     """Return Pydantic's adapter for a tuple of one value, because a bare class takes no configuration."""
-    hint, reason = tuple[Annotated[kind, item]], ""  # type: ignore[valid-type]
+    hint, reason = tuple[Annotated[kind, item]], ""
     for engine in ("rust-regex", "python-re"):  # Only the second knows patterns that look ahead or behind.
         try:
             settings = {"arbitrary_types_allowed": True, "regex_engine": engine}
