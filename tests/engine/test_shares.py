@@ -354,7 +354,8 @@ async def test_failures_in_shares_are_forgotten_when_a_replayed_parent_resubmits
 @pytest.mark.parametrize("lists_shares", [True, False])
 async def test_shares_are_deleted_with_their_execution(twins, lists_shares):
     parent, bed = await twins.claim(await twins.create()), twins.split
-    for child in (await twins.submit(parent, 12))[:4]:
+    children = await twins.submit(parent, 12)
+    for child in children[:4]:
         claim = await twins.claim(child)
         await twins.ask(
             RecordCostArgs(execution_id=child, fence=claim.fence, amounts={"tokens": 1}, dedup_key="key")
@@ -363,12 +364,16 @@ async def test_shares_are_deleted_with_their_execution(twins, lists_shares):
     await twins.ask(CompleteExecutionArgs(**held(parent)))
     assert await bed.store.list_keys("share/")
     if lists_shares:
+        for child in children[4:]:
+            await twins.ask(CancelExecutionArgs(execution_id=child, reason="not needed"))
         for each in (twins.whole, bed):
             await each.engine.execute_unrestricted([TrimRetentionArgs(retention_ms=0)])
     else:
         keys = tuple(await twins.whole.store.list_owned(parent.execution_id))
         await twins.ask(
-            RemoveExecutionArgs(execution_id=parent.execution_id, retention_ms=0, keys=keys, last=True)
+            RemoveExecutionArgs(
+                execution_id=parent.execution_id, retention_ms=0, keys=keys, last=True, tree_due_at=0
+            )
         )
     assert not await bed.store.list_keys("share/")
 

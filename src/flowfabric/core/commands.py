@@ -315,11 +315,8 @@ class RemoveExecutionArgs(Command[RetentionSettled]):
     keys: tuple[str, ...] = ()
     last: bool = False
     """True if ``keys`` and the execution record itself are the execution's last remaining records."""
-    is_needed: bool | None = None
-    """Whether other executions still need this execution, or None if that has not been checked.
-
-    An execution is needed if others await it, or if its spending limits apply to an unfinished descendant.
-    """
+    tree_due_at: int | None = None
+    """The time until which the execution's dependants and readers keep it, or None if that is not checked."""
     is_requested: bool = False
     """Whether this is a step of a requested deletion. Retention leaves such an execution alone."""
 

@@ -251,6 +251,7 @@ async def test_limits_outlast_the_retention_while_a_child_is_open(sim):
         await sim.advance(DAY)
     assert billed == []
     assert await ff.runs(kind="ask", state="failed").count() == 1
+    await sim.advance(30 * DAY)
     with pytest.raises(errors.ExecutionNotFound):
         await run.view()
 

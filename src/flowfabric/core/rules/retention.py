@@ -6,8 +6,12 @@ Invariants:
   deleted in bounded steps, the main record last, so that leftovers can be found through it after a crash.
 - A member is deleted with its flow, because other members may read its result. A flow is deleted once it has
   ended and its own retention has passed. A flow that can be reopened is kept for at least 30 idle days.
-- A child is kept at least as long as its parent, and an original as long as the forks that read from it. A
-  detached child is kept until its submitter and the submitter's forks have ended.
+- A tree (``engine.operations.trees``) is deleted once all its members are due, so the root's tags find their
+  data for as long as it is stored. An attached child is never deleted before its parent's deletion has begun;
+  a child whose parent is gone is a root.
+- An original is kept as long as the forks that read from it. A detached child is kept until its submitter and
+  the submitter's forks have ended.
+- An execution is kept while a handler that has lost its lease still keeps its lock.
 - An execution is kept while it has waiters, even after they have been woken, and until its failure hook
   has ended.
 - Failed and expired executions may be kept longer than others, so that an operator can investigate them.
@@ -34,6 +38,7 @@ from flowfabric.core.records import (
     Key,
     RunLog,
     StreamMeta,
+    child_id,
     flow_identity,
     kept_until,
     key_for,
@@ -58,9 +63,9 @@ The check is rescheduled only if the execution's deletion is further away than t
 
 GONE, KEPT, REMOVING, REMOVED = "gone", "kept", "removing", "removed"
 MAY_BE_NEEDED: Final = "may_be_needed"
-"""The result for an execution whose retention period has passed, but that others may still need.
+"""The result for an execution whose retention period has passed, but that has dependants or readers.
 
-The caller must search the indexes for such executions before the deletion can begin.
+The caller must walk the execution's tree before the deletion can begin or continue.
 """
 
 
@@ -79,10 +84,13 @@ def remove_execution(work: Work, args: RemoveExecutionArgs) -> RetentionSettled:
         return RetentionSettled(action=GONE)
     if execution.is_deleted != args.is_requested:
         return RetentionSettled(action=KEPT)
+    # The worker's reports, which keep the lock until the handler has stopped, need the execution's record.
+    if execution.lock is not None and any(handler.until > work.now for handler in execution.lock.stopping):
+        return RetentionSettled(action=KEPT)
     if execution.removing_since is None and not _is_deletable(work, execution, args):
         return RetentionSettled(action=KEPT)
-    may_be_needed = execution.is_awaited or bounds_others(execution)
-    if execution.removing_since is None and args.is_needed is None and may_be_needed:
+    has_relatives = execution.is_awaited or execution.fork_ids or execution.hook_ids
+    if (has_relatives or may_have_children(execution)) and args.tree_due_at is None and not args.is_requested:
         return RetentionSettled(action=MAY_BE_NEEDED)
     if _remove_records(work, args.execution_id, args.keys) and args.last:
         publish_tags(work, execution, "cleared", execution.tags)
@@ -121,26 +129,38 @@ def _is_deletable(work: Work, execution: Execution, args: RemoveExecutionArgs) -
 def _due_at(work: Work, execution: Execution, args: RemoveExecutionArgs) -> int:
     """Return the earliest time at which an execution may be deleted.
 
-    Its ancestors and forks may still read it, so the time is never earlier than their own deletion times. If
-    the time is not known yet, return when to check again.
+    If the time is not known yet, return when to check again.
     """
-    if args.is_needed:
+    parent = None if execution.parent_id is None else work.read(Execution, execution.parent_id)
+    if parent is not None and parent.removing_since is None and is_child_of(execution, parent):
+        # The parent's deletion includes the child, so the child's own check is only a fallback.
+        return look_again_at(max(work.now, parent.retention_from or 0, kept_until(parent)), args.retention_ms)
+    # The forks are read here too, because one may have been created since the tree was walked.
+    has_open_fork = any(
+        fork and not is_terminal(fork) for fork in work.read_all(Execution, execution.fork_ids)
+    )
+    if has_open_fork or _has_open_submitter(work, execution) or has_open_hook(work, execution):
         return look_again_at(work.now, args.retention_ms)
-    due_at, holders = 0, [execution]
-    while holders:
-        holder = holders.pop()
-        # The deletion time cannot be derived from the execution's own record if the execution is a flow
-        # member, is awaited, or has cost limits that apply to its descendants.
-        may_stay = holder.flow_id is not None or holder.is_awaited or bounds_others(holder)
-        is_open = not is_terminal(holder) or _has_open_submitter(work, holder) or has_open_hook(work, holder)
-        if is_open or (may_stay and holder is not execution):
-            return look_again_at(work.now, args.retention_ms)
-        has_failed = holder.outcome in (TerminalOutcome.FAILED, TerminalOutcome.EXPIRED)
-        kept_ms = _kept_ms(args, has_failed=has_failed)
-        due_at = max(due_at, (holder.completed_at or 0) + kept_ms, kept_until(holder))
-        others = work.read_all(Execution, filter(None, (holder.parent_id, *holder.fork_ids)))
-        holders += [other for other in others if other is not None and other.removing_since is None]
-    return min(due_at, SAFE_INTEGER_MAX)
+    return max(own_due_at(execution, args), args.tree_due_at or 0)
+
+
+def own_due_at(execution: Execution, args: RemoveExecutionArgs | RemoveFlowArgs) -> int:
+    """Return when the retention period of a finished execution ends, regardless of other executions."""
+    has_failed = execution.outcome in (TerminalOutcome.FAILED, TerminalOutcome.EXPIRED)
+    due_at = (execution.completed_at or 0) + _kept_ms(args, has_failed=has_failed)
+    return min(max(due_at, kept_until(execution)), SAFE_INTEGER_MAX)
+
+
+def may_have_children(execution: Execution) -> bool:
+    """Return whether an execution may have attached children. A replay can reset ``child_count``."""
+    return bool(execution.next_child and (execution.child_count or execution.replay_count))
+
+
+def is_child_of(child: Execution, parent: Execution) -> bool:
+    """Return whether ``parent`` submitted the child, and not an earlier execution with the same id."""
+    link = child.parent
+    number = 0 if link is None else link.group + link.position
+    return child.execution_id == child_id(parent.execution_id, parent.created_at, number)
 
 
 def _has_open_submitter(work: Work, execution: Execution) -> bool:
@@ -161,11 +181,6 @@ def _has_open_submitter(work: Work, execution: Execution) -> bool:
 def look_again_at(now: int, retention_ms: int) -> int:
     """Return the time of the next retention check for a record that other executions still need."""
     return min(now + max(retention_ms, 2 * POSTPONED_FROM_MS), SAFE_INTEGER_MAX)
-
-
-def bounds_others(execution: Execution) -> bool:
-    """Return whether the execution's cost limits may still apply to descendants that outlive it."""
-    return bool(execution.limits and execution.next_child and execution.flow_id is None)
 
 
 def _kept_ms(args: RemoveExecutionArgs | RemoveFlowArgs, *, has_failed: bool) -> int:
@@ -258,12 +273,12 @@ def _is_flow_deletable(work: Work, flow: Flow, progress: FlowProgress, args: Rem
 
     If not, reschedule the flow's retention check.
     """
-    own_due_at = flow_due_at(flow, progress, args)
-    due_at = None if own_due_at is None else max(own_due_at, args.members_kept_until)
+    flow_at = flow_due_at(flow, progress, args)
+    due_at = None if flow_at is None else max(flow_at, args.members_kept_until)
     if due_at is not None and due_at <= work.now:
         # Delete the flow only if its deletion time has not changed since its members were checked. Otherwise
         # leave it to the next retention sweep, which checks the members again.
-        return own_due_at == args.members_checked_for
+        return flow_at == args.members_checked_for
     again_at = work.now if due_at is None else max(work.now, due_at - args.retention_ms)
     if progress.retention_from is not None and again_at > progress.retention_from:
         work.edit(progress).retention_from = again_at
@@ -276,14 +291,14 @@ def flow_due_at(flow: Flow, progress: FlowProgress, args: RemoveFlowArgs) -> int
     if not ended or not (flow.is_closed or flow.ends_when_idle):
         return None
     has_failed = any(map(progress.outcomes.get, (TerminalOutcome.FAILED, TerminalOutcome.EXPIRED)))
-    has_failed = has_failed and not _is_keyed(flow)
+    has_failed = has_failed and not is_keyed(flow)
     kept_ms = _kept_ms(args, has_failed=has_failed)
     if flow.ends_when_idle:
         kept_ms = max(kept_ms, IDLE_FLOW_RETENTION_MS)
     return min(max(flow.last_mutation_at, progress.counted_at or 0) + kept_ms, SAFE_INTEGER_MAX)
 
 
-def _is_keyed(flow: Flow) -> bool:
+def is_keyed(flow: Flow) -> bool:
     """Return whether the flow's id is a version 5 UUID, which means it derives from an idempotency key.
 
     The key cannot be reused until the flow is deleted, so a failure must not extend the flow's retention.

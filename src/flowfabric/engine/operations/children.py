@@ -9,8 +9,8 @@ from flowfabric.contracts.children import ChildInfo, ChildrenPage, ListChildrenA
 from flowfabric.core.indexes import CHILDREN
 from flowfabric.core.projection import project
 from flowfabric.core.records import ExecutionCost
-from flowfabric.core.state import is_terminal, public_state
-from flowfabric.engine.operations.lists import index_pages, load_all, load_executions, members
+from flowfabric.core.state import public_state
+from flowfabric.engine.operations.lists import load_all, load_executions
 from flowfabric.engine.operations.registry import operation
 from flowfabric.engine.shares import add_shares
 
@@ -49,15 +49,3 @@ async def list_children(engine: Context, args: ListChildrenArgs, envelope: Envel
         ),
         next_after=ids[-1] if len(rows) > args.limit else None,
     )
-
-
-async def has_open_descendants(engine: Context, execution_id: str) -> bool:
-    """Return whether any descendant of an execution is unfinished."""
-    parents = [execution_id]
-    while parents:
-        async for rows in index_pages(engine.store, CHILDREN, parents.pop(), 100):
-            children = await load_executions(engine, members(rows), None)
-            if not all(map(is_terminal, children)):
-                return True
-            parents += [child.execution_id for child in children if child.next_child]
-    return False

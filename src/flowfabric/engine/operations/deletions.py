@@ -21,23 +21,21 @@ from flowfabric.core.commands import (
     RemoveFlowArgs,
 )
 from flowfabric.core.events import Family
-from flowfabric.core.indexes import CHILDREN, WAITERS, index_scope
 from flowfabric.core.records import Execution, Flow, flow_identity
 from flowfabric.core.rules.deletions import DELETED, FLOW_DELETED, erased, not_ended, request_mark
-from flowfabric.core.rules.retention import KEPT
+from flowfabric.core.rules.retention import KEPT, is_child_of
 from flowfabric.core.state import is_terminal
 from flowfabric.engine.operations.lists import (
-    index_pages,
     load_all,
     load_executions,
     load_member_ids,
     load_one,
     load_records,
-    members,
 )
 from flowfabric.engine.operations.registry import decide_one, operation, unwrap
 from flowfabric.engine.operations.reindex import key_reservation_pages
 from flowfabric.engine.operations.retention import remove_all
+from flowfabric.engine.operations.trees import dependant_pages, readers_of, walk_tree
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Sequence
@@ -149,7 +147,8 @@ async def _require_deletable(
             execution_id=execution_id,
             flow_id=execution.flow_id,
         )
-    if execution.parent_id is not None and await load_executions(engine, [execution.parent_id], None):
+    parents = await load_executions(engine, [execution.parent_id], None) if execution.parent_id else []
+    if parents and is_child_of(execution, parents[0]):
         raise errors.ExecutionNotEligible(
             f"{execution_id} is a child of {execution.parent_id}. Delete that parent instead.",
             execution_id=execution_id,
@@ -158,21 +157,18 @@ async def _require_deletable(
     return await _require_ended(engine, [execution], "")
 
 
-async def _require_ended(engine: Context, executions: Sequence[Execution], role: str) -> int:
-    """Count executions and their dependants, and raise if one of them, or a reader of them, is open."""
-    count = len(executions)
-    for execution in executions:
-        own_id = execution.execution_id
-        if not is_terminal(execution):
-            raise not_ended(execution, role)
-        waiters = index_scope(execution.namespace, own_id)
-        rows = await engine.store.read_index(WAITERS, waiters, limit=1) if execution.is_awaited else []
-        for reader in await load_executions(engine, [*members(rows), *execution.fork_ids], None):
-            if not is_terminal(reader):
-                raise not_ended(reader, f"which still reads from {own_id}")
-        async for ids in _dependant_pages(engine, execution):
-            dependants = await load_executions(engine, ids, None)
-            count += await _require_ended(engine, dependants, f"which belongs to {own_id}")
+async def _require_ended(engine: Context, roots: Sequence[Execution], role: str) -> int:
+    """Count the members of trees, and raise if one of them, or a reader of them, is open."""
+    count = 0
+    for root in roots:
+        async for member in walk_tree(engine, root):
+            count += 1
+            if not is_terminal(member):
+                owner_id = member.parent_id or member.hook_of
+                raise not_ended(member, role if member is root else f"which belongs to {owner_id}")
+            for reader in await readers_of(engine, member):
+                if not is_terminal(reader):
+                    raise not_ended(reader, f"which still reads from {member.execution_id}")
     return count
 
 
@@ -202,15 +198,6 @@ async def _deleted_before(
             if is_own and event.flow_id == flow_id:
                 return int(event.data["executions"] or 0)
     return None
-
-
-async def _dependant_pages(engine: Context, execution: Execution) -> AsyncIterator[list[str]]:
-    """Yield the ids of an execution's attached children, and of its failure hooks, which copy its input."""
-    if execution.hook_ids:
-        yield list(execution.hook_ids)
-    if execution.next_child:
-        async for rows in index_pages(engine.store, CHILDREN, execution.execution_id, PAGE):
-            yield members(rows)
 
 
 async def _member_pages(engine: Context, flow: Flow) -> AsyncIterator[list[str]]:
@@ -246,7 +233,7 @@ async def _mark_and_finish(engine: Context, ids: Sequence[str], envelope: Envelo
 async def _finish(engine: Context, ids: Sequence[str], envelope: Envelope) -> bool:
     """Remove all data of the executions that are marked, and return whether none of the given ones is left.
 
-    An execution is left if its handler still occupies a quota slot, or if one of its dependants is left.
+    An execution is left if its handler still keeps a quota slot or a lock, or if a dependant is left.
     """
     stored = await load_all(engine.store, Execution, ids)
     marked = [execution for execution in stored if execution.is_deleted]
@@ -254,8 +241,10 @@ async def _finish(engine: Context, ids: Sequence[str], envelope: Envelope) -> bo
     await getattr(engine.store, "rewrite_events")([one.execution_id for one in marked], erased)  # noqa: B009
     removable = []
     for execution in marked:
-        pages = _dependant_pages(engine, execution)
-        results = [await _mark_and_finish(engine, dependants, envelope) async for dependants in pages]
+        results = [
+            await _mark_and_finish(engine, [dependant.execution_id for dependant in page], envelope)
+            async for page in dependant_pages(engine, execution)
+        ]
         if all(results):
             removable.append(execution.execution_id)
     left = len(stored) - len(removable)

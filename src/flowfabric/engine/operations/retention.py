@@ -34,23 +34,24 @@ from flowfabric.core.records import (
     FlowProgress,
     Key,
     PendingRelease,
-    kept_until,
     kind_of,
 )
 from flowfabric.core.rules.retention import (
+    GONE,
     KEPT,
     MAY_BE_NEEDED,
     REMOVING,
-    bounds_others,
     flow_due_at,
+    is_keyed,
     look_again_at,
+    own_due_at,
 )
+from flowfabric.core.state import is_terminal
 from flowfabric.core.work import Envelope
-from flowfabric.engine.operations.children import has_open_descendants
 from flowfabric.engine.operations.lists import index_pages, load_all, load_member_ids, load_one, members
 from flowfabric.engine.operations.outbox import apply_pending_release, forget_pending_release
 from flowfabric.engine.operations.registry import decide_one, execute_all, operation, unwrap
-from flowfabric.engine.operations.waiters import has_waiters
+from flowfabric.engine.operations.trees import dependant_pages, readers_of, walk_tree
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -128,24 +129,45 @@ async def trim_executions(
 
 @operation(TrimExecutionArgs)
 async def trim_execution(engine: Context, args: TrimExecutionArgs, envelope: Envelope) -> RetentionSettled:
-    """Delete an execution whose retention has expired, with all its records and frames."""
-    result = await remove_all(engine, _removal(args), args.execution_id, envelope)
+    """Delete an execution and its tree, with all records and frames, once their retention has expired."""
+    removal = _removal(args)
+    result = await remove_all(engine, removal, args.execution_id, envelope)
     if result.action != MAY_BE_NEEDED:
         return result
-    execution = await load_one(engine.store, Execution, args.execution_id)
-    removal = replace(_removal(args), is_needed=execution is not None and await _is_needed(engine, execution))
-    return await remove_all(engine, removal, args.execution_id, envelope)
+    root = await load_one(engine.store, Execution, args.execution_id)
+    if root is None:
+        return RetentionSettled(action=GONE)
+    is_decided = root.removing_since is not None or root.flow_id is not None
+    due_at = 0 if is_decided else await _tree_due_at(engine, root, removal, removal)
+    removal = replace(removal, tree_due_at=due_at)
+    begun = await decide_one(engine, removal, envelope)
+    if begun.action != REMOVING:
+        return begun
+    # The root's record goes last, so that the next sweep finds the dependants after an interruption.
+    executions = 0
+    async for page in dependant_pages(engine, root):
+        trims = [replace(args, execution_id=dependant.execution_id) for dependant in page]
+        executions += sum(unwrap(one).executions for one in await trim_executions(engine, trims, envelope))
+    result = await remove_all(engine, removal, args.execution_id, envelope)
+    return replace(result, executions=result.executions + executions)
 
 
-async def _is_needed(engine: Context, execution: Execution) -> bool:
-    """Return whether a finished execution must be kept because other executions depend on it.
+async def _tree_due_at(engine: Context, root: Execution, of_members: _Removal, of_readers: _Removal) -> int:
+    """Return when a tree's members and its readers' trees are all due, or when to check an open one again.
 
-    That is the case if another execution waits for it, or if its cost limits apply to an unfinished
-    descendant.
+    ``of_members`` and ``of_readers`` have the retention periods.
     """
-    if await has_waiters(engine.store, execution):
-        return True
-    return bounds_others(execution) and await has_open_descendants(engine, execution.execution_id)
+    due_at, trees, seen = 0, [(root, of_members)], {root.execution_id}
+    while trees:
+        top, periods = trees.pop()
+        async for member in walk_tree(engine, top):
+            readers = [one for one in await readers_of(engine, member) if one.execution_id not in seen]
+            if not all(map(is_terminal, (member, *readers))):
+                return look_again_at(await engine.store.now(), periods.retention_ms)
+            due_at = max(due_at, own_due_at(member, periods))
+            seen.update(reader.execution_id for reader in readers)
+            trees += [(reader, of_readers) for reader in readers]
+    return due_at
 
 
 @operation(TrimFlowArgs)
@@ -157,21 +179,26 @@ async def trim_flow(engine: Context, args: TrimFlowArgs, envelope: Envelope) -> 
     due_at = (
         flow_due_at(flow, progress, removal) if flow and progress and flow.removing_since is None else None
     )
-    if flow and due_at is not None and due_at <= (now := await store.now()):
+    # A failure must not keep a flow's key taken, so it does not keep the members' dependants either.
+    periods = replace(removal, failed_retention_ms=None) if flow and is_keyed(flow) else removal
+    if flow and due_at is not None and due_at <= await store.now():
         removal = replace(removal, members_checked_for=due_at)
         for start in range(0, flow.node_count, PIECE_MAX):
             ids = (await load_member_ids(store, flow, start, PIECE_MAX)).values()
             for member in await load_all(store, Execution, ids):
-                kept = max(kept, kept_until(member))
-                if await _is_needed(engine, member) or await load_all(store, Execution, member.fork_ids):
-                    kept = max(kept, look_again_at(now, args.retention_ms))
+                kept = max(kept, await _tree_due_at(engine, member, periods, removal))
     begun = await decide_one(engine, replace(removal, members_kept_until=kept), envelope)
     if begun.action != REMOVING or flow is None:
         return begun
     for start in range(0, flow.node_count, PIECE_MAX):
         ids = (await load_member_ids(store, flow, start, PIECE_MAX)).values()
         trims = [
-            TrimExecutionArgs(execution_id=member_id, retention_ms=args.retention_ms) for member_id in ids
+            TrimExecutionArgs(
+                execution_id=member_id,
+                retention_ms=args.retention_ms,
+                failed_retention_ms=periods.failed_retention_ms,
+            )
+            for member_id in ids
         ]
         results = [unwrap(result) for result in await trim_executions(engine, trims, envelope)]
         executions += sum(result.executions for result in results)

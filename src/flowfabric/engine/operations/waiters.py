@@ -21,7 +21,6 @@ from flowfabric.engine.operations.registry import decide_one, operation, unwrap
 if TYPE_CHECKING:
     from flowfabric.core.work import Envelope
     from flowfabric.engine.context import Context, OutboxContext
-    from flowfabric.stores.base import Store
 
 PAGE: Final = 100
 
@@ -73,12 +72,3 @@ async def wake_waiters(engine: OutboxContext, args: WakeWaitersArgs, _envelope: 
 
 # The decorator syntax is not used, because it would change the function's type to require a full `Context`.
 operation(WakeWaitersArgs)(wake_waiters)
-
-
-async def has_waiters(store: Store, execution: Execution) -> bool:
-    """Return whether another execution still needs the result of this execution.
-
-    That includes a waiting execution that has been woken but may not have read the result yet.
-    """
-    scope = index_scope(execution.namespace, execution.execution_id)
-    return execution.is_awaited and bool(await store.read_index(WAITERS, scope, limit=1))
