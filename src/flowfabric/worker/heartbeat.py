@@ -157,7 +157,7 @@ async def renew(engine: AnyEngine, namespace: str, leases: Sequence[Lease]) -> l
     for lease, result in zip(leases, results, strict=True):
         if isinstance(result, LeaseRenewed):
             lease.keep(asked_at)
-        elif lease.threads is not None and isinstance(result, errors.StateRefusal):
+        elif lease.threads is not None and isinstance(result, (errors.StateRefusal, errors.NotFound)):
             still_running.append(lease.stop_report(has_stopped=False))
     if still_running:
         await engine.execute_many(still_running, namespace=namespace)

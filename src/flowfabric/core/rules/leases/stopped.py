@@ -12,8 +12,9 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from flowfabric import errors
 from flowfabric.contracts.leases import ReportStopArgs, ReportStopResult, StopReported
-from flowfabric.core.records import PendingRelease, key_for
+from flowfabric.core.records import Execution, PendingRelease, key_for
 from flowfabric.core.registry import execution_subject, no_subject, rule
 from flowfabric.core.rules.shared.locks import report_lock_stop
 
@@ -37,7 +38,10 @@ def report_stop(work: Work, args: ReportStopArgs) -> ReportStopResult:
     Raises:
         ExecutionNotFound: the execution does not exist.
     """
-    execution = work.execution(args.execution_id)
+    # A deleted execution counts: its record stays until its handler has stopped.
+    execution = work.read(Execution, args.execution_id)
+    if execution is None or work.envelope.namespace not in (None, execution.namespace):
+        raise errors.ExecutionNotFound(execution_id=args.execution_id)
     report_lock_stop(work, execution, args.fence.lease_id, has_stopped=args.has_stopped)
     release = work.read(PendingRelease, _release_identity(args))
     held_for = None if release is None else release.held_for

@@ -138,9 +138,9 @@ def state_revision(work: Work, namespace: str, name: str) -> str:
 def refuse_lock_of_ancestor(work: Work, parent: Execution | None, name: str) -> None:
     """Raise ``InvalidInput`` if ``parent`` or one of its ancestors holds the lock that a child needs."""
     for _ in range(CHILD_DEPTH_MAX + 1):
-        if parent is None or is_terminal(parent):
+        if parent is None:
             return
-        if parent.lock is not None and parent.lock.name == name:
+        if parent.lock is not None and parent.lock.name == name and not is_terminal(parent):
             raise errors.InvalidInput(
                 f"A child cannot take the lock {name!r}, because its ancestor {parent.execution_id} holds it "
                 "until it ends. Use task.submit(..., detach=True) to queue the work, and do not wait for it.",
