@@ -339,6 +339,8 @@ class Execution(Record, rename=SHORT_NAMES):
 
     Such a fork reads the results of this execution's children or upstreams, or shares its compensations.
     """
+    original_ids: tuple[str, ...] = ()
+    """The ids of the executions whose children every re-run of this fork's journal reads."""
     first_original_id: str | None = None
     """The id of the execution from which this execution's chain of forks originally descends.
 

@@ -25,6 +25,7 @@ from flowfabric.core.rules.corrections import (
 )
 from flowfabric.core.rules.executions.cancel import cancel
 from flowfabric.core.rules.notes import notes_of
+from flowfabric.core.rules.originals import depend_on_originals, refuse_fork_without_original
 from flowfabric.core.rules.rollback.forks import share_compensations
 from flowfabric.core.rules.shared.locks import relied_revision, request_after
 from flowfabric.core.rules.shared.operator_log import log_action
@@ -70,6 +71,7 @@ def copy_journal(work: Work, args: CopyJournalArgs) -> bool:
     if len(entries) < len(args.entries):
         raise errors.Contention(execution_id=original.execution_id)
     if fork is None:
+        refuse_fork_without_original(work, original, entries, is_whole=args.is_last)
         refuse_undone(original, entries, args.request.step)
         fork = _create_fork(work, original, args)
     elif _is_undone(original, entries):
@@ -86,6 +88,7 @@ def copy_journal(work: Work, args: CopyJournalArgs) -> bool:
         work.add(copy)
     if registered := [copy for copy in new if copy.compensation is CompensationState.REGISTERED]:
         share_compensations(work, original, fork, registered)
+    depend_on_originals(work, fork, new)
     if args.is_last:
         remove_blocker(fork, COPYING.kind)
         mark_transition(work, fork)

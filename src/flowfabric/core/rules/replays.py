@@ -20,6 +20,7 @@ from flowfabric.core.rules.corrections import (
     refuse_journal,
 )
 from flowfabric.core.rules.flows.joins import reopen_join
+from flowfabric.core.rules.originals import refuse_replay_without_original
 from flowfabric.core.rules.rollback.compensations import has_compensating_children
 from flowfabric.core.rules.shared.locks import refuse_lock_of_ancestor, relied_revision
 from flowfabric.core.rules.shared.operator_log import format_amounts, log_action
@@ -78,6 +79,7 @@ def replay(
     if args.keep_journal and execution.rollback is None and not args.trust_journal:
         _refuse_journal(work, execution, submission)
     execution = work.edit(execution)
+    refuse_replay_without_original(work, execution, keep_journal=args.keep_journal)
     outcome = execution.outcome
     _keep_success_for_parent(execution)
     # A rollback continues regardless of the flow's state.

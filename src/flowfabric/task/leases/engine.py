@@ -5,6 +5,7 @@
 - If a single call keeps failing while lease renewals succeed, the execution is held back. This does not count
   as a retry.
 - So is an execution whose codec cannot decode a reply. Only work that a re-run would repeat waits first.
+- So is a fork that reads from a deleted execution.
 - The handler is stopped when the store refuses a command because another worker owns the execution.
 """
 
@@ -110,6 +111,12 @@ class LeasedEngine:
         try:
             return await self._outage.outlast(self._sender_of(command), self._should_repeat_fenced)
         except LEASE_LOST as error:
+            missing_id = error.details.get("execution_id", self.submitter_id)
+            if isinstance(error, errors.ExecutionNotFound) and missing_id != self.submitter_id:
+                self.hold_back(
+                    f"it reads the children or inputs of {missing_id}, which has been deleted. Cancel it "
+                    "(without a rollback, if that is held back too), and submit the work again"
+                )
             self.lease.note_stop(Stop.LOST)
             raise LeaseLostInterrupt(str(error)) from error
 

@@ -53,6 +53,7 @@ from flowfabric.core.rules.flows.graph import (
     get_record,
     get_records,
 )
+from flowfabric.core.rules.originals import find_original
 from flowfabric.core.rules.rollback.compensations import roll_back_first
 from flowfabric.core.rules.shared.transitions import (
     CHANGED,
@@ -363,7 +364,10 @@ def read_parent_results(work: Work, args: ReadParentResultsArgs) -> ParentResult
     """
     execution = work.execution(args.execution_id)
     if execution.flow_id is None and execution.inputs_of is not None:
-        execution = work.execution(execution.inputs_of)
+        member = find_original(work, execution, execution.inputs_of)
+        if member is None:
+            raise errors.ExecutionNotFound(execution_id=execution.inputs_of)
+        execution = member
     if execution.flow_id is not None:
         work.load(key_for(Flow, flow_identity(execution.flow_id)), *counting_keys(execution))
     flow = flow_of(work, execution)
