@@ -142,7 +142,7 @@ def submit_children(work: Work, args: SubmitChildrenArgs) -> SubmitChildrenResul
         child = work.read_new(Execution, execution_id)
         creation, revision = replace(given, execution_id=execution_id), parent.input_revision
         # An open child may hold its lock or be queued for it, so the siblings before it may need it to end.
-        may_hold_lock = child is not None and child.lock is not None and not is_terminal(child)
+        open_ticket = "" if child is None or is_terminal(child) else child.ticket
         if child is None:
             child = _create(work, parent, creation, detach=args.detach)
         elif child.parent is None or child.removing_since is not None:
@@ -166,7 +166,7 @@ def submit_children(work: Work, args: SubmitChildrenArgs) -> SubmitChildrenResul
         group.submitted += 1
         if _has_ended(child):
             _count(work, group, child)
-        elif not may_hold_lock:
+        elif not open_ticket or child.ticket != open_ticket:
             _wait_for_siblings(group, child)
     _start_next(work, group)
     return ChildrenSubmitted(entry=entry, submit_from=_submit_from(parent, group, resumes=args.resumes))
