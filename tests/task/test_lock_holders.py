@@ -11,11 +11,11 @@ from flowfabric.testing.dump import dump
 from flowfabric.worker.heartbeat import renew
 
 
-@pytest.mark.parametrize("removal", ["deletion", "retention"])
-async def test_a_removed_holder_keeps_its_lock_until_its_code_stops(ff, sim, removal):
+@pytest.mark.parametrize("action", ["deletion", "retention", "correction"])
+async def test_a_cancelled_holder_keeps_its_lock_until_its_code_stops(ff, sim, action):
     began, may_stop, entered = asyncio.Event(), asyncio.Event(), []
 
-    @ff.handler(lock="ledger")
+    @ff.handler(lock=lambda name: "ledger")
     async def rewrite(name: str) -> None:
         entered.append(name)
         began.set()
@@ -28,8 +28,10 @@ async def test_a_removed_holder_keeps_its_lock_until_its_code_stops(ff, sim, rem
     [lease] = sim._worker.worker.leases
     try:
         await first.cancel()
-        if removal == "deletion":
+        if action == "deletion":
             await first.delete()
+        elif action == "correction":
+            await first.replay(input="third")
         else:
             await sim.engine.execute_unrestricted([TrimRetentionArgs(retention_ms=0)])
         for _ in range(4):
@@ -43,7 +45,7 @@ async def test_a_removed_holder_keeps_its_lock_until_its_code_stops(ff, sim, rem
     await second.result()
     await sim.advance(120)
     records = (await dump(sim.engine.store))["records"]
-    assert any(first.execution_id in key for key in records) == (removal == "retention")
+    assert any(first.execution_id in key for key in records) == (action != "deletion")
 
 
 async def test_a_replayed_child_that_holds_its_lock_does_not_wait_for_its_siblings(ff, sim):

@@ -45,6 +45,7 @@ from flowfabric.core.records import (
 )
 from flowfabric.core.registry import no_subject, rule
 from flowfabric.core.rules.failure_hooks import has_open_hook
+from flowfabric.core.rules.shared.locks import stopping_handlers
 from flowfabric.core.rules.shared.shares import Owner, gather
 from flowfabric.core.rules.shared.transitions import publish_tags
 from flowfabric.core.state import is_terminal
@@ -85,7 +86,7 @@ def remove_execution(work: Work, args: RemoveExecutionArgs) -> RetentionSettled:
     if execution.is_deleted != args.is_requested:
         return RetentionSettled(action=KEPT)
     # The worker's reports, which keep the lock until the handler has stopped, need the execution's record.
-    if execution.lock is not None and any(handler.until > work.now for handler in execution.lock.stopping):
+    if stopping_handlers(work, execution):
         return RetentionSettled(action=KEPT)
     if execution.removing_since is None and not _is_deletable(work, execution, args):
         return RetentionSettled(action=KEPT)

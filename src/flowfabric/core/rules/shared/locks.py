@@ -95,15 +95,21 @@ def note_stopping(work: Work, execution: Execution) -> None:
 
 def _set_stopping(work: Work, execution: Execution, handler: StoppingHandler) -> None:
     """Store the time until which a handler counts as running. ``execution`` must be an editable copy."""
-    assert execution.lock is not None
-    others = (other for other in execution.lock.stopping if other.lease_id != handler.lease_id)
-    running = tuple(one for one in (*others, handler) if one.until > work.now)
-    execution.lock = replace(execution.lock, stopping=running)
+    use = execution.lock or execution.forked_lock
+    assert use is not None
+    others = (other for other in use.stopping if other.lease_id != handler.lease_id)
+    use = replace(use, stopping=tuple(one for one in (*others, handler) if one.until > work.now))
+    execution.lock, execution.forked_lock = (None, use) if execution.lock is None else (use, None)
+
+
+def stopping_handlers(work: Work, execution: Execution) -> list[StoppingHandler]:
+    """Return the handlers that have lost their lease and keep a lock, including that of a replaced input."""
+    use = execution.lock or execution.forked_lock
+    return [] if use is None else [handler for handler in use.stopping if handler.until > work.now]
 
 
 def _stopped_at(work: Work, execution: Execution, ticket: str) -> int:
-    assert execution.lock is not None
-    return max([work.now, *(one.until for one in execution.lock.stopping if one.ticket == ticket)])
+    return max([work.now, *(one.until for one in stopping_handlers(work, execution) if one.ticket == ticket)])
 
 
 def release_lock(work: Work, execution: Execution) -> None:
@@ -173,10 +179,8 @@ def report_lock_stop(work: Work, execution: Execution, lease_id: str, *, has_sto
 
     A worker that is about to end its own lease reports beforehand if a thread of the handler remains.
     """
-    use, lease = execution.lock, execution.lease
-    if use is None:
-        return
-    handler = next((one for one in use.stopping if one.lease_id == lease_id and one.until > work.now), None)
+    handler = next((one for one in stopping_handlers(work, execution) if one.lease_id == lease_id), None)
+    lease = None if execution.lock is None else execution.lease
     if handler is None and not has_stopped and lease is not None and lease.lease_id == lease_id:
         handler = StoppingHandler(ticket=execution.ticket, lease_id=lease_id, ttl_ms=lease.ttl_ms, until=0)
     # To limit the number of writes, postpone the release no more often than a lease is renewed.
