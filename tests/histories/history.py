@@ -188,7 +188,7 @@ class History:
             try:
                 if "has been deleted" in reason and "Cancel it" in reason:
                     await handle.cancel(rollback=False)
-                elif "replay" in reason.lower() and "input" in reason and old_input:
+                elif "Replay it with the old input and keep_journal" in reason:
                     await handle.replay(input=old_input, keep_journal=True, **_lock_for(run, old_input))
                 else:
                     raise Fault(f"{self._name(run)} is held back without a remedy: {reason}")
@@ -388,4 +388,5 @@ def _is_held_back(run):
 
 def _lock_for(run, order):
     """Return the option that names the lock of a new input, if the run's submitter has computed its lock."""
-    return {}
+    is_submitters = run.lock is not None and not run.lock.is_handler_lock
+    return {"lock": account_lock(order)} if is_submitters else {}
