@@ -193,7 +193,10 @@ class History:
                 else:
                     raise Fault(f"{self._name(run)} is held back without a remedy: {reason}")
             except REFUSALS as refusal:
-                raise Fault(f"the remedy for {self._name(run)} is refused: {refusal}") from refusal
+                # Another run may have changed the lock's state since the reason was stored.
+                if "has changed since the execution read it. Cancel it" not in str(refusal):
+                    raise Fault(f"the remedy for {self._name(run)} is refused: {refusal}") from refusal
+                await handle.cancel()
 
     async def interrupt(self):
         """Cancel a holder whose code goes on, act on it, and let more time pass than its lease had left."""
