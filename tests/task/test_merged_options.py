@@ -7,6 +7,7 @@ import pytest
 
 from flowfabric import Batch, Debounce, Failure, Fatal, Task
 from flowfabric.client.submissions import SubmitOptions
+from flowfabric.contracts import BulkAct, ExecutionFilter, PreviewBulkArgs
 from flowfabric.contracts.policy import ExecutionPolicy
 from flowfabric.core import merges
 from flowfabric.errors import ExecutionNotFound
@@ -176,6 +177,8 @@ async def test_a_run_its_fork_and_its_hook_are_found_by_the_tags_of_every_submis
         await run.fork("first")
         await sim.advance(1)
         assert await ff.runs(tags={"customer": "3"}).count() == 5
+        selection = ExecutionFilter(tags={"customer": "2"})
+        assert (await ff.engine.execute(PreviewBulkArgs(act=BulkAct.DELETE, filter=selection))).merged == 5
         await second.delete("erasure request")
         assert await ff.runs().count() == 0
 

@@ -86,6 +86,8 @@ class BulkPreview(Value):
 
     Unless a child is detached, it is replayed as part of its parent's replay rather than directly.
     """
+    merged: Amount = 0
+    """The number of counted executions that hold several submissions. The action affects all of these."""
 
 
 class PreviewBulkArgs(Command[BulkPreview]):

@@ -211,6 +211,8 @@ async def _prepare(arguments: Namespace, selection: ExecutionFilter) -> tuple[St
         ]
     if children := sum(part.children_left_out for part in parts):
         print_note(f"Attached children are replayed through their parents; left out: {children}.")
+    if merged := sum(part.merged for part in parts):
+        print_note(f"A batch is affected as a whole, with other submitters' items; merged runs: {merged}.")
     return request, sum(part.count for part in parts), min(part.oldest_at or now for part in parts)
 
 

@@ -55,6 +55,8 @@ def begin_deletion(work: Work, args: BeginDeletionArgs) -> bool:
         )
     execution = work.edit(execution)
     execution.removing_since, execution.is_deleted, execution.tags = work.now, True, {}
+    if execution.overlap is not None:
+        execution.overlap = replace(execution.overlap, merged_tags=())
     if args.tree_size:
         request = request_mark(work.envelope)
         log_action(

@@ -61,12 +61,13 @@ async def preview_bulk(engine: Context, args: PreviewBulkArgs, envelope: Envelop
     criteria = args.filter.at(await engine.store.now())
     search = await Search.begin(engine, envelope.namespace)
     scan = await search.scan(_candidates(args.act, criteria), args.cursor, EXAMINED_PER_CALL)
-    examples, times, children = list[Execution](), list[int](), 0
+    examples, times, children, merged = list[Execution](), list[int](), 0, 0
     async for matches in scan.batches():
         selected, skipped = await _select(search, args.act, criteria, matches)
         examples += selected[: EXAMPLES - len(examples)]
         times += map(ended_or_created_at, selected)
         children += skipped
+        merged += sum(one.overlap is not None and one.overlap.submissions > 1 for one in selected)
     return BulkPreview(
         count=len(times),
         exact=scan.next_cursor is None,
@@ -74,6 +75,7 @@ async def preview_bulk(engine: Context, args: PreviewBulkArgs, envelope: Envelop
         oldest_at=min(times, default=None),
         next_cursor=scan.next_cursor,
         children_left_out=children,
+        merged=merged,
     )
 
 

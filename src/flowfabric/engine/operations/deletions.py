@@ -270,7 +270,10 @@ async def _free_keys(engine: Context, executions: Sequence[Execution], envelope:
     doubtful = {
         one.execution_id
         for one in executions
-        if one.lock or one.forked_lock or (one.keyed_until is not None and not one.idempotency_key)
+        if one.lock
+        or one.forked_lock
+        or (one.overlap is not None and one.overlap.key_windows)
+        or (one.keyed_until is not None and not one.idempotency_key)
     }
     if doubtful:
         async for page in key_reservation_pages(engine.store):
