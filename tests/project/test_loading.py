@@ -71,7 +71,8 @@ def test_help_loads_nothing_but_the_command_line() -> None:
     loaded = loaded_by(HELP)
     own = {name for name in loaded if name.startswith("flowfabric") and not name.startswith("flowfabric.cli")}
     helpers = {"flowfabric.util", "flowfabric.util.constants", "flowfabric.util.lazy"}
-    assert own == {"flowfabric", "flowfabric._moved", *helpers}
+    options = {"flowfabric.contracts", "flowfabric.contracts.options"}
+    assert own == {"flowfabric", "flowfabric._moved", *helpers, *options}
     assert loaded.isdisjoint({"asyncio", "msgspec", *DRIVERS})
 
 
@@ -103,7 +104,7 @@ def test_type_checkers_see_the_modules_of_the_contracts_that_programs_see() -> N
         for node in ast.walk(source)
         if isinstance(node, ast.ImportFrom) and node.names[0].name == "*"
     ]
-    assert tuple(starred) == flowfabric.contracts._SUBJECTS
+    assert tuple(starred) == flowfabric.contracts._subjects()
 
 
 @pytest.mark.subprocess

@@ -12,6 +12,7 @@ from flowfabric.cli import values
 from flowfabric.cli.base_parser import ActionParser, Parser, as_sentence, common_options
 from flowfabric.cli.exits import EXIT_CODES
 from flowfabric.cli.options import misplaced_option
+from flowfabric.contracts.options import Form, Subject, flags_of
 from flowfabric.util import constants
 
 if TYPE_CHECKING:
@@ -43,7 +44,6 @@ _APP: Final = "the FlowFabric app as module:attribute, such as app:ff"
 _JSON: Final = "JSON text, @file, or - for stdin"
 _KIND: Final = "execution kind, which is the handler's name"
 _PAGE: Final = ("--limit", "--cursor")
-_PRIORITY: Final = f"priority from 0 to {constants.PRIORITY_MAX}; higher is claimed first"
 _REASON: Final = "reason to record in the operator log"
 
 
@@ -170,19 +170,7 @@ def _running_verbs(verbs: Any) -> None:
     verb.add("KIND", _KIND)
     verb.add("[INPUT]", f"the execution's input: {_JSON}", shown="null")
     verb.add("--many FILE", "submit one execution per line of JSON in FILE (- for stdin)")
-    verb.add("--lane NAME", "lane to submit to", default=constants.DEFAULT_LANE, shown="the handler's lane")
-    verb.add("--priority N", _PRIORITY, int, default=0, shown="the handler's priority")
-    verb.add("--idempotency-key KEY", "deduplication key; submitting it again returns the existing execution")
-    text = "how long the idempotency key stays in effect after the execution ends"
-    verb.add("--key-window TIME", text, values.duration_ms, shown=f"{constants.DEFAULT_KEY_WINDOW_DAYS}d")
-    verb.add("--quota-key KEY", "quota key, such as a customer id; the quota's limits apply per key")
-    verb.add("--lock NAME", "lock that the execution holds while it runs", shown="the handler's lock")
-    text = "if a run with the same lock and kind is open: queue, skip, cancel, debounce:WAIT[:AT_MOST] or "
-    verb.add("--overlap POLICY", text + "batch:SIZE:WITHIN", values.overlap, shown="the handler's policy")
-    text = "handler to submit if the execution ends without success"
-    verb.add("--on-failure KIND", text, shown="the handler's hook")
-    verb.add("--delay TIME", "how long to wait before a worker may claim the execution", values.duration_ms)
-    verb.add("--tag KEY=VALUE...", "tag for the execution; repeatable", values.tag)
+    _submission_options(verb, "run")
     verb.add("--wait", "wait for the execution and print its result; exit with 1 if it does not complete")
     verb.add("--timeout TIME", "maximum time to wait with --wait", values.duration_ms)
 
@@ -545,10 +533,7 @@ def _schedule_verb(verbs: Any) -> None:
     verb.add("--jitter TIME", timing["--jitter"], values.duration_ms, default=0, shown=0)
     text = "remove only the override of this setting: when, overlap, catch_up or jitter_ms; repeatable"
     verb.add("--setting NAME...", text)
-    verb.add("--lane NAME", "lane of the scheduled executions", shown="the handler's lane")
-    verb.add("--priority N", _PRIORITY, int, shown="the handler's priority")
-    verb.add("--quota-key KEY", "quota key of the scheduled executions")
-    verb.add("--tag KEY=VALUE...", "tag for the scheduled executions; repeatable", values.tag)
+    submission_flags = _submission_options(verb, "schedule")
     verb.add("--reason TEXT", _REASON, str, default="")
     verb.add("--after INSTANT", "list only times after this one (ISO 8601 with a UTC offset)", shown="now")
     verb.add("--count N", "number of times to list", values.positive, default=5, shown=5)
@@ -562,7 +547,7 @@ def _schedule_verb(verbs: Any) -> None:
         "create",
         "create a schedule; needs --cron or --every",
         *timing,
-        *("--lane", "--priority", "--quota-key", "--tag"),
+        *submission_flags,
         writes=True,
         takes=name | {"KIND": _KIND, "[INPUT]": f"input of each execution: {_JSON} (default: null)"},
     )
@@ -729,6 +714,20 @@ def _id(verb: Parser) -> None:
         values.execution_id,
         dest="execution_id",
     )
+
+
+def _submission_options(verb: Parser, subject: Subject) -> list[str]:
+    """Add the flags of a submission's options, and return them; ``verbs.submissions`` reads them."""
+    converters: dict[Form, Any] = {
+        "number": int,
+        "duration": values.duration_ms,
+        "tags": values.tag,
+        "amounts": values.amount,
+        "overlap": values.overlap,
+    }
+    for option, flag in flags_of(subject):
+        verb.add(flag.usage, flag.text, converters.get(option.form), shown=flag.shown)
+    return [flag.name for _, flag in flags_of(subject)]
 
 
 def _supervision_options(verb: Parser) -> None:

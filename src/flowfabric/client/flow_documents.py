@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from flowfabric.client.flows import Flow, Join, Member, all_of, any_of, quorum
-from flowfabric.contracts.durations import parse_duration_ms
+from flowfabric.client.options import document_values, submit_options
 from flowfabric.contracts.limits import EDGES_PER_REQUEST_MAX, MEMBERS_PER_REQUEST_MAX
 
 if TYPE_CHECKING:
@@ -52,6 +52,11 @@ class MemberDocument(msgspec.Struct, forbid_unknown_fields=True):
     quota_key: str | None = None
     lock: str | None = None
     on_failure: str | None = None
+    deadline: str | None = None
+    policy: dict[str, Any] | None = None
+    budgets: list[str] | None = None
+    limits: dict[str, int] | None = None
+    quota: str | None = None
 
     @property
     def upstreams(self) -> list[str]:
@@ -100,14 +105,7 @@ def build_flow(document: FlowDocument, creator: str) -> Flow:
             member.input,
             after=_join(member, flow.members),
             name=name,
-            lane=member.lane,
-            priority=member.priority,
-            delay=None if member.delay is None else parse_duration_ms(member.delay) / 1_000,
-            tags=member.tags,
-            quota_key=member.quota_key,
-            lock=member.lock,
-            on_failure=member.on_failure,
-            creator=creator,
+            **submit_options(document_values(member, "member") | {"creator": creator}),
         )
     return flow
 

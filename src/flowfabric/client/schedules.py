@@ -23,6 +23,7 @@ from flowfabric.contracts.schedules import (
     RemoveScheduleOverridesArgs,
     ResumeScheduleArgs,
     ScheduleInfo,
+    ScheduleTiming,
     TriggerScheduleArgs,
 )
 from flowfabric.core.cron import local_time
@@ -238,7 +239,7 @@ async def schedule_creation(
     clock: Clock,
     namespace: str,
     name: str,
-    when: Cron | Every,
+    timing: ScheduleTiming,
     *,
     handler: Handler[..., Any] | str,
     value: Any,
@@ -262,7 +263,7 @@ async def schedule_creation(
     return CreateScheduleArgs(
         namespace=namespace,
         name=name,
-        timing=timing_of(when),
+        timing=timing,
         submission=submission,
         delay_ms=delay_ms(delay) or 0,
     )

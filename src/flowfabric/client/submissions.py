@@ -22,6 +22,7 @@ from flowfabric.contracts.executions import (
     ExecutionDuplicate,
 )
 from flowfabric.contracts.limits import SAFE_INTEGER_MAX, TAGS_MAX
+from flowfabric.contracts.options import OPTION_NAMES
 from flowfabric.contracts.policy import ExecutionPolicy
 from flowfabric.core.policies import SUBMISSION_TIME_FIELDS, with_early_parts
 from flowfabric.engine.ids import StickyIds, execution_id_of
@@ -134,7 +135,7 @@ def require_options(options: SubmitOptions) -> None:
         TypeError: an option is unknown.
         InvalidInput: a value has the wrong type, or a datetime is naive.
     """
-    require_known(options, SubmitOptions.__annotations__)
+    require_known(options, OPTION_NAMES)
     for name, value in options.items():
         kind, rule = _RULES.get(name, (object, ""))
         if value is not None and not isinstance(value, kind):

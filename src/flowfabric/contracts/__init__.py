@@ -8,10 +8,10 @@ are discovered automatically and imported when one of their names is first used.
 
 from __future__ import annotations
 
+from functools import cache
 from importlib import import_module
 from typing import TYPE_CHECKING, Final
 
-from flowfabric.util.discovery import submodule_names
 from flowfabric.util.lazy import load_name
 
 if TYPE_CHECKING:
@@ -66,11 +66,9 @@ if TYPE_CHECKING:
     from flowfabric.contracts.workers import *
 else:
     _HELPERS: Final = frozenset({
-        "check", "cron", "durations", "packed", "pages", "predicates", "schema", "wire", "words",
+        "check", "cron", "durations", "options", "packed", "pages", "predicates", "schema", "wire", "words",
     })  # fmt: skip
     """Helper modules, whose names this package does not re-export."""
-
-    _SUBJECTS: Final = tuple(name for name in submodule_names(__name__) if name not in _HELPERS)
 
     _INTERNAL: Final = frozenset({
         "Detail", "EventsLimit", "FrozenMeta", "Lanes", "NewExecutions", "PayloadSchema", "Result",
@@ -79,17 +77,23 @@ else:
     """Internal names that subject modules define but that are left out of ``__all__``."""
 
     def __getattr__(name: str) -> object:
-        value = _public_names() if name == "__all__" else load_name(__name__, name, _SUBJECTS)
+        value = _public_names() if name == "__all__" else load_name(__name__, name, _subjects())
         globals()[name] = value
         return value
 
     def __dir__() -> list[str]:
         return sorted({*__getattr__("__all__"), *globals()})
 
+    @cache
+    def _subjects() -> tuple[str, ...]:
+        from flowfabric.util.discovery import submodule_names  # noqa: PLC0415 - too slow for `--help`
+
+        return tuple(name for name in submodule_names(__name__) if name not in _HELPERS)
+
     def _public_names() -> list[str]:
         """Return the sorted public names of all subject modules, for ``__all__``."""
         names: set[str] = set()
-        for subject in _SUBJECTS:
+        for subject in _subjects():
             module = import_module(f"{__name__}.{subject}")
             names.update(module.__annotations__)
             names.update(

@@ -22,9 +22,10 @@ from flowfabric.cli.output import (
 from flowfabric.cli.session import execute, open_engine, run
 from flowfabric.cli.values import json_payload
 from flowfabric.cli.verbs.overrides import overridden_settings, override_fields, print_removed
+from flowfabric.cli.verbs.submissions import flag_options
 from flowfabric.client.cron import Cron, Every
 from flowfabric.client.schedules import Schedule, all_schedules, schedule_creation, view_of
-from flowfabric.client.submissions import Submissions, SubmitOptions
+from flowfabric.client.submissions import Submissions
 from flowfabric.contracts.schedules import DeleteScheduleArgs, DescribeScheduleArgs, ScheduleTiming
 from flowfabric.errors import ScheduleNotFound
 
@@ -106,18 +107,13 @@ async def _create(arguments: Namespace) -> None:
         raise UsageError("missing argument. Usage: schedule create NAME KIND [INPUT] --cron EXPRESSION.")
     when = _when(arguments, arguments.cron)
     value = msgspec.json.decode(json_payload(arguments.second or "null", "the input"))
-    options = SubmitOptions(
-        lane=arguments.lane,
-        priority=arguments.priority,
-        tags=dict(arguments.tag),
-        quota_key=arguments.quota_key,
-    )
+    options = flag_options(arguments, "schedule")
     async with open_engine(arguments, create=True) as engine:
         creation = await schedule_creation(
             engine,
             arguments.namespace,
             arguments.name,
-            when,
+            when.timing,
             handler=arguments.first,
             value=value,
             options=options,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Any, Final
 
+import msgspec
 from msgspec.structs import replace
 
 from flowfabric.cli.exits import OK, REFUSED, UsageError
@@ -20,13 +21,13 @@ from flowfabric.cli.output import (
 )
 from flowfabric.cli.session import open_engine, run
 from flowfabric.cli.values import decoded_json, json_lines, json_payload
+from flowfabric.client.options import submit_options
 from flowfabric.client.runs import Run
-from flowfabric.client.submissions import parts_left_open
+from flowfabric.client.submissions import Submissions, SubmitOptions
 from flowfabric.contracts.executions import CreateExecutionArgs, ExecutionDuplicate
-from flowfabric.contracts.policy import ExecutionPolicy, FailureHook
+from flowfabric.contracts.options import Subject, flags_of
 from flowfabric.contracts.states import PublicState
 from flowfabric.contracts.wire import to_wire
-from flowfabric.engine.ids import new_execution_id
 
 if TYPE_CHECKING:
     from argparse import Namespace
@@ -45,19 +46,21 @@ def submit(arguments: Namespace) -> int:
         raise UsageError(
             "--key-window can only be used with --idempotency-key. Add a key, or remove --key-window."
         )
+    options = flag_options(arguments, "run")
+    options["creator"] = "cli"
     if arguments.many is None:
-        return run(_submit_one(arguments))
+        return run(_submit_one(arguments, options))
     if arguments.input is not None or arguments.idempotency_key is not None:
         raise UsageError(
             "--many reads its inputs from the file. Do not combine it with INPUT or --idempotency-key."
         )
-    return run(_submit_many(arguments, json_lines(arguments.many)))
+    return run(_submit_many(arguments, json_lines(arguments.many), options))
 
 
-async def _submit_one(arguments: Namespace) -> int:
+async def _submit_one(arguments: Namespace, options: SubmitOptions) -> int:
     payload = json_payload("null" if arguments.input is None else arguments.input, "the input")
     async with open_engine(arguments, create=True) as engine:
-        [command] = await _creations(engine, arguments, [payload])
+        [command] = await _creations(engine, arguments, [payload], options)
         outcome = await engine.execute(command)
         if arguments.wait:
             if not arguments.json:
@@ -68,7 +71,7 @@ async def _submit_one(arguments: Namespace) -> int:
     return print_result(arguments, outcome, outcome.execution_id)
 
 
-async def _submit_many(arguments: Namespace, payloads: list[bytes]) -> int:
+async def _submit_many(arguments: Namespace, payloads: list[bytes], options: SubmitOptions) -> int:
     """Submit the payloads in batches. A rejected line is reported and does not stop the other lines."""
     codes: list[int] = []
     if not payloads:
@@ -76,7 +79,7 @@ async def _submit_many(arguments: Namespace, payloads: list[bytes]) -> int:
     async with open_engine(arguments, create=True) as engine:
         submitted: list[str] = []
         for start in range(0, len(payloads), BATCH):
-            commands = await _creations(engine, arguments, payloads[start : start + BATCH])
+            commands = await _creations(engine, arguments, payloads[start : start + BATCH], options)
             for outcome in await engine.execute_many(commands):
                 if isinstance(outcome, Exception):
                     codes.append(print_refusal(arguments, outcome))
@@ -92,40 +95,29 @@ async def _submit_many(arguments: Namespace, payloads: list[bytes]) -> int:
     return max(codes, default=OK)
 
 
+def flag_options(arguments: Namespace, subject: Subject) -> SubmitOptions:
+    """Return the submission options whose flags are on the command line.
+
+    Raises:
+        UsageError: the policy is unreadable, or is not JSON.
+        InvalidPolicyJson, InvalidCapabilities: the policy cannot be honoured.
+    """
+    values = {
+        option.name: getattr(arguments, flag.name.removeprefix("--").replace("-", "_"))
+        for option, flag in flags_of(subject)
+        if flag.name in given_options(arguments)
+    }
+    if "policy" in values:
+        values["policy"] = msgspec.json.decode(json_payload(values["policy"], "the policy"))
+    return submit_options(values)
+
+
 async def _creations(
-    engine: AnyEngine, arguments: Namespace, payloads: list[bytes]
+    engine: AnyEngine, arguments: Namespace, payloads: list[bytes], options: SubmitOptions
 ) -> list[CreateExecutionArgs]:
-    """Build a create-execution command for each payload. The commands differ only in id and input."""
-    delay_ms, window_ms, quota_key = arguments.delay, arguments.key_window, arguments.quota_key
-    hook = None if arguments.on_failure is None else FailureHook(kind=arguments.on_failure)
-    policy = ExecutionPolicy(dedup_window_ms=window_ms, on_failure=hook)
-    first = CreateExecutionArgs(
-        execution_id=new_execution_id(),
-        namespace=arguments.namespace,
-        lane_id=arguments.lane,
-        execution_kind=arguments.kind,
-        input_payload=b"",
-        payload_encoding="json",
-        priority=arguments.priority,
-        creator_identity="cli",
-        idempotency_key=arguments.idempotency_key,
-        tags=dict(arguments.tag),
-        policy=None if policy == ExecutionPolicy() else policy,
-        quota_key=quota_key,
-        lock=arguments.lock,
-        overlap=arguments.overlap,
-        delay_until=None if delay_ms is None else await engine.now() + delay_ms,
-        declared_parts=parts_left_open(
-            arguments.lane if "--lane" in given_options(arguments) else None,
-            arguments.priority if "--priority" in given_options(arguments) else None,
-        ),
-    )
-    return [
-        replace(
-            first, execution_id=new_execution_id(quota_key=first.lock or quota_key), input_payload=payload
-        )
-        for payload in payloads
-    ]
+    """Build a command for each JSON text. The text is stored unchanged, so numbers keep their digits."""
+    commands = await Submissions({}, arguments.namespace).creations(engine, arguments.kind, payloads, options)
+    return [replace(command, payload_encoding="json") for command in commands]
 
 
 async def _wait(engine: AnyEngine, arguments: Namespace, *execution_ids: str) -> int:

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from typing import TYPE_CHECKING, Any, Final, Literal, Unpack
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any, Final, Literal
 
 import msgspec
 from starlette.responses import Response
@@ -16,16 +17,17 @@ from starlette.responses import Response
 from flowfabric import errors
 from flowfabric.client.documents import RunAnswer, run_document
 from flowfabric.client.flow_documents import FlowDocument, build_flow
+from flowfabric.client.options import document_values, submit_options
 from flowfabric.client.runs import ENDED, SAFETY_POLL_MS
-from flowfabric.client.submissions import Submissions, SubmitOptions
+from flowfabric.client.submissions import Submissions
 from flowfabric.codec import Unencodable
+from flowfabric.contracts.budgets import AmountByDimension
 from flowfabric.contracts.check import check
 from flowfabric.contracts.declarations import HandlerDeclaration, ListDeclarationsArgs
 from flowfabric.contracts.executions import CreateExecutionArgs, ExecutionDuplicate
 from flowfabric.contracts.flows import FlowExists
 from flowfabric.contracts.ids import DurationMs, Tags
 from flowfabric.contracts.overlap import OverlapPolicy
-from flowfabric.contracts.policy import policy_from_builtins
 from flowfabric.contracts.runs import ReadRunArgs, RunView
 from flowfabric.core.rules.declarations import require_fitting_input
 from flowfabric.core.topics import ended_topic
@@ -33,7 +35,7 @@ from flowfabric.server.problems import Refused
 from flowfabric.server.routing import DATA_BODY_BYTES, plain_route, whole_number
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterator, Sequence
 
     from flowfabric.server.request import ApiRequest
 
@@ -63,6 +65,7 @@ class RunDocument(msgspec.Struct, forbid_unknown_fields=True):
     on_failure: str | None = None
     overlap: Literal["queue", "skip", "cancel"] | OverlapPolicy | None = None
     key_window_ms: DurationMs | None = None
+    limits: AmountByDimension | None = None
 
 
 class ManyRuns(msgspec.Struct, forbid_unknown_fields=True):
@@ -211,18 +214,17 @@ def _idempotency_key(request: ApiRequest, key: str | None, position: int = 0) ->
 
 async def _creation(request: ApiRequest, document: RunDocument, position: int = 0) -> CreateExecutionArgs:
     """Build the command that creates the execution for a run document."""
-    command = await submission_of(
-        request,
-        document,
-        given_input(document.input, document.input_base64),
-        idempotency_key=_idempotency_key(request, document.idempotency_key, position),
-        delay=None if document.delay_ms is None else document.delay_ms / 1_000,
-        policy=policy_from_builtins(document.policy),
-        key_window=None if document.key_window_ms is None else document.key_window_ms / 1_000,
-        overlap=document.overlap,
-        creator=request.principal.name,
-    )
-    return msgspec.structs.replace(command, execution_deadline_at=document.execution_deadline_at)
+    value, values = given_input(document.input, document.input_base64), document_values(document, "run")
+    values["idempotency_key"] = _idempotency_key(request, document.idempotency_key, position)
+    values["creator"] = request.principal.name
+    # This document's deadline is a timestamp, which may be beyond the range of a datetime.
+    deadline_at = values.pop("deadline")
+    submissions = Submissions({}, request.own_namespace)
+    with refusing_unencodable():
+        [command] = await submissions.creations(
+            request.engine, document.kind, [value], submit_options(values)
+        )
+    return msgspec.structs.replace(command, execution_deadline_at=deadline_at)
 
 
 def given_input(value: Any, data: bytes | None) -> Any:
@@ -236,18 +238,13 @@ def given_input(value: Any, data: bytes | None) -> Any:
     return value if data is None else data
 
 
-async def submission_of(
-    request: ApiRequest, document: Any, value: Any, **options: Unpack[SubmitOptions]
-) -> CreateExecutionArgs:
-    """Build the command that submits ``value`` with the options in a run or schedule document."""
-    for name in ("lane", "priority", "tags", "budgets", "quota", "quota_key", "lock", "on_failure"):
-        options[name] = getattr(document, name)
-    submissions = Submissions({}, request.own_namespace)
+@contextmanager
+def refusing_unencodable() -> Iterator[None]:
+    """Convert an ``Unencodable`` raised inside the block to an ``InvalidInput`` for the input."""
     try:
-        [command] = await submissions.creations(request.engine, document.kind, [value], options)
+        yield
     except Unencodable as error:
         raise errors.InvalidInput(field="input", rule=str(error)) from error
-    return command
 
 
 async def wait_for_run(request: ApiRequest, execution_id: str, *, with_input: bool = False) -> RunView:

@@ -8,12 +8,14 @@ import msgspec
 from msgspec.structs import asdict
 from starlette.responses import Response
 
-from flowfabric.contracts.ids import Name, Tags, Text, TimestampMs
+from flowfabric.client.options import document_values, submit_options
+from flowfabric.client.schedules import schedule_creation
+from flowfabric.contracts.budgets import AmountByDimension
+from flowfabric.contracts.ids import DurationMs, Name, Tags, Text, TimestampMs
 from flowfabric.contracts.limits import PAGE_ROWS_MAX
 from flowfabric.contracts.schedules import (
     BackfillScheduleArgs,
     ChangeScheduleArgs,
-    CreateScheduleArgs,
     DeleteScheduleArgs,
     DescribeScheduleArgs,
     ListSchedulesArgs,
@@ -30,7 +32,7 @@ from flowfabric.core.registry import result_type_of
 from flowfabric.engine.layers import operation_name
 from flowfabric.server.auth import Role
 from flowfabric.server.routes.budgets import OverrideRemoval
-from flowfabric.server.routes.runs import submission_of
+from flowfabric.server.routes.runs import refusing_unencodable
 from flowfabric.server.routing import (
     CURSOR,
     EXECUTION_BODY_BYTES,
@@ -68,6 +70,9 @@ class ScheduleDocument(TimingDocument):
     quota_key: str | None = None
     lock: str | None = None
     on_failure: str | None = None
+    delay_ms: DurationMs | None = None
+    policy: dict[str, Any] | None = None
+    limits: AmountByDimension | None = None
 
 
 class ScheduleChange(TimingDocument):
@@ -115,13 +120,18 @@ async def list_schedules(request: ApiRequest) -> Response:
 )
 async def create_schedule(request: ApiRequest) -> Response:
     """Create a schedule. Repeating the request changes nothing."""
-    document, namespace = await request.document(ScheduleDocument), request.own_namespace
-    submission = await submission_of(request, document, document.input)
-    outcome = await request.execute(
-        CreateScheduleArgs(
-            namespace=namespace, name=document.name, timing=document.timing(), submission=submission
+    document = await request.document(ScheduleDocument)
+    with refusing_unencodable():
+        creation = await schedule_creation(
+            request.engine,
+            request.own_namespace,
+            document.name,
+            document.timing(),
+            handler=document.kind,
+            value=document.input,
+            options=submit_options(document_values(document, "schedule")),
         )
-    )
+    outcome = await request.execute(creation)
     return request.respond(outcome, 201 if outcome.changed else 200)
 
 
