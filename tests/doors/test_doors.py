@@ -1,0 +1,27 @@
+"""A run has the right input and options, whichever way it got them. ``make doors`` tries many more cases."""
+
+import pytest
+
+from flowfabric.contracts.options import OPTION_NAMES
+from tests.doors.cases import DOORS, DRAWS, INTERFACES, generate
+from tests.doors.trial import Trial
+from tests.simulations import on
+
+pytestmark = pytest.mark.exhaustive
+
+
+def test_every_option_is_drawn():
+    assert DRAWS.keys() == OPTION_NAMES
+
+
+@pytest.mark.parametrize("number", range(2 * len(DOORS) * len(INTERFACES)))
+async def test_a_run_has_what_its_door_gives_it(number):
+    case = generate(1, number)
+    assert await Trial(case).play() == [], str(case)
+
+
+@on("sqlite", "postgres", "valkey", "cluster")
+@pytest.mark.parametrize("number", range(0, 60, 6))
+async def test_a_run_has_what_its_door_gives_it_on_every_store(sim_backend, sim_url, number):
+    case = generate(sim_backend, number)
+    assert await Trial(case).play(sim_url) == [], str(case)
