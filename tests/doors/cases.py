@@ -53,8 +53,6 @@ DRAWS = {
     "creator": lambda chance: chance.choice(["ada", "bob"]),
 }
 """A valid random value for each option, as Python spells it."""
-OF_A_CHILD = ("tags", "policy", "budgets", "limits", "quota", "quota_key", "lock", "on_failure")
-"""The options that a corrected parent gives anew."""
 SEPARATING = ("lane", "priority", "policy", "budgets", "limits", "quota", "quota_key", "delay", "deadline")
 """The options in which submissions must agree to be merged."""
 
@@ -162,7 +160,7 @@ def generate(seed, number):
     call = draw_call(chance, "first")
     if door == "parent":
         case.add_submission(interface, call, {})
-        case.children = tuple(draw_options(chance, case, "child", OF_A_CHILD) for _ in range(2))
+        case.children = tuple(draw_options(chance, case, "child", accepted("http flow")) for _ in range(2))
         correcting = {"keep_journal": True}
     else:
         options = draw_options(chance, case, interface, accepted(interface))
@@ -183,8 +181,7 @@ def generate(seed, number):
 
 def add_correction(chance, case, options):
     interface, call = chance.choice(DIRECT), draw_call(chance, chance.choice(["first", "second", "second"]))
-    takes_arguments = interface == "python" or (case.is_stored_by_name and interface != "python by name")
-    if case.shape == "single" and not takes_arguments:
+    if case.shape == "single" and interface != "python" and not case.is_stored_by_name:
         call.dry_run = None
     flaw = "input" if chance.random() < 0.1 else None
     case.correction = Submission(interface, call, options, flaw)

@@ -5,7 +5,7 @@
 | submit | nothing | everything | a key with other content |
 | replay | id, key, tags, policy | lock, quota key, questions | a lock that the submitter computed |
 | fork | tags, policy | id, lock, quota key, questions | the same |
-| parent | the child's id, successful children | input, lock, quota key, policy; tags are added | |
+| parent | the child's id, successful children | input and options; tags are added | |
 | merge | the equal options, the first deadline | input, searchable tags | nothing |
 
 A journal that depends on one lock's state continues under another lock only with ``trust_journal``.

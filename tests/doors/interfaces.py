@@ -92,7 +92,7 @@ class Interfaces:
         ``is_by_name`` says that the stored input is an object of arguments, as which a user edits it.
         """
         options, value = correction.options, plain_input(shape, correction)
-        if is_by_name and not correction.interface.startswith("python"):
+        if is_by_name and correction.interface != "python":
             value = {"order": value, "dry_run": bool(correction.call.dry_run)}
         match correction.interface, door:
             case (("python" | "python by name"), _):

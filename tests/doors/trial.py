@@ -159,17 +159,16 @@ class Trial:
         self.check("hold-back for a wrong input", (await self.record(corrected_id)).has_unfit_input, True)
 
     async def correct_outdated_journal(self, execution_id):
-        """If only a worker can compute the new lock, the correction is accepted, and the run then fails."""
+        """If only a worker can compute the new lock, the correction is accepted, and the run is held back."""
         self.seen.clear()
         if "lock" in self.case.correction.options:
             await self.expect_refusal("a journal of another lock", self.send_correction(execution_id))
             return
-        run = self.ff.run(await self.send_correction(execution_id))
-        await self.finish()
-        view = await run.view()
+        corrected_id = await self.send_correction(execution_id)
+        await self.sim.settle()
+        why = await self.engine.execute(ExplainExecutionArgs(execution_id=corrected_id))
         self.check("runs with a journal of another lock", list(self.seen), [])
-        self.check("state with a journal of another lock", view.public_state, "failed")
-        self.check("remedy in the reason", "trust_journal" in view.failure_reason, expected=True)
+        self.check("hold-back with its remedy", "trust_journal" in why.sentence, expected=True)
 
     async def merge(self):
         case, runs, sent_at = self.case, defaultdict(list), self.now_ms
@@ -284,7 +283,7 @@ class Trial:
             "quota_key": record.quota_key or None,
             "quota": NAMES.get(policy.quota_policy_id),
             "budgets": sorted(NAMES[budget_id] for budget_id in policy.budget_ids or ()),
-            "limits": policy.limits,
+            "limits": policy.limits or None,
             "priority": record.priority,
             "retries": policy.retry_policy and policy.retry_policy.max_retries,
             "on_failure": policy.on_failure and policy.on_failure.kind,
