@@ -19,6 +19,7 @@ from flowfabric import errors
 from flowfabric.contracts.executions import CreateExecutionArgs, ReplayExecutionArgs
 from flowfabric.contracts.journal import FORMAT_4
 from flowfabric.contracts.quotas import ChangeQuotaKeyArgs, QuotaKeyChanged
+from flowfabric.core.policies import merge_policies
 from flowfabric.core.records import Execution
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.attributes import merge_tags
@@ -204,7 +205,10 @@ def apply_options(work: Work, execution: Execution, submission: CreateExecutionA
     execution.deadline_at, execution.submitted_deadline_at = new.deadline_at, new.submitted_deadline_at
     execution.has_stale_quota_key = submission.quota_key is None and execution.quota_id is not None
     if had_limits or execution.limits:
-        change_limits(work, execution, {})
+        # The cost record needs the handler's limits now, because a claim adds them only to the policy.
+        declarations = declarations_in_force(work, execution.namespace, execution.execution_kind)
+        policy = merge_policies(new.policy, declarations[0].policy if declarations else None)
+        change_limits(work, execution, {} if policy is None else policy.limits or {})
     for blocker in () if version else new.blockers:
         add_blocker(execution, blocker)
     merge_tags(work, execution, new.tags)
