@@ -6,12 +6,12 @@
 | replay | id, key, tags, policy | lock, quota key, questions | a lock that the submitter computed |
 | fork | tags, policy | id, lock, quota key, questions | the same |
 | parent | the child's id, successful children | input and options; tags are added | |
-| merge | the equal options, the first deadline | input, searchable tags | nothing |
+| merge | the equal options, the earliest deadline | input, searchable tags | nothing |
 
 A journal that depends on one lock's state continues under another lock only with ``trust_journal``.
 """
 
-from tests.doors.cases import WITH_HANDLER, Computed
+from tests.doors.cases import SEPARATING, WITH_HANDLER, Computed
 
 
 def arguments_of(call):
@@ -64,6 +64,18 @@ def after_correction(case):
     facts["quota_key"] = value_of((submission.options | case.declared | given).get("quota_key"), call)
     unspecified = ("overlap", *(("idempotency_key", "creator") if case.door == "fork" else ()))
     return {name: fact for name, fact in facts.items() if name not in unspecified}
+
+
+def is_merged(case, first, second):
+    """Return whether the second submission joins the run of the first, or None if it may do either.
+
+    The same options must merge. Options that only have the same effect, or other deadlines, need not.
+    """
+    delays = [one.options.get("delay", 0) for one in (first, second)]
+    can_start = delays[0] == delays[1] if case.merging == "batch" else delays[0] >= delays[1]
+    if not can_start or merged_facts(case, first) != merged_facts(case, second):
+        return False
+    return all(first.options.get(name) == second.options.get(name) for name in SEPARATING) or None
 
 
 def merged_facts(case, submission):

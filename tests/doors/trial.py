@@ -176,26 +176,27 @@ class Trial:
         for submission in case.submissions:
             execution_id = await self.send(submission)
             runs[execution_id].append(submission)
-            options = expectations.merged_facts(case, submission), submission.options.get("delay")
-            for other_options, other_id in earlier if is_batch else earlier[-1:]:
-                self.check("merging of two submissions", execution_id == other_id, options == other_options)
-            earlier.append((options, execution_id))
+            for other, other_id in earlier if is_batch else earlier[-1:]:
+                if (is_merged := expectations.is_merged(case, other, submission)) is not None:
+                    self.check("merging of two submissions", execution_id == other_id, is_merged)
+            earlier.append((submission, execution_id))
         await self.finish()
+        start_ms = 0
         for execution_id, merged in runs.items():
-            calls = [expectations.arguments_of(one.call) for one in (merged if is_batch else merged[-1:])]
+            kept = merged if is_batch else merged[-1:]
+            calls = [expectations.arguments_of(one.call) for one in kept]
             for submission in merged:
-                options = submission.options
-                await self.compare(
-                    execution_id, expectations.merged_facts(case, submission) | {"arguments": calls}
-                )
-                waited_ms = self.seen[execution_id]["at"] - sent_at
-                self.check("start", waited_ms, max(options.get("delay", 0), WINDOW) * 1_000)
-                found = [run.execution_id async for run in self.ff.runs(tags=options["tags"])]
+                facts = expectations.merged_facts(case, submission)
+                await self.compare(execution_id, facts | {"arguments": calls})
+                found = [run.execution_id async for run in self.ff.runs(tags=submission.options["tags"])]
                 self.check("search by a merged submission's tags", found, [execution_id])
-            if deadline := merged[0].options.get("deadline"):
-                self.check(
-                    "deadline", (await self.record(execution_id)).deadline_at - sent_at, deadline * 1_000
-                )
+            # A debounced run starts after the one before it, so that the newest input runs last.
+            due_ms = max(WINDOW, *(one.options.get("delay", 0) for one in kept)) * 1_000
+            start_ms = due_ms if is_batch else max(due_ms, start_ms + 1)
+            self.check("start", self.seen[execution_id]["at"] - sent_at, start_ms)
+            if deadlines := [one.options["deadline"] for one in merged if "deadline" in one.options]:
+                record = await self.record(execution_id)
+                self.check("deadline", record.deadline_at - sent_at, min(deadlines) * 1_000)
 
     # Sending and waiting
 
