@@ -95,7 +95,7 @@ class Trial:
                 "start", self.seen[execution_id]["at"] - record.created_at, options.get("delay", 0) * 1_000
             )
             if "deadline" in options:
-                self.check("deadline", record.deadline_at - record.created_at, options["deadline"] * 1_000)
+                self.check("deadline", record.deadline_at, record.created_at + options["deadline"] * 1_000)
             self.check("id", execution_id, options.get("execution_id", execution_id))
         if "idempotency_key" in options:
             self.check("id for a repeated key", await self.send(submission), execution_id)
@@ -110,11 +110,15 @@ class Trial:
         if expectations.must_refuse_correction(case):
             await self.expect_refusal("a lock that its submitter computed", self.send_correction(original_id))
             return
+        facts = expectations.after_correction(case)
+        is_outdated = expectations.is_journal_outdated(case, before["lock"], facts["lock"])
+        if is_outdated and "lock" in case.correction.options:
+            await self.expect_refusal("a journal of another lock", self.send_correction(original_id))
+            return
         if case.correction.flaw:
             await self.correct_wrongly(original_id)
             return
-        facts = expectations.after_correction(case)
-        if expectations.is_journal_outdated(case, before["lock"], facts["lock"]):
+        if is_outdated:
             await self.correct_outdated_journal(original_id)
             return
         corrected_id = await self.send_correction(original_id)
@@ -161,9 +165,6 @@ class Trial:
     async def correct_outdated_journal(self, execution_id):
         """If only a worker can compute the new lock, the correction is accepted, and the run is held back."""
         self.seen.clear()
-        if "lock" in self.case.correction.options:
-            await self.expect_refusal("a journal of another lock", self.send_correction(execution_id))
-            return
         corrected_id = await self.send_correction(execution_id)
         await self.sim.settle()
         why = await self.engine.execute(ExplainExecutionArgs(execution_id=corrected_id))
@@ -196,7 +197,7 @@ class Trial:
             self.check("start", self.seen[execution_id]["at"] - sent_at, start_ms)
             if deadlines := [one.options["deadline"] for one in merged if "deadline" in one.options]:
                 record = await self.record(execution_id)
-                self.check("deadline", record.deadline_at - sent_at, min(deadlines) * 1_000)
+                self.check("deadline", record.deadline_at, sent_at + min(deadlines) * 1_000)
 
     # Sending and waiting
 
