@@ -372,6 +372,12 @@ def reserve_idempotency_key(work: Work, args: ReserveIdempotencyKeyArgs) -> KeyR
             opened.created_at, opened.closing_at = work.now, None
         return KeyReserved(execution_id=bound.execution_id)
     declared_digest = _declared_digest(work, args, checks_input=True)
+    if args.submission is not None:
+        # Refuse now what would refuse the execution, so that a corrected request finds its key free.
+        submission = with_declaration(work, without_input_check(args.submission))
+        require_budgets_and_quota(
+            work, submission.policy, args.namespace, may_share=work.envelope.namespace is None
+        )
     calls, options = _digests_apart(work, args.submission)
     work.add(
         KeyReservation(
