@@ -2,14 +2,19 @@
 
 import itertools
 
+import apsw
 import pytest
 
-from flowfabric import Debounce
+from flowfabric import Debounce, FlowFabric
+from flowfabric.codec import Encrypt, Offload
 from flowfabric.core.call_digests import ArgumentNames, call_digests, is_same_call
 from flowfabric.core.payload_marks import ARGUMENTS
+from flowfabric.core.records import KeyReservation, key_for
+from flowfabric.core.rules.submissions import key_reservation_identity
+from flowfabric.engine.operations.lists import load_records
 from flowfabric.errors import IdempotencyConflict
 from tests.app.clients import stranger
-from tests.simulations import everywhere
+from tests.simulations import everywhere, on
 
 NAMES = ArgumentNames(["a", "b"], {"A": "a"})
 
@@ -73,6 +78,51 @@ async def test_a_flow_is_one_submission_whichever_form_its_members_have(ff, simu
             assert again.flow_id == first.flow_id
         with pytest.raises(IdempotencyConflict):
             await ff.submit_flow(flow_of("ship", ["lamp", 3]), idempotency_key="key")
+
+
+@on("memory", "http")
+@pytest.mark.parametrize("is_encrypted", [True, False])
+async def test_a_call_is_one_submission_under_codecs(simulating, tmp_path, is_encrypted):
+    ff = FlowFabric(codec=Encrypt({"k": bytes(32)}) if is_encrypted else Offload(str(tmp_path), above=0))
+    handler = ff.handler(ship)
+    async with simulating(ff):
+        bound, _, *by_name = submitters(ff, handler)
+        for number, (one, other) in enumerate(
+            pair for form in by_name for pair in ((bound, form), (form, bound))
+        ):
+            assert (await one(f"key {number}")).execution_id == (await other(f"key {number}")).execution_id
+        with pytest.raises(IdempotencyConflict):
+            await ff.submit(handler.bind("lamp", 3), idempotency_key="key 0")
+        flows = [ff.flow("orders"), ff.flow("orders")]
+        flows[0].add(handler.bind("lamp", 2))
+        flows[1].add("ship", {"item": "lamp", "count": 2})
+        first = await ff.submit_flow(flows[0], idempotency_key="key")
+        del ff.handlers["ship"]
+        assert (await ff.submit_flow(flows[1], idempotency_key="key")).flow_id == first.flow_id
+
+
+async def test_the_digest_of_encrypted_arguments_is_keyed(simulating):
+    ff = FlowFabric(codec=Encrypt({"k": bytes(32)}))
+    async with simulating(ff) as sim:
+        await ff.submit("pin", 1234, idempotency_key="key")
+        identity = key_reservation_identity(ff.namespace, "key")
+        [reservation] = await load_records(sim.engine.store, [key_for(KeyReservation, identity)])
+    assert reservation.call_digests not in ((), call_digests(b"1234", "json", None))
+
+
+async def test_a_call_is_one_submission_in_a_transaction_before_any_worker_has_started(tmp_path):
+    ff = FlowFabric(f"sqlite:///{tmp_path}/work.db")
+    handler = ff.handler(ship)
+    async with ff:
+        [first] = await ff.submit_many(handler, [handler.bind("lamp", 2)], idempotency_key="key")
+        del ff.handlers["ship"]
+        connection = apsw.Connection(str(tmp_path / "work.db"))
+        connection.set_busy_timeout(5_000)
+        connection.execute("BEGIN IMMEDIATE")
+        for value in (["lamp", 2], {"item": "lamp", "count": 2}):
+            again = ff.within(connection).submit("ship", value, idempotency_key="key/0")
+            assert again.execution_id == first.execution_id
+        connection.close()
 
 
 def test_different_arguments_never_have_one_digest():

@@ -34,6 +34,7 @@ from flowfabric.handlers import (
     encode_by_name,
     failure_hook,
     input_name_of,
+    positional_names_of,
     require_handler,
 )
 from flowfabric.handlers.carried import CarriedVariables
@@ -227,6 +228,9 @@ class Submissions:
                 execution_deadline_at=deadline,
                 declared_parts=declared_parts,
             )
+            # A flow's members have ids instead of keys.
+            if command.idempotency_key or execution_id is not None:
+                command = replace(command, positional_names=positional_names_of(registered, value))
             if lock is not None:
                 command = replace(command, lock=lock, is_handler_lock=options.get("lock") is None)
             if type(value) is BoundCall or has_computed_lock:

@@ -43,6 +43,7 @@ from flowfabric.contracts.reads import ExecutionContext, GetExecutionResultArgs
 from flowfabric.contracts.runs import RunView
 from flowfabric.contracts.signals import BufferSignalArgs, DeliverSignalArgs, ResumeSignal, SendSignalArgs
 from flowfabric.contracts.steps import RecordedStep
+from flowfabric.core.call_digests import submitted_digests
 from flowfabric.core.coded_payloads import (
     MARKER,
     PARTS,
@@ -232,8 +233,12 @@ class Codecs:
             given = replace(given, waits=tuple(map(_without_reason, given.waits)))
         elif self.hides:
             given = _without_reason(given)
+        if type(command) is SubmitFlowArgs:
+            given = replace(given, executions=[await self._with_digests(one) for one in given.executions])
+        elif type(command) is CreateExecutionArgs and given.idempotency_key:
+            given = await self._with_digests(given)
         if (field := _LISTED.get(type(command))) is not None:
-            listed = tuple([await self.encode_command(one) for one in getattr(command, field)])
+            listed = tuple([await self.encode_command(one) for one in getattr(given, field)])
             given = replace(given, **{field: listed})
         elif isinstance(getattr(command, "submission", None), CreateExecutionArgs):
             given = replace(given, submission=await self.encode_command(given.submission))
@@ -244,6 +249,11 @@ class Codecs:
             given = replace(given, **{field: data}, payload_encoding=encoding)
         encoded: C = given
         return encoded
+
+    async def _with_digests(self, args: CreateExecutionArgs) -> CreateExecutionArgs:
+        """Add the digests of a submission's arguments, while its input is still plain."""
+        digests = [await self.digest(one) if self.hides else one for one in submitted_digests(args)]
+        return replace(args, call_digests=tuple(digests)) if digests else args
 
     async def decode_result(self, result: Any) -> Any:
         """Return a command's result, or a part of it, with its payloads decoded."""

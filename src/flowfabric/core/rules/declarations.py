@@ -28,7 +28,6 @@ from flowfabric.contracts.executions import CreateExecutionArgs, DeclaredPart
 from flowfabric.contracts.limits import TAGS_MAX, WORKER_TTL_MS
 from flowfabric.core.call_digests import call_digests, declared_names, submitted_digests
 from flowfabric.core.coded_payloads import coded_header
-from flowfabric.core.payload_marks import ARGUMENTS
 from flowfabric.core.payload_schemas import input_misfit
 from flowfabric.core.policies import with_early_parts
 from flowfabric.core.records import (
@@ -115,7 +114,7 @@ def call_digests_of(work: Work, args: CreateExecutionArgs) -> tuple[bytes, ...]:
     payload, encoding = args.input_payload, args.payload_encoding
     if coded_header(payload, encoding) is not None:
         return args.call_digests
-    if args.positional_names is None and (args.declared_parts or encoding == ARGUMENTS):
+    if args.positional_names is None and args.declared_parts:
         declarations = declarations_in_force(work, args.namespace, args.execution_kind)
         names = [declared_names(declaration.input_schema) for declaration in declarations]
         if names and names.count(names[0]) == len(names):
