@@ -22,7 +22,7 @@ MAKEFLAGS += --no-builtin-rules --no-print-directory
 .SUFFIXES:
 .DELETE_ON_ERROR:
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-all test-browser test-failover test-pgbouncer test-rest test-typescript test-versions check format bench docs site failovers fuzz faults handlers doors lower-bounds model overtaking pairs peers races soak dist lock clean
+.PHONY: help demo test test-all test-browser test-failover test-pgbouncer test-rest test-typescript test-versions check format bench docs site failovers fuzz faults handlers doors histories lower-bounds model overtaking pairs peers races soak dist lock clean
 
 help: ## show this list
 	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' Makefile | while IFS='	' read -r name text; do printf '  make %-14s %s\n' "$$name" "$$text"; done
@@ -86,6 +86,9 @@ handlers: $(READY) ## run 1,000 generated handlers again, and compare what each 
 
 doors: $(READY) ## submit, correct, fork and merge 1,000 runs with random options, through every interface
 	@$(PY) -m tests.doors $(ARGS)
+
+histories: $(READY) ## simulate 300 random histories of corrections, forks, deletions and retention
+	@$(PY) -m tests.histories $(ARGS)
 
 pairs: $(READY) ## cross every handler feature with retry, crash, cancel and the rest, on every store
 	@$(PY) -m tests.pairs $(ARGS)
