@@ -231,7 +231,7 @@ async def with_installed_helper(task, did):
 
 async def with_late_import(task, did):
     await asyncio.sleep(0.01)
-    from tests.task.journal.test_failed_cleanups import close
+    from tests.reruns.imported_late import close
 
     await close(task, did, "sent")
 
