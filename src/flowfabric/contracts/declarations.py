@@ -47,6 +47,8 @@ class HandlerDeclaration(Value):
     """The tags that the handler's app carries and compares; see ``CreateExecutionArgs.carried_tags``."""
     computes_lock: bool = False
     """Whether the handler's lock is a function of its input."""
+    arguments_schema: JsonText = ""
+    """The schema of a call with arguments by name, if ``input_schema`` describes only the first of them."""
 
 
 class DeclarationPublished(Value):

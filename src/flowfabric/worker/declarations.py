@@ -141,6 +141,8 @@ def declaration_of(handler: Handler[..., Any], carried_tags: tuple[str, ...] = (
     """Build the declaration that a worker publishes for a handler."""
     paragraph = inspect.cleandoc(underlying_function(handler.function).__doc__ or "").partition("\n\n")[0]
     result_schema = schema_of(handler.result_type)
+    parameters = handler.parameters
+    has_further_arguments = parameters.single and (len(parameters.named) > 1 or parameters.others)
     return HandlerDeclaration(
         kind=handler.kind,
         version=handler.version or 1,
@@ -154,6 +156,7 @@ def declaration_of(handler: Handler[..., Any], carried_tags: tuple[str, ...] = (
         lock=handler.lock if isinstance(handler.lock, str) else None,
         overlap=handler.overlap,
         carried_tags=carried_tags,
+        arguments_schema=_arguments_schema(handler.parameters) if has_further_arguments else "",
         computes_lock=not isinstance(handler.lock, (str, type(None))),
     )
 
@@ -164,6 +167,10 @@ def _input_schema(parameters: Parameters) -> str:
         return ""
     if parameters.single is not None:
         return parameters.schema_of(parameters.single)
+    return _arguments_schema(parameters)
+
+
+def _arguments_schema(parameters: Parameters) -> str:
     return arguments_schema(
         {name: parameters.schema_of(name) for name in parameters.named},
         positional=parameters.positional,

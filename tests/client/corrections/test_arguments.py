@@ -93,6 +93,14 @@ async def test_a_corrected_copy_of_stored_arguments_is_read_as_arguments(ff, sim
     assert await run.result() == [{"year": 2}, True]
 
 
+@pytest.mark.parametrize("wrong", [{"where": {"year": "x"}}, {"where": {}, "dry": True}, {"dry_run": True}])
+async def test_corrected_arguments_are_checked_although_one_would_do(ff, sim, wrong):
+    run = await ff.submit(purging(ff, dict[str, int]).bind({"year": 1}, dry_run=True))
+    await run.wait()
+    with pytest.raises(errors.InvalidInput, match="cannot take it"):
+        await run.replay(input=wrong)
+
+
 async def test_an_input_that_could_be_either_is_refused(ff, sim):
     purge = purging(ff, dict[str, Any])
     run = await ff.submit(purge.bind({"year": 1}, dry_run=True))

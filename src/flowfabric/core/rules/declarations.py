@@ -28,6 +28,7 @@ from flowfabric.contracts.executions import CreateExecutionArgs, DeclaredPart
 from flowfabric.contracts.limits import TAGS_MAX, WORKER_TTL_MS
 from flowfabric.core.call_digests import call_digests, declared_names, submitted_digests
 from flowfabric.core.coded_payloads import coded_header
+from flowfabric.core.payload_marks import ARGUMENTS
 from flowfabric.core.payload_schemas import input_misfit
 from flowfabric.core.policies import with_early_parts
 from flowfabric.core.records import (
@@ -150,7 +151,8 @@ def require_fitting_input(declarations: Sequence[HandlerDeclaration], args: Crea
     for declaration in declarations:
         if declaration.input_is_optional and args.input_payload == b"null":
             return
-        problem = input_misfit(declaration.input_schema, args.input_payload, args.payload_encoding)
+        by_name = declaration.arguments_schema if args.payload_encoding == ARGUMENTS else ""
+        problem = input_misfit(by_name or declaration.input_schema, args.input_payload, args.payload_encoding)
         if problem is None:
             return
         problems.append(problem)
