@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 from flowfabric.client.budgets import Budget as AsyncBudget
@@ -13,8 +14,9 @@ from flowfabric.client.sync.portal import Each, Twin, blocking, journalled
 from flowfabric.client.updates import Update
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
     from datetime import timedelta
+    from uuid import UUID
 
     from flowfabric.client.flows import Member
     from flowfabric.client.sync.portal import Portal
@@ -72,9 +74,20 @@ class Run(Twin[AsyncRun[T]]):
         """Return the handler's result from the view of an execution that has ended."""
         return self._inner.result_of(view)
 
-    def fork(self, step: str, *, input: Any = None) -> Run[T]:  # noqa: A002 - the name that submit uses
+    def fork(
+        self,
+        step: str,
+        *,
+        input: Any = None,  # noqa: A002 - the name that submit uses
+        lock: str | Callable[..., str | int | UUID | None] | None = None,
+        quota_key: str | None = None,
+        trust_journal: bool = False,
+    ) -> Run[T]:
         """Submit a copy of this execution that continues from a step; see ``flowfabric.Run.fork``."""
-        return Run(self._portal, self._portal.call_journalled(lambda: self._inner.fork(step, input=input)))
+        fork = partial(
+            self._inner.fork, step, input=input, lock=lock, quota_key=quota_key, trust_journal=trust_journal
+        )
+        return Run(self._portal, self._portal.call_journalled(fork))
 
     def follow(self, after: str | None = None) -> Updates:
         """Follow the run's state, progress, notes and frames until it ends; see ``flowfabric.Run.follow``."""
