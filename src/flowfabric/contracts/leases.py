@@ -356,7 +356,7 @@ class ClaimedWork(Value):
         An id can be used again after its execution is gone, so the time of creation is part of it.
         """
         key = f"{self.execution_id}/{self.generation}"
-        return f"{key}/{self.created_at}" if self.journal_format >= FORMAT_4 else key
+        return f"{key}.{self.created_at}" if self.journal_format >= FORMAT_4 else key
 
     @property
     def fence(self) -> LeaseFence:
