@@ -23,7 +23,7 @@ from typing import (
 from flowfabric.client.approvals import OpenApproval, open_approvals
 from flowfabric.client.budgets import Amounts, Budget, Quota, budget_creation, quota_creation
 from flowfabric.client.bulk import Runs, execution_filter, since_text
-from flowfabric.client.cron import Cron, Every, timing_of
+from flowfabric.client.cron import Cron, Every
 from flowfabric.client.declarations import Declaration, declaration_view, read_declarations
 from flowfabric.client.declared_settings import StartDeclarations, inside_on_start
 from flowfabric.client.engines import Engines
@@ -641,7 +641,7 @@ class FlowFabric(HandlerRegistry):
         if isinstance(handler, str):
             handler = self.handlers.get(handler, handler)
         creation = await schedule_creation(
-            self.engine, self.namespace, name, timing_of(when), handler=handler, value=value, options=options
+            self.engine, self.namespace, name, when, handler=handler, value=value, options=options
         )
         await self._declarations.create(self.engine, creation)
         return self.schedule(name)

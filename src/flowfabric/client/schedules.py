@@ -239,7 +239,7 @@ async def schedule_creation(
     clock: Clock,
     namespace: str,
     name: str,
-    timing: ScheduleTiming,
+    when: Cron | Every | ScheduleTiming,
     *,
     handler: Handler[..., Any] | str,
     value: Any,
@@ -263,7 +263,7 @@ async def schedule_creation(
     return CreateScheduleArgs(
         namespace=namespace,
         name=name,
-        timing=timing,
+        timing=when if isinstance(when, ScheduleTiming) else timing_of(when),
         submission=submission,
         delay_ms=delay_ms(delay) or 0,
     )

@@ -113,7 +113,7 @@ async def _create(arguments: Namespace) -> None:
             engine,
             arguments.namespace,
             arguments.name,
-            when.timing,
+            when,
             handler=arguments.first,
             value=value,
             options=options,
