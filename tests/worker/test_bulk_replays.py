@@ -54,7 +54,7 @@ async def test_a_bulk_replay_runs_attached_children_only_through_their_parent(ff
     assert sorted(shop.charged) == ["detached", "plain"]
 
 
-async def test_a_child_is_replayed_in_bulk_if_its_parent_is_named_or_gone(ff, sim, shop, caplog):
+async def test_a_child_is_replayed_in_bulk_if_its_parent_is_named(ff, sim, shop, caplog):
     named, _ = await ff.submit_many("order", ["fallback"] * 2)
     await sim.settle()
     shop.is_broken = False
@@ -64,4 +64,4 @@ async def test_a_child_is_replayed_in_bulk_if_its_parent_is_named_or_gone(ff, si
     of_one = Runs(lambda: ff.engine, ff.namespace, ExecutionFilter(parent_id=named.execution_id), ff.run)
     assert await of_one.replay() == 1
     await sim.advance(48 * HOUR)
-    assert await failed.replay() == 1
+    assert await failed.replay() == 0  # The failed child keeps its completed parent.
