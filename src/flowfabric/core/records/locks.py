@@ -61,6 +61,8 @@ class OverlapUse(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, 
     """The latest start time that a submission may bring along, or None if there is no limit."""
     behind: int = 0
     """The time at which the previous debounced run is due. This one is due later, with its newer input."""
+    earlier_ids: tuple[str, ...] = ()
+    """The debounced runs with older inputs that had not begun when this one was opened, the newest first."""
     merged_tags: tuple[dict[str, str], ...] = ()
     """For each merged submission, the tags in which it differs from the execution. Searches match them."""
     key_windows: dict[str, int] = {}

@@ -42,7 +42,13 @@ from flowfabric.core.registry import rule
 from flowfabric.core.rules.executions.cancel import cancel
 from flowfabric.core.rules.lanes import find_lane, refuse_submission_in_lane, under_lane
 from flowfabric.core.rules.shared.idempotency import recall, remember
-from flowfabric.core.rules.shared.locks import close_to_submissions, lock_blocker, release_lock, request_again
+from flowfabric.core.rules.shared.locks import (
+    close_to_submissions,
+    lock_blocker,
+    release_lock,
+    request_again,
+    waiting_runs,
+)
 from flowfabric.core.rules.shared.transitions import (
     add_blocker,
     mark_due,
@@ -68,6 +74,7 @@ if TYPE_CHECKING:
 ALIASES: Final = "/overlap"
 """The suffix of a lock's scope for aliases."""
 CANCELLED_AT_ONCE: Final = 32
+EARLIER_RUNS_MAX: Final = 16
 CLOCK_LAG_MS: Final = 1_000
 """The time allowed between a submitter's reading of the clock and its commit. More only costs another run."""
 DEADLINE_SLOTS: Final = 4
@@ -168,7 +175,7 @@ def submit_overlapping(work: Work, args: SubmitOverlappingArgs) -> Overlapped:
             return Overlapped(result=ExecutionDuplicate(execution_id=other.execution_id))
     left = _cancel(work, others, _own_id(submission)) if policy.action is OverlapAction.CANCEL else ()
     is_next = policy.action is OverlapAction.DEBOUNCE and others and not others[0].lease_epoch
-    execution = _create(work, submission, policy, items, behind=(_due_at(others[0]) or 0) if is_next else 0)
+    execution = _create(work, submission, policy, items, previous=others[0] if is_next else None)
     state = public_state(under_lane(execution, lane))
     created = ExecutionCreated(execution_id=execution.execution_id, public_state=state)
     return Overlapped(result=created, to_cancel=left)
@@ -247,9 +254,13 @@ def _count_items(args: CreateExecutionArgs) -> int:
 
 
 def _create(
-    work: Work, args: CreateExecutionArgs, policy: OverlapPolicy, items: int, *, behind: int
+    work: Work, args: CreateExecutionArgs, policy: OverlapPolicy, items: int, *, previous: Execution | None
 ) -> Execution:
-    start = start_time(args) or 0
+    """Add the submission's own execution. ``previous`` is a debounced run that must begin before it."""
+    start, behind, earlier_ids = start_time(args) or 0, 0, tuple[str, ...]()
+    if previous is not None and previous.overlap is not None:
+        behind = _due_at(previous) or 0
+        earlier_ids = (previous.execution_id, *waiting_runs(work, previous.overlap.earlier_ids))
     slack_ms = policy.wait_ms if policy.action is OverlapAction.BATCH else policy.at_most_ms
     use = OverlapUse(
         newest_id=_own_newest_id(work, args),
@@ -259,6 +270,7 @@ def _create(
         options=options_digest(args),
         due_by=None if slack_ms is None else min(max(start, work.now) + slack_ms, SAFE_INTEGER_MAX),
         behind=behind,
+        earlier_ids=earlier_ids[:EARLIER_RUNS_MAX],
     )
     is_full = 0 < policy.size <= items
     due_at = min(max(start, behind + 1, work.now + (0 if is_full else policy.wait_ms)), SAFE_INTEGER_MAX)

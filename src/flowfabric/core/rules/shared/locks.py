@@ -26,6 +26,8 @@ from flowfabric.core.state import is_terminal
 from flowfabric.core.vocabulary import BlockerKind, LeaseState, LockPhase
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from flowfabric.core.work import Work
 
 
@@ -125,11 +127,25 @@ def release_lock(work: Work, execution: Execution) -> None:
 
 
 def close_to_submissions(work: Work, execution: Execution) -> None:
-    """Delete the ``NewestRun`` record of an execution with an overlap policy, if it still names it."""
+    """Delete the ``NewestRun`` record of an execution with an overlap policy, if it still names it.
+
+    If an earlier debounced run has yet to begin, the record names that one instead, so that the next
+    submission cannot overtake it.
+    """
     assert execution.overlap is not None
     newest = work.read(NewestRun, execution.overlap.newest_id)
-    if newest is not None and newest.run_id == execution.execution_id:
+    if newest is None or newest.run_id != execution.execution_id:
+        return
+    if waiting := waiting_runs(work, execution.overlap.earlier_ids):
+        work.edit(newest).run_id = waiting[0]
+    else:
         work.remove(newest)
+
+
+def waiting_runs(work: Work, execution_ids: Sequence[str]) -> tuple[str, ...]:
+    """Return the ids of those executions that have neither ended nor been claimed."""
+    executions = filter(None, work.read_all(Execution, execution_ids))
+    return tuple(one.execution_id for one in executions if not (is_terminal(one) or one.lease_epoch))
 
 
 def state_revision(work: Work, namespace: str, name: str) -> str:
