@@ -8,6 +8,7 @@ from flowfabric import Failure, Fatal, Task, errors
 from flowfabric.audit import audit
 from flowfabric.contracts import TrimRetentionArgs
 from flowfabric.core.commands import RemoveExecutionArgs
+from flowfabric.core.rules.shared import failure_hooks
 from flowfabric.engine.operations import retention
 from tests.simulations import everywhere
 
@@ -135,4 +136,20 @@ async def test_an_orphan_is_a_root_although_its_parents_id_is_used_again(ff, sim
     await (orphan.delete() if is_deleted else sim.advance(timedelta(days=2)))
     assert await kinds(ff) == (["letter", "mailing"] if is_deleted else ["letter"])
     await sim.advance(timedelta(days=31))
+    assert await kinds(ff) == []
+
+
+async def test_a_deletion_finds_the_hooks_of_all_generations(ff, sim, monkeypatch):
+    monkeypatch.setattr(failure_hooks, "HOOKS_LISTED_MAX", 2)
+
+    @ff.handler
+    async def alert(failure: Failure) -> None: ...
+
+    run = await ff.submit("letter", "nowhere", on_failure=alert)
+    for _ in range(3):
+        await sim.advance(1)
+        await run.replay()
+    await sim.advance(1)
+    assert await kinds(ff) == ["alert"] * 4 + ["letter"]
+    await run.delete()
     assert await kinds(ff) == []

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 from flowfabric.core.indexes import CHILDREN, WAITERS, index_scope
 from flowfabric.core.records import Execution
 from flowfabric.core.rules.retention import is_child_of, may_have_children
+from flowfabric.core.rules.shared.failure_hooks import possible_hook_ids
 from flowfabric.engine.operations.lists import index_pages, load_all, load_executions, members
 
 if TYPE_CHECKING:
@@ -34,8 +35,9 @@ async def walk_tree(engine: Context, root: Execution) -> AsyncIterator[Execution
 
 async def dependant_pages(engine: Context, execution: Execution) -> AsyncIterator[list[Execution]]:
     """Yield an execution's failure hooks and attached children."""
-    if execution.hook_ids:
-        yield await load_all(engine.store, Execution, execution.hook_ids)
+    hook_ids = possible_hook_ids(execution)
+    for first in range(0, len(hook_ids), PAGE):
+        yield await load_all(engine.store, Execution, hook_ids[first : first + PAGE])
     if may_have_children(execution):
         async for rows in index_pages(engine.store, CHILDREN, execution.execution_id, PAGE):
             children = await load_all(engine.store, Execution, members(rows))

@@ -10,6 +10,8 @@ from flowfabric.core.records import Ending, Execution, Message
 from flowfabric.core.state import PUBLIC_OF_OUTCOME
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from flowfabric.core.work import Work
 
 FAILED: Final = "failed"
@@ -24,10 +26,9 @@ def queue_failure_hook(work: Work, execution: Execution) -> None:
     """
     if execution.policy is None or execution.policy.on_failure is None or execution.hook_of:
         return
-    partition, _, own = execution.execution_id.rpartition(":")
     cause = f"{FAILED}/{execution.replay_count}"
     ending = Ending(
-        hook_id=f"{partition}:{uuid.uuid5(uuid.UUID(own), f'{cause}/{execution.created_at}')}",
+        hook_id=_hook_id(execution, execution.replay_count),
         state=PUBLIC_OF_OUTCOME[execution.outcome].value,
         reason=execution.failure_reason or execution.cancellation_reason,
         category=execution.failure_category,
@@ -42,3 +43,16 @@ def queue_failure_hook(work: Work, execution: Execution) -> None:
             execution_id=execution.execution_id, about=FAILED, cause=cause, due_at=work.now, ending=ending
         )
     )
+
+
+def possible_hook_ids(execution: Execution) -> Sequence[str]:
+    """Return ids that include those of all the execution's hooks, although its record lists only the latest."""
+    if len(execution.hook_ids) < HOOKS_LISTED_MAX:
+        return execution.hook_ids
+    derived = (_hook_id(execution, generation) for generation in range(execution.replay_count + 1))
+    return list(dict.fromkeys((*derived, *execution.hook_ids)))
+
+
+def _hook_id(execution: Execution, generation: int) -> str:
+    partition, _, own = execution.execution_id.rpartition(":")
+    return f"{partition}:{uuid.uuid5(uuid.UUID(own), f'{FAILED}/{generation}/{execution.created_at}')}"
