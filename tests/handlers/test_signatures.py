@@ -3,8 +3,10 @@
 import dataclasses
 import itertools
 import json
-from datetime import UTC, date, datetime
+from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
+from enum import StrEnum
+from pathlib import Path
 from typing import Annotated, Literal
 from uuid import UUID, uuid4
 from zoneinfo import ZoneInfo
@@ -37,6 +39,11 @@ class Cat(pydantic.BaseModel):
 
 class Dog(pydantic.BaseModel):
     kind: Literal["dog"] = "dog"
+
+
+class Colour(StrEnum):
+    RED = "red"
+    BLUE = "blue"
 
 
 class Point(msgspec.Struct):
@@ -101,6 +108,21 @@ CONSTRAINED = [
     (Annotated[int | str, Field(union_mode="left_to_right"), at.Predicate(bool)], EMPTY, "a", 0),
     ("Annotated[int, at.Predicate(lambda year: year >= NOON.year)]", EMPTY, 2027, 2026),
     (int, attrs.field(validator=attrs.validators.gt(0)), 1, 0),
+    (Annotated[Decimal, Field(ge=0.01)], EMPTY, Decimal("0.01"), Decimal("0.009")),
+    (Annotated[Decimal, Field(lt=0.1)], EMPTY, Decimal("0.09"), Decimal("0.1")),
+    (Annotated[float, Field(le=Decimal("0.1"))], EMPTY, 0.1, float("nan")),
+    (Annotated[float, Field(multiple_of=0.1)], EMPTY, 0.1 + 0.2, 0.301),
+    (
+        Annotated[datetime, Field(gt=NOON.replace(year=2020, tzinfo=None))],
+        EMPTY,
+        NOON,
+        NOON.replace(year=2019),
+    ),
+    (Annotated[date, Field(gt="2027-01-01")], EMPTY, date(2027, 1, 2), date(2027, 1, 1)),
+    (Annotated[timedelta, Field(gt=0)], EMPTY, timedelta(1), timedelta(0)),
+    (Annotated[Path, Field(max_length=2)], EMPTY, Path("ab"), Path("abc")),
+    (Annotated[Colour, Field(pattern="^r")], EMPTY, Colour.RED, Colour.BLUE),
+    (Annotated[pydantic.InstanceOf[Point], at.Predicate(lambda point: point.x)], EMPTY, Point(1), Point(0)),
 ]
 
 
@@ -111,7 +133,8 @@ def test_a_constraint_refuses_only_what_violates_it_and_no_run_that_has_begun(
 ):
     parameters = parameters_with(hint, default, is_single=is_single)
     unconstrained = parameters_with(parameters.type_of("value"), is_single=is_single)
-    assert parameters.decode(*stored(parameters, value=valid))["value"] == valid
+    decoded = parameters.decode(*stored(parameters, value=valid))["value"]
+    assert (decoded, type(decoded)) == (valid, type(valid))
     assert stored(parameters, value=valid) == stored(unconstrained, value=valid)
     with pytest.raises(Undecodable, match="argument 'value'"):
         stored(parameters, value=invalid)

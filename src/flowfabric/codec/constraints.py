@@ -7,18 +7,21 @@ such as a ``BeforeValidator``, lets Pydantic read the JSON itself. Descriptive m
 
 from __future__ import annotations
 
+import math
 import operator
 import re
 import sys
 import typing
 from collections import abc
 from contextlib import suppress
-from datetime import date, datetime
+from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from fractions import Fraction
 from functools import cached_property
+from pathlib import PurePath
 from types import NoneType
 from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple
+from uuid import UUID
 
 import msgspec
 
@@ -38,9 +41,9 @@ _LIMITS: Final[dict[str, tuple[Callable[[Any, Any], object], str]]] = {
     "ge": (operator.ge, "at least {}"),
     "lt": (operator.lt, "less than {}"),
     "le": (operator.le, "at most {}"),
-    "multiple_of": (lambda value, step: not _exact(value) % _exact(step), "a multiple of {}"),
-    "min_length": (lambda value, length: len(value) >= length, "a length of at least {}"),
-    "max_length": (lambda value, length: len(value) <= length, "a length of at most {}"),
+    "multiple_of": (lambda value, step: _is_multiple(value, step), "a multiple of {}"),
+    "min_length": (lambda value, length: _length_of(value) >= length, "a length of at least {}"),
+    "max_length": (lambda value, length: _length_of(value) <= length, "a length of at most {}"),
     "pattern": (lambda value, pattern: re.search(pattern, value), "a match of {!r}"),
 }
 """The limits that ``msgspec.Meta`` and ``annotated_types`` name alike, each with its test and description."""
@@ -48,7 +51,7 @@ _LIMITS: Final[dict[str, tuple[Callable[[Any, Any], object], str]]] = {
 _READS_JSON: Final = ("BeforeValidator", "WrapValidator", "PlainValidator", "Json", "Discriminator")
 _WITHOUT_EFFECT: Final = (
     "WithJsonSchema", "SkipJsonSchema", "Examples", "PlainSerializer", "WrapSerializer", "SerializeAsAny",
-    "SkipValidation", "EncodedBytes",
+    "SkipValidation", "EncodedBytes", "InstanceOf",
 )  # fmt: skip
 """Pydantic's metadata that checks no input. Bytes in JSON have already been decoded from base64."""
 _STANDS_FOR: Final = {
@@ -108,6 +111,12 @@ class Constraints:
     def accepts_other_forms(self) -> bool:
         """Whether a validator may accept JSON that is not of the type ``bare``."""
         return self.reads_json and self.runs_code and bool(self._json_adapters)
+
+    @property
+    def max_length(self) -> int | None:
+        """The greatest length that the value itself may have, or None if there is no limit."""
+        items = (one for part in _outer_parts(self.hint) for one in part.__metadata__)
+        return min(filter(None, (getattr(item, "max_length", None) for item in items)), default=None)
 
     def apply(self, value: Any, data: bytes | None = None, *, is_accepted: bool = False) -> Any:
         """Validate a decoded value, and return it with the changes of its validators.
@@ -213,7 +222,7 @@ class Constraints:
             return item.function(value)
         if value is None and not (_is_pydantics(item) and hasattr(item, "func")):
             return value
-        if not _is_pydantics(item):
+        if not _is_pydantics(item) and not _needs_conversion(value, item):
             _require_limits(value, item)
             return value
         if type(item).__name__ in ("Strict", "Discriminator", "Tag", "FailFast"):
@@ -223,7 +232,8 @@ class Constraints:
         kind = type(value) if is_native else Any
         if (id(item), kind) not in self._adapters:
             self._adapters[id(item), kind] = _adapter_for(kind, item)
-        return self._adapters[id(item), kind].validate_python((value,))[0]
+        [validated] = self._adapters[id(item), kind].validate_python((value,))
+        return validated if _may_change(item) else value  # A mere check turns an enum's member into a string.
 
 
 def _adapter_for(kind: Any, item: Any) -> Any:
@@ -285,6 +295,14 @@ def _metadata_in(hint: Any) -> list[Any]:
     return [item for part in annotated for item in part.__metadata__]
 
 
+def _outer_parts(hint: Any) -> list[Any]:
+    """Return the ``Annotated`` types that describe a value itself, and not its items."""
+    if typing.get_origin(hint) is Annotated:
+        return [hint, *_outer_parts(hint.__origin__)]
+    members = typing.get_args(hint) if len(union_members(hint)) > 1 else ()
+    return [part for member in members for part in _outer_parts(member)]
+
+
 def _is_meta(item: object) -> bool:
     return isinstance(item, msgspec.Meta)
 
@@ -335,7 +353,7 @@ def _require_limits(value: Any, item: Any) -> None:
     for name, limit in _limits_of(item).items():
         is_met, expected = _LIMITS[name]
         try:
-            if not is_met(value, limit):
+            if not is_met(*_comparable(value, limit)):
                 raise ValueError(f"expected {expected.format(limit)}")
         except TypeError:
             raise ValueError(f"{name}={limit!r} cannot be applied to a {type(value).__name__}") from None
@@ -351,9 +369,35 @@ def _require_limits(value: Any, item: Any) -> None:
             raise ValueError(f"expected a time in the zone {item.tz}")
 
 
-def _exact(number: Any) -> Any:
-    """Return a number as it was written, so that 0.3 is a multiple of 0.1."""
-    return Fraction(str(number)) if isinstance(number, (float, Decimal)) else number
+def _needs_conversion(value: Any, item: Any) -> bool:
+    """Return whether a time's limit has a form that only Pydantic can compare with it, such as a string."""
+    if not isinstance(value, (date, time, timedelta)) or not _is_annotated_type(item):
+        return False
+    try:
+        for limit in _limits_of(item).values():
+            operator.lt(value, limit)
+    except TypeError:
+        return "pydantic" in sys.modules
+    return False
+
+
+def _comparable(value: Any, limit: Any) -> tuple[Any, Any]:
+    """Return a float that meets a ``Decimal`` as it was written, so that 0.01 equals ``Decimal("0.01")``."""
+    if isinstance(value, Decimal) and isinstance(limit, float):
+        return value, Decimal(str(limit))
+    return (Decimal(str(value)) if isinstance(value, float) and isinstance(limit, Decimal) else value), limit
+
+
+def _length_of(value: Any) -> int:
+    return len(str(value) if isinstance(value, (PurePath, UUID)) else value)
+
+
+def _is_multiple(value: Any, step: Any) -> bool:
+    """Compare numbers as they were written, and allow for a float's rounding, as in ``0.1 + 0.2``."""
+    if isinstance(value, float) and abs(math.remainder(value, step)) <= abs(step) * 1e-9:
+        return True
+    value, step = (Fraction(str(one)) if isinstance(one, (float, Decimal)) else one for one in (value, step))
+    return not value % step
 
 
 def _is_instance(value: Any, hint: Any) -> bool:
