@@ -2,8 +2,10 @@
 
 import math
 from datetime import timedelta
+from typing import Annotated
 
 import pytest
+from msgspec import Meta
 
 from flowfabric import Batch, Debounce, Failure, Fatal, Task
 from flowfabric.client.submissions import SubmitOptions
@@ -241,3 +243,36 @@ async def test_too_many_windows_open_the_next_run(ff, sim, monkeypatch):
         for key, window in enumerate([60, 70, 70, 80, 70, 90])
     ]
     assert [run.duplicate for run in runs] == [False, True, True, True, True, False]
+
+
+@everywhere
+@pytest.mark.parametrize("ending", ["one cancelled", "two cancelled", "first deleted"])
+async def test_an_older_debounced_input_does_not_run_last_after_newer_runs_have_ended(ff, sim, ending):
+    note, starts = timed(ff, Debounce(5))
+    await ff.submit(note, ["old"], delay=30)
+    newer = [
+        await ff.submit(note, ["dropped"], priority=n) for n in (1, 2)[: 1 + (ending != "one cancelled")]
+    ]
+    for run in newer:
+        await run.cancel()
+        if ending == "first deleted" and run is newer[0]:
+            await run.delete()
+    await ff.submit(note, ["new"])
+    await sim.advance(40)
+    assert [items for items, _ in starts] == [["new"]]
+
+
+@pytest.mark.parametrize("is_by_name", [False, True])
+@pytest.mark.parametrize("options", [{}, {"overlap": Batch(8, within=5)}])
+async def test_a_batch_is_no_longer_than_its_parameter_allows(ff, sim, is_by_name, options):
+    batches = []
+
+    @ff.handler(lock="a", overlap=Batch(9, within=5))
+    async def note(items: Annotated[list[int], Meta(max_length=2)]) -> None:
+        batches.append(items)
+
+    await sim.advance(1)
+    for item in range(3):
+        await (stranger(ff) if is_by_name else ff.submit)("note", [item], **options)
+    await sim.advance(6)
+    assert batches == [[0, 1], [2]]

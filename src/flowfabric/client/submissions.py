@@ -23,6 +23,7 @@ from flowfabric.contracts.executions import (
 )
 from flowfabric.contracts.limits import SAFE_INTEGER_MAX, TAGS_MAX
 from flowfabric.contracts.options import OPTION_NAMES
+from flowfabric.contracts.overlap import with_size_at_most
 from flowfabric.contracts.policy import ExecutionPolicy
 from flowfabric.core.policies import SUBMISSION_TIME_FIELDS, with_early_parts
 from flowfabric.engine.ids import StickyIds, execution_id_of
@@ -252,6 +253,7 @@ class Submissions:
         policy = given or (None if handler is None else handler.overlap)
         if handler is not None:
             handler.require_fit_for(given)
+            policy = with_size_at_most(policy, handler.parameters.max_items)
             if not is_queued(given) and options.get("lock") is None and handler.lock is None:
                 raise refusal(
                     "overlap", options.get("overlap"), "given together with a lock, here or at the handler"

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Annotated
 
 from msgspec import Meta
+from msgspec.structs import replace
 
 from flowfabric.contracts.base import Value
 from flowfabric.contracts.ids import DurationMs
@@ -54,3 +55,8 @@ class OverlapPolicy(Value):
         ):
             rule = "at least wait_ms, and only for debounce"
             raise InvalidInput(field="overlap.at_most_ms", value=self.at_most_ms, rule=rule)
+
+
+def with_size_at_most(policy: OverlapPolicy | None, items: int | None) -> OverlapPolicy | None:
+    """Return a policy whose batches have no more items than their handler accepts."""
+    return replace(policy, size=items) if policy is not None and items and items < policy.size else policy

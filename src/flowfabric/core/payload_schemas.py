@@ -119,6 +119,16 @@ def input_misfit(schema: str, payload: bytes, encoding: str | None) -> str | Non
     return f"$: expected {_expected(top)}, got raw bytes"
 
 
+def max_items(schema: str) -> int | None:
+    """Return the greatest length that a schema states for an array, or None if it states none."""
+    try:
+        root = _parsed(schema)
+        limits = [part.get("maxItems") for part in (root, *root.get("anyOf", ()))]
+    except (msgspec.DecodeError, AttributeError, TypeError, RecursionError):
+        return None
+    return max((limit for limit in limits if type(limit) is int and limit > 0), default=None)
+
+
 def unchecked_keywords(schema: Any) -> list[str]:
     """Return the keywords in a schema, at any depth, that ``payload_misfit`` does not enforce."""
     keywords: set[str] = set()

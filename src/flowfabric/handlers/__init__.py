@@ -17,7 +17,7 @@ from flowfabric.codec.schemas import declared_schemas
 from flowfabric.codec.type_hints import signature_of
 from flowfabric.contracts.ids import Name
 from flowfabric.contracts.limits import RETRIES_DEFAULT
-from flowfabric.contracts.overlap import OverlapPolicy
+from flowfabric.contracts.overlap import OverlapPolicy, with_size_at_most
 from flowfabric.contracts.policy import (
     Backoff,
     ExecutionPolicy,
@@ -153,7 +153,7 @@ class Handler(Generic[P, R]):
             )
         self._quota_key = None if quota_key is None else KeyFunction("quota_key", quota_key, self.parameters)
         self.lock = KeyFunction("lock", lock, self.parameters) if callable(lock) else lock
-        self.overlap = None if is_queued(overlap) else overlap
+        self.overlap = None if is_queued(overlap) else with_size_at_most(overlap, self.parameters.max_items)
         if self.overlap is not None and lock is None:
             rule = "given together with lock=, which says which runs overlap"
             raise refusal("overlap", str(self.overlap.action), rule)

@@ -154,6 +154,12 @@ class Parameters:
         self.type_of(name)
         return self._constraints.get(name if name in self.named else self.others or name)
 
+    @property
+    def max_items(self) -> int | None:
+        """The greatest length of a plain input, or None if its parameter states none."""
+        constraints = self._constraints.get(self.single or "")
+        return None if constraints is None else constraints.max_length
+
     @cached_property
     def aliases(self) -> dict[str, str]:
         """The name of the parameter that each alias stands for. A parameter's own name is never an alias."""

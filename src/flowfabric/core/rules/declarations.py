@@ -26,10 +26,11 @@ from flowfabric.contracts.declarations import (
 )
 from flowfabric.contracts.executions import CreateExecutionArgs, DeclaredPart
 from flowfabric.contracts.limits import TAGS_MAX, WORKER_TTL_MS
+from flowfabric.contracts.overlap import with_size_at_most
 from flowfabric.core.call_digests import call_digests, declared_names, submitted_digests
 from flowfabric.core.coded_payloads import coded_header
 from flowfabric.core.payload_marks import ARGUMENTS
-from flowfabric.core.payload_schemas import input_misfit
+from flowfabric.core.payload_schemas import input_misfit, max_items
 from flowfabric.core.policies import with_early_parts
 from flowfabric.core.records import (
     Key,
@@ -96,7 +97,8 @@ def with_declaration(work: Work, args: CreateExecutionArgs) -> CreateExecutionAr
         args = replace(args, lock=newest.lock, is_handler_lock=True)
     if args.lock is not None and DeclaredPart.POLICY in parts:
         carried_tags = tuple(dict.fromkeys(newest.carried_tags + args.carried_tags))[:TAGS_MAX]
-        args = replace(args, overlap=args.overlap or newest.overlap, carried_tags=carried_tags)
+        overlap = args.overlap and with_size_at_most(args.overlap, max_items(newest.input_schema))
+        args = replace(args, overlap=overlap or newest.overlap, carried_tags=carried_tags)
     return replace(
         args,
         lane_id=newest.lane_id if DeclaredPart.LANE in parts else args.lane_id,
