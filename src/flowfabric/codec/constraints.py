@@ -36,12 +36,21 @@ from flowfabric.core.payload_marks import UNSET, without_class_tags
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
+
+def _is_multiple(value: Any, step: Any) -> bool:
+    """Compare numbers as they were written, and allow for a float's rounding, as in ``0.1 + 0.2``."""
+    if isinstance(value, float) and abs(math.remainder(value, step)) <= abs(step) * 1e-9:
+        return True
+    value, step = (Fraction(str(one)) if isinstance(one, (float, Decimal)) else one for one in (value, step))
+    return not value % step
+
+
 _LIMITS: Final[dict[str, tuple[Callable[[Any, Any], object], str]]] = {
     "gt": (operator.gt, "more than {}"),
     "ge": (operator.ge, "at least {}"),
     "lt": (operator.lt, "less than {}"),
     "le": (operator.le, "at most {}"),
-    "multiple_of": (lambda value, step: _is_multiple(value, step), "a multiple of {}"),
+    "multiple_of": (_is_multiple, "a multiple of {}"),
     "min_length": (lambda value, length: _length_of(value) >= length, "a length of at least {}"),
     "max_length": (lambda value, length: _length_of(value) <= length, "a length of at most {}"),
     "pattern": (lambda value, pattern: re.search(pattern, value), "a match of {!r}"),
@@ -390,14 +399,6 @@ def _comparable(value: Any, limit: Any) -> tuple[Any, Any]:
 
 def _length_of(value: Any) -> int:
     return len(str(value) if isinstance(value, (PurePath, UUID)) else value)
-
-
-def _is_multiple(value: Any, step: Any) -> bool:
-    """Compare numbers as they were written, and allow for a float's rounding, as in ``0.1 + 0.2``."""
-    if isinstance(value, float) and abs(math.remainder(value, step)) <= abs(step) * 1e-9:
-        return True
-    value, step = (Fraction(str(one)) if isinstance(one, (float, Decimal)) else one for one in (value, step))
-    return not value % step
 
 
 def _is_instance(value: Any, hint: Any) -> bool:

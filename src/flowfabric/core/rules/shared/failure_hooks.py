@@ -46,7 +46,7 @@ def queue_failure_hook(work: Work, execution: Execution) -> None:
 
 
 def possible_hook_ids(execution: Execution) -> Sequence[str]:
-    """Return ids that include those of all the execution's hooks, although its record lists only the latest."""
+    """Return ids that include those of all an execution's hooks. Its record lists only the latest."""
     if len(execution.hook_ids) < HOOKS_LISTED_MAX:
         return execution.hook_ids
     derived = (_hook_id(execution, generation) for generation in range(execution.replay_count + 1))
