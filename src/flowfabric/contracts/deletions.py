@@ -11,6 +11,8 @@ class ExecutionsDeleted(Outcome, tag="Deleted"):
 
     executions: Amount
     """The number of executions, including descendants and failure hooks."""
+    is_merged: bool = False
+    """Whether the execution holds several submissions, which are deleted together."""
 
 
 class DeleteExecutionArgs(Command[ExecutionsDeleted]):

@@ -5,7 +5,7 @@ import logging
 
 import pytest
 
-from flowfabric import SyncTask
+from flowfabric import Debounce, SyncTask
 from flowfabric.sync import FlowFabric
 from flowfabric.testing import simulate
 
@@ -96,10 +96,17 @@ def test_delete_counts_and_asks_also_for_ids(shell, ff, monkeypatch):
         monkeypatch.setattr("sys.stdin", Terminal(f"{answer}\n"))
         assert shell.run("delete", first)[0] == code
     assert shell.json("delete", second, "--yes", "--reason", "erasure request") == {
-        "Deleted": {"executions": 1}
+        "Deleted": {"executions": 1, "is_merged": False}
     }
     assert "erasure request" in shell.out("log")
     assert shell.json("list")["executions"] == []
+
+
+def test_delete_says_that_a_run_holds_other_submissions(shell, ff):
+    [run, _] = [ff.submit("order", text, lock="a", overlap=Debounce(1)) for text in "12"]
+    ff.sim.advance(2)
+    assert shell.run("delete", run.execution_id)[0] == 1
+    assert "with other submitters' items; merged runs: 1" in shell.err
 
 
 def test_delete_by_filter_names_the_open_run_and_exits_with_1(shell, ff):

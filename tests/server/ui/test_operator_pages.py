@@ -12,7 +12,7 @@ from datetime import timedelta
 import msgspec
 import pytest
 
-from flowfabric import Flow, FlowFabric, Task, errors
+from flowfabric import Debounce, Flow, FlowFabric, Task, errors
 from flowfabric.codec import Encrypt
 from flowfabric.contracts.events import Family, TailEventsArgs
 from flowfabric.contracts.keyring import SeedWaitpointHmacSecretArgs
@@ -490,6 +490,12 @@ async def test_deleting_an_execution_counts_warns_and_leads_to_the_list(client, 
     for page in ("", "/steps", "/logs", "/replay", "/delete"):
         response = await client.get(address_of(run) + page)
         assert (response.status_code, "was deleted" in response.text) == (404, True), page
+
+
+async def test_deleting_a_merged_run_warns_of_the_other_submissions(client, ff, sim):
+    [run, _] = [await ff.submit("send", Letter(to), lock="a", overlap=Debounce(1)) for to in "12"]
+    await sim.advance(2)
+    assert "other submitters" in text(await read(client, f"{address_of(run)}/delete"))
 
 
 async def test_a_refusal_links_to_the_open_execution_the_parent_or_the_flow(client, ff, sim, ran):

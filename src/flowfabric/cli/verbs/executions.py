@@ -139,10 +139,17 @@ def _is_deletion_confirmed(arguments: Namespace) -> bool:
         if len(refusals) == len(results):
             for check, refusal in zip(checks, refusals, strict=True):
                 print_refusal(arguments, refusal, check.execution_id)
-        return sum(result.executions for result in results if not isinstance(result, Exception))
+        allowed = [result for result in results if not isinstance(result, Exception)]
+        _note_merged(sum(result.is_merged for result in allowed))
+        return sum(result.executions for result in allowed)
 
     total = run(count())
     return bool(total) and is_confirmed(f"{counted(total)}, including descendants.", "Delete them for good?")
+
+
+def _note_merged(count: int) -> None:
+    if count:
+        print_note(f"A batch is affected as a whole, with other submitters' items; merged runs: {count}.")
 
 
 def delete_flow(arguments: Namespace, flow_id: str) -> int:
@@ -211,8 +218,7 @@ async def _prepare(arguments: Namespace, selection: ExecutionFilter) -> tuple[St
         ]
     if children := sum(part.children_left_out for part in parts):
         print_note(f"Attached children are replayed through their parents; left out: {children}.")
-    if merged := sum(part.merged for part in parts):
-        print_note(f"A batch is affected as a whole, with other submitters' items; merged runs: {merged}.")
+    _note_merged(sum(part.merged for part in parts))
     return request, sum(part.count for part in parts), min(part.oldest_at or now for part in parts)
 
 

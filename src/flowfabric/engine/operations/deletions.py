@@ -59,12 +59,14 @@ async def delete_execution(
         ExecutionNotEligible: the execution is an attached child or a flow member.
         ExecutionNotTerminal: the execution, a dependant, or an execution that reads from them has not ended.
     """
+    own = await load_one(engine.store, Execution, args.execution_id)
     [result] = await delete_executions(
         engine, [args.execution_id], args.reason, envelope, dry_run=args.dry_run
     )
     if isinstance(result, errors.ExecutionNotFound):
         result = await _deleted_before(engine, envelope, execution_id=args.execution_id) or result
-    return ExecutionsDeleted(executions=unwrap(result))
+    is_merged = own is not None and own.overlap is not None and own.overlap.submissions > 1
+    return ExecutionsDeleted(executions=unwrap(result), is_merged=is_merged)
 
 
 async def delete_executions(

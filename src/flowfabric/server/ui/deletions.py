@@ -39,9 +39,10 @@ async def _dialog(
     request: PageRequest, command: DeleteExecutionArgs | DeleteFlowArgs, subject: str, list_path: str
 ) -> Dialog:
     """Build a dialog that shows the count or the refusal of a dry run, and leads to a list afterwards."""
-    count, refusal = 0, ""
+    count, is_merged, refusal = 0, False, ""
     try:
-        count = (await request.execute(replace(command, dry_run=True))).executions
+        preview = await request.execute(replace(command, dry_run=True))
+        count, is_merged = preview.executions, preview.is_merged
     except errors.StateRefusal as error:
         refusal = error.message
 
@@ -55,5 +56,5 @@ async def _dialog(
         button=f"Delete {number(count, 'execution')}" if count else "Delete",
         act=act,
         template="delete_dialog",
-        context={"count": count, "refusal": refusal},
+        context={"count": count, "is_merged": is_merged, "refusal": refusal},
     )
