@@ -330,3 +330,16 @@ async def test_an_approved_call_has_its_defaults_and_meets_its_constraints(ff, s
     await run.signal("refund", {"approved": True}, source_identity="ada")
     assert await run.result() == "done"
     assert seen == [{"cents": 100, "token": UUID(approval.arguments["token"])}] * 2
+
+
+async def test_a_retry_is_not_held_back_by_a_constraint_that_its_first_attempt_met(ff, sim):
+    attempts = []
+
+    @ff.handler(retries=1)
+    async def remind(seat: Annotated[int, annotated_types.Predicate(lambda _: not attempts)]) -> int:
+        attempts.append(seat)
+        if len(attempts) == 1:
+            raise OSError("no connection")
+        return seat
+
+    assert await (await ff.submit(remind, 7)).result() == 7

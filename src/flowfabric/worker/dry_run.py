@@ -89,7 +89,9 @@ async def dry_run(
             ReadJournalArgs(execution_id=execution_id, with_order=True), namespace=namespace
         )
     try:
-        arguments_of(handler, with_named_input(handler, claim), has_begun=bool(journal.entries))
+        arguments_of(
+            handler, with_named_input(handler, claim), has_begun=bool(journal.entries or claim.retry_count)
+        )
     except Undecodable as error:
         return Finding(f"the input does not fit the handler's type: {error}", held_back=True)
     if claim.rollback or not (claim.version and journal.entries and handler.takes_task):

@@ -107,12 +107,11 @@ class Invocation:
         leased.stores_logs = not leased.hides_values if wanted is None else wanted
         try:
             try:
-                self._input = self._given = arguments_of(handler, claim, has_begun=bool(self._entries))
+                was_accepted = bool(self._entries or claim.retry_count)
+                self._input = self._given = arguments_of(handler, claim, has_begun=was_accepted)
                 if handler.parameters.fields:
                     self._has_factories = bool(handler.parameters.computed_defaults(self._given))
-                    self._input = handler.parameters.with_field_defaults(
-                        self._input, has_begun=bool(self._entries)
-                    )
+                    self._input = handler.parameters.with_field_defaults(self._input, has_begun=was_accepted)
             except Undecodable as error:
                 self._has_begun = bool(self._entries)
                 leased.lease.hold_back(f"{INPUT_MISFIT}: {error}")
