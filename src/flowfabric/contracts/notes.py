@@ -29,6 +29,8 @@ class WriteNotesArgs(Command[NotesWritten]):
     """The change to the notes, as a JSON merge patch."""
     journal_name: Name | None = None
     journal_ordinal: Ordinal = 0
+    follows_state: bool = False
+    """Whether the handler has read its lock's state, so that the change may depend on it."""
 
 
 class NotesDocument(Value):

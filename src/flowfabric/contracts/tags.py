@@ -26,6 +26,8 @@ class WriteTagsArgs(Command[TagsSet]):
     tags: Tags
     journal_name: Name | None = None
     journal_ordinal: Ordinal = 0
+    follows_state: bool = False
+    """Whether the handler has read its lock's state, so that the change may depend on it."""
 
     def validate(self) -> None:
         """Reject the tags that the engine sets."""

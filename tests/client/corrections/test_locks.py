@@ -200,3 +200,24 @@ async def test_every_sort_of_result_ties_a_journal_to_the_state(ff, simulating, 
         await (await ff.submit(writer.bind("a", 5))).result()
         with pytest.raises(errors.ReplayNotAllowed, match="has changed"):
             await run.replay(keep_journal=True)
+
+
+@pytest.mark.parametrize("door", ["keep", "fork"])
+@pytest.mark.parametrize("kept", ["note", "tag"])
+async def test_a_note_or_a_tag_relies_on_the_state_that_was_read_before_it(ff, sim, door, kept):
+    def send(cents):
+        if cents == 5:
+            raise Fatal("the bank is down")
+
+    @ff.handler(lock="account")
+    async def deposit(task: Task, cents: int) -> None:
+        balance = (await task.state(int) or 0) + cents
+        await (task.note(balance=balance) if kept == "note" else task.set_tags({"balance": str(balance)}))
+        await task.step("send", send, cents)
+        await task.set_state(balance)
+
+    run = await ff.submit(deposit, 5)
+    await run.wait()
+    await (await ff.submit(deposit, 100)).result()
+    with pytest.raises(errors.ReplayNotAllowed, match="has changed"):
+        await correct(run, door)

@@ -93,7 +93,8 @@ def write_tags(work: Work, args: WriteTagsArgs) -> TagsSet:
     fenced(work, execution, args.fence, attempt_index=args.attempt_index)
     if args.journal_name is not None:
         value = msgspec.json.encode(in_order(args.tags)), "json"
-        if not journal_once(work, execution, (args.journal_name, args.journal_ordinal), value, Role.TAGS):
+        journal_key = args.journal_name, args.journal_ordinal
+        if not journal_once(work, execution, journal_key, value, Role.TAGS, follows_state=args.follows_state):
             return TagsSet(count=len(args.tags))
     return merge_tags(work, execution, args.tags)
 

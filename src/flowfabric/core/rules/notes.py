@@ -39,8 +39,10 @@ def write_notes(work: Work, args: WriteNotesArgs) -> NotesWritten:
     execution = work.execution(args.execution_id)
     fenced(work, execution, args.fence, attempt_index=args.attempt_index)
     if args.journal_name is not None:
-        journal_key = args.journal_name, args.journal_ordinal
-        if not journal_once(work, execution, journal_key, (args.notes, "json"), Role.NOTES):
+        journal_key, value = (args.journal_name, args.journal_ordinal), (args.notes, "json")
+        if not journal_once(
+            work, execution, journal_key, value, Role.NOTES, follows_state=args.follows_state
+        ):
             return NotesWritten()
     document = patch_document(notes_of(work, execution) or EMPTY_DOCUMENT, args.notes)
     if len(document) > NOTES_BYTES_MAX:

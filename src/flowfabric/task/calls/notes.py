@@ -75,4 +75,5 @@ async def _write_once(
             return
         await runtime.begin()
         name, ordinal = journal_key or (None, 0)
-        await write({**journal.work, "journal_name": name, "journal_ordinal": ordinal})
+        entry_fields = {"journal_name": name, "journal_ordinal": ordinal}
+        await write({**journal.work, **entry_fields, "follows_state": journal.has_read_state})
