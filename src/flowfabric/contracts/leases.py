@@ -345,7 +345,7 @@ class ClaimedWork(Value):
     input_revision: Amount = 0
     """A number that grows whenever the input is corrected; 0 for the submitted input."""
     trusts_journal: bool = False
-    """Whether the latest replay or the fork has accepted that a new input may change compensations."""
+    """Whether a replay or a fork has accepted that the present input may change compensations."""
     journal_lock: str | None = None
     """The lock on whose state the journal relies, while the lock for a new input is not yet computed."""
 

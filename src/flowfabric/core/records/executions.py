@@ -462,6 +462,8 @@ class Execution(Record, rename=SHORT_NAMES):
     """Whether the submitter has derived the lock, or its absence, from the input."""
     trusts_journal: bool = False
     """Whether the latest replay, or the fork that created the execution, had ``trust_journal``."""
+    trusted_revision: int = 0
+    """The latest ``input_revision`` with which the journal's compensations were trusted."""
     pause_reason: str | None = None
     """The operator's reason for a pause that has been requested but has not taken effect yet.
 

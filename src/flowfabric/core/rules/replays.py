@@ -173,6 +173,8 @@ def _correct(
     execution.trusts_journal, execution.has_unfit_input = args.trust_journal, False
     if submission is not None:
         apply_submission(work, execution, submission, computes_quota_key=args.quota_key is None)
+    if args.trust_journal:
+        execution.trusted_revision = execution.input_revision
     # The lock that the execution gets next must have the state of its journal only if that relies on it.
     use = execution.lock or execution.forked_lock
     if use is not None and (

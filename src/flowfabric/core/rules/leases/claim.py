@@ -452,7 +452,7 @@ def claimed_work(work: Work, execution: Execution, payload: Payload, *, resumed:
             claim,
             input_name=execution.input_name,
             input_revision=execution.input_revision,
-            trusts_journal=execution.trusts_journal,
+            trusts_journal=execution.trusted_revision == execution.input_revision > 0,
             journal_lock=None if former is None or former.revision is None else former.name,
             stale_quota_key=execution.quota_key if execution.has_stale_quota_key else None,
         )
