@@ -6,6 +6,7 @@ import asyncio
 import inspect
 import threading
 import uuid
+from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 from flowfabric import errors
@@ -19,6 +20,7 @@ from flowfabric.reruns.interrupts import freeze_thread
 from flowfabric.reruns.threads import CallingThread
 from flowfabric.task.budgets import Spending
 from flowfabric.task.child_groups import Children
+from flowfabric.task.journal.bound_values import Sources
 from flowfabric.task.journal.entries import label_of
 from flowfabric.task.journal.journal import Journal
 from flowfabric.task.journal.reserved_blocks import enclosing_reservations
@@ -28,7 +30,7 @@ from flowfabric.task.leases.window import Window
 from flowfabric.task.state import RunState
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Coroutine, Sequence
+    from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 
     from flowfabric.client.submissions import Submissions
     from flowfabric.contracts.journal import JournalEntry
@@ -84,9 +86,13 @@ class Runtime:
         idempotency_key: the prefix of all ids that must be the same in every run.
         has_read_lease: whether code outside steps has read a value that the next lease changes, such as
             ``task.fence``.
+        arguments: the handler's decoded input, by parameter.
+        dependencies: the values of its dependencies, by parameter.
     """
 
     has_read_lease = False
+    arguments: Mapping[str, Any] = MappingProxyType({})
+    dependencies: Mapping[str, Any] = MappingProxyType({})
 
     def __init__(
         self,
@@ -109,6 +115,11 @@ class Runtime:
         self.root.gate = Gate(run, run.task if claim.rollback is None else None, self._open_journal)
         if entries:
             self._open_journal()
+
+    @Part
+    def sources(self) -> Sources:
+        """The places from which the handler gets the values that it binds to compensations."""
+        return Sources(self.run.function, self.arguments, self.dependencies)
 
     @Part
     def journal(self) -> Journal:

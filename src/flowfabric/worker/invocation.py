@@ -7,6 +7,7 @@ import logging
 import zlib
 from contextlib import nullcontext
 from traceback import clear_frames
+from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from msgspec.structs import replace
@@ -35,7 +36,7 @@ from flowfabric.worker.failures import FINAL, category_of, describe, printable, 
 from flowfabric.worker.outcomes import Outcome, outcome_of
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
 
     from flowfabric.client.submissions import Submissions
     from flowfabric.contracts.journal import JournalEntry
@@ -82,6 +83,7 @@ class Invocation:
     _input: dict[str, Any]
     _given: dict[str, Any]
     """The arguments without the defaults of field specifiers."""
+    _provided: Mapping[str, Any] = MappingProxyType({})
     _has_factories = False
     _thread: HandlerThread | None = None
     _has_begun = True
@@ -144,7 +146,7 @@ class Invocation:
                 self._thread = thread
                 async with self._worker.providers.opened(handler.dependencies, claim, thread) as provided:
                     try:
-                        is_called = True
+                        is_called, self._provided = True, provided
                         value = await self._call(arguments, named | provided)
                         has_returned = True
                     finally:
@@ -194,7 +196,7 @@ class Invocation:
             processes=worker.processes,
         )
         self.runtime = runtime = runtime_of(task)
-        is_new, self._entries = not self._entries, ()
+        is_new, self._entries, kept = not self._entries, (), self._input
         try:
             if self._has_factories or (handler.takes_task and not handler.parameters.has_plain_types):
                 parameters, values = handler.parameters, self._input
@@ -203,6 +205,7 @@ class Invocation:
                     arguments, own = parameters.arranged(kept)
                     named |= own
             if handler.takes_task:
+                runtime.arguments, runtime.dependencies = kept, self._provided
                 arguments.insert(0, task if handler.is_async else SyncTask(task))
                 run.run_calls = JournalledCalls(runtime)
             if claim.rollback is not None:

@@ -3,12 +3,15 @@
 import asyncio
 import functools
 import os
-from dataclasses import dataclass
+from collections import UserDict
+from dataclasses import dataclass, field
 from decimal import Decimal
+from types import ModuleType
+from typing import Annotated
 
 import pytest
 
-from flowfabric import Fatal, FlowFabric, Task, errors
+from flowfabric import Depends, Fatal, FlowFabric, Task, errors
 from flowfabric.codec import Encrypt
 from flowfabric.core.roles import Role
 from flowfabric.testing.dump import dump
@@ -52,7 +55,46 @@ def refund_last(values):
     refund(int(list(values)[-1]))
 
 
+class Payment:
+    def __init__(self, cents):
+        self.cents, self.request_id = cents, os.urandom(8)
+
+    def refund(self):
+        refunds.append(self.cents)
+
+
+class SlottedPayment:
+    __slots__ = ("cents", "request_id", "unset")
+    __init__, refund = Payment.__init__, Payment.refund
+
+
+class Card:
+    def refund(self):
+        refunds.append(100)
+
+
+class Invoice:
+    def refund(self):
+        refunds.append(900)
+
+
+@dataclass
+class Bank:
+    calls: list = field(default_factory=list)
+
+    def refund(self, cents):
+        refunds.append(cents)
+
+
+services = ModuleType("services")
+services.bank = Bank()
+
 NARROW = {
+    "object": lambda order: (Payment(order.cents).refund,),
+    "object with slots": lambda order: (SlottedPayment(order.cents).refund,),
+    "class": lambda order: ((Card if order.cents == 100 else Invoice)().refund,),
+    "mapping": lambda order: (refund_last, UserDict({str(order.cents): None})),
+    "range": lambda order: (refund_last, range(order.cents + 1)),
     "argument": lambda order: (refund, order.cents),
     "partial": lambda order: (functools.partial(refund, cents=order.cents),),
     "default": lambda order: (lambda cents=order.cents: refund(cents),),
@@ -207,3 +249,49 @@ async def test_the_compensations_of_an_earlier_format_need_trust(ff, simulating,
         await run.signal("end")
         await run.wait()
     assert refunds == [100]
+
+
+@pytest.mark.parametrize("source", ["dependency", "field of a dependency", "closure", "module"])
+async def test_the_state_of_a_shared_client_is_not_compared(ff, sim, source):
+    @dataclass
+    class Clients:
+        bank: Bank
+
+    @ff.handler
+    async def order(
+        task: Task,
+        order: Order,
+        own: Annotated[Bank, Depends(lambda: Bank([os.urandom(8)]))],
+        clients: Annotated[object, Depends(lambda: Clients(Bank([os.urandom(8)])))],
+    ) -> None:
+        services.bank.calls.append("connect")
+        undo = {
+            "dependency": own.refund,
+            "field of a dependency": clients.bank.refund,
+            "closure": lambda cents: clients.bank.refund(cents),  # noqa: PLW0108 - the detour is the subject
+            "module": services.bank.refund,
+        }
+        await task.on_rollback("refund", undo[source], order.cents)
+        await task.step("invoice", int)
+        await task.wait_for_signal("end")
+
+    fork = await forked(ff, sim, Order(100, "Right Street"))
+    assert "invoice" in await steps_of(fork)
+
+
+@pytest.mark.parametrize("door", ["replay", "fork"])
+async def test_trust_lasts_until_the_next_correction(ff, sim, door):
+    ordering(ff)
+
+    async def again(run, **options):
+        if door == "fork":
+            run = await run.fork("invoice", **options)
+        else:
+            await run.cancel(rollback=False)
+            await run.replay(keep_journal=True, **options)
+        await sim.settle()
+        return run
+
+    run = await again(await forked(ff, sim, Order(900), trust_journal=True))
+    assert "held back" not in await why(sim, run)
+    assert "'refund'" in await why(sim, await again(run, input=Order(500)))

@@ -69,7 +69,7 @@ async def on_rollback(
     journal = runtime.journal
     compensations, journal_key = journal.compensations, journal.next_key(f"on_rollback {name}")
     is_digested = journal_key not in journal.recorded or journal_key in compensations.inherited
-    digest = bound_digest(call, runtime.run.function) if is_digested else b""
+    digest = bound_digest(call, runtime.sources) if is_digested else b""
     async with journal.call(journal_key, is_optional=True) as journal_call:
         if (entry := journal.get(journal_key, Role.COMPENSATION)) is not None:
             if journal_key in compensations.inherited:

@@ -2,8 +2,10 @@
 
 It shows whether a corrected input has changed a compensation. Unlike a step's fingerprint it must miss no
 change, so it covers the arguments in full, a method's object, and the variables that a closure uses. Other
-objects, such as clients, do not count. An object that the handler's module or closure holds counts only with
-its variable's name, because it exists outside the run and cannot come from the input.
+objects may be clients whose state differs in every run, so they count only with their class and the parts of
+the input that they hold. A dependency, or an object that the handler's module or closure holds, counts only
+with its name, because it exists outside the run and cannot come from the input. So does a record in one of
+its attributes, or in the module of the record's class.
 """
 
 from __future__ import annotations
@@ -11,7 +13,8 @@ from __future__ import annotations
 import dis
 import functools
 import hashlib
-from collections import deque
+import sys
+from collections import UserDict, UserList, deque
 from contextlib import suppress
 from datetime import date, time, timedelta
 from decimal import Decimal
@@ -19,7 +22,16 @@ from enum import Enum
 from fractions import Fraction
 from inspect import unwrap
 from pathlib import PurePath
-from types import BuiltinMethodType, CodeType, FunctionType, MethodType, SimpleNamespace
+from types import (
+    BuiltinMethodType,
+    CodeType,
+    FunctionType,
+    MappingProxyType,
+    MemberDescriptorType,
+    MethodType,
+    ModuleType,
+    SimpleNamespace,
+)
 from typing import TYPE_CHECKING, Any, Final
 from uuid import UUID
 
@@ -27,17 +39,73 @@ from flowfabric.codec.json_form import fields_of
 from flowfabric.handlers import BoundCall
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Iterator, Mapping
 
-_SCALARS: Final = (str, int, float, complex, bytes, type(None), Decimal, Fraction, UUID, PurePath, Enum)
+_SCALARS: Final = (
+    str,
+    int,
+    float,
+    complex,
+    bytes,
+    type(None),
+    Decimal,
+    Fraction,
+    UUID,
+    PurePath,
+    Enum,
+    range,
+)
 _TIMES: Final = (date, time, timedelta)
+_SEQUENCES: Final = (list, tuple, deque, bytearray, UserList)
+_SETS: Final = (set, frozenset, type({}.keys()), type({}.values()), type({}.items()))
+_MAPPINGS: Final = (dict, UserDict, MappingProxyType)
 _ADDRESS_MODULES: Final = ("ipaddress", "pydantic.networks")
 
 
-def bound_digest(call: functools.partial[Any], handler: Callable[..., Any] | None) -> bytes:
-    """Return the digest of a compensation's call. ``handler`` is the function that has registered it."""
+class Sources:
+    """The places from which a handler's run gets its values.
+
+    Args:
+        handler: the handler function.
+        arguments: its decoded input, by parameter.
+        dependencies: the values of its dependencies, by parameter.
+    """
+
+    def __init__(self, handler: Any, arguments: Mapping[str, Any], dependencies: Mapping[str, Any]) -> None:
+        self._handler, self._arguments, self._dependencies = handler, arguments, dependencies
+
+    def shared(self) -> dict[str, Any]:
+        """Return the values that exist outside the run, by name."""
+        function: Any = unwrap(getattr(self._handler, "func", self._handler))
+        own = {"self": getattr(function, "__self__", None)}
+        return {**getattr(function, "__globals__", {}), **_closure_of(function), **own, **self._dependencies}
+
+    @functools.cached_property
+    def input_parts(self) -> dict[int, Any]:
+        """The objects that make up the input, by id.
+
+        Every flag and counter is the same object as an equal value of the input, so those are left out.
+        """
+        parts: dict[int, Any] = {}
+        pending = list(self._arguments.values())
+        while pending:
+            value = pending.pop()
+            if id(value) in parts or any(value is common for common in (None, False, True, 0, 1, "", ())):
+                continue
+            parts[id(value)] = value
+            if isinstance(value, _MAPPINGS):
+                pending += (*value, *value.values())
+            elif isinstance(value, _SEQUENCES + _SETS):
+                pending += value
+            elif not isinstance(value, (*_SCALARS, *_TIMES, type, ModuleType)):
+                pending += (_fields(value) or _attributes(value)).values()
+        return parts
+
+
+def bound_digest(call: functools.partial[Any], sources: Sources) -> bytes:
+    """Return the digest of a compensation's call."""
     try:
-        text = _Writer(handler).text(call)
+        text = _Writer(sources).text(call)
     except RecursionError:
         text = str(id(call))  # It equals no other run's.
     return hashlib.sha256(text.encode(errors="surrogatepass")).digest()
@@ -46,11 +114,9 @@ def bound_digest(call: functools.partial[Any], handler: Callable[..., Any] | Non
 class _Writer:
     """Turns a value into a text that is equal for equal plain data."""
 
-    def __init__(self, handler: Callable[..., Any] | None) -> None:
-        function: Any = unwrap(getattr(handler, "func", handler)) if handler else None
-        shared = {**getattr(function, "__globals__", {}), **_closure_of(function)}
-        shared["self"] = getattr(function, "__self__", None)
-        self._names: dict[int, str] = {id(value): name for name, value in shared.items()}
+    def __init__(self, sources: Sources) -> None:
+        self._sources, self._shared = sources, sources.shared()
+        self._names: dict[int, str] = {id(value): name for name, value in self._shared.items()}
         """The objects that are not looked into: the shared ones, and those that enclose the current one."""
 
     def text(self, value: Any) -> str:
@@ -65,33 +131,77 @@ class _Writer:
             del self._names[id(value)]
 
     def _composite(self, value: Any) -> str:
-        if isinstance(value, (list, tuple, deque, bytearray)):
+        if isinstance(value, _SEQUENCES):
             return f"[{','.join(map(self.text, value))}]"
-        if isinstance(value, (set, frozenset)):
+        if isinstance(value, _SETS):
             return f"{{{','.join(sorted(map(self.text, value)))}}}"
-        if isinstance(value, dict):
+        if isinstance(value, _MAPPINGS):
             return (
                 f"{{{','.join(sorted(f'{self.text(key)}:{self.text(one)}' for key, one in value.items()))}}}"
             )
-        parts = _parts_of(value)
-        return "object" if parts is None else self._composite(parts)
+        return self._composite(self._parts_of(value))
+
+    def _parts_of(self, value: Any) -> list[Any]:
+        """Return the values that stand for a callable or an object."""
+        if isinstance(value, functools.partial):
+            return [value.func, value.args, value.keywords]
+        if isinstance(value, MethodType):
+            return [value.__self__, value.__func__]
+        # The object of a built-in method, as in `undone.append`, is what it changes.
+        if isinstance(value, (BuiltinMethodType, type, ModuleType)):
+            return [value.__name__]
+        if isinstance(value, FunctionType):
+            closure, paths = _closure_of(value), _paths(value.__code__)
+            used = [self._follow(closure[name], path) for name, *path in paths if name in closure]
+            # The handler's own module may be `__main__` in one worker only.
+            module = "" if value.__module__ == self._shared.get("__name__") else value.__module__
+            return [module, value.__name__, used, value.__defaults__, value.__kwdefaults__]
+        return [value.arguments] if isinstance(value, BoundCall) else self._contents_of(value)
+
+    def _contents_of(self, value: Any) -> list[Any]:
+        """Return a record's fields, or another object's class and the parts of the input that it holds."""
+        parts = self._sources.input_parts
+        if (fields := _fields(value)) is None:
+            held = {name: one for name, one in _attributes(value).items() if id(one) in parts}
+            return [type(value).__name__, held]
+        if id(value) in parts:
+            return [fields]
+        own_module = _attributes(sys.modules.get(type(value).__module__))
+        name = next((name for name, one in own_module.items() if one is value), None)
+        return [name or self._members.get(id(value), fields)]
+
+    @functools.cached_property
+    def _members(self) -> dict[int, str]:
+        """The names of the attributes of shared objects and modules, by id."""
+        return {
+            id(member): f"{name}.{attribute}"
+            for name, value in self._shared.items()
+            if not isinstance(value, (type, FunctionType)) and name not in sys.stdlib_module_names
+            for attribute, member in _attributes(value).items()
+        }
+
+    def _follow(self, value: Any, path: list[str]) -> Any:
+        """Return the part of a value that a path selects. A method or a property selects the whole object."""
+        for name in path:
+            fields = value if type(value) is dict else _fields(value)
+            is_shared = self._names.get(id(value), "cycle") != "cycle"
+            if is_shared or fields is None or name not in fields or (fields is value and hasattr(dict, name)):
+                break
+            value = fields[name]
+        return value
 
 
-def _parts_of(value: Any) -> Any:
-    """Return the values that a callable or a record is bound to, or None for any other object."""
-    if isinstance(value, functools.partial):
-        return [value.func, value.args, value.keywords]
-    if isinstance(value, MethodType):
-        return [value.__self__, value.__func__]
-    if isinstance(value, BuiltinMethodType):
-        return [value.__name__]  # Its object, as in `undone.append`, is what it changes.
-    if isinstance(value, FunctionType):
-        closure = _closure_of(value)
-        used = [_follow(closure[name], path) for name, *path in _paths(value.__code__) if name in closure]
-        return [value.__name__, used, value.__defaults__, value.__kwdefaults__]
-    if isinstance(value, BoundCall):
-        return value.arguments
-    return _fields(value)
+def _attributes(value: Any) -> dict[str, Any]:
+    """Return what an object stores in its dict and its slots, without running its code."""
+    attributes: dict[str, Any] = {}
+    with suppress(AttributeError, TypeError):
+        attributes.update(object.__getattribute__(value, "__dict__"))
+    for kind in type(value).__mro__:
+        for name, slot in vars(kind).items() if "__slots__" in vars(kind) else ():
+            if isinstance(slot, MemberDescriptorType):
+                with suppress(AttributeError):
+                    attributes[name] = slot.__get__(value)
+    return attributes
 
 
 def _fields(value: Any) -> dict[str, Any] | None:
@@ -136,13 +246,3 @@ def _selectors(instructions: list[dis.Instruction], index: int) -> Iterator[Any]
         else:
             return
         yield one.argval
-
-
-def _follow(value: Any, path: list[str]) -> Any:
-    """Return the part of a value that a path selects. A method or a property selects the whole object."""
-    for name in path:
-        fields = value if type(value) is dict else _fields(value)
-        if fields is None or name not in fields or (fields is value and hasattr(dict, name)):
-            break
-        value = fields[name]
-    return value
