@@ -57,7 +57,7 @@ _SCALARS: Final = (
 )
 _TIMES: Final = (date, time, timedelta)
 _SEQUENCES: Final = (list, tuple, deque, bytearray, UserList)
-_SETS: Final = (set, frozenset, type({}.keys()), type({}.values()), type({}.items()))
+_SETS: Final[tuple[type[Any], ...]] = (set, frozenset, type({}.keys()), type({}.values()), type({}.items()))
 _MAPPINGS: Final = (dict, UserDict, MappingProxyType)
 _ADDRESS_MODULES: Final = ("ipaddress", "pydantic.networks")
 
