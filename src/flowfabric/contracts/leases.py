@@ -348,6 +348,8 @@ class ClaimedWork(Value):
     """Whether a replay or a fork has accepted that the present input may change compensations."""
     journal_lock: str | None = None
     """The lock on whose state the journal relies, while the lock for a new input is not yet computed."""
+    suits_any_empty_lock: bool = False
+    """Whether the journal may go on under another lock than ``journal_lock``, if that one has no state."""
 
     @property
     def idempotency_key(self) -> str:

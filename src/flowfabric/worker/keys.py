@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 from flowfabric.codec import Undecodable
 from flowfabric.contracts.executions import INPUT_MISFIT, JOURNAL_MISFIT, JOURNAL_REMEDY
 from flowfabric.contracts.journal import ListStepsArgs
-from flowfabric.contracts.locks import RequestLockArgs
+from flowfabric.contracts.locks import ReadLockArgs, RequestLockArgs
 from flowfabric.contracts.quotas import ChangeQuotaKeyArgs
 from flowfabric.worker.outcomes import HeldBack, Outcome, Released
 
@@ -34,7 +34,7 @@ async def settle_keys(
     command: Command[Any] | None = None
     try:
         lock = claim.lock or handler.lock_of(claim.input_payload, claim.payload_encoding, has_begun=has_begun)
-        if claim.journal_lock not in (None, lock):
+        if claim.journal_lock not in (None, lock) and not await _suits_journal(leased, lock):
             return HeldBack(
                 f"{JOURNAL_MISFIT}: it needs {f'the lock {lock!r}' if lock else 'no lock'}, but the journal "
                 f"has results from the state of {claim.journal_lock!r}. {JOURNAL_REMEDY}"
@@ -62,3 +62,12 @@ async def settle_keys(
         await leased.execute(command)
         leased.lease.suspend()
     return Released()
+
+
+async def _suits_journal(leased: LeasedEngine, lock: str | None) -> bool:
+    """Return whether the journal may go on under another lock. The lock's grant checks the state again."""
+    if not leased.lease.claim.suits_any_empty_lock:
+        return False
+    if lock is None:
+        return True
+    return not (await leased.execute(ReadLockArgs(namespace=leased.namespace, lock=lock))).state_revision

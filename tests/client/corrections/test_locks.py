@@ -221,3 +221,27 @@ async def test_a_note_or_a_tag_relies_on_the_state_that_was_read_before_it(ff, s
     await (await ff.submit(deposit, 100)).result()
     with pytest.raises(errors.ReplayNotAllowed, match="has changed"):
         await correct(run, door)
+
+
+@pytest.mark.parametrize("door", ["keep", "fork"])
+@pytest.mark.parametrize("lock", [None, "account/b"])
+@pytest.mark.parametrize("with_state", [None, "a", "b"])
+async def test_a_journal_of_an_earlier_format_moves_between_locks_without_a_state(
+    ff, simulating, monkeypatch, *, door, lock, with_state
+):
+    monkeypatch.setattr("flowfabric.core.journal_formats.JOURNAL_FORMAT", 3)
+    outage = []
+    deposit = depositing(ff, outage, reads_early=True, lock=by_account)
+    async with simulating(ff) as sim:
+        if with_state:
+            await (await ff.submit(deposit.bind(with_state, 1))).result()
+        run = await failed(ff.submit(deposit.bind("a", 5)), outage)
+        is_refused = with_state and lock
+        with pytest.raises(errors.ReplayNotAllowed) if is_refused else nullcontext():
+            run = await correct(run, door, input=deposit.bind("b", 5), lock=lock)
+        await sim.settle()
+        if not with_state:
+            assert await run.state() == "completed"
+            assert await run.result() == "account/b"
+        elif not is_refused:
+            assert "results from the state of 'account/a'" in await why(sim, run)

@@ -27,7 +27,13 @@ from flowfabric.core.rules.budgets.costs import change_limits
 from flowfabric.core.rules.declarations import declarations_in_force, require_fitting_input
 from flowfabric.core.rules.executions.delay import yield_lease
 from flowfabric.core.rules.shared.fencing import fenced, store_release_result, stored_release_result
-from flowfabric.core.rules.shared.locks import lock_blocker, release_lock, request_after, state_revision
+from flowfabric.core.rules.shared.locks import (
+    lock_blocker,
+    release_lock,
+    request_after,
+    state_revision,
+    suits_any_empty_lock,
+)
 from flowfabric.core.rules.shared.transitions import add_blocker, remove_blocker
 from flowfabric.core.rules.submissions import checked_execution, set_input
 from flowfabric.core.state import is_terminal
@@ -150,7 +156,9 @@ def refuse_journal(
         )
     elif relied is None:
         return
-    elif lock not in (None, relied.name):
+    elif lock is not None and lock != relied.name:
+        if suits_any_empty_lock(execution, relied) and not state_revision(work, execution.namespace, lock):
+            return
         cause = f"The journal has results from the state of the lock {relied.name!r}, not from {lock!r}."
     elif state_revision(work, execution.namespace, relied.name) != relied.revision:
         cause = f"The state of the lock {relied.name!r} has changed since the execution read it."

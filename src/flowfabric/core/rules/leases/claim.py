@@ -52,6 +52,7 @@ from flowfabric.core.rules.rollback.compensations import (
     rollback_info,
 )
 from flowfabric.core.rules.shared.fencing import is_stopping
+from flowfabric.core.rules.shared.locks import suits_any_empty_lock
 from flowfabric.core.rules.shared.transitions import (
     clear_wake_conditions,
     count_lease_time,
@@ -454,6 +455,7 @@ def claimed_work(work: Work, execution: Execution, payload: Payload, *, resumed:
             input_revision=execution.input_revision,
             trusts_journal=execution.trusted_revision == execution.input_revision > 0,
             journal_lock=None if former is None or former.revision is None else former.name,
+            suits_any_empty_lock=former is not None and suits_any_empty_lock(execution, former),
             stale_quota_key=execution.quota_key if execution.has_stale_quota_key else None,
         )
     if (use := execution.lock) is not None:

@@ -62,7 +62,7 @@ def request_after(work: Work, former: LockUse | None, name: str, *, is_handler_l
         use,
         # The former ticket may not be released yet, and must not be used again.
         request_number=max(work.now, former.request_number + 1),
-        revision=former.revision if former.name == name else None,
+        revision=former.revision if former.name == name or not former.revision else None,
         follows_state=former.follows_state,
         stopping=former.stopping,
     )
@@ -81,6 +81,14 @@ def relied_revision(execution: Execution, use: LockUse) -> str | None:
     """
     may_follow = use.follows_state or execution.journal_format < FORMAT_4
     return use.revision if may_follow and execution.version else None
+
+
+def suits_any_empty_lock(execution: Execution, use: LockUse) -> bool:
+    """Return whether a journal of an earlier format was written under a lock without a state.
+
+    Such a journal counts as relying on the state, although most locks never have one.
+    """
+    return execution.journal_format < FORMAT_4 and use.revision == ""
 
 
 def note_stopping(work: Work, execution: Execution) -> None:
