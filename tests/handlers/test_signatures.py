@@ -336,7 +336,7 @@ async def test_a_retry_is_not_held_back_by_a_constraint_that_its_first_attempt_m
     attempts = []
 
     @ff.handler(retries=1)
-    async def remind(seat: Annotated[int, annotated_types.Predicate(lambda _: not attempts)]) -> int:
+    async def remind(seat: Annotated[int, at.Predicate(lambda _: not attempts)]) -> int:
         attempts.append(seat)
         if len(attempts) == 1:
             raise OSError("no connection")
