@@ -19,12 +19,13 @@ from flowfabric import errors
 from flowfabric.contracts.executions import CreateExecutionArgs, ReplayExecutionArgs
 from flowfabric.contracts.journal import FORMAT_4
 from flowfabric.contracts.quotas import ChangeQuotaKeyArgs, QuotaKeyChanged
+from flowfabric.core.declared_inputs import require_fitting_input
 from flowfabric.core.policies import merge_policies
 from flowfabric.core.records import Execution
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.attributes import merge_tags
 from flowfabric.core.rules.budgets.costs import change_limits
-from flowfabric.core.rules.declarations import declarations_in_force, require_fitting_input
+from flowfabric.core.rules.declarations import declarations_in_force
 from flowfabric.core.rules.executions.delay import yield_lease
 from flowfabric.core.rules.shared.fencing import fenced, store_release_result, stored_release_result
 from flowfabric.core.rules.shared.locks import (

@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
-from flowfabric import errors
 from flowfabric.contracts.declarations import (
     DeclarationPublished,
     DeclarationsDeleted,
@@ -29,8 +28,8 @@ from flowfabric.contracts.limits import TAGS_MAX, WORKER_TTL_MS
 from flowfabric.contracts.overlap import with_size_at_most
 from flowfabric.core.call_digests import call_digests, declared_names, submitted_digests
 from flowfabric.core.coded_payloads import coded_header
-from flowfabric.core.payload_marks import ARGUMENTS
-from flowfabric.core.payload_schemas import input_misfit, max_items
+from flowfabric.core.declared_inputs import require_fitting_input
+from flowfabric.core.payload_schemas import max_items
 from flowfabric.core.policies import with_early_parts
 from flowfabric.core.records import (
     Key,
@@ -141,26 +140,6 @@ def as_scheduled(args: CreateExecutionArgs) -> CreateExecutionArgs:
     """
     inherited = (part for part in args.declared_parts if part in (DeclaredPart.LANE, DeclaredPart.PRIORITY))
     return replace(args, declared_parts=(DeclaredPart.POLICY, *inherited))
-
-
-def require_fitting_input(declarations: Sequence[HandlerDeclaration], args: CreateExecutionArgs) -> None:
-    """Validate a submission's input, which at least one of the declarations must accept.
-
-    Raises:
-        InvalidInput: no declaration accepts the input. The message gives the first declaration's error.
-    """
-    problems = []
-    for declaration in declarations:
-        if declaration.input_is_optional and args.input_payload == b"null":
-            return
-        by_name = declaration.arguments_schema if args.payload_encoding == ARGUMENTS else ""
-        problem = input_misfit(by_name or declaration.input_schema, args.input_payload, args.payload_encoding)
-        if problem is None:
-            return
-        problems.append(problem)
-    raise errors.InvalidInput(
-        field="input", rule=f"handler {args.execution_kind!r} cannot take it: {problems[0]}"
-    )
 
 
 # Publishing declarations
