@@ -29,7 +29,7 @@ from flowfabric.contracts.flows import FlowExists
 from flowfabric.contracts.ids import DurationMs, Tags
 from flowfabric.contracts.overlap import OverlapPolicy
 from flowfabric.contracts.runs import ReadRunArgs, RunView
-from flowfabric.core.rules.declarations import require_fitting_input
+from flowfabric.core.declared_inputs import require_fitting_input
 from flowfabric.core.topics import ended_topic
 from flowfabric.server.problems import Refused
 from flowfabric.server.routing import DATA_BODY_BYTES, plain_route, whole_number
