@@ -252,6 +252,7 @@ class Trial:
             self.faults.append(f"{what}: {found!r} instead of {expected!r}")
 
     async def expect_refusal(self, flaw, request):
+        await self.engine.tallies.save()  # or their timer may write between the two dumps
         before = await dump(self.engine.store)
         try:
             await request

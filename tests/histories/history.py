@@ -263,6 +263,7 @@ class History:
         """Return an action's result, or None after a refusal, which must leave the store unchanged."""
         await self.sim.settle()
         self.lines.append(description)
+        await self.sim.engine.tallies.save()  # or their timer may write between the two dumps
         before = await dump(self.sim.engine.store)
         try:
             result = await act()
