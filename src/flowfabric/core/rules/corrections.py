@@ -157,10 +157,12 @@ def refuse_journal(
         )
     elif relied is None:
         return
-    elif lock is not None and lock != relied.name:
-        if suits_any_empty_lock(execution, relied) and not state_revision(work, execution.namespace, lock):
+    elif submission is not None and lock != relied.name and (lock or _has_no_lock(work, execution)):
+        is_empty = lock is None or not state_revision(work, execution.namespace, lock)
+        if is_empty and suits_any_empty_lock(execution, relied):
             return
-        cause = f"The journal has results from the state of the lock {relied.name!r}, not from {lock!r}."
+        other = "and the new input needs no lock" if lock is None else f"not from {lock!r}"
+        cause = f"The journal has results from the state of the lock {relied.name!r}, {other}."
     elif state_revision(work, execution.namespace, relied.name) != relied.revision:
         cause = f"The state of the lock {relied.name!r} has changed since the execution read it."
     else:
@@ -169,6 +171,12 @@ def refuse_journal(
         f"{cause} {advice}, or pass trust_journal (--trust-journal) if the journal is still right.",
         execution_id=execution.execution_id,
     )
+
+
+def _has_no_lock(work: Work, execution: Execution) -> bool:
+    """Return whether the published declarations show that no worker will give the execution a lock."""
+    declarations = declarations_in_force(work, execution.namespace, execution.execution_kind)
+    return bool(declarations) and not any(one.lock or one.computes_lock for one in declarations)
 
 
 def apply_submission(
