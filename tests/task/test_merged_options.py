@@ -12,6 +12,7 @@ from flowfabric.client.submissions import SubmitOptions
 from flowfabric.contracts import BulkAct, ExecutionFilter, PreviewBulkArgs
 from flowfabric.contracts.policy import ExecutionPolicy
 from flowfabric.core import merges
+from flowfabric.core.rules import overlap as rules
 from flowfabric.errors import ExecutionNotFound
 from tests.app.clients import stranger
 from tests.simulations import everywhere, exact_instants
@@ -276,3 +277,20 @@ async def test_a_batch_is_no_longer_than_its_parameter_allows(ff, sim, is_by_nam
         await (stranger(ff) if is_by_name else ff.submit)("note", [item], **options)
     await sim.advance(6)
     assert batches == [[0, 1], [2]]
+
+
+@both
+@pytest.mark.parametrize(("options", "is_merged"), [({}, True), ({"priority": 5}, False)])
+async def test_a_run_of_format_3_takes_compatible_submissions(
+    ff, sim, monkeypatch, *, overlap, options, is_merged
+):
+    handler = ff.handler(echo, lock="one", overlap=overlap)
+    with monkeypatch.context() as old:
+        identities = rules._newest_ids
+        old.setattr(rules, "_newest_ids", lambda args, now: identities(args, now)[-1:])
+        old.setattr(rules, "options_digest", lambda _: "")
+        old.setattr(rules, "_due_by", lambda *_: None)
+        first = await ff.submit(handler, [1])
+    second = await ff.submit(handler, [2], **options)
+    assert (second.execution_id == first.execution_id) == is_merged
+    assert await second.result() == ([1, 2] if is_merged and isinstance(overlap, Batch) else [2])

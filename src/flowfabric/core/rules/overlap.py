@@ -39,6 +39,7 @@ from flowfabric.core.records import (
     lock_identity,
 )
 from flowfabric.core.registry import rule
+from flowfabric.core.rules.corrections import submission_of
 from flowfabric.core.rules.executions.cancel import cancel
 from flowfabric.core.rules.lanes import find_lane, refuse_submission_in_lane, under_lane
 from flowfabric.core.rules.shared.idempotency import recall, remember
@@ -107,6 +108,7 @@ def _newest_ids(args: CreateExecutionArgs, now: int) -> list[str]:
         parts += [policy.action, repr(_carried(args, args.tags))]
     if policy is None or policy.action is not OverlapAction.BATCH:
         return [f"{_lock_id(args)}/{digest(*parts)}"]
+    of_format_3 = f"{_lock_id(args)}/{digest(*parts)}"
     parts.append(options_digest(args))
     periods = []
     if (start := start_time(args)) is not None:
@@ -114,7 +116,8 @@ def _newest_ids(args: CreateExecutionArgs, now: int) -> list[str]:
     # The clock decides only the order, so every load of the rule asks for the same records.
     periods.insert(len(periods) if (start or 0) > now + policy.wait_ms else 0, "")
     slots = range(1 if args.execution_deadline_at is None else DEADLINE_SLOTS)
-    return [f"{_lock_id(args)}/{digest(*parts, period, str(slot))}" for period in periods for slot in slots]
+    own = [f"{_lock_id(args)}/{digest(*parts, period, str(slot))}" for period in periods for slot in slots]
+    return [*own, of_format_3]
 
 
 def _own_newest_id(work: Work, args: CreateExecutionArgs) -> str:
@@ -261,14 +264,13 @@ def _create(
     if previous is not None and previous.overlap is not None:
         behind = _due_at(previous) or 0
         earlier_ids = (previous.execution_id, *waiting_runs(work, previous.overlap.earlier_ids))
-    slack_ms = policy.wait_ms if policy.action is OverlapAction.BATCH else policy.at_most_ms
     use = OverlapUse(
         newest_id=_own_newest_id(work, args),
         policy=policy,
         items=items,
         not_before=start,
         options=options_digest(args),
-        due_by=None if slack_ms is None else min(max(start, work.now) + slack_ms, SAFE_INTEGER_MAX),
+        due_by=_due_by(policy, max(start, work.now)),
         behind=behind,
         earlier_ids=earlier_ids[:EARLIER_RUNS_MAX],
     )
@@ -281,6 +283,25 @@ def _create(
     if args.idempotency_key and execution.execution_id != args.execution_id:
         _leave_alias(work, args, execution)
     return execution
+
+
+def _due_by(policy: OverlapPolicy, opened_at: int) -> int | None:
+    slack_ms = policy.wait_ms if policy.action is OverlapAction.BATCH else policy.at_most_ms
+    return None if slack_ms is None else min(opened_at + slack_ms, SAFE_INTEGER_MAX)
+
+
+def _use_of(execution: Execution) -> OverlapUse | None:
+    """Return an execution's ``OverlapUse``, with the fields that format 3 lacks taken from its record."""
+    use = execution.overlap
+    if use is None or use.options or not use.newest_id:
+        return use
+    submission = replace(
+        submission_of(execution, b""),
+        overlap=use.policy,
+        execution_deadline_at=execution.submitted_deadline_at,
+    )
+    due_by = _due_by(use.policy, max(use.not_before, execution.created_at))
+    return replace(use, options=options_digest(submission), due_by=due_by)
 
 
 def _is_absorbed(work: Work, args: CreateExecutionArgs, other: Execution, items: int) -> bool:
@@ -298,7 +319,7 @@ def _is_absorbed(work: Work, args: CreateExecutionArgs, other: Execution, items:
         if args.idempotency_key and is_local and (keyed := with_key_window(other.overlap or CLOSED, args)):
             work.edit(other).overlap = keyed
         return True
-    use = other.overlap
+    use = _use_of(other)
     if action is OverlapAction.CANCEL or use is None or use.options != options_digest(args):
         return False
     if not _is_unbegun(other):
