@@ -52,7 +52,7 @@ async def test_records_are_stored_with_their_step_and_stay_out_of_the_stream(ff,
         (one.level, one.logger, one.message.split("\n")[0], one.step, one.attempt) for one in records
     ] == [
         ("INFO", "shop", "charged 7", None, 0),
-        ("INFO", "shop", "shipped with Bearer <redacted>", "ship", 0),
+        ("INFO", "shop", "shipped with Bearer ***", "ship", 0),
         ("ERROR", "shop", "it broke", None, 0),
     ]
     assert records[2].message.endswith("ValueError: invalid literal for int() with base 10: 'x'")

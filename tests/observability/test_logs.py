@@ -19,10 +19,10 @@ from flowfabric.observability.logs import (
     TextLines,
     bound,
     message_of,
-    without_secrets,
 )
 from flowfabric.server import Role, ServerOptions, Service, entry_for, make_app
 from flowfabric.stores.memory import MemoryStore
+from flowfabric.util.redaction import MASK, mask
 from tests.worker.stage import working
 
 CANARIES = {
@@ -138,16 +138,16 @@ async def test_every_line_of_a_request_has_its_id(lines: io.StringIO) -> None:
 
 @pytest.mark.parametrize("secret", CANARIES.values(), ids=CANARIES.keys())
 @pytest.mark.parametrize("formatter", [JsonLines(), TextLines()], ids=["json", "text"])
-def test_a_secret_that_strays_into_a_line_is_struck_out(formatter: logging.Formatter, secret: str) -> None:
+def test_a_secret_that_strays_into_a_line_is_masked(formatter: logging.Formatter, secret: str) -> None:
     strayed = record("it is %s", f"postgresql://ana:{secret}@db/work" if "password" in secret else secret)
     assert secret not in formatter.format(strayed)
-    assert logs.STRUCK_OUT in formatter.format(strayed)
+    assert MASK in formatter.format(strayed)
 
 
 def test_text_without_a_secret_is_not_redacted() -> None:
     harmless = "execution {fp:7}:01997b3e-8000-7000-8000-000000000000 of ff_lane at http://host:9090/v1"
-    assert without_secrets(harmless) == harmless
-    assert without_secrets("Authorization: Bearer abc.def") == f"Authorization: Bearer {logs.STRUCK_OUT}"
+    assert mask(harmless) == harmless
+    assert mask("Authorization: Bearer abc.def") == f"Authorization: Bearer {MASK}"
 
 
 async def test_no_token_appears_in_a_servers_log_or_repr(lines: io.StringIO) -> None:
@@ -230,6 +230,6 @@ def test_a_stored_message_is_valid_bounded_text_that_ends_with_its_error():
 
     assert message("a\0b\udc80") == "a\\x00b\\udc80"
     assert message("%d", "text") == "'%d' cannot be formatted: TypeError"
-    assert message("x" * 80 + " k1:" + "a" * 64) == "x" * 80 + " k1:<redacted>"
+    assert message("x" * 80 + " k1:" + "a" * 64) == "x" * 80 + " k1:***"
     both = message("é" * 500, error=ValueError("y" * 500 + " end"))
     assert (len(both.encode()) <= 100, both[0], both[-4:]) == (True, "é", " end")

@@ -13,7 +13,7 @@ import pytest
 
 from flowfabric import FlowFabric, Task
 from flowfabric.server import Role, ServerOptions, Service, entry_for, make_app
-from flowfabric.server.masking import may_hold_tokens, without_tokens
+from flowfabric.server.masking import without_tokens
 from flowfabric.stores.memory import MemoryStore
 
 DIGEST = f"sha256:{'ab' * 32}"
@@ -112,8 +112,7 @@ async def test_a_token_or_link_is_masked_wherever_a_long_text_was_cut(shown):
     kid = secrets["token"].partition(":")[0]
     for whole, harmless in ((secrets["token"], len(kid) + 32), (f"/w/#{secrets['link']}", 128)):
         for length in range(harmless + 1, len(whole) + 1):
-            assert may_hold_tokens(whole[:length])
-            assert without_tokens(whole[:length], str, [kid]).endswith("*" * 32)
+            assert without_tokens(whole[:length], str).endswith("*" * 32)
 
 
 async def test_searching_reasons_does_not_spell_out_a_token(shown):

@@ -16,6 +16,7 @@ from flowfabric.engine.engine import Engine
 from flowfabric.errors import StoreUnusable
 from flowfabric.settings import variable
 from flowfabric.stores.urls import is_server, store_for
+from flowfabric.util.answer_tokens import note_key_ids
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -86,6 +87,7 @@ def server_engine(
 async def seed_signing_key(engine: AnyEngine) -> None:
     """Store the first signing key, unless a key already exists. If two processes race, the first wins."""
     kids = await engine.execute(ListWaitpointHmacKidsArgs())
+    note_key_ids(kids.current_kid or "", *(key.kid for key in kids.verifying))
     if kids.current_kid is None:
         secret = variable("FF_WAITPOINT_HMAC_SECRET") or secrets.token_hex(32)
         await engine.execute(SeedWaitpointHmacSecretArgs(kid=FIRST_KID, secret_hex=secret))

@@ -10,8 +10,9 @@ from flowfabric.contracts.executions import TRACE_TAGS
 from flowfabric.contracts.states import AttemptType, LifecyclePhase, TerminalOutcome
 from flowfabric.core.coded_payloads import describe
 from flowfabric.core.state import is_terminal, public_state
-from flowfabric.core.tokens import LINK_PATTERN, MAC_PATTERN
 from flowfabric.core.vocabulary import Continuation
+from flowfabric.util.answer_tokens import CANDIDATE
+from flowfabric.util.redaction import mask
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -33,7 +34,6 @@ ELLIPSIS: Final = "…"
 _WORD: Final = re.compile(r"""\bb?'[^']*'|(?<!\w)'[^']*'|"[^"]*"|[^\s,;()\[\]{}<>='"]+""")
 _VARIABLE: Final = re.compile(r"""[\d@/\\'"]|\w\.\w""")
 _CUT_TOKEN: Final = re.compile(rb"(?<=[:#])[\w-]{16,}\Z")
-_SECRET: Final = re.compile(f"(?<=:){MAC_PATTERN}|{LINK_PATTERN}")
 _ERROR_CLASS: Final = re.compile(r"(\w+\.)*[A-Z]\w*[a-z]:")
 
 
@@ -69,16 +69,19 @@ def _has_tags(execution: Execution, required: dict[str, str]) -> bool:
 
 
 def _contains(reason: str, part: str) -> bool:
-    """Return whether ``reason`` contains ``part``. Text that looks like a secret token matches only in full.
+    """Return whether ``reason`` contains ``part`` outside any secrets that an earlier release has stored.
 
-    If part of a token could match, a caller could recover the token one character at a time through repeated
-    searches.
+    Otherwise a caller could recover a secret one character at a time through repeated searches. Text that
+    may be the token of an unknown key, such as a digest, matches only in full.
     """
     if part not in reason.casefold():
         return False
-    return (
-        part in _SECRET.sub(lambda match: match[0] if match[0].casefold() in part else "*", reason).casefold()
-    )
+
+    def unless_sought(found: re.Match[str]) -> str:
+        secret = found["signature"] or found[0]
+        return found[0] if secret.casefold() in part else f"{found[0].removesuffix(secret)}*"
+
+    return part in CANDIDATE.sub(unless_sought, mask(reason)).casefold()
 
 
 def ended_or_created_at(execution: Execution) -> int:
@@ -187,6 +190,7 @@ def common_text(*reasons: str) -> str:
     >>> common_text("HTTP 503 for order 7", "HTTP 503 for order 12")
     'HTTP 503 for order …'
     """
+    reasons = tuple(map(mask, reasons))
     columns = zip(*map(_WORD.findall, reasons), strict=False)
     common = (words[0] if len(set(words)) == 1 else ELLIPSIS for words in columns)
     return text_prefix(

@@ -25,17 +25,6 @@ from flowfabric.core.records import Waitpoint
 if TYPE_CHECKING:
     from flowfabric.core.records import Keyring, SigningKey
 
-MAC_PATTERN: Final = "[0-9a-f]{32,64}"
-"""A pattern that matches a token's MAC, or at least its first half if the text was truncated.
-
-A shorter fragment need not be matched, because it reveals too little for the MAC to be guessed.
-"""
-LINK_PATTERN: Final = "(?<=/w/#)eyJlIjoi[A-Za-z0-9_-]*"
-"""A pattern that matches the secret part of a link that lets a person answer a question.
-
-That part is base64 text that decodes to a string starting with ``{"e":"``.
-"""
-
 PURPOSE: Final = b"flowfabric/waitpoint/1"
 PERSONAL: Final = "person"
 _TOKEN_FORMAT: Final = re.compile(r"([^:]{1,256}):([0-9a-f]{64})")

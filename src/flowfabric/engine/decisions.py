@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 from flowfabric import errors
 from flowfabric.contracts.check import check
 from flowfabric.core.commands import FreezeSharesArgs
+from flowfabric.core.diagnostics import WITHOUT_DIAGNOSTICS, masked_command
 from flowfabric.core.registry import RULES
 from flowfabric.core.work import Missing, Work
 from flowfabric.engine.commits import apply_rule
@@ -68,8 +69,10 @@ class Request:
     work: Work
 
     def __init__(self, command: Command[Any], envelope: Envelope) -> None:
-        self.command = command
         check(command)
+        if type(command) not in WITHOUT_DIAGNOSTICS:
+            command = masked_command(command)
+        self.command = command
         self.envelope = envelope
         self.rule = rule = RULES[type(command)]
         self.subject = rule.subject(command)

@@ -3,7 +3,7 @@
 Inside a handler, each line carries its execution, attempt, lane and worker; inside a request, its
 request id. ``FieldsFilter`` adds these fields to your own logging configuration.
 
-- Secrets that end up in a line are redacted before it is written.
+- Secrets that end up in a line are masked before it is written.
 - User text cannot forge log entries: control characters are escaped, and no message or exception can start
   a line that looks like an entry. For FlowFabric's loggers, this holds under any logging configuration.
 """
@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import json
 import logging
-import re
 import sys
 import traceback
 from contextlib import suppress
@@ -22,23 +21,15 @@ from types import MappingProxyType
 from typing import IO, TYPE_CHECKING, Any, Final
 
 from flowfabric.util.escapes import escape_json, escape_line, escape_lines
+from flowfabric.util.redaction import Redactor, mask
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Callable, Mapping
 
 
 _NONE: Final[Mapping[str, str | int]] = MappingProxyType({})
 _FIELDS: Final[ContextVar[Mapping[str, str | int]]] = ContextVar("flowfabric_log_fields", default=_NONE)
 
-_SECRETS: Final = re.compile(
-    r"(?P<before>://[^\s/:@]*:)[^\s/@]+(?=@)"  # the password of a URL
-    r"|(?P<option>[?&]\w*password=)[^\s&'\"]+"  # a password in a URL's query
-    r"|(?P<bearer>\b[Bb]earer\s+)[\w.~+/=-]+"
-    r"|(?P<kid>\b[\w.-]{1,64}:)[0-9a-f]{64}\b"  # a waitpoint token
-    r"|\bff_[A-Za-z0-9_-]{40,}"  # an API token
-    r"|(?P<link>/w/#)[A-Za-z0-9_-]{40,}"  # a waitpoint token in a link
-)
-STRUCK_OUT: Final = "<redacted>"
 CONTINUED: Final = "  | "
 """The prefix for the second and later lines of an exception's message, and for the exception's notes."""
 OWN_LOGGERS: Final = (
@@ -88,21 +79,10 @@ def bound_fields() -> Mapping[str, str | int]:
     return _FIELDS.get()
 
 
-def without_secrets(text: str) -> str:
-    """Return the text with anything that looks like a token or a password redacted.
-
-    >>> without_secrets("cannot reach postgresql://ana:hunter2@db/work")
-    'cannot reach postgresql://ana:<redacted>@db/work'
-    >>> without_secrets("valkey+sentinel://one?sentinel_password=hunter2&primary=main")
-    'valkey+sentinel://one?sentinel_password=<redacted>&primary=main'
-    """
-    return _SECRETS.sub(rf"\g<before>\g<option>\g<bearer>\g<kid>\g<link>{STRUCK_OUT}", text)
-
-
-def message_of(record: logging.LogRecord, size: int) -> str:
+def message_of(record: logging.LogRecord, size: int, redact: Callable[[str], str] = str) -> str:
     """Return a record's message and traceback without secrets, in at most ``size`` bytes of UTF-8.
 
-    A long traceback loses its start, because its end names the error.
+    A long traceback loses its start, because its end names the error. ``redact`` gets each of the two whole.
     """
     try:
         message = record.getMessage()
@@ -111,11 +91,10 @@ def message_of(record: logging.LogRecord, size: int) -> str:
     trace = record.exc_text or ""
     if record.exc_info and record.exc_info[1] is not None and not trace:
         trace = "".join(traceback.format_exception(record.exc_info[1])).rstrip("\n")
-    # Redact before cutting, because a part of a secret would not be recognised.
-    head, tail = (
-        without_secrets(text).replace("\0", "\\x00").encode(errors="backslashreplace")
-        for text in (message[: 4 * size], trace[-4 * size :])
-    )
+    redactor = Redactor()
+    message = redactor.mask(redact(message), end=size)
+    trace = trace and redactor.mask(redact(trace), start=-size)
+    head, tail = (text.replace("\0", "\\x00").encode(errors="backslashreplace") for text in (message, trace))
     tail = tail and b"\n" + tail[-max(size // 2, size - len(head) - 1) :]
     return (head[: size - len(tail)] + tail).decode(errors="ignore")
 
@@ -140,7 +119,7 @@ class EscapedTracebacks(logging.Formatter):
                 lines += part.splitlines()
                 in_message = False
                 continue
-            for line in without_secrets(part).removesuffix("\n").split("\n"):
+            for line in mask(part).removesuffix("\n").split("\n"):
                 is_frame = not in_message and part.startswith((" ", "Traceback (most recent call last)"))
                 is_continued = in_message or (is_frame and part.startswith(" ") and line[:1].strip())
                 lines.append(f"{CONTINUED if is_continued else ''}{escape_line(line)}")
@@ -158,14 +137,14 @@ class TextLines(EscapedTracebacks):
         """Format the first line of an entry, with its context fields."""
         line = super().formatMessage(record)
         fields = " ".join(f"{name}={value}" for name, value in fields_of(record).items())
-        return escape_line(without_secrets(f"{line} [{fields}]" if fields else line))
+        return escape_line(mask(f"{line} [{fields}]" if fields else line))
 
     def format(self, record: logging.LogRecord) -> str:
         """Format a complete entry, including any traceback."""
         if record.exc_info:
             # Discard the cached traceback text, which another log handler may have formatted differently.
             record.exc_text = None
-        return escape_lines(without_secrets(super().format(record)))
+        return escape_lines(mask(super().format(record)))
 
 
 class JsonLines(logging.Formatter):
@@ -177,14 +156,17 @@ class JsonLines(logging.Formatter):
             "time": at.replace("+00:00", "Z"),
             "level": record.levelname.lower(),
             "logger": record.name,
-            "message": without_secrets(record.getMessage()),
-            **fields_of(record),
+            "message": mask(record.getMessage()),
+            **{
+                name: mask(value) if isinstance(value, str) else value
+                for name, value in fields_of(record).items()
+            },
         }
         if record.exc_info:
-            entry["exception"] = without_secrets(self.formatException(record.exc_info))
+            entry["exception"] = mask(self.formatException(record.exc_info))
         elif record.exc_text:
             # A record from another process has its traceback only as text.
-            entry["exception"] = without_secrets(record.exc_text)
+            entry["exception"] = mask(record.exc_text)
         return escape_json(json.dumps(entry, ensure_ascii=False, separators=(",", ":"), default=str))
 
 
@@ -216,13 +198,13 @@ def configure_logging(form: str = "text", level: str = "info", stream: IO[str] |
 
 
 def _escape_record(record: logging.LogRecord) -> bool:
-    """Escape a FlowFabric log record before it reaches any log handler, including the application's."""
+    """Mask and escape a FlowFabric log record before it reaches any log handler, even the application's."""
     # Ignore formatting errors and let the log handler report them. An exception raised in a filter would
     # propagate to the caller of the logging function.
     with suppress(Exception):
         message = record.getMessage()
-        if escape_line(message) != message:
-            record.msg, record.args = escape_line(without_secrets(message)), ()
+        if (safe := escape_line(mask(message))) != message:
+            record.msg, record.args = safe, ()
         if record.exc_info:
             record.exc_text = EscapedTracebacks().formatException(record.exc_info)
     return True

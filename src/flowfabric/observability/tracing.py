@@ -32,6 +32,7 @@ from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapProp
 from flowfabric.contracts.executions import TRACE_TAGS
 from flowfabric.contracts.limits import TAG_VALUE_CHARS_MAX
 from flowfabric.engine.layers import Traced, outcome_of
+from flowfabric.util.redaction import mask
 from flowfabric.util.version import installed_version
 
 if TYPE_CHECKING:
@@ -151,7 +152,7 @@ class Tracing:
             kind=SpanKind.CONSUMER,
             attributes=attributes,
         ) as span:
-            yield lambda category: span.set_status(Status(StatusCode.ERROR, category))
+            yield lambda category: span.set_status(Status(StatusCode.ERROR, mask(category)))
 
     def for_resident(self) -> Callable[[], None]:
         """Return a function that makes the current span current in a handler that has stayed in memory.
@@ -171,7 +172,8 @@ class Tracing:
     @contextmanager
     def step(self, name: str, attributes: Mapping[str, str | int]) -> Iterator[None]:
         """Open the span for one try of a step."""
-        with self._start(f"ff.step {name}", attributes=attributes) as span:
+        shown = {key: mask(value) if isinstance(value, str) else value for key, value in attributes.items()}
+        with self._start(f"ff.step {mask(name)}", attributes=shown) as span:
             try:
                 yield
             except Exception as error:

@@ -1,46 +1,68 @@
-"""Masking of waitpoint tokens in responses.
+"""Masking what a caller may not see in a response.
 
-A waitpoint token lets its holder answer the waitpoint, so callers with read-only access must not see it.
-
-A handler may put a token, or a link containing a token, into anything that it records, emits or returns, so
-the outcomes of all routes are scanned. Long texts are truncated when stored or listed, so a truncated token
-or link is masked too.
+Workers and operators see everything. For other callers, diagnostics lose all their secrets, and values lose
+only what is known to be secret: answer tokens, which would let the caller answer in another person's place,
+and the password fields of inputs.
 """
 
 from __future__ import annotations
 
-import re
+import asyncio
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
+from msgspec.structs import replace
+
+from flowfabric.contracts.keyring import ListWaitpointHmacKidsArgs
 from flowfabric.contracts.packed import MSGPACK, pack, unpack
-from flowfabric.core.tokens import LINK_PATTERN, MAC_PATTERN
+from flowfabric.contracts.runs import RunView
+from flowfabric.core.diagnostics import masked_outcome
+from flowfabric.util.answer_tokens import CANDIDATE, answer_token_spans, note_key_ids
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from flowfabric.engine.engine import Engine
 
 R = TypeVar("R")
 
-_TOKEN_LIKE: Final = re.compile(f":{MAC_PATTERN}|#{LINK_PATTERN}".encode())
+INLINE_BYTES_MAX: Final = 256 * 1_024
+"""The size above which an outcome, such as a page of long logs, is masked outside the event loop."""
+_LOSSLESS: Final = "surrogateescape"
 
 
-def may_hold_tokens(outcome: Any) -> bool:
-    """Return whether an outcome contains text that looks like a waitpoint token or an answer link.
-
-    This is rarely the case, so most outcomes need no masking.
-    """
-    return _TOKEN_LIKE.search(pack(outcome, MSGPACK)) is not None
-
-
-def without_tokens(outcome: R, kind: Any, kids: Iterable[str]) -> R:
-    """Return the outcome with waitpoint tokens, and the secret part of answer links, replaced by asterisks.
+async def without_secrets(engine: Engine, outcome: R, kind: Any, *, is_for_submitter: bool = False) -> R:
+    """Return an outcome with its diagnostics and its answer tokens masked.
 
     Args:
+        engine: the engine, which knows the ids of the signing keys.
         outcome: the outcome to mask.
         kind: the outcome's type.
-        kids: the ids of the keys that may have signed tokens.
+        is_for_submitter: whether to leave the answer tokens in results, notes and frames.
     """
-    secret = rf"(?:{'|'.join(map(re.escape, kids))}):{MAC_PATTERN}|{LINK_PATTERN}".encode()
-    # The replacement has the same length, so the msgpack data stays well-formed.
-    packed = re.sub(secret, lambda match: b"*" * len(match[0]), pack(outcome, MSGPACK))
-    masked: R = unpack(packed, kind, MSGPACK)
+    packed = pack(outcome, MSGPACK)
+    may_hold_tokens = CANDIDATE.search(packed.decode("latin-1")) is not None
+    if may_hold_tokens:
+        keys = await engine.execute(ListWaitpointHmacKidsArgs())
+        note_key_ids(keys.current_kid or "", *(key.kid for key in keys.verifying))
+    is_large = len(packed) > INLINE_BYTES_MAX
+    outcome = await asyncio.to_thread(masked_outcome, outcome) if is_large else masked_outcome(outcome)
+    if not may_hold_tokens:
+        return outcome
+    if not is_for_submitter:
+        return without_tokens(outcome, kind)
+    if isinstance(outcome, RunView):
+        # An input is not addressed to the submitter: a parent may pass a token to its child in it.
+        return replace(outcome, input=without_tokens(outcome.input, bytes | None))
+    return outcome
+
+
+def without_tokens(value: R, kind: Any) -> R:
+    """Return a value of type ``kind`` with the secret part of each answer token replaced by asterisks."""
+    text = pack(value, MSGPACK).decode(errors=_LOSSLESS)
+    parts, done = [], 0
+    for start, end in answer_token_spans(text):
+        # The replacement has the same length, so the msgpack data stays well-formed.
+        parts += [text[done:start], "*" * (end - start)]
+        done = end
+    if not parts:
+        return value
+    masked: R = unpack("".join([*parts, text[done:]]).encode(errors=_LOSSLESS), kind, MSGPACK)
     return masked

@@ -17,6 +17,7 @@ from typing import Any, Final
 import msgspec
 
 from flowfabric import errors
+from flowfabric.util.redaction import mask
 
 log = logging.getLogger("flowfabric.server")
 
@@ -99,13 +100,16 @@ def problem_of(error: errors.FlowFabricError) -> Problem:
         # unreachable, so that clients wait and retry.
         error = errors.StoreUnreachable()
     status, kind, retryable = _classify(error)
-    body: dict[str, Any] = {"error": _headline(error)}
+    body: dict[str, Any] = {"error": mask(_headline(error))}
     if kind is not None:
         body["kind"] = kind
     if retryable is not None:
         body["retryable"] = retryable
-    details = error.details if status < FAULT_STATUS_MIN else {}
-    message = error.message if status < FAULT_STATUS_MIN else error.default_message
+    details = {
+        name: mask(detail) if name in ("reason", "rule", "value") and isinstance(detail, str) else detail
+        for name, detail in (error.details if status < FAULT_STATUS_MIN else {}).items()
+    }
+    message = mask(error.message) if status < FAULT_STATUS_MIN else error.default_message
     code = error.code
     if isinstance(error, errors.StoreUnreachable) and code != errors.StoreUnreachable.code:
         # Send the generic code, so that a client that does not recognise the more specific code still sees a
@@ -174,7 +178,7 @@ class Refused(Exception):
 
 def refused(status: int, error: str, **fields: Any) -> Refused:
     """Return a ``Refused`` for an HTTP-level error that has no corresponding engine error."""
-    return Refused(Problem(status, {"error": error, **fields}))
+    return Refused(Problem(status, {"error": mask(error), **fields}))
 
 
 def access_ended() -> Refused:

@@ -19,7 +19,6 @@ from starlette.responses import Response
 
 from flowfabric import errors
 from flowfabric.contracts.ids import DEFAULT_NAMESPACE, parse_any_execution_id, parse_uuid
-from flowfabric.contracts.keyring import ListWaitpointHmacKidsArgs
 from flowfabric.contracts.limits import U64_MAX
 from flowfabric.contracts.notes import ReadNotesArgs
 from flowfabric.contracts.packed import unpack
@@ -30,8 +29,9 @@ from flowfabric.contracts.streams import ReadFramesArgs, ReadSummaryArgs, TailFr
 from flowfabric.contracts.wire import from_wire, to_wire
 from flowfabric.core.registry import result_type_of
 from flowfabric.server.auth import Role
-from flowfabric.server.masking import may_hold_tokens, without_tokens
+from flowfabric.server.masking import without_secrets
 from flowfabric.server.parameters import check_headers, check_query
+from flowfabric.server.password_fields import without_passwords
 from flowfabric.server.permissions import as_principal
 from flowfabric.server.problems import Problem, Refused, access_ended, refused, report
 from flowfabric.util.json_members import repeated_member, unknown_member
@@ -183,13 +183,13 @@ class ApiRequest:
     async def execute(self, command: Command[R]) -> R:
         """Execute a command with the caller's rights, and return its outcome.
 
-        Waitpoint tokens in the outcome are masked, unless the caller may see them.
+        Secrets in the outcome are masked, unless the caller may see them.
         """
         outcome = await self.execute_internal(as_principal(self.principal, command))
         return outcome if self.principal.may(TOKEN_VIEWER_ROLES) else await self.masked(command, outcome)
 
     def execute_internal(self, command: Command[R]) -> Awaitable[R]:
-        """Execute a command without restricting it to the caller's rights or masking waitpoint tokens.
+        """Execute a command without restricting it to the caller's rights or masking secrets.
 
         The outcome must not be sent to the caller.
         """
@@ -198,25 +198,20 @@ class ApiRequest:
         )
 
     async def masked(self, command: Command[R], outcome: R) -> R:
-        """Return the outcome with waitpoint tokens masked, unless the caller's roles may see them."""
+        """Return the outcome with its secrets masked, unless the caller's roles may see them."""
         if self.principal.may(TOKEN_VIEWER_ROLES):
             return outcome
-        if type(command) not in SUBMITTER_READS or not self.principal.may(SUBMITTER_ROLES):
-            return await self.masked_value(outcome, result_type_of(type(command)))
-        if isinstance(command, ReadRunArgs) and command.with_input:
-            # An input is not addressed to the submitter: a parent may pass a token to its child in it.
-            view: Any = outcome
-            masked: R = msgspec.structs.replace(view, input=await self.masked_value(view.input, bytes | None))
-            return masked
-        return outcome
+        return await without_secrets(
+            self.engine,
+            await without_passwords(self.engine, command, outcome),
+            result_type_of(type(command)),
+            is_for_submitter=type(command) in SUBMITTER_READS and self.principal.may(SUBMITTER_ROLES),
+        )
 
     async def masked_value(self, value: T, kind: Any) -> T:
-        """Return a value of type ``kind`` with waitpoint tokens masked, except for workers and operators."""
-        if self.principal.may(TOKEN_VIEWER_ROLES) or not may_hold_tokens(value):
-            return value
-        keys = await self.engine.execute(ListWaitpointHmacKidsArgs())
-        kids = [key.kid for key in keys.verifying] + ([keys.current_kid] if keys.current_kid else [])
-        return without_tokens(value, kind, kids) if kids else value
+        """Return a value of type ``kind`` with its secrets masked, except for workers and operators."""
+        may_see = self.principal.may(TOKEN_VIEWER_ROLES)
+        return value if may_see else await without_secrets(self.engine, value, kind)
 
     # Reading the request
 

@@ -15,6 +15,7 @@ from flowfabric.contracts.limits import NAME_CHARS_MAX, TEXT_CHARS_MAX, TRACEBAC
 from flowfabric.handlers.exceptions import Fatal, Retry, is_marked_final
 from flowfabric.reruns.interrupts import HeldBackInterrupt
 from flowfabric.task.processes import RemoteTraceback
+from flowfabric.util.redaction import Redactor, mask
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -121,11 +122,15 @@ def traceback_of(error: BaseException) -> str:
         text = "".join(traceback.format_exception(error))
     except Exception:  # noqa: BLE001 - the failure must still be reported
         return ""
+    half = (TRACEBACK_BYTES_MAX - len(_ELLIPSIS)) // 2
+    redactor, size = Redactor(), TRACEBACK_BYTES_MAX
+    if len(text) > 2 * size:
+        text = redactor.mask(text, end=size) + redactor.mask(text, start=-size)
+    else:
+        text = redactor.mask(text)
     data = text.replace("\x00", "").encode(errors="backslashreplace")
-    if len(data) > TRACEBACK_BYTES_MAX:
-        half = (TRACEBACK_BYTES_MAX - len(_ELLIPSIS)) // 2
-        # Cut at spaces, so that no secret token is split. The server recognises a token by its prefix, and
-        # would miss a token that had lost it.
+    if len(data) > size:
+        # Cut at spaces: only the server may know the key of a token, and it needs the token's start.
         data = data[:half].rpartition(b" ")[0] + _ELLIPSIS + data[-half:].partition(b" ")[2]
     return data.decode(errors="ignore")
 
@@ -149,7 +154,8 @@ def _leaves(error: BaseException) -> Iterator[BaseException]:
 
 
 def printable(text: str) -> str:
-    """Prepare text for storage: escape lone surrogates, remove NUL characters, and truncate it."""
+    """Prepare text for storage: mask secrets, escape lone surrogates, remove NULs, and truncate it."""
+    text = mask(text, end=TEXT_CHARS_MAX)
     return text.encode(errors="backslashreplace").decode().replace("\x00", "")[:TEXT_CHARS_MAX]
 
 

@@ -10,7 +10,7 @@ from typing import Any, Final
 import msgspec
 
 from flowfabric.task.journal.failures import reasons_of
-from flowfabric.task.journal.stored_errors.redaction import MASK, Redactor, is_secret_name
+from flowfabric.util.redaction import MASK, Redactor, is_secret_name
 
 Headers = list[tuple[str, str]]
 

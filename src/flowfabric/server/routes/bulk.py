@@ -56,7 +56,8 @@ async def start_bulk(request: ApiRequest) -> Response:
     if is_dry_run:
         check(as_principal(request.principal, command))
         preview = PreviewBulkArgs(act=command.act, filter=command.filter)
-        return outcome_response(request, await request.engine.execute(preview, namespace=namespace))
+        outcome = await request.engine.execute(preview, namespace=namespace)
+        return outcome_response(request, await request.masked(preview, outcome))
     response = outcome_response(request, await request.execute(command))
     response.status_code, response.headers["Location"] = 202, f"{request.prefix}/v1/bulk/{bulk_id}"
     return response

@@ -14,9 +14,10 @@ from typing import Any, Final
 
 import msgspec
 
-from flowfabric.contracts.limits import JOURNAL_BYTES_MAX, NAME_CHARS_MAX, TEXT_CHARS_MAX
+from flowfabric.contracts.limits import JOURNAL_BYTES_MAX, NAME_CHARS_MAX
 from flowfabric.task.journal.stored_errors.placeholders import HoldBack, NotStored, inspecting
 from flowfabric.task.journal.stored_errors.records import StoredClass, StoredObject, printable
+from flowfabric.util.redaction import Redactor, mask
 
 SUMMARY_CHARS_MAX: Final = 1_000
 FAILURE_BYTES_MAX: Final = JOURNAL_BYTES_MAX // 2
@@ -50,7 +51,7 @@ class StepFailure(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
 def summary(error: BaseException) -> str:
     """Return an exception's class name and message, for display."""
     try:
-        message = printable(str(error))[:TEXT_CHARS_MAX]
+        message = printable(mask(str(error), end=SUMMARY_CHARS_MAX))
     except Exception:  # noqa: BLE001 - if `str` fails, fall back to the class name
         message = type(error).__name__
     text = f"{type(error).__name__}: {message}".removesuffix(": ")
@@ -62,11 +63,12 @@ def failure_of(error: BaseException) -> StepFailure:
 
     Call this before the handler sees the exception, since the handler may change it or consume its response.
     """
-    from flowfabric.task.journal.stored_errors.redaction import Redactor
     from flowfabric.task.journal.stored_errors.writer import Writer
 
     with inspecting(), suppress(Exception):
-        redactor = Redactor()
+        # A re-run may need the answer link in an exception that it catches. The journal holds the waitpoint's
+        # token anyway, and the server masks both.
+        redactor = Redactor(keeps_answer_tokens=True)
         writer = Writer(error, redactor)
         if redactor.seen:
             # Encode the exception again, since a credential may appear in a text that was encoded before the

@@ -19,7 +19,9 @@ from flowfabric.contracts.suspensions import (
     UsePendingWaitpoint,
 )
 from flowfabric.core.payload_schemas import payload_misfit
+from flowfabric.util.answer_tokens import note_key_ids
 from flowfabric.util.arguments import names
+from flowfabric.util.redaction import mask
 
 if TYPE_CHECKING:
     from flowfabric.contracts.journal import JournalEntry
@@ -55,6 +57,9 @@ class PublishedWaitpoint(msgspec.Struct, frozen=True, kw_only=True):
     waitpoint_key: str
     token: str
     """The token that authorises signals to this waitpoint. Treat it as a secret."""
+
+    def __post_init__(self) -> None:
+        note_key_ids(self.token.rpartition(":")[0])
 
     def __repr__(self) -> str:
         return f"<PublishedWaitpoint {self.waitpoint_key!r} {self.waitpoint_id}>"
@@ -113,7 +118,7 @@ def require_fit(entry: JournalEntry, schema: str) -> None:
 
 def unreadable_signal(entry: JournalEntry, error: Undecodable) -> UnreadableSignal:
     """Build the record that reports to the engine why a signal's payload could not be decoded."""
-    reason = str(error).replace("\0", "").encode(errors="replace").decode()
+    reason = mask(str(error), end=TEXT_CHARS_MAX).replace("\0", "").encode(errors="replace").decode()
     return UnreadableSignal(sequence=entry.signals[-1].sequence, reason=reason[:TEXT_CHARS_MAX])
 
 

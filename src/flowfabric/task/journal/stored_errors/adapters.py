@@ -14,7 +14,7 @@ from flowfabric.task.journal.stored_errors.imports import package_of
 from flowfabric.task.journal.stored_errors.instances import allocate, attributes_of, set_attributes
 from flowfabric.task.journal.stored_errors.lazy_texts import evaluated, is_lazy
 from flowfabric.task.journal.stored_errors.placeholders import NotStored, snapshot_of
-from flowfabric.task.journal.stored_errors.redaction import MASK, Redactor
+from flowfabric.util.redaction import MASK, Redactor
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable

@@ -29,9 +29,9 @@ from flowfabric.task.journal.stored_errors.placeholders import (
     Snapshot,
 )
 from flowfabric.task.journal.stored_errors.records import TAG, StoredClass, StoredObject, printable
-from flowfabric.task.journal.stored_errors.redaction import MASK
 from flowfabric.task.journal.stored_errors.scalars import SCALAR_READERS
 from flowfabric.task.journal.stored_errors.stand_ins import with_fixed_text, without_attributes
+from flowfabric.util.redaction import MASK
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

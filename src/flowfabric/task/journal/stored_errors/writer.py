@@ -33,8 +33,8 @@ from flowfabric.task.journal.stored_errors.imports import package_of
 from flowfabric.task.journal.stored_errors.lazy_texts import LAZY_TEXT, is_lazy, lazy_call
 from flowfabric.task.journal.stored_errors.placeholders import snapshot_of
 from flowfabric.task.journal.stored_errors.records import TAG, StoredClass, StoredObject, printable, tagged
-from flowfabric.task.journal.stored_errors.redaction import MASK, Redactor
 from flowfabric.task.journal.stored_errors.scalars import SCALARS
+from flowfabric.util.redaction import MASK, Redactor
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -144,13 +144,14 @@ class Writer:
         if isinstance(error, BaseExceptionGroup):
             at = position.at("exceptions")
             stored.members = tuple(self._reference(member, at) for member in error.exceptions)
-            arguments = (self._redactor.mask(error.message[:TEXT_CHARS_MAX]),)
+            arguments = (self._redactor.mask(error.message, end=TEXT_CHARS_MAX),)
         if "__notes__" in fields:
             # Tracebacks print `__notes__`, so truncate the notes instead of replacing them with a
             # placeholder.
             notes = fields["__notes__"][:NOTES_MAX]
             fields["__notes__"] = [
-                note[:TEXT_CHARS_MAX] if type(note) is str else str(note) for note in notes
+                self._redactor.mask(note, end=TEXT_CHARS_MAX) if type(note) is str else str(note)
+                for note in notes
             ]
         if position.depth >= DEPTH_MAX and error.__cause__ is not None:
             self._report(position.at("__cause__"), error.__cause__)
@@ -350,7 +351,7 @@ def stored_text(text: str, redactor: Redactor) -> str:
 
     Masking comes first, so that truncating cannot leave part of a credential visible.
     """
-    return printable(redactor.mask(text[: 2 * TEXT_CHARS_MAX]))[:TEXT_CHARS_MAX]
+    return printable(redactor.mask(text, end=TEXT_CHARS_MAX))[:TEXT_CHARS_MAX]
 
 
 def _package_of_step(error: BaseException) -> str:

@@ -1,0 +1,137 @@
+"""Masking the diagnostic fields of commands and outcomes. Inputs, results and other values stay as they are.
+
+A command is masked before it is decided, whoever has sent it. An outcome is masked for readers too, because
+an earlier release may have stored it, and because the names of steps are stored unchanged.
+"""
+
+from __future__ import annotations
+
+from functools import cache
+from typing import TYPE_CHECKING, Any, Final, TypeVar, get_args, get_type_hints
+
+import msgspec
+from msgspec.structs import replace
+
+from flowfabric.contracts.filters import ExecutionFilter
+from flowfabric.contracts.journal import JournalEntry
+from flowfabric.core.roles import Role, role_of
+from flowfabric.util.redaction import mask
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+T = TypeVar("T")
+
+STORED: Final = frozenset({
+    "admission_summary", "blocking_detail", "error", "failure_reason", "failure_traceback", "message",
+    "progress_message", "reason", "reason_detail",
+})  # fmt: skip
+"""The names of the fields that hold diagnostic text in commands."""
+SHOWN: Final = STORED | {
+    "branch", "cancel_reason", "cancellation_reason", "cause", "detail", "failure_category", "failure_step",
+    "full_name", "pause_reason", "sentence", "step", "stored_cancel_reason", "would_change_it",
+    "Cost.steps", "ExecCoreFields.fields", "Explanation.details", "FailureReason.text", "HistoryEvent.data",
+    "JournalEntry.name", "RecordedStep.name", "RunningStep.name", "StepInfo.name",
+}  # fmt: skip
+"""The names of the fields that hold diagnostic text or the names of steps in outcomes."""
+
+WITHOUT_DIAGNOSTICS: Final[set[type]] = set()
+"""The command types that were found to need no masking. Looking here first saves most commands a call."""
+
+
+def masked_command(command: T) -> T:
+    """Return a valid command with the secrets in its diagnostic fields masked."""
+    kind: Any = type(command)
+    if not _plan(kind, STORED):
+        WITHOUT_DIAGNOSTICS.add(kind)
+    masked: T = _masked(command, STORED)
+    return masked
+
+
+def masked_outcome(outcome: T) -> T:
+    """Return an outcome with the secrets in its diagnostic fields and step names masked."""
+    masked: T = _masked(outcome, SHOWN)
+    return masked
+
+
+def _masked(value: Any, names: frozenset[str]) -> Any:
+    if type(value) in (tuple, list):
+        return type(value)(_masked(item, names) for item in value)
+    if not isinstance(value, msgspec.Struct):
+        return value
+    changes = {}
+    for field, is_text in _plan(type(value), names):
+        if not (before := getattr(value, field)):
+            continue
+        after = _masked_texts(before) if is_text else _masked(before, names)
+        if after != before:
+            # The mask may be longer than a secret, and a stored field has a limit.
+            changes[field] = after[: _limit(type(value), field)] if type(after) is str else after
+    if isinstance(value, JournalEntry) and (role := role_of(value)) in (Role.FAILURE, Role.ORDER):
+        changes["value"] = _masked_entry(value.value, role)
+    return replace(value, **changes) if changes else value
+
+
+def _masked_texts(value: Any) -> Any:
+    if type(value) is dict:
+        return {_masked_texts(key): _masked_texts(item) for key, item in value.items()}
+    if type(value) in (tuple, list):
+        return type(value)(map(_masked_texts, value))
+    return mask(value) if type(value) is str else value
+
+
+def _masked_entry(value: bytes | None, role: Role) -> bytes | None:
+    """Mask a stored exception, or the step names in an order. What a codec has transformed is unchanged."""
+    try:
+        stored = msgspec.msgpack.decode(value or b"")
+        content = msgspec.json.decode(stored[0]) if role is Role.FAILURE else stored
+        if (masked := _masked_texts(content)) == content:
+            return value
+        return msgspec.msgpack.encode(
+            (msgspec.json.encode(masked), stored[1]) if role is Role.FAILURE else masked
+        )
+    except (msgspec.DecodeError, UnicodeError, LookupError, TypeError, RecursionError):
+        # A worker written in another language may record any bytes.
+        return value
+
+
+@cache
+def _plan(kind: type[msgspec.Struct], names: frozenset[str]) -> tuple[tuple[str, bool], ...]:
+    """Return the fields that need a visit, each with whether it is text rather than a part that has some."""
+    return tuple(
+        (field, _is_text(kind, field, names))
+        for field, hint in _hints(kind).items()
+        if _is_text(kind, field, names)
+        or any(_is_text(part, name, names) for part in _parts(hint, set()) for name in part.__struct_fields__)
+    )
+
+
+def _is_text(kind: type, field: str, names: frozenset[str]) -> bool:
+    # A filter's reason is a search term.
+    return kind is not ExecutionFilter and (field in names or f"{kind.__name__}.{field}" in names)
+
+
+def _parts(hint: Any, seen: set[type]) -> Iterator[type[msgspec.Struct]]:
+    """Yield the struct types that a value of this type may contain, at any depth."""
+    inner = get_args(hint)
+    if isinstance(hint, msgspec.StructMeta) and issubclass(hint, msgspec.Struct) and hint not in seen:
+        seen.add(hint)
+        yield hint
+        inner = tuple(_hints(hint).values())
+    for part in inner:
+        yield from _parts(part, seen)
+
+
+@cache
+def _hints(kind: type[msgspec.Struct]) -> dict[str, Any]:
+    hints = get_type_hints(kind, include_extras=True)
+    return {field: hints[field] for field in kind.__struct_fields__}
+
+
+def _limit(kind: type[msgspec.Struct], field: str) -> int | None:
+    hints = [_hints(kind)[field]]
+    for hint in hints:
+        if isinstance(hint, msgspec.Meta):
+            return hint.max_length
+        hints += get_args(hint)
+    return None

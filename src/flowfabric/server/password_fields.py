@@ -1,0 +1,128 @@
+"""Hiding the password fields of inputs from callers who may only read or submit.
+
+A password field is one that a handler's declaration marks as such, as Pydantic does for ``SecretStr``.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from contextlib import suppress
+from functools import lru_cache
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+from msgspec.structs import replace
+
+from flowfabric.contracts.declarations import ListDeclarationsArgs
+from flowfabric.contracts.leases import ClaimedWork
+from flowfabric.contracts.questions import QuestionsPage
+from flowfabric.contracts.reads import ExecutionContext, GetExecutionNamespaceArgs, ListExecutionsResult
+from flowfabric.contracts.runs import RunView
+from flowfabric.core.payload_schemas import ALIASES
+from flowfabric.util.redaction import MASK
+
+if TYPE_CHECKING:
+    from flowfabric.contracts.base import Command
+    from flowfabric.engine.engine import Engine
+
+R = TypeVar("R")
+
+WHOLE: Final = ""
+"""The name that stands for the input itself."""
+_LISTS: Final[dict[type, str]] = {ListExecutionsResult: "executions", QuestionsPage: "questions"}
+_INPUTS: Final[dict[type, str]] = {
+    RunView: "input",
+    ExecutionContext: "input_payload",
+    ClaimedWork: "input_payload",
+}
+_JSON_PART: Final = re.compile(r'(?P<string>"(?:[^"\\]|\\.?)*+"?)(?P<colon>\s*:)?|[\[\]{},]', re.DOTALL)
+
+
+async def without_passwords(engine: Engine, command: Command[R], outcome: R) -> R:
+    """Return an outcome with asterisks in the password fields of the inputs and previews that it contains."""
+    found: Any = outcome
+    if (field := _INPUTS.get(type(outcome))) and (data := getattr(found, field)):
+        namespace = await engine.execute(GetExecutionNamespaceArgs(execution_id=command.execution_id))  # type: ignore[attr-defined]
+        if namespace and (names := await _declared(engine, namespace, found.execution_kind)):
+            text = hide_members(data.decode(errors="surrogateescape"), names)
+            found = replace(found, **{field: text.encode(errors="surrogateescape")})
+    elif field := _LISTS.get(type(outcome)):
+        rows, known = list(getattr(found, field)), dict[tuple[str, str], frozenset[str]]()
+        for index, row in enumerate(rows):
+            if row.input_preview and (key := (row.namespace, row.execution_kind)) not in known:
+                known[key] = await _declared(engine, *key)
+            if row.input_preview and known[key]:
+                rows[index] = replace(row, input_preview=hide_members(row.input_preview, known[key]))
+        found = replace(found, **{field: tuple(rows)})
+    hidden: R = found
+    return hidden
+
+
+def hide_members(text: str, names: frozenset[str]) -> str:
+    """Replace the strings in the members with these names, at any depth. The JSON text may be truncated.
+
+    >>> hide_members('{"user":"ana","pin":["1"],"db":{"pin":"12', frozenset({"pin"}))
+    '{"user":"ana","pin":["***"],"db":{"pin":"***"'
+    """
+    depth, hidden_from = 0, -1 if WHOLE in names else None
+
+    def hide(part: re.Match[str]) -> str:
+        nonlocal depth, hidden_from
+        if part["colon"]:
+            with suppress(ValueError):
+                if hidden_from is None and json.loads(part["string"]) in names:
+                    hidden_from = depth
+        elif part["string"]:
+            return part[0] if hidden_from is None else f'"{MASK}"'
+        elif part[0] in "[{":
+            depth += 1
+        else:
+            hidden_from = None if hidden_from == depth else hidden_from
+            depth -= part[0] != ","
+        return part[0]
+
+    return _JSON_PART.sub(hide, text)
+
+
+async def _declared(engine: Engine, namespace: str, kind: str) -> frozenset[str]:
+    """Return the names of the password fields in any of a kind's declarations."""
+    page = await engine.execute(ListDeclarationsArgs(namespace=namespace, kind=kind))
+    return frozenset(
+        name
+        for info in page.declarations
+        for schema in (info.declaration.input_schema, info.declaration.arguments_schema)
+        if '"password"' in schema
+        for name in _password_names(schema)
+    )
+
+
+@lru_cache(maxsize=256)
+def _password_names(schema: str) -> frozenset[str]:
+    try:
+        root = json.loads(schema)
+    except (ValueError, RecursionError):
+        return frozenset()
+    names: set[str] = set()
+    aliases: list[tuple[str, str]] = []
+    pending: list[tuple[str, Any]] = [(WHOLE, root)]
+    followed: set[tuple[str, str]] = set()
+    for name, part in pending:
+        if isinstance(part, list):
+            pending += [(name, item) for item in part]
+        if not isinstance(part, dict):
+            continue
+        if part.get("format") == "password":
+            names.add(name)
+        for keyword, inner in part.items():
+            if keyword == "properties" and isinstance(inner, dict):
+                pending += inner.items()
+            elif keyword == ALIASES and isinstance(inner, dict):
+                aliases += [(field, str(alias)) for field, alias in inner.items()]
+            elif keyword == "$ref" and isinstance(inner, str) and (name, inner) not in followed:
+                followed.add((name, inner))
+                with suppress(LookupError, TypeError, ValueError):
+                    _, section, definition = inner.split("/")
+                    pending.append((name, root[section][definition]))
+            elif keyword not in ("$defs", "definitions", "default", "examples"):
+                pending.append((name, inner))
+    return frozenset(names.union(*(pair for pair in aliases if names.intersection(pair))))

@@ -1,0 +1,317 @@
+"""No diagnostic gives a secret to the store, or to a caller who may only read or submit."""
+
+import asyncio
+import json
+import logging
+import re
+from contextlib import suppress
+from typing import get_args, get_type_hints
+from urllib.parse import quote
+
+import httpx
+import msgspec
+import pydantic
+import pytest
+
+from flowfabric import Fatal, Task
+from flowfabric.contracts import PauseExecutionArgs
+from flowfabric.contracts.base import Command
+from flowfabric.contracts.keyring import RotateWaitpointHmacSecretArgs
+from flowfabric.contracts.limits import TEXT_CHARS_MAX
+from flowfabric.core import diagnostics
+from flowfabric.server import Role, ServerOptions, Service, entry_for, make_app, routing
+from flowfabric.server.permissions import roles_for
+from flowfabric.server.routes.commands import operations
+from flowfabric.server.ui import routing as pages
+from flowfabric.task.base import runtime_of
+from flowfabric.testing.dump import dump
+from flowfabric.util import answer_tokens
+from flowfabric.util.redaction import Redactor
+from tests.planted_secrets import ENCODINGS, LINK, ORDINARY, PASSWORD, PLANTED, SIGNATURE, TOKEN, found_in
+from tests.server.test_masking import unpacked
+from tests.simulations import everywhere
+
+log = logging.getLogger("shop")
+SHORT = [
+    encode(text) for kind, (text, _) in PLANTED.items() for encode in ENCODINGS.values() if kind != "link"
+]
+EVERYTHING = " | ".join(["marker", *SHORT, *(encode(LINK) for encode in ENCODINGS.values())])
+CREDENTIALS = " | ".join(text for text in SHORT if SIGNATURE not in text)
+FLAGS = {"with_input", "with_tracebacks", "with_order", "with_payloads"}
+
+
+@pytest.fixture(autouse=True)
+def _enabled(caplog):
+    caplog.set_level(logging.INFO, "shop")
+
+
+def fail(text):
+    error = ValueError(text)
+    error.add_note(text)
+    raise error
+
+
+async def plant_diagnostics(ff, sim):
+    """Return runs that have the secrets in every kind of diagnostic."""
+
+    @ff.handler(retries=1, backoff=1)
+    async def careless(task: Task) -> None:
+        log.info(EVERYTHING, extra={"more": EVERYTHING})
+        await task.progress(1, EVERYTHING)
+        with suppress(ValueError):
+            await task.step("caught", lambda: fail(CREDENTIALS))
+        await task.step("next", int)
+        for text in EVERYTHING.split(" | "):
+            log.error("it broke", exc_info=ValueError(text))
+        await task.with_options(retries=1).step("retried", lambda: fail(EVERYTHING))
+
+    @ff.handler
+    async def parent(task: Task) -> None:
+        await task.call(careless)
+
+    @ff.handler
+    async def held(task: Task) -> None:
+        runtime_of(task).leased.hold_back(EVERYTHING)
+
+    runs = [await ff.submit(handler) for handler in (careless, parent, held, "cancelled", "paused")]
+    await runs[3].cancel(EVERYTHING)
+    await ff.engine.execute(PauseExecutionArgs(execution_id=runs[4].execution_id, reason=EVERYTHING))
+    await runs[0].wait()
+    await runs[1].wait()
+    return runs
+
+
+async def plant_what_is_stored_unchanged(ff):
+    """Return a run with secrets in its step names, and with an answer link in a caught exception."""
+
+    @ff.handler
+    async def named(task: Task) -> None:
+        await asyncio.gather(*(task.step(name, log.info, "in a step") for name in SHORT))
+        with suppress(ValueError):
+            await task.step("caught", lambda: fail(EVERYTHING))
+        await task.with_options(retries=1).step(PLANTED["password"][0], fail, "no")
+
+    run = await ff.submit(named)
+    await run.wait()
+    return run
+
+
+class Caller:
+    def __init__(self, engine, role):
+        options = ServerOptions(tokens=[entry_for("secret", "somebody", (role,), None)])
+        self.role, self.app = role, make_app(Service(engine, options))
+        self.client = httpx.AsyncClient(
+            transport=httpx.ASGITransport(self._until_first_events),
+            base_url="http://localhost",
+            headers={"Authorization": "Bearer secret", "Origin": "http://localhost"},
+        )
+
+    async def _until_first_events(self, scope, receive, send):
+        """Call the app, and end a stream that has no end after its first events."""
+        is_live = "live" in scope["path"] or "follow" in scope["path"]
+        is_complete = False
+
+        async def sending(message):
+            nonlocal is_complete
+            await send(message)
+            is_complete = message["type"] == "http.response.body" and not message.get("more_body")
+            if "live" in scope["path"] and b"data:" in message.get("body", b""):
+                call.cancel()
+
+        call = asyncio.create_task(self.app(scope, receive, sending))
+        await asyncio.wait([call], timeout=0.5 if is_live else None)
+        call.cancel()
+        await asyncio.wait([call])
+        if not is_complete:
+            await send({"type": "http.response.body"})
+
+    async def read_everything(self, execution_ids):
+        """Return the text that each route and each command gives this role."""
+        await self.client.post("/ui/sign-in", data={"token": "secret"})
+        seen = {}
+        for execution_id in execution_ids:
+            known = {"execution_id": execution_id, "attempt_index": 0, "namespace": "default"}
+            for route in (*routing.ROUTES, *pages.ROUTES):
+                if route.method == "GET" and route.roles & {Role.READ, self.role}:
+                    path = re.sub(r"\{(\w+).*?\}", lambda name: quote(str(known.get(name[1], 0))), route.path)  # noqa: B023
+                    query = dict.fromkeys(FLAGS & route.query.keys(), "true")
+                    if "after" in route.query and "live" in path:
+                        query["after"] = "start"
+                    if path not in seen:
+                        seen[path] = await self.client.get(path, params=query)
+            for name, kind in operations().items():
+                fields = msgspec.structs.fields(kind)
+                body = {one.name: known[one.name] for one in fields if one.name in known and one.required}
+                body |= {one.name: True for one in fields if one.name in FLAGS}
+                if Role.READ in roles_for(name) and (key := f"{name} {body}") not in seen:
+                    seen[key] = await self.client.post(f"/v1/commands/{name}", json=body)
+        assert [key for key, answer in seen.items() if answer.status_code in (401, 403, 500)] == []
+        return {key: unpacked(answer.text) for key, answer in seen.items()}
+
+
+@pytest.mark.slow
+@everywhere
+async def test_no_diagnostic_is_stored_with_a_secret(ff, sim):
+    await plant_diagnostics(ff, sim)
+    stored = repr(await dump(sim.engine.store))
+    assert stored.count("marker") > 20
+    assert found_in(stored) == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("role", [Role.READ, Role.SUBMIT])
+async def test_no_route_shows_a_secret_that_an_earlier_release_has_stored(ff, sim, role, monkeypatch):
+    with monkeypatch.context() as earlier:
+        earlier.setattr(Redactor, "mask", lambda _, text, start=0, end=None: text[start:end])
+        runs = [*await plant_diagnostics(ff, sim), await plant_what_is_stored_unchanged(ff)]
+    assert found_in(repr(await dump(sim.engine.store))) == list(PLANTED)
+    seen = await Caller(sim.engine, role).read_everything([run.execution_id for run in runs])
+    assert {key: found_in(text) for key, text in seen.items() if found_in(text)} == {}
+    for start in ("/v1/runs/", "/v1/view/events", "/v1/live/", "/ui/", "read_logs", "explain_execution"):
+        assert any("marker" in text for key, text in seen.items() if key.startswith(start)), start
+
+
+def test_every_text_field_of_a_command_is_either_a_diagnostic_or_a_value():
+    values = {"continuation_metadata_pointer", "cursor", "description", "full_name", "lineage"}
+    values |= {"payload", "question", "settings"}
+    masked_by_the_worker = {"unreached_steps"}
+
+    def is_text(hint):
+        return getattr(hint, "max_length", None) == TEXT_CHARS_MAX or any(map(is_text, get_args(hint)))
+
+    names = {
+        name
+        for command in operations().values()
+        for part in diagnostics._parts(command, set())
+        for name, hint in get_type_hints(part, include_extras=True).items()
+        if is_text(hint)
+    }
+    assert all(issubclass(command, Command) for command in operations().values())
+    assert names - diagnostics.STORED == values | masked_by_the_worker
+
+
+@everywhere
+async def test_ordinary_text_and_all_values_are_unchanged(ff, sim):
+    text = "\n".join(ORDINARY)
+
+    @ff.handler
+    async def faithful(task: Task, given: str) -> str:
+        log.info(text)
+        await task.progress(1, text)
+        await task.emit("word", given)
+        await task.note(given=given)
+        stepped = await task.step(ORDINARY[0], str, given)
+        signal = await task.wait_for_signal("go")
+        return stepped + signal.payload
+
+    @ff.handler
+    async def failing() -> None:
+        raise Fatal(text)
+
+    run, failed = await ff.submit(faithful, EVERYTHING), await ff.submit(failing)
+    await run.signal("go", EVERYTHING)
+    assert await run.result() == 2 * EVERYTHING
+    assert [frame.payload.decode() async for frame in run.stream()] == [EVERYTHING]
+    await failed.wait()
+    client = Caller(sim.engine, Role.READ).client
+    shown, ended, logs, steps = [
+        (await client.get(f"/v1/runs/{one.execution_id}{part}")).json()
+        for one, part in ((run, ""), (failed, ""), (run, "/logs"), (run, "/steps"))
+    ]
+    assert ((await run.view()).progress_message, logs["logs"][0]["message"]) == (text, text)
+    assert json.dumps(text)[1:-1] in json.dumps(ended)
+    assert steps["steps"][0]["name"] == ORDINARY[0]
+    # A reader gets values with their credentials, but cannot answer with what they contain.
+    assert CREDENTIALS in shown["input"]
+    assert CREDENTIALS in shown["result"]
+    assert not {"token", "link"} & {*found_in(json.dumps([shown, steps]))}
+
+
+async def test_a_rerun_gets_the_answer_link_of_an_exception_that_it_catches(ff, sim):
+    @ff.handler
+    async def fallback(task: Task) -> str:
+        try:
+            await task.step("send", lambda: fail(f"{LINK} {TOKEN}"))
+        except ValueError as error:
+            await task.sleep(3600)
+            return str(error)
+
+    assert await (await ff.submit(fallback)).result() == f"{LINK} {TOKEN}"
+
+
+async def test_the_tokens_of_a_key_with_any_name_are_masked(ff, sim, monkeypatch):
+    monkeypatch.setattr(answer_tokens, "_key_ids", set())
+    await sim.engine.execute(
+        RotateWaitpointHmacSecretArgs(new_kid="spring", new_secret_hex="5a" * 32, grace_ms=0)
+    )
+
+    @ff.handler
+    async def careless(task: Task) -> str:
+        token = (await task.create_waitpoint("review")).token
+        log.info(quote(token))
+        return quote(token)
+
+    run = await ff.submit(careless)
+    signature = (await run.result())[-64:]
+    assert [record.message for record in await run.logs()] == ["spring%3A***"]
+    answer_tokens._key_ids.clear()
+    answer = await Caller(sim.engine, Role.READ).client.get(f"/v1/runs/{run.execution_id}")
+    assert (answer.status_code, signature in answer.text) == (200, False)
+
+
+async def test_a_reason_at_its_limit_still_fits_when_the_mask_is_longer_than_the_secret(ff, sim):
+    run = await ff.submit("unserved")
+    await run.cancel("pwd=a ".ljust(TEXT_CHARS_MAX, "x"))
+    assert (await run.view()).cancellation_reason == "pwd=*** ".ljust(TEXT_CHARS_MAX, "x")
+
+
+async def test_a_search_does_not_spell_out_a_secret_that_an_earlier_release_has_stored(ff, sim, monkeypatch):
+    run = await ff.submit("unserved")
+    with monkeypatch.context() as earlier:
+        earlier.setattr(diagnostics, "mask", str)
+        await run.cancel(EVERYTHING)
+    client = Caller(sim.engine, Role.READ).client
+    for guess in ("marker", *(part[:8] for _, part in PLANTED.values())):
+        answer = await client.get("/v1/runs", params={"reason": guess})
+        assert (run.execution_id in answer.text) == (guess == "marker")
+
+
+class Database(pydantic.BaseModel):
+    host: str
+    word: pydantic.SecretStr | None = pydantic.Field(alias="Word")
+
+
+class Login(pydantic.BaseModel):
+    user: str
+    pin: pydantic.SecretStr
+
+
+@pytest.mark.slow
+async def test_a_password_field_of_an_input_is_shown_only_to_workers_and_operators(ff, sim):
+    got = []
+
+    @ff.handler
+    async def nested(task: Task, login: Login, databases: list[Database]) -> None:
+        got.extend([login.pin.get_secret_value(), databases[0].word.get_secret_value()])
+        await task.wait_for_approval("go", of=["ana"])
+
+    @ff.handler
+    async def whole(pin: pydantic.RootModel[pydantic.SecretStr]) -> None:
+        got.append(pin.root.get_secret_value())
+
+    given = {
+        "login": {"user": "marker", "pin": PASSWORD},
+        "databases": [{"Word": PASSWORD, "host": "db.example"}],
+    }
+    client, ids = Caller(sim.engine, Role.SUBMIT).client, []
+    for kind, value in (("nested", given), ("whole", PASSWORD)):
+        ids.append(
+            (await client.post("/v1/runs", json={"kind": kind, "input": value})).json()["execution_id"]
+        )
+    await sim.advance(1)
+    assert got == [PASSWORD] * 3
+    for role in (Role.READ, Role.SUBMIT):
+        seen = await Caller(sim.engine, role).read_everything(ids)
+        assert [key for key, text in seen.items() if PASSWORD in text] == []
+        assert all(part in seen[f"/v1/runs/{quote(ids[0])}"] for part in ("marker", "db.example"))
+    assert PASSWORD in (await Caller(sim.engine, Role.OPERATOR).client.get(f"/v1/runs/{ids[0]}")).text
