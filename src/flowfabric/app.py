@@ -47,7 +47,7 @@ from flowfabric.handlers.carried import CarriedVariables, Carry
 from flowfabric.handlers.dependencies import app_dependencies
 from flowfabric.settings import DEFAULT_URL, empty_setting_error, variable
 from flowfabric.util import constants
-from flowfabric.util.arguments import milliseconds, require
+from flowfabric.util.arguments import milliseconds, refusal, require
 
 if TYPE_CHECKING:
     from flowfabric.client.transactions import AsyncConnection, PlainConnection, SyncTransaction, Transaction
@@ -96,6 +96,10 @@ class FlowFabric(HandlerRegistry):
             signals before they are stored, such as ``flowfabric.codec.Encrypt``.
         store_logs: whether handlers' log records are stored with their runs. By default they are, unless a
             codec encrypts: log records are always stored as plain text.
+        library_logs: the installed packages or loggers whose records are stored from ``INFO``, such as
+            ``["httpx"]``. Those of other libraries are stored from ``WARNING``.
+        redact_logs: a function from text to text that every stored log message and its traceback pass
+            through, or a ``logging.Formatter`` whose output is stored as the message.
 
     Attributes:
         dependency_overrides: replacements for ``Depends`` providers, as in
@@ -119,9 +123,15 @@ class FlowFabric(HandlerRegistry):
         carry: Carry | None = None,
         codec: Codec | Sequence[Codec] | None = None,
         store_logs: bool | None = None,
+        library_logs: Sequence[str] = (),
+        redact_logs: Callable[[str], str] | logging.Formatter | None = None,
     ) -> None:
         require(store_logs, bool | None, "store_logs", "True, False or None")
-        self._store_logs = store_logs
+        if isinstance(library_logs, str) or not all(isinstance(name, str) for name in library_logs):
+            raise refusal("library_logs", library_logs, 'a list of names, such as ["httpx"]')
+        if not (redact_logs is None or callable(redact_logs) or isinstance(redact_logs, logging.Formatter)):
+            raise refusal("redact_logs", redact_logs, "a function from text to text, or a logging.Formatter")
+        self._store_logs, self._library_logs, self._redact_logs = store_logs, tuple(library_logs), redact_logs
         for name, value in (("url", url), ("namespace", namespace)):
             if value is not None and not value.strip():
                 raise empty_setting_error(name)
@@ -701,6 +711,7 @@ class FlowFabric(HandlerRegistry):
 
     def worker(self, **options: Any) -> Worker:
         """Create a worker for this app's handlers. The options are the fields of ``WorkerOptions``."""
+        from flowfabric.observability.log_policy import LogPolicy
         from flowfabric.worker import Worker, WorkerOptions
 
         lanes = tuple(sorted({handler.lane for handler in self.handlers.values()})) or (
@@ -718,6 +729,7 @@ class FlowFabric(HandlerRegistry):
             dependencies=self._dependencies,
             carried=self._carried,
             store_logs=self._store_logs,
+            log_policy=LogPolicy(self.handlers.values(), self._library_logs, self._redact_logs),
             sweeps_blobs=self._engines.simulated is None and not self._is_opened_once(),
             open_engine=self._open_second_engine
             if self._store is None and self._engines.simulated is None

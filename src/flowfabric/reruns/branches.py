@@ -102,10 +102,10 @@ class Try(CancelScope):
         names: the journal names that this try has used.
         in_transaction: whether a function of ``once`` is running in this try.
         has_committed: whether a function of ``once`` has succeeded in this try.
-        has_returned: whether the step's function has returned.
+        has_ended: whether the step's function has returned, failed or been abandoned.
     """
 
-    in_transaction = has_committed = has_returned = False
+    in_transaction = has_committed = has_ended = False
 
     def __init__(self, journal_key: tuple[str, int], index: int) -> None:
         super().__init__()

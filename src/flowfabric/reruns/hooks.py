@@ -37,8 +37,10 @@ if TYPE_CHECKING:
 
 # ruff: noqa: SLF001 - these are asyncio's internals
 
-executor_caller: Final[ContextVar[Context | None]] = ContextVar("flowfabric_executor_caller", default=None)
-"""In a thread of ``run_in_executor``, the context of the handler code that has called it."""
+executor_caller: Final[ContextVar[tuple[int, Context] | None]] = ContextVar(
+    "flowfabric_executor_caller", default=None
+)
+"""In a thread of ``run_in_executor``, its id and the context of the handler code that has called it."""
 
 _lock: Final = threading.Lock()
 _installed: Final[dict[asyncio.AbstractEventLoop, LoopHooks]] = {}
@@ -312,7 +314,7 @@ def _noting_threads(run_in_executor: Callable[..., Any]) -> Callable[..., Any]:
 
         def call() -> Any:
             begun.set()
-            token = executor_caller.set(caller)
+            token = executor_caller.set((threading.get_ident(), caller))
             try:
                 return function(*args)
             finally:

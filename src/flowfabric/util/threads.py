@@ -11,7 +11,7 @@ import os
 import threading
 from collections import deque
 from concurrent.futures import Future
-from contextvars import copy_context
+from contextvars import Context, copy_context
 from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar
@@ -80,8 +80,11 @@ class ThreadPool:
             group = self._groups.get(key) or _Group(key)
             if group.threads < self._threads_max:
                 if len(self._unserved) >= self._idle:
+                    # Free-threaded Python would give the thread its first caller's context for good.
                     thread = threading.Thread(
-                        target=self._serve, name=self._name, daemon=not self._delays_exit
+                        target=partial(Context().run, self._serve),
+                        name=self._name,
+                        daemon=not self._delays_exit,
                     )
                     thread.start()
                     self._threads.add(thread)

@@ -42,6 +42,7 @@ if TYPE_CHECKING:
     from flowfabric.contracts.journal import JournalEntry
     from flowfabric.contracts.leases import ClaimedWork
     from flowfabric.handlers import Handler
+    from flowfabric.observability.log_policy import LogPolicy
     from flowfabric.task.journal.deployment import StepTracing
     from flowfabric.task.leases.engine import LeasedEngine
     from flowfabric.task.processes import ProcessPool
@@ -61,6 +62,7 @@ class WorkerContext(NamedTuple):
     release: str
     tracing: StepTracing | None
     store_logs: bool | None
+    log_policy: LogPolicy
     broken_hooks: tuple[str, ...] = ()
 
 
@@ -106,7 +108,8 @@ class Invocation:
         handler, leased, worker = self.handler, self.leased, self._worker
         claim = leased.lease.claim
         wanted = worker.store_logs if handler.store_logs is None else handler.store_logs
-        leased.stores_logs = not leased.hides_values if wanted is None else wanted
+        stores_logs = not leased.hides_values if wanted is None else wanted
+        leased.log_policy = worker.log_policy if stores_logs else None
         try:
             try:
                 was_accepted = bool(self._entries or claim.retry_count)

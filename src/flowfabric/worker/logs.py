@@ -8,7 +8,10 @@ sees a record as the application's filters have left it.
 from __future__ import annotations
 
 import logging
+import sys
 import threading
+from contextvars import ContextVar
+from types import FunctionType
 from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric.engine.outages import current_guard
@@ -20,6 +23,10 @@ from flowfabric.task.leases.engine import LeasedEngine
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+THREADS_INHERIT_CONTEXT: Final = bool(getattr(sys.flags, "thread_inherit_context", False))
+"""Whether a new thread starts with a copy of its creator's context, as in free-threaded Python."""
+
+_probe: Final[ContextVar[bool]] = ContextVar("flowfabric_context_probe")
 _lock: Final = threading.Lock()
 _users: Final[set[object]] = set()
 _wrappers: Final[list[tuple[Any, Any]]] = []
@@ -45,14 +52,40 @@ def stop_capture(user: object) -> None:
 
 
 def _capturing(inner: Callable[[logging.Logger, logging.LogRecord], None]) -> Callable[..., None]:
+    keep = _keep
+
     def call_handlers(logger: logging.Logger, record: logging.LogRecord) -> None:
         inner(logger, record)
-        branch, guard = active_branch.get(), current_guard.get()
-        if branch is None and (context := executor_caller.get()) is not None:
-            branch, guard = context.get(active_branch), context.get(current_guard)
-        # Inside a call of `Task`, only the engine's code and its drivers are running.
-        is_handler_code = branch is not None and not branch.run.is_over and current_call.get() is None
-        if is_handler_code and isinstance(guard, LeasedEngine):
-            guard.keep_log(record, branch)
+        keep(record)
 
-    return call_handlers
+    # Log handlers such as loguru's take the first frame outside `logging` for the record's origin. So this
+    # frame has the file and the globals of that module.
+    code = call_handlers.__code__.replace(co_filename=logging.__file__)
+    return FunctionType(code, vars(logging), closure=call_handlers.__closure__)
+
+
+def _keep(record: logging.LogRecord) -> None:
+    """Pass a record to the run whose handler has logged it, if there is one."""
+    branch, guard = active_branch.get(), current_guard.get()
+    # Inside a call of `Task`, only the engine's code and its drivers are running.
+    is_in_call = current_call.get() is not None
+    if branch is None or (THREADS_INHERIT_CONTEXT and _is_in_inherited_context()):
+        thread_id, context = executor_caller.get() or (None, None)
+        if context is None or thread_id != threading.get_ident():
+            return
+        branch, guard, is_in_call = context.get(active_branch), context.get(current_guard), False
+    if branch is not None and not (branch.run.is_over or is_in_call) and isinstance(guard, LeasedEngine):
+        guard.keep_log(record, branch)
+
+
+def _is_in_inherited_context() -> bool:
+    """Return whether the current context is the one that this thread got from the code that started it.
+
+    That context says nothing about whose work the thread is doing now: a pool's thread serves many runs.
+    """
+    token = _probe.set(True)
+    try:
+        inherited = getattr(threading.current_thread(), "_context", None)
+        return inherited is not None and _probe in inherited
+    finally:
+        _probe.reset(token)

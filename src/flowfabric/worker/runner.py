@@ -18,6 +18,7 @@ from flowfabric.contracts.rollback import BeginRollbackArgs
 from flowfabric.core.rules.shared.transitions import SUSPECT_LOSSES
 from flowfabric.engine.outages import current_guard
 from flowfabric.handlers.carried import CarriedVariables
+from flowfabric.observability.log_policy import LogPolicy
 from flowfabric.observability.logs import bind
 from flowfabric.reruns import hook_checks, hooks
 from flowfabric.task.journal.deployment import StepTracing
@@ -86,6 +87,7 @@ class Runner:
         dependencies: Sequence[Dependency] = (),
         carried: CarriedVariables | None = None,
         store_logs: bool | None = None,
+        log_policy: LogPolicy | None = None,
     ) -> None:
         self.loop: asyncio.AbstractEventLoop | None = None
         """The event loop.
@@ -108,6 +110,7 @@ class Runner:
             release,
             tracing,
             store_logs,
+            log_policy or LogPolicy(handlers.values()),
         )
 
     async def start(self) -> None:

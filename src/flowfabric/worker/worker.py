@@ -60,6 +60,7 @@ if TYPE_CHECKING:
     from flowfabric.handlers import Handler
     from flowfabric.handlers.carried import CarriedVariables
     from flowfabric.handlers.dependencies import Dependency
+    from flowfabric.observability.log_policy import LogPolicy
 
 log = logging.getLogger("flowfabric.worker")
 
@@ -151,6 +152,7 @@ class Worker:
         carried: the context variables that are set from each execution's tags.
         sweeps_blobs: whether to remove the unreferenced blobs of the engine's ``Offload`` codec once a day.
         store_logs: whether handlers' log records are stored. By default they are, unless a codec encrypts.
+        log_policy: the rules for stored log records, if the app has its own.
 
     Raises:
         InvalidInput: an option is invalid.
@@ -172,6 +174,7 @@ class Worker:
         carried: CarriedVariables | None = None,
         sweeps_blobs: bool = False,
         store_logs: bool | None = None,
+        log_policy: LogPolicy | None = None,
     ) -> None:
         self._sweeps_blobs = sweeps_blobs
         self.options = _validated(options or WorkerOptions())
@@ -207,6 +210,7 @@ class Worker:
             dependencies=dependencies,
             carried=carried,
             store_logs=store_logs,
+            log_policy=log_policy,
             cache_limits=CacheLimits(
                 journal_bytes=self.options.journal_cache_mb << 20,
                 min_entries=self.options.journal_cache_min_entries,

@@ -193,9 +193,10 @@ class Tries:
             gate = Gate(journal.run, self._call.task)
             try:
                 value = await try_once(function, gate)
-                self._try.has_returned = True
+                self._try.has_ended = True
                 journal.leased.note_try(self._call.branch.path)
             except BaseException as error:
+                self._try.has_ended = True
                 journal.leased.note_try(self._call.branch.path)
                 inner = journal.logs.pop(gate, None)
                 self.has_made_calls |= inner is not None

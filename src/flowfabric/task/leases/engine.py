@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from flowfabric.contracts.base import Command
     from flowfabric.contracts.journal import JournalEntry
     from flowfabric.engine.interface import AnyEngine
+    from flowfabric.observability.log_policy import LogPolicy
     from flowfabric.reruns.branches import Branch
     from flowfabric.task.leases.outages import Outage
 
@@ -83,12 +84,13 @@ class LeasedEngine:
         sent: the types of the commands that were passed to ``execute``.
         namespace: the execution's namespace.
         lease: the lease under which commands are sent.
-        stores_logs: whether the handler's log records are stored with the execution.
+        log_policy: the rules by which the handler's log records are stored, or None if none are.
         resident: the worker's view of the handler, if it may stay in memory while it waits.
         notifier: the engine's notifier, which wakes waiters in this process.
     """
 
-    stores_logs = _is_sending_logs = False
+    _is_sending_logs = False
+    log_policy: LogPolicy | None = None
     resident: Residence | None = None
 
     def __init__(self, engine: AnyEngine, namespace: str, lease: Lease, outage: Outage) -> None:
@@ -194,17 +196,13 @@ class LeasedEngine:
 
         A handler that has given up its lease is only unwinding, and runs the same code again later.
         """
-        lease, is_own = self.lease, str(record.name).partition(".")[0] == "flowfabric"
-        if (
-            self.stores_logs
-            and record.levelno >= logging.INFO
-            and not (is_own or lease.phase is Phase.SUSPENDED)
-        ):
-            self._log_buffer().add(record, branch, step)
+        policy = self.log_policy
+        if policy is not None and self.lease.phase is not Phase.SUSPENDED and policy.wants(record):
+            self._log_buffer().add(record, policy.text_of, branch, step)
 
     def note_try(self, path: str) -> None:
         """Note that a branch has really run a step, so that its next log records are no repeats."""
-        if self.stores_logs and self.lease.claim.attempt_index:
+        if self.log_policy is not None and self.lease.claim.attempt_index:
             self._log_buffer().tried_in.add(path)
 
     def _log_buffer(self) -> LogBuffer:

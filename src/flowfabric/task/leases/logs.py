@@ -20,15 +20,16 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from msgspec.structs import replace
 
 from flowfabric.contracts.limits import NAME_CHARS_MAX
-from flowfabric.contracts.logs import LOG_MESSAGE_BYTES_MAX, LOG_RECORDS_MAX, AppendLogsArgs, NewLogRecord
+from flowfabric.contracts.logs import LOG_RECORDS_MAX, AppendLogsArgs, NewLogRecord
 from flowfabric.core.roles import shown_parts
 from flowfabric.engine.outages import may_pass
-from flowfabric.observability.logs import message_of
 from flowfabric.reruns.branches import Try
 from flowfabric.util.escapes import escape_line
+from flowfabric.util.redaction import mask
 
 if TYPE_CHECKING:
     import logging
+    from collections.abc import Callable
 
     from flowfabric.contracts.leases import ClaimedWork
     from flowfabric.reruns.branches import Branch
@@ -72,20 +73,28 @@ class LogBuffer:
     def __bool__(self) -> bool:
         return bool(self._fresh or self._numbered)
 
-    def add(self, record: logging.LogRecord, branch: Branch | None, step: str | None = None) -> None:
+    def add(
+        self,
+        record: logging.LogRecord,
+        text_of: Callable[[logging.LogRecord], str],
+        branch: Branch | None,
+        step: str | None = None,
+    ) -> None:
         """Add a record that a branch has logged, or that the given step has logged in another process."""
         if branch is not None and branch.is_in_step:
             own_try = next(scope for scope in reversed(branch.cancel_scopes) if isinstance(scope, Try))
-            if own_try.has_returned:
-                return  # A task that outlives its step, such as a pool's, may be working for other runs.
+            # A task that outlives its step, such as a pool's, may be working for other runs. The thread of a
+            # step that has timed out is not.
+            if own_try.has_ended and branch.caller != threading.get_ident():
+                return
             step = own_try.journal_key[0]
         new = NewLogRecord(
             age_ms=0,
             severity=record.levelno,
             level=_name(record.levelname),
             logger=_name(record.name),
-            message=message_of(record, LOG_MESSAGE_BYTES_MAX),
-            step=None if step is None else _name(shown_parts(step)[1]),
+            message=text_of(record),
+            step=None if step is None else _name(mask(shown_parts(step)[1])),
         )
         gate = None if branch is None else branch.gate
         with self._lock:
