@@ -1,7 +1,9 @@
 """Secrets to plant, and the encodings in which they reach logs and error messages."""
 
+import base64
 import html
 import json
+import re
 from urllib.parse import quote, quote_plus
 
 from flowfabric.client.links import make_link
@@ -43,6 +45,16 @@ ORDINARY = (
     "ff_operation_duration_seconds_bucket_of_a_rather_long_name 100% R&amp;D C:\\new\\table",
     "a key as JSON: eyJlIjoiQVFBQiIsImt0eSI6IlJTQSJ9",
 )
+
+
+def unpacked(text: str) -> str:
+    """A body, with what it says in numbers and in base64."""
+    numbers = [bytes(map(int, found.split(","))) for found in re.findall(r"\[(\d+(?:,\d+)+)\]", text)]
+    words = re.findall(r"[A-Za-z0-9+/]{24,}={0,2}", text)
+    based = [
+        base64.b64decode(word + "=" * (-len(word) % 4)) for word in words if len(word.rstrip("=")) % 4 != 1
+    ]
+    return text + b" ".join([*numbers, *based]).decode("latin-1")
 
 
 def found_in(text):

@@ -23,6 +23,7 @@ from flowfabric.observability.logs import (
 from flowfabric.server import Role, ServerOptions, Service, entry_for, make_app
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.util.redaction import MASK, mask
+from tests.planted_secrets import ENCODINGS, PLANTED, found_in
 from tests.worker.stage import working
 
 CANARIES = {
@@ -233,3 +234,10 @@ def test_a_stored_message_is_valid_bounded_text_that_ends_with_its_error():
     assert message("x" * 80 + " k1:" + "a" * 64) == "x" * 80 + " k1:***"
     both = message("é" * 500, error=ValueError("y" * 500 + " end"))
     assert (len(both.encode()) <= 100, both[0], both[-4:]) == (True, "é", " end")
+
+
+def test_our_own_records_are_masked_under_any_logging_configuration(caplog):
+    text = " ".join(encode(text) for text, _ in PLANTED.values() for encode in ENCODINGS.values())
+    logging.getLogger("flowfabric.worker").error("held back: %s", text, exc_info=ValueError(text))
+    assert "held back" in caplog.text
+    assert found_in(caplog.text) == []

@@ -6,10 +6,11 @@ import httpx
 import pytest
 from opentelemetry.trace import StatusCode
 
-from flowfabric import FlowFabric, SyncTask, Task
+from flowfabric import FlowFabric, Retry, SyncTask, Task
 from flowfabric.remote import HttpEngine
 from flowfabric.server import ServerOptions, Service, make_app
 from tests.observability.spans import Stage
+from tests.planted_secrets import PLANTED, TOKEN, found_in
 from tests.worker import computing
 
 
@@ -119,3 +120,15 @@ async def test_a_frame_has_no_span_here_and_none_on_its_way_to_a_server(ff, sim,
     ) as far:
         assert await (await ff.submit(write)).result() == []
     service.close()
+
+
+async def test_a_secret_in_a_steps_name_or_a_failures_category_is_masked(ff, sim, stage):
+    @ff.handler
+    async def order(task: Task):
+        for text, _ in PLANTED.values():
+            await task.step(text, int)
+        raise Retry("later", category=TOKEN)
+
+    await (await ff.submit(order)).wait()
+    assert len(steps(stage)) == len(PLANTED)
+    assert found_in("".join(span.to_json() for span in stage.exporter.get_finished_spans())) == []

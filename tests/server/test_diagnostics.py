@@ -13,7 +13,7 @@ import msgspec
 import pydantic
 import pytest
 
-from flowfabric import Fatal, Task
+from flowfabric import Fatal, Task, errors
 from flowfabric.contracts import PauseExecutionArgs
 from flowfabric.contracts.base import Command
 from flowfabric.contracts.keyring import RotateWaitpointHmacSecretArgs
@@ -21,14 +21,24 @@ from flowfabric.contracts.limits import TEXT_CHARS_MAX
 from flowfabric.core import diagnostics
 from flowfabric.server import Role, ServerOptions, Service, entry_for, make_app, routing
 from flowfabric.server.permissions import roles_for
+from flowfabric.server.problems import problem_of
 from flowfabric.server.routes.commands import operations
 from flowfabric.server.ui import routing as pages
 from flowfabric.task.base import runtime_of
 from flowfabric.testing.dump import dump
 from flowfabric.util import answer_tokens
 from flowfabric.util.redaction import Redactor
-from tests.planted_secrets import ENCODINGS, LINK, ORDINARY, PASSWORD, PLANTED, SIGNATURE, TOKEN, found_in
-from tests.server.test_masking import unpacked
+from tests.planted_secrets import (
+    ENCODINGS,
+    LINK,
+    ORDINARY,
+    PASSWORD,
+    PLANTED,
+    SIGNATURE,
+    TOKEN,
+    found_in,
+    unpacked,
+)
 from tests.simulations import everywhere
 
 log = logging.getLogger("shop")
@@ -315,3 +325,8 @@ async def test_a_password_field_of_an_input_is_shown_only_to_workers_and_operato
         assert [key for key, text in seen.items() if PASSWORD in text] == []
         assert all(part in seen[f"/v1/runs/{quote(ids[0])}"] for part in ("marker", "db.example"))
     assert PASSWORD in (await Caller(sim.engine, Role.OPERATOR).client.get(f"/v1/runs/{ids[0]}")).text
+
+
+def test_an_error_response_quotes_no_secret():
+    body = problem_of(errors.InvalidInput(field="payload", rule=EVERYTHING)).encode().decode()
+    assert (body.count("marker"), found_in(body)) == (3, [])

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import base64
-import re
 from collections.abc import AsyncIterator
 from typing import Any
 
@@ -15,6 +13,7 @@ from flowfabric import FlowFabric, Task
 from flowfabric.server import Role, ServerOptions, Service, entry_for, make_app
 from flowfabric.server.masking import without_tokens
 from flowfabric.stores.memory import MemoryStore
+from tests.planted_secrets import unpacked
 
 DIGEST = f"sha256:{'ab' * 32}"
 PATHS = (
@@ -55,16 +54,6 @@ async def shown() -> AsyncIterator[tuple[FlowFabric, str, dict[str, str]]]:
         yield ff, run.execution_id, secrets
         worker.cancel()
         await asyncio.gather(worker, return_exceptions=True)
-
-
-def unpacked(text: str) -> str:
-    """A body, with what it says in numbers and in base64."""
-    numbers = [bytes(map(int, found.split(","))) for found in re.findall(r"\[(\d+(?:,\d+)+)\]", text)]
-    words = re.findall(r"[A-Za-z0-9+/]{24,}={0,2}", text)
-    based = [
-        base64.b64decode(word + "=" * (-len(word) % 4)) for word in words if len(word.rstrip("=")) % 4 != 1
-    ]
-    return text + b" ".join([*numbers, *based]).decode("latin-1")
 
 
 async def told(ff: FlowFabric, role: Role, path: str, body: Any = None) -> str:
