@@ -56,9 +56,12 @@ def passes(extras: list[str], tests: list[str], folder: Path) -> bool:
     unneeded = (
         "flowfabric[",
         "axe-",
+        "google-genai",
+        "groq",
         "import-linter",
         "langchain",
         "mypy",
+        "ollama",
         "playwright",
         "ruff",
         "schemathesis",
