@@ -1,41 +1,299 @@
-"""The response formats of model providers: token usage, and the events that end a stream."""
+"""Reading a successful response as a model's answer: whether it is complete, and what it has cost.
+
+Only a provider's own paths and markers make a body an error or a truncated stream. A usage object counts in
+the response to any POST request, as gateways send it, but in that to a GET request only as part of an answer.
+"""
 
 from __future__ import annotations
 
-from contextlib import suppress
+import itertools
+import re
+from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 import msgspec
+from msgspec.structs import replace
 
-_DONE: Final = b"[DONE]"
-_LAST_EVENTS: Final = ("message_stop", "response.completed", "response.incomplete")
-_ERROR_EVENTS: Final = ("error", "response.failed")
-_TOTALS: Final = ("total_tokens", "totalTokenCount")
-_PARTS: Final = (
-    ("prompt_tokens", "completion_tokens"),
-    ("input_tokens", "output_tokens", "cache_creation_input_tokens", "cache_read_input_tokens"),
+from flowfabric.integrations.http_steps import framing, stream_formats
+from flowfabric.integrations.http_steps.framing import Document, Event, as_object, parse_object
+from flowfabric.integrations.http_steps.stream_formats import DONE, FORMATS, Ending, Events, type_of
+from flowfabric.integrations.http_steps.token_counts import count_tokens
+
+__all__ = ["Answer", "Ending", "read_answer"]
+
+_OPENING_EVENTS: Final = 16
+"""A stream is of no known format unless one of this many first events identifies it."""
+_TAIL_BYTES: Final = 8_192
+"""The end of any other stream is searched this far for its last events."""
+_SMALL_BYTES_MAX: Final = 262_144
+"""A larger JSON body is parsed only if it comes from a provider's path or mentions usage."""
+_USAGE_MARKERS: Final = (b'"usage', b'eval_count"', b'"tokens_predicted"')
+_FREE_PATHS: Final = {
+    "GET": re.compile(r"/(v1\w*/models(/.*)?|models|api/(tags|ps|version)|responses/[^/]+/input_items)$"),
+    "POST": re.compile(
+        r"(/(messages/count_tokens|responses/input_tokens|count-tokens(:rawPredict)?|api/show)"
+        r"|^(/v1)?/(tokenize|detokenize|apply-template)|:(countTokens|computeTokens))$"
+    ),
+}
+_PROVIDER_PATH: Final = re.compile(
+    r"(/chat/completions|/(v1|openai)/(completions|embeddings|responses)"
+    r"|/audio/(speech|transcriptions|translations)|/images/(generations|edits|variations)"
+    r"|/model/.+/(converse|converse-stream|invoke|invoke-with-response-stream)"
+    r"|:(generateContent|streamGenerateContent|embedContent|batchEmbedContents|rawPredict|streamRawPredict))$"
+)
+"""Paths that only model providers have. Many other APIs have ``/messages`` or ``/api/chat``."""
+_GEMINI_STREAM: Final = ":streamGenerateContent"
+_BATCH_RESULTS_PATH: Final = re.compile(r"/messages/batches/([^/]+)/results$")
+_RESPONSE_PATH: Final = re.compile(r"/responses/([^/]+)$")
+_FIRST_TOKEN: Final = re.compile(rb"\s*(data:|event:|.?)")
+_STORED_KINDS: Final = (
+    "response",
+    "chat.completion",
+    "chat.completion.chunk",
+    "thread.run",
+    "interaction",
+    "agent.session.turn",
+)
+_RUNNING_TOTALS: Final = ("agent.session", "agent.session.subagent", "session", "session_thread")
+_PENDING_STATUSES: Final = (
+    "queued",
+    "in_progress",
+    "validating",
+    "finalizing",
+    "cancelling",
+    "pending",
+    "running",
+    "waiting",
 )
 
 
-def token_usage(response: Any) -> dict[str, int] | None:
-    """Return the tokens that a response of OpenAI, Anthropic or Gemini reports, or None if it has none."""
-    if is_event_stream(response.headers.get("content-type", "")):
-        documents = [_parsed(data) for data in _event_data(response.content) if b'"usage' in data]
-    else:
-        document = _parsed(response.content)
-        documents = document if isinstance(document, list) else [document]
+class Answer(msgspec.Struct, frozen=True):
+    """What the body of a successful response says about itself.
 
-    # Counts in a stream are cumulative, so a later count replaces an earlier one.
-    counts: dict[str, int] = {}
-    for document in documents:
-        for holder in (document, _member(document, "message"), _member(document, "response")):
-            usage = _member(holder, "usage") or _member(holder, "usageMetadata")
-            if isinstance(usage, dict):
-                counts |= {name: count for name, count in usage.items() if type(count) is int and count >= 0}
-    for names in (*zip(_TOTALS), *_PARTS):
-        if any(name in counts for name in names):
-            return {"tokens": sum(counts.get(name, 0) for name in names)}
-    return None
+    Attributes:
+        ending: how the body ends.
+        tokens: all billed tokens; None if the body does not report them, and 0 for a free call.
+        partial_tokens: for a body that is cut or an error, the tokens reported so far. It is a lower bound,
+            and equals ``tokens`` if the final usage has arrived.
+        is_paid: whether the body is a model's answer, which ought to report its usage.
+        answer_id: the provider's ID of an answer that can be fetched again with the same usage.
+        is_pending: whether the answer is still being computed, so that a later fetch reports its usage.
+    """
+
+    ending: Ending = Ending.UNKNOWN
+    tokens: int | None = None
+    partial_tokens: int = 0
+    is_paid: bool = False
+    answer_id: str | None = None
+    is_pending: bool = False
+
+
+def read_answer(method: str, path: str, content_type: str, body: bytes) -> Answer:
+    """Read the decoded body of a response with a 2xx status. This never raises; ``path`` has no query."""
+    method, path, body = method.upper(), path.rstrip("/"), framing.without_bom(body)
+    if method not in _FREE_PATHS:
+        return Answer()
+    if _FREE_PATHS[method].search(path):
+        return Answer(tokens=0)
+    if batch := _BATCH_RESULTS_PATH.search(path):
+        return _read_batch_results(batch[1], body)
+
+    # The SDKs ignore the content type, so servers get away with a wrong one.
+    media_type = content_type.partition(";")[0].strip().lower()
+    first_token = match[1] if (match := _FIRST_TOKEN.match(body)) else b""
+    posted = path if method == "POST" else None
+    if media_type == "text/event-stream" or (posted is not None and first_token in (b"data:", b"event:")):
+        return _read_stream(posted, path, body, framing.server_sent_events)
+    is_provider = bool(_PROVIDER_PATH.search(posted or ""))
+    if is_provider and media_type == "application/vnd.amazon.eventstream":
+        return _read_stream(posted, path, body, framing.aws_events)
+    if (
+        first_token == b"["
+        and posted is not None
+        and (path.endswith(_GEMINI_STREAM) or b'"usageMetadata"' in body)
+    ):
+        answer = _read_stream(posted, path, body, framing.array_elements)
+        is_open = answer.ending is Ending.COMPLETE and not body.rstrip().endswith(b"]")
+        return replace(answer, ending=Ending.CUT, partial_tokens=answer.tokens or 0) if is_open else answer
+    if first_token != b"{":
+        return Answer(is_paid=is_provider)
+    if media_type != "application/x-ndjson":
+        if (
+            len(body) > _SMALL_BYTES_MAX
+            and not is_provider
+            and not any(map(body.__contains__, _USAGE_MARKERS))
+        ):
+            return Answer()
+        if (document := framing.skim_object(body)) is not None:
+            return _read_document(posted, path, document)
+    return Answer() if posted is None else _read_stream(posted, path, body, framing.json_lines)
+
+
+def _read_document(posted: str | None, path: str, document: Document) -> Answer:
+    """Read a body that is one JSON object. ``posted`` is the path if the request is a POST."""
+    kind, identifier = document.get("object") or document.get("type"), document.get("id")
+    if kind == "message_batch" and isinstance(identifier, str):  # its usage comes with its results
+        return Answer(Ending.COMPLETE, is_paid=True, answer_id=identifier, is_pending=True)
+    if kind == "thread.run.step":  # the run's usage includes it
+        return Answer(Ending.COMPLETE, tokens=0)
+    if kind in _RUNNING_TOTALS and "usage" in document and "/sessions" in path:
+        return Answer(Ending.COMPLETE, is_paid=posted is not None)
+
+    is_completion = stream_formats.is_completion(document, posted or "")
+    is_answer = (
+        is_completion
+        or stream_formats.is_gemini(document, posted or "")
+        or (stream_formats.is_ollama(document, posted or "") and document["done"])
+        or (document.get("role") == "assistant" and "usage" in document and posted is not None)
+    )
+    answer_id = _stored_id(document, path)
+    if posted is None and not is_answer and answer_id is None:
+        return Answer()
+    if answer_id is not None and _is_pending(document):
+        return Answer(Ending.COMPLETE, is_paid=True, answer_id=answer_id, is_pending=True)
+
+    tokens = count_tokens([document])
+    # Fetching or cancelling a failed answer succeeds, and repeating that request would change nothing.
+    if posted is not None and (
+        (is_completion and stream_formats.has_failed_choice(document))
+        or (path.endswith("/responses") and kind == "response" and document.get("status") == "failed")
+        or _is_bare_error(posted, document)
+    ):
+        return Answer(Ending.ERROR, tokens, tokens or 0, is_paid=True, answer_id=answer_id)
+    if is_answer or answer_id is not None or tokens is not None:
+        return Answer(Ending.COMPLETE, tokens, is_paid=True, answer_id=answer_id)
+    if path.endswith("/moderations"):  # free unless it reports usage, as Mistral's does
+        return Answer(tokens=0)
+    return Answer(is_paid=bool(_PROVIDER_PATH.search(path)))
+
+
+def _read_stream(
+    posted: str | None, path: str, body: bytes, split: Callable[[bytes], Iterator[Event]]
+) -> Answer:
+    """Read a body that ``split`` divides into events. ``posted`` is the path if the request is a POST."""
+    rest = split(body)
+    events = [(event, parse_object(event.data)) for event in itertools.islice(rest, _OPENING_EVENTS)]
+    matching = (
+        candidate
+        for event, document in events
+        for candidate in FORMATS.values()
+        if candidate.matches(event.name, document, posted or "")
+    )
+    if (stream_format := next(matching, None)) is None:
+        return _read_other_stream(posted, body, events, rest, split)
+
+    events += [(event, parse_object(event.data)) for event in rest]
+    has_failed = any(stream_formats.is_error(event.name, document) for event, document in events)
+    ending = Ending.ERROR if has_failed else stream_format.ending(events)
+    tokens = count_tokens(document for _, document in events)
+    is_whole = ending in (Ending.COMPLETE, Ending.UNKNOWN)
+    is_final = is_whole or any(
+        stream_formats.has_final_usage(event, document) and count_tokens([document]) is not None
+        for event, document in events
+    )
+
+    # The latest copy of the stored answer has its ID and its status.
+    copies = (
+        as_object(document.get("response") or document.get("interaction")) or document
+        for _, document in reversed(events)
+    )
+    stored = next((copy for copy in copies if _stored_id(copy, path)), {})
+    resumed = _RESPONSE_PATH.search(path) if posted is None else None
+    answer_id = _stored_id(stored, path) or (resumed[1] if resumed else None)
+    if is_whole:
+        is_pending = stored.get("object") == "thread.run" and _is_pending(stored)
+    else:  # other answers stop when their connection does
+        is_pending = not has_failed and not is_final and bool(resumed or stored.get("background"))
+    return Answer(
+        ending,
+        tokens if is_final and not is_pending else None,
+        0 if is_whole else tokens or 0,
+        is_paid=True,
+        answer_id=answer_id,
+        is_pending=is_pending,
+    )
+
+
+def _read_other_stream(
+    posted: str | None,
+    body: bytes,
+    opening: Events,
+    rest: Iterator[Event],
+    split: Callable[[bytes], Iterator[Event]],
+) -> Answer:
+    """Read a stream that no event identifies: a model's stream that failed at once, or any other feed."""
+    is_sse, is_provider = split is framing.server_sent_events, bool(_PROVIDER_PATH.search(posted or ""))
+    last = [(event, parse_object(event.data)) for event in split(body[-_TAIL_BYTES:])][-2:] if is_sse else []
+    if posted is not None:
+        is_ollama = split is framing.json_lines and posted.endswith(stream_formats.OLLAMA_PATHS)
+        if any(
+            _is_bare_error(posted, document)
+            or (is_provider and stream_formats.is_error(event.name, document))
+            or (is_ollama and len(opening) == len(document) == 1 and document.get("error"))
+            for event, document in opening + last
+        ):
+            return Answer(Ending.ERROR, is_paid=True)
+        has_begun = len(opening) == _OPENING_EVENTS or any(
+            event.is_terminated and type_of(document) != "ping" for event, document in opening
+        )
+        if not has_begun and (is_provider or (is_sse and posted.endswith("/v1/messages"))):
+            return Answer(Ending.CUT, is_paid=True)
+
+    tokens = None
+    is_list = split is framing.json_lines and len(opening) > 1
+    if posted is not None and not is_list and b'"usage' in body:
+        later = (parse_object(event.data) for event in rest if b'"usage' in event.data)
+        tokens = count_tokens(itertools.chain((document for _, document in opening), later))
+    # OpenAI's SDK closes the connection after `[DONE]`, whatever came before it.
+    is_done = any(event.data == DONE or type_of(document) == "message_stop" for event, document in last[-1:])
+    return Answer(
+        Ending.COMPLETE if is_done else Ending.UNKNOWN, tokens, is_paid=is_provider or tokens is not None
+    )
+
+
+def _read_batch_results(batch_id: str, body: bytes) -> Answer:
+    """Read the results of one of Anthropic's batches, which are the only report of its usage."""
+    results = (as_object(parse_object(line.data).get("result")) for line in framing.json_lines(body))
+    tokens = sum(count_tokens([result]) or 0 for result in results)
+    return Answer(tokens=tokens, is_paid=True, answer_id=batch_id)
+
+
+def _stored_id(document: Document, path: str) -> str | None:
+    """Return the ID of an answer that the provider keeps, or None for any other document."""
+    identifier, kind = document.get("id"), document.get("object")
+    if not isinstance(identifier, str) or not identifier:
+        return None
+    is_stored = (
+        kind in _STORED_KINDS
+        or (document.get("type") == "dream" and "usage" in document)
+        or (kind == "batch" and "/batches" in path)
+        or ("/interactions" in path and "status" in document and ("/v1beta" in path or "model" in document))
+        or ("usage" in document and (path.endswith("/responses") or f"/responses/{identifier}" in path))
+        or ("choices" in document and path.endswith(("/chat/completions", f"/completions/{identifier}")))
+    )
+    return identifier if is_stored else None
+
+
+def _is_pending(document: Document) -> bool:
+    if document.get("status") == "requires_action":  # an interaction has ended then, but a run continues
+        return document.get("object") == "thread.run"
+    return document.get("status") in _PENDING_STATUSES
+
+
+def _is_bare_error(path: str, document: Document) -> bool:
+    """Return whether the response to a POST request is a provider's error instead of an answer."""
+    error = document.get("error")
+    if not error or "jsonrpc" in document or document.get("choices") or document.get("data"):
+        return False
+    if path.endswith("/messages"):
+        return type_of(document) == "error" and type_of(as_object(error)).endswith("_error")
+    return _PROVIDER_PATH.search(path) is not None and not document.get("output")
+
+
+def token_usage(response: Any) -> dict[str, int] | None:
+    """Return the tokens that a response reports, or None if it has none."""
+    tokens = read_answer("POST", "", response.headers.get("content-type", ""), response.content).tokens
+    return None if tokens is None else {"tokens": tokens}
 
 
 def is_event_stream(content_type: str) -> bool:
@@ -44,30 +302,10 @@ def is_event_stream(content_type: str) -> bool:
 
 
 def has_last_event(body: bytes) -> bool:
-    """Return whether server-sent events end with the event that completes an answer."""
-    return any(
-        data == _DONE or _member(_parsed(data), "type") in _LAST_EVENTS for data in _event_data(body)[-1:]
-    )
+    """Return whether server-sent events have the event that completes an answer."""
+    return read_answer("POST", "", "text/event-stream", body).ending is Ending.COMPLETE
 
 
 def has_error_event(body: bytes) -> bool:
-    """Return whether server-sent events end with an error, as they do if a provider fails in mid-answer."""
-    documents = map(_parsed, _event_data(body)[-2:])  # `[DONE]` may follow the error
-    return any(_member(event, "error") or _member(event, "type") in _ERROR_EVENTS for event in documents)
-
-
-def _event_data(body: bytes) -> list[bytes]:
-    """Return the data of each complete event."""
-    events = body.replace(b"\r\n", b"\n").split(b"\n\n")[:-1]
-    lines = ([line[5:].strip() for line in event.split(b"\n") if line[:5] == b"data:"] for event in events)
-    return [b"\n".join(data) for data in lines if data]
-
-
-def _parsed(data: bytes) -> Any:
-    with suppress(ValueError, msgspec.DecodeError):
-        return msgspec.json.decode(data)
-    return None
-
-
-def _member(document: Any, name: str) -> Any:
-    return document.get(name) if isinstance(document, dict) else None
+    """Return whether server-sent events have a provider's error."""
+    return read_answer("POST", "/chat/completions", "text/event-stream", body).ending is Ending.ERROR
