@@ -221,6 +221,8 @@ def _gating(
         branch, gate = current
         delay_s = when - loop.time() if is_absolute else when
         kind = _kind_of(callback, branch.run.package)
+        if kind == SLEEP and gate.timers.spent_pauses and gate.timers.is_pause_spent(branch.path):
+            when, delay_s = when - delay_s, 0
         owners = (getattr(callback, "__self__", None), *args[:1])
         # Before Python 3.13, `as_completed` keeps its timeout state in a closure.
         if getattr(callback, "__qualname__", "").startswith("as_completed."):

@@ -34,6 +34,12 @@ class Timers:
         self.pending: dict[str, Timer] = {}
         self.dormant: list[Timer] = []
         self.fired: list[Timer] = []
+        self.spent_pauses: dict[str, str] = {}
+        """By branch path, the call after which the next sleep is a pause that an earlier run has spent."""
+
+    def is_pause_spent(self, path: str) -> bool:
+        """Return whether the sleep that a branch begins now can end at once."""
+        return self.spent_pauses.pop(path, None) == self._code.line(path).anchor
 
     def add(self, timer: Timer) -> bool:
         """Give a timer its key. Return False if its branch has set too many timers since its last step."""

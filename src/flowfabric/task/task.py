@@ -541,6 +541,7 @@ class Task(Claimed):
 
         A block around steps is charged once, however often the handler runs. A block without steps is treated
         as the paid call itself and is charged every time it runs, so put such a block inside a step.
+        The block's cost includes the requests of ``http_client`` and ``run_agent`` inside it.
 
         Args:
             budget: a budget's name or id. By default, the amounts are reserved in each of the execution's

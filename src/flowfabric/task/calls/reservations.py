@@ -7,6 +7,8 @@
   runs.
 - The journal records which of these two cases applies to each block, and the block's reservation; see
   ``BlockState``. A block inside a step writes no entries unless it contains steps.
+- A block's cost includes the paid calls that integrations meter inside it; see ``paid_calls``. Its
+  reservation covers them as far as it reaches, and they charge the excess themselves.
 """
 
 from __future__ import annotations
@@ -60,6 +62,7 @@ class BlockState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
             attempt, it must have been interrupted.
         counted: the part of the block's cost that was already charged through earlier reservations.
         has_raised: whether the block ended with an exception, in which case a retry may report a higher cost.
+        inner: the cost of the paid calls that integrations have metered inside the block.
     """
 
     execution_id: str
@@ -68,6 +71,7 @@ class BlockState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     step: str = ""
     counted: Amounts = {}
     has_raised: bool = False
+    inner: Amounts = {}
 
 
 class ReserveBlock:
@@ -89,6 +93,9 @@ class ReserveBlock:
         """
         self.is_open = False
         self._spent: Amounts = {}
+        self._inner: Amounts = {}
+        self._lent: Counter[str] = Counter()
+        """The reserved amounts on which running paid calls inside the block rely."""
         self.at_work = ExitStack()
         """Marks the handler as busy from ``open`` until the block has been left."""
 
@@ -140,7 +147,7 @@ class ReserveBlock:
         self._has_steps = any(state.step for state in self._states)
         self._has_results = self._has_begun_steps = False
         last = self._states[-1] if self._states else self._state()
-        self._counted = last.counted
+        self._counted, self._inner = last.counted, last.inner
         self.reservation_id = self._inherited_id = (
             last.reservation_id if last.execution_id == self._runtime.execution_id else ""
         )
@@ -223,7 +230,10 @@ class ReserveBlock:
                 headroom = None
                 if not self.reservation_id:
                     self._begun = {}
-                    self._counted = _largest(self._counted, self._spent) if self._has_results else {}
+                    if self._has_results:
+                        self._counted = largest(self._counted, self._own_cost(self._spent))
+                    else:
+                        self._counted, self._inner = {}, {}
                     headroom = await self._try_to_reserve(new_uuid4(), self._uncounted(self._amounts))
                 if headroom is None:
                     await self._record_step(step)
@@ -242,6 +252,35 @@ class ReserveBlock:
         await self._record(reservation_id=self.reservation_id, step=step, counted=self._counted)
         self._begun[step] = self._runtime.claim.attempt_index
 
+    # The paid calls in the block
+
+    def _lend(self, name: str, amount: int) -> int:
+        """Set a part of the reservation aside for a paid call, and return its size."""
+        lent = min(amount, max(self._room(name) - self._lent[name], 0))
+        self._lent[name] += lent
+        return lent
+
+    def _include(self, name: str, amount: int) -> int:
+        """Add a paid call's cost to the block's, and return the part that the block will charge."""
+        covered = min(amount, self._room(name))
+        self._inner = self._inner | {name: self._inner.get(name, 0) + amount}
+        return covered
+
+    async def _record_inner(self) -> None:
+        if self._is_stored and self._runtime.claim.rollback is None:
+            with suppress(errors.FlowFabricError):
+                await self._record(is_fenced=False, reservation_id=self.reservation_id, counted=self._counted)
+
+    def _room(self, name: str) -> int:
+        return max(self._amounts.get(name, 0) - self._inner.get(name, 0), 0)
+
+    def _own_cost(self, cost: Amounts) -> Amounts:
+        """Return the block's cost without the excess that the paid calls inside it have charged."""
+        return {
+            name: amount - max(self._inner.get(name, 0) - self._amounts.get(name, 0), 0)
+            for name, amount in largest(cost, self._inner).items()
+        }
+
     # Leaving the block
 
     async def leave(self, *, has_raised: bool) -> None:
@@ -259,7 +298,7 @@ class ReserveBlock:
                 leaving = self._stop()
             else:
                 cost = self._spent if has_raised and not is_cut_off else {**self._amounts, **self._spent}
-                leaving = self._count(cost, has_raised=has_raised, is_cut_off=is_cut_off)
+                leaving = self._count(self._own_cost(cost), has_raised=has_raised, is_cut_off=is_cut_off)
             await asyncio.shield(leaving)
 
     async def _stop(self) -> None:
@@ -283,20 +322,27 @@ class ReserveBlock:
                 await self._try_to_reserve(new_uuid4(), more, is_forced=True)
                 is_stored = True
             has_run_steps = any(state.step for state in self._states)
-            await self._settle(self.reservation_id, more if has_run_steps else {})
+            await self._charge(more if has_run_steps else {})
         else:
             if self.reservation_id == self._inherited_id and may_reserve:
                 # The reservation inherited from an earlier run covers that run's cost, so this run needs a
                 # new reservation.
                 await self._settle(self.reservation_id, cost)
                 await self._try_to_reserve(new_uuid4(), self._amounts, is_forced=True)
-            await self._settle(self.reservation_id, cost)
+            await self._charge(cost)
             if any(cost.values()):
                 self._runtime.spending.note_payment()
         if is_stored and self._runtime.claim.rollback is None:
             # If this write fails, a re-run settles the reservation again, which is idempotent.
             with suppress(errors.FlowFabricError):
-                await self._record(counted=_largest(self._counted, cost), has_raised=has_raised)
+                await self._record(counted=largest(self._counted, cost), has_raised=has_raised)
+
+    async def _charge(self, cost: Amounts) -> None:
+        await self._settle(self.reservation_id, cost)
+
+    def _share(self, _account: str | None, amounts: Amounts) -> Amounts:
+        """Return the part of the amounts that this block itself reserves in an account, or charges to it."""
+        return amounts
 
     @property
     def _is_stored(self) -> bool:
@@ -309,7 +355,7 @@ class ReserveBlock:
         return {name: max(amount - self._counted.get(name, 0), 0) for name, amount in cost.items()}
 
     def _worst_case(self) -> Amounts:
-        return self._uncounted(_largest(self._amounts, self._spent))
+        return self._uncounted(self._own_cost(largest(self._amounts, self._spent)))
 
     # Commands to the engine
 
@@ -338,7 +384,7 @@ class ReserveBlock:
                         execution_id=runtime.execution_id,
                         fence=runtime.claim.fence,
                         reservation_id=reservation_id,
-                        amounts=amounts,
+                        amounts=self._share(budget_id, amounts),
                         budget_id=budget_id,
                         known_dimensions_only=self._budget is None,
                         step=current_step() if budget_id is None else "",
@@ -362,7 +408,7 @@ class ReserveBlock:
             await runtime.restart()
         if budget_id is None or refused.on_hard_limit is not OnHardLimit.PAUSE:
             raise exceeded(refused, is_own=budget_id is None)
-        amount = amounts.get(refused.dimension, 0)
+        amount = self._share(budget_id, amounts).get(refused.dimension, 0)
         return HeadroomWait(budget_id=budget_id, dimension=refused.dimension, amount=amount)
 
     def _held_around(self, budget_id: str | None) -> Amounts:
@@ -379,7 +425,7 @@ class ReserveBlock:
     def held_in(self, budget_id: str | None) -> Amounts:
         """Return the amounts that the block holds in a budget, or in the execution's own limits."""
         is_held = self.is_open and self.reservation_id and budget_id in self._accounts
-        return self._uncounted(self._amounts) if is_held else {}
+        return self._share(budget_id, self._uncounted(self._amounts)) if is_held else {}
 
     async def _settle(
         self, reservation_id: str, spent: Amounts, accounts: list[str | None] | None = None
@@ -389,7 +435,7 @@ class ReserveBlock:
             SettleUsageArgs(
                 execution_id=runtime.execution_id,
                 reservation_id=reservation_id,
-                spent=spent,
+                spent=self._share(account, spent),
                 budget_id=account,
             )
             for account in (self._accounts if accounts is None else accounts)
@@ -399,9 +445,11 @@ class ReserveBlock:
 
     def _state(self, **fields: Any) -> BlockState:
         claim = self._runtime.claim
-        return BlockState(execution_id=claim.execution_id, attempt_index=claim.attempt_index, **fields)
+        return BlockState(
+            execution_id=claim.execution_id, attempt_index=claim.attempt_index, inner=self._inner, **fields
+        )
 
-    async def _record(self, **fields: Any) -> None:
+    async def _record(self, *, is_fenced: bool = True, **fields: Any) -> None:
         """Append the ``reserve`` block's new state to the journal.
 
         The write is attempted even if the handler is being stopped.
@@ -416,7 +464,7 @@ class ReserveBlock:
         command = RecordStepArgs(
             **self._journal.work, name=name, ordinal=ordinal, value=value, role=Role.RESERVATION_STATE.value
         )
-        execute = leased.execute if self.is_open else leased.execute_unfenced
+        execute = leased.execute if self.is_open and is_fenced else leased.execute_unfenced
         self._journal.keep((await asyncio.shield(execute(command))).entry)
 
 
@@ -428,7 +476,8 @@ def _step_level() -> tuple[int, bool]:
     return len(current_tries()), is_inside_step()
 
 
-def _largest(first: Amounts, second: Amounts) -> Amounts:
+def largest(first: Amounts, second: Amounts) -> Amounts:
+    """Return the larger amount of each dimension."""
     return {name: max(first.get(name, 0), second.get(name, 0)) for name in first | second}
 
 

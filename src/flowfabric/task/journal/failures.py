@@ -4,6 +4,8 @@
   again.
 - When an attempt fails, the next attempt repeats the failed calls that led to the attempt's exception. It
   also repeats any failed call after which the handler made no further progress.
+- An integration may return a failure as a value, such as an error response. Then the exception that passes
+  through the handler's next call counts as caused by it; see ``ReturnedFailures``.
 - The same rules apply to the tries of a step and the calls inside that step.
 """
 
@@ -87,6 +89,38 @@ class Failure:
         return False
 
 
+class ReturnedFailures:
+    """The failures that reach the handler through a library, which may raise its own exception for them.
+
+    Such an exception need not have the failure as its cause, so a cleanup call would look like progress.
+    """
+
+    def __init__(self) -> None:
+        self._open: list[Failure] = []
+        self._links: list[tuple[BaseException, Failure]] = []
+
+    def add(self, failure: Failure, raised: BaseException | None) -> None:
+        """Note that a failure is reaching the handler now, possibly as the exception ``raised``."""
+        failure.tick = next_tick()
+        self._open.append(failure)
+        self.note_call(raised)
+
+    def note_call(self, raised: BaseException | None) -> None:
+        """Note that the handler is making a call, while ``raised`` is passing through it or being handled."""
+        self._open = [failure for failure in self._open if not failure.is_handled]
+        if raised is not None:
+            self._links += [(raised, failure) for failure in self._open]
+
+    def behind(self, reasons: Iterable[BaseException]) -> list[BaseException]:
+        """Return the exceptions of the failures that have led to any of these exceptions."""
+        ids = set(map(id, reasons))
+        return [failure.error for raised, failure in self._links if id(raised) in ids]
+
+
+class PaidFor(Exception):
+    """A base class of errors that follow a paid call, which a retry would only pay for again."""
+
+
 def retried_failures(failures: Sequence[Failure], reasons: Iterable[BaseException]) -> list[Failure]:
     """Return the failures whose calls the next attempt or try executes again."""
     ids = {id(reason) for reason in reasons}
@@ -157,16 +191,19 @@ def reasons_of(error: BaseException, from_calls: Container[int]) -> list[BaseExc
 
 
 def is_out_of_budget(error: BaseException) -> bool:
-    """Return whether an exception is, or was caused by, a ``BudgetExceeded`` that must not be retried.
+    """Return whether an exception is, or was caused by, a final ``BudgetExceeded`` or a ``PaidFor``.
 
-    A retry would repeat the paid call that exceeded the budget. A handler can still request a retry
+    A retry would repeat the paid call. A handler can still request a retry
     explicitly with ``raise Retry(...) from error``.
     """
     chain = list(leaves(error))
     for link in chain:
         if link.__cause__ is not None and not isinstance(link, Retry):
             chain += [cause for cause in leaves(link.__cause__) if all(cause is not seen for seen in chain)]
-    return any(isinstance(link, BudgetExceeded) and "is_final" in link.details for link in chain)
+    return any(
+        isinstance(link, PaidFor) or (isinstance(link, BudgetExceeded) and "is_final" in link.details)
+        for link in chain
+    )
 
 
 def leaves(error: BaseException) -> Iterator[BaseException]:

@@ -36,7 +36,7 @@ from flowfabric.task.journal.compensations import Compensations, park
 from flowfabric.task.journal.entries import Entries, attachment_key, label_of
 from flowfabric.task.journal.exceptions import StepFailure, error_of, failure_of
 from flowfabric.task.journal.failed_cleanups import CleanupCall, FailedCleanups
-from flowfabric.task.journal.failures import Cleanup, Failure, leaves, reasons_of
+from flowfabric.task.journal.failures import Cleanup, Failure, ReturnedFailures, leaves, reasons_of
 from flowfabric.task.journal.gate_log import GateLog
 from flowfabric.task.journal.reserved_blocks import reservations_around
 from flowfabric.task.journal.signals import WAIT_ORDINAL_STRIDE
@@ -71,7 +71,10 @@ class Journal(Entries):
         release: an id of the code and the handler's version.
         root_log: the stored event order of the handler's code outside steps.
         logs: ``root_log``, and the stored event order of each running step that has made calls of its own.
+        returned_failures: the failures that integrations have passed on, if there are any.
     """
+
+    returned_failures: ReturnedFailures | None = None
 
     def __init__(
         self,
@@ -182,6 +185,8 @@ class Journal(Entries):
                 "must not stay open during a wait. Make the call before or after that step.",
                 field="once",
             )
+        if self.returned_failures is not None:
+            self.returned_failures.note_call(sys.exception() or branch.exception)
         is_in_order = branch.is_calling
         if alike and not is_in_order:
             name = f"{name} {alike}"
@@ -217,7 +222,7 @@ class Journal(Entries):
         """Return the key of a call that is cleanup code or has such a call's name, and the new count."""
         cleanups = self._cleanups = self._cleanups or FailedCleanups(self, ())
         log = None if branch.gate is None else self.logs.get(branch.gate)
-        point = 0 if error is None or log is None else log.point_of(reasons_of(error, self._origins))
+        point = 0 if error is None or log is None else log.point_of(self._reasons_of(error))
         while branch.exception is not None and branch.begun_by is not None:
             branch = branch.begun_by
         call = CleanupCall(*journal_key, fingerprint, point, branch.path)
@@ -365,6 +370,10 @@ class Journal(Entries):
         """Remember which call raised an exception."""
         self._origins.setdefault(id(error), (error, name))
 
+    def _reasons_of(self, error: BaseException) -> list[BaseException]:
+        reasons = reasons_of(error, self._origins)
+        return reasons if self.returned_failures is None else reasons + self.returned_failures.behind(reasons)
+
     def step_of(self, error: BaseException) -> str:
         """Return the name of the call that raised an exception, its cause or one of its group members."""
         for leaf in leaves(error):
@@ -379,7 +388,7 @@ class Journal(Entries):
         This method is called after the handler, or a try of a step, has raised an exception. ``path``
         is the prefix of the names inside that step.
         """
-        lease, reasons = self.leased.lease, reasons_of(error, self._origins)
+        lease, reasons = self.leased.lease, self._reasons_of(error)
         with engine_code():
             if not lease.is_interrupted:
                 if self._cleanups is not None:

@@ -199,6 +199,18 @@ class JournalGuard:
             and not roles.is_in_step(path)
         )
 
+    def next_unreached(self, path: str, prefix: str) -> JournalKey | None:
+        """Return a call whose name has a prefix, and that a branch has recorded after all that it reached."""
+        for entry in reversed(self._entries):
+            name = entry.full_name or entry.name
+            if not name.startswith(path) or _path_of(entry) != path or role_of(entry) not in roles.CALLS:
+                continue
+            if entry.ordinal % WAIT_ORDINAL_STRIDE < self._ordinals.get(entry.name, 0):
+                break
+            if name.startswith(path + prefix) and self.expected([(entry.name, entry.ordinal)]):
+                return entry.name, entry.ordinal
+        return None
+
     def unreached_steps(self) -> str:
         """Describe the recorded steps that this run has not reached, or return an empty string."""
         if not self.has_records:  # There are no recorded steps, or a warning has already listed them.

@@ -1,0 +1,195 @@
+"""The meter for paid calls that an integration makes on a handler's behalf, such as model requests.
+
+- A call is a ``task.reserve`` block inside a step, so it counts each time that it is really made.
+- Known usage counts, and otherwise the reservation does. If neither exists, a warning says so.
+- Counting never fails the step, since that would lose the answer and pay for it again.
+- Usage counts once although several layers see it: ``task.reserve``, an agent and its HTTP client.
+"""
+
+# ruff: noqa: SLF001 - a paid call works with the blocks around it, which are of its base class
+
+from __future__ import annotations
+
+import hashlib
+import logging
+from typing import TYPE_CHECKING, Final, Self
+
+from flowfabric import errors
+from flowfabric.codec import Unencodable
+from flowfabric.core.roles import Role
+from flowfabric.task.calls.reservations import Amounts, ReserveBlock, largest
+from flowfabric.task.journal.entries import attachment_key
+from flowfabric.task.journal.exceptions import summary
+from flowfabric.task.journal.failures import PaidFor
+from flowfabric.task.journal.reserved_blocks import enclosing_reservations
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+    from flowfabric.core.roles import JournalKey
+    from flowfabric.task.runtime import Runtime
+
+log = logging.getLogger("flowfabric.worker")
+
+NO_RESERVATION: Final = {"tokens": 0}
+"""Reserving nothing is still refused once a hard limit is exceeded."""
+
+
+class UnrecordedAnswer(Unencodable, PaidFor):
+    """An answer has arrived, but the journal cannot hold it."""
+
+
+class PaidCall(ReserveBlock):
+    """One paid call, as an ``async with`` block inside a step. It costs its reservation until told otherwise.
+
+    Args:
+        runtime: the handler run.
+        name: the call's name in warnings.
+        reserve: the amounts to reserve, or None.
+
+    Raises:
+        InvalidInput: an amount is invalid.
+        BudgetExceeded: on entering, if the amounts do not fit.
+    """
+
+    def __init__(self, runtime: Runtime, name: str, reserve: Mapping[str, int] | None) -> None:
+        super().__init__(runtime, None, dict(reserve or NO_RESERVATION))
+        self._name = name
+        self._around: list[ReserveBlock] = []
+        self._credits: list[tuple[ReserveBlock, str, int]] = []
+        """The amounts that enclosing blocks have reserved for this call, and later those that they charge."""
+        self._loans = self._credits
+        self._marker: tuple[JournalKey, Amounts] | None = None
+
+    async def __aenter__(self) -> Self:
+        self._around = [
+            block
+            for block in reversed(enclosing_reservations.get())
+            if isinstance(block, ReserveBlock) and block._runtime is self._runtime and block.is_open
+        ]
+        named = {account for block in self._around for account in block._accounts if account is not None}
+        self._accounts = [*sorted(named.union(self._runtime.budget_ids)), None]
+        self._loans = self._credits = self._spread(self._amounts, ReserveBlock._lend)
+        try:
+            await self.enter()
+        except BaseException:
+            self._return_loans()
+            raise
+        self.open()
+        self.settle(self._amounts)  # A call that times out or is cancelled may have been processed.
+        return self
+
+    async def __aexit__(self, raised: type[BaseException] | None, *_: object) -> None:
+        with self.at_work:
+            try:
+                await self.leave(has_raised=raised is not None)
+            finally:
+                self._return_loans()
+        if self._marker is not None and raised is None:
+            journal_key, counted = self._marker
+            await self._journal.record_marker(journal_key, Role.USAGE_CHARGED, counted, is_finished_work=True)
+
+    def was_free(self) -> None:
+        """State that the call has cost nothing, for example because it was refused or never sent."""
+        self.settle(dict.fromkeys(self._spent, 0))
+
+    def cost_at_least(self, **amounts: int) -> None:
+        """State a lower bound of the cost, which counts if it exceeds the reservation."""
+        self.settle(largest(self._spent, amounts))
+
+    def count(self, usage: Callable[[], Mapping[str, int] | None]) -> bool:
+        """Count the amounts that a function returns, and return whether it has returned any.
+
+        If the function fails, the call keeps its cost so far, and a warning is logged.
+        """
+        try:
+            amounts = usage()
+            self.settle(dict(amounts or {}))
+        except Exception as error:  # noqa: BLE001 - the function is the user's
+            self._warn("its usage could not be read", f"Correct the function that reads it: {summary(error)}")
+            return False
+        return bool(amounts)
+
+    def lacks_usage(self, remedy: str) -> None:
+        """State that the call was paid, but reports no usage. A warning is logged if nothing counts."""
+        if not any(largest(self._spent, self._inner).values()):
+            self._warn("it reports no usage", remedy)
+
+    def count_once(self, answer_id: str, *, is_fetch: bool, may_be_new: bool) -> None:
+        """Reduce the cost by the amounts that this execution has already counted for the same answer.
+
+        Args:
+            answer_id: the provider's id of an answer that can be fetched several times.
+            is_fetch: whether the call fetches the answer. Otherwise it has created it, and counts in full.
+            may_be_new: whether an answer counts that this execution has not seen before.
+        """
+        owner, totals = _counted(self._runtime, answer_id)
+        self._runtime.spending.answers[answer_id] = totals
+        if not (totals or may_be_new):
+            self.was_free()
+            return
+        counted = totals[-1] if totals and is_fetch else {}
+        total = largest(counted, self._spent)
+        self.settle({name: total[name] - counted.get(name, 0) for name in self._spent})
+        if not totals or total != totals[-1]:
+            self._marker = attachment_key(owner, Role.USAGE_CHARGED, len(totals)), total
+            totals.append(total)
+
+    def _warn(self, problem: str, remedy: str) -> None:
+        counted = "its reservation counts" if any(self._spent.values()) else "nothing counts for it"
+        if self._runtime.spending.is_first_warning(f"{self._name}: {problem}"):
+            log.warning("%s was answered, but %s, so %s. %s", self._name, problem, counted, remedy)
+
+    # Sharing the cost with enclosing blocks
+
+    def _spread(
+        self, amounts: Amounts, take: Callable[[ReserveBlock, str, int], int]
+    ) -> list[tuple[ReserveBlock, str, int]]:
+        """Offer amounts to the enclosing blocks, innermost first, and return what each has taken."""
+        taken = []
+        for name, amount in amounts.items():
+            left = amount
+            for block in self._around:
+                if left and block.is_open and block.reservation_id:
+                    taken.append((block, name, part := take(block, name, left)))
+                    left -= part
+                    if name in block._amounts and not isinstance(block, PaidCall):
+                        break  # The costs of nested `task.reserve` blocks add up.
+        return taken
+
+    def _return_loans(self) -> None:
+        loans, self._loans = self._loans, []
+        for block, name, amount in loans:
+            block._lent[name] -= amount
+
+    def _share(self, account: str | None, amounts: Amounts) -> Amounts:
+        share = dict(amounts)
+        for block, name, amount in self._credits:
+            if name in share and account in block._accounts:
+                share[name] = max(share[name] - amount, 0)
+        return share
+
+    async def _charge(self, cost: Amounts) -> None:
+        self._credits = self._spread(cost if self.reservation_id else {}, ReserveBlock._include)
+        for block in {block: None for block, _, _ in self._credits}:
+            await block._record_inner()
+        try:
+            await super()._charge(cost)
+        except (errors.InvalidInput, errors.NotFound) as error:
+            log.warning("The usage of %s could not be counted: %s", self._name, summary(error))
+
+
+def has_counted(runtime: Runtime, answer_id: str) -> bool:
+    """Return whether ``PaidCall.count_once`` has seen an answer in this execution."""
+    return bool(_counted(runtime, answer_id)[1])
+
+
+def _counted(runtime: Runtime, answer_id: str) -> tuple[JournalKey, list[Amounts]]:
+    """Return the key to which an answer's markers are attached, and the successive totals in them."""
+    journal, digest = runtime.journal, hashlib.blake2b(answer_id.encode(errors="replace"), digest_size=16)
+    owner = f"answer {digest.hexdigest()}", 0
+    if answer_id in runtime.spending.answers:
+        return owner, runtime.spending.answers[answer_id]
+    count = journal.count(owner, Role.USAGE_CHARGED)
+    entries = (journal.recorded[attachment_key(owner, Role.USAGE_CHARGED, n)] for n in range(count))
+    return owner, [journal.value_of(entry, Amounts) for entry in entries]

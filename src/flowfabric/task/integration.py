@@ -1,0 +1,228 @@
+"""The interface through which integrations record a library's calls, and count what they cost.
+
+Integrations use this module and the public methods of ``Task``, and do not read the journal themselves.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import logging
+from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
+
+from flowfabric.codec import Undecodable, Unencodable
+from flowfabric.codec.roundtrip import is_equal
+from flowfabric.contracts.journal import FORMAT_4
+from flowfabric.core.roles import Role
+from flowfabric.engine.event_loop import running_loop
+from flowfabric.reruns.branches import UNORDERED, Branch, BranchCoroutine, current_branch, framework_branch
+from flowfabric.task.base import runtime_of
+from flowfabric.task.calls.paid_calls import PaidCall, UnrecordedAnswer, has_counted
+from flowfabric.task.calls.steps import run_step
+from flowfabric.task.journal.entries import attachment_key
+from flowfabric.task.journal.exceptions import StepFailure, error_of
+from flowfabric.task.journal.failures import ReturnedFailures
+from flowfabric.task.journal.step_values import return_type, step_bytes, value_from_bytes
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Coroutine, Mapping
+    from contextlib import AbstractContextManager
+
+    from flowfabric.task.base import TaskBase
+    from flowfabric.task.journal.failures import Failure
+    from flowfabric.task.runtime import Runtime
+
+__all__ = ["Integration", "LibraryStep", "PaidCall", "UnrecordedAnswer", "is_recordable", "return_type"]
+
+T = TypeVar("T")
+
+log = logging.getLogger("flowfabric.worker")
+
+
+class Integration:
+    """An integration's access to a handler run. Unless stated otherwise, methods run in the worker's loop.
+
+    Attributes:
+        loop: the worker's event loop.
+    """
+
+    def __init__(self, task: TaskBase) -> None:
+        self._runtime = runtime_of(task)
+        self.loop = self._runtime.run.loop
+
+    # Recording
+
+    def step(self, name: str, *, alike: str) -> LibraryStep:
+        """Take the next place in the journal for a call. Step options do not apply to it.
+
+        Args:
+            name: the step's name. Calls with one name get their results in the order of their uses.
+            alike: a digest that is equal for interchangeable calls. It tells a thread pool's calls apart.
+        """
+        return LibraryStep(self._runtime, name, alike)
+
+    def paid_call(self, name: str, reserve: Mapping[str, int] | None) -> PaidCall:
+        """Return the meter for one paid call, to be entered inside the call's step."""
+        return PaidCall(self._runtime, name, reserve)
+
+    def has_counted(self, answer_id: str) -> bool:
+        """Return whether this execution has counted an answer that can be fetched again."""
+        return has_counted(self._runtime, answer_id)
+
+    @property
+    def has_old_journal(self) -> bool:
+        """Whether the execution began before store format 4, so that its steps must keep their old names."""
+        return self._runtime.claim.journal_format < FORMAT_4
+
+    @property
+    def is_in_order(self) -> bool:
+        """Whether the current code makes its calls in the same order in every run, unlike a thread pool."""
+        return self._runtime.journal.branch().is_calling
+
+    def hold_back(self, reason: str) -> NoReturn:
+        """Stop the handler, and make the execution wait for other code."""
+        self._runtime.leased.hold_back(reason)
+
+    def set_pause_spent(self, *, is_spent: bool) -> None:
+        """State whether an earlier run has spent the next ``asyncio.sleep``, unless a call comes first."""
+        branch = self._runtime.journal.branch()
+        assert branch.gate is not None
+        if is_spent:
+            branch.gate.timers.spent_pauses[branch.path] = branch.gate.code.line(branch.path).anchor
+        else:
+            branch.gate.timers.spent_pauses.pop(branch.path, None)
+
+    def warn_once(self, message: str) -> None:
+        """Log a warning, unless this run of the handler has logged it already."""
+        if self._runtime.spending.is_first_warning(message):
+            log.warning("%s", message)
+
+    # Running code
+
+    @property
+    def has_old_branches(self) -> bool:
+        """Whether the execution began before store format 3, whose journals name branches in another way."""
+        return self._runtime.run.has_old_names
+
+    def framework_branch(
+        self, is_framework: Callable[[str], bool], *, label: str = "", segment: str = ""
+    ) -> AbstractContextManager[None]:
+        """Return a block in which a framework's own asyncio tasks share one branch of the handler.
+
+        Args:
+            is_framework: a predicate for the modules whose tasks only wait for each other.
+            label: a label for a new, numbered branch.
+            segment: the whole name of a new branch. Without either, the current branch is used.
+        """
+        parent = self._runtime.journal.branch()
+        path = parent.path_below(label) if label else f"{parent.path}{segment} > " if segment else parent.path
+        return framework_branch(parent, path, is_framework)
+
+    def start_beside(self, label: str, coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+        """Run a coroutine in a new branch, so that the caller's later calls are not nested in its steps."""
+        parent = current_branch()
+        if parent is None:
+            coroutine.close()
+            raise RuntimeError(f"a {label} of a handler's client must be opened inside that handler")
+        path, caller = (parent.path_below(label), None) if parent.is_calling else (parent.path, UNORDERED)
+        branch = Branch(parent.run, path, caller, parent)
+        task: asyncio.Task[T] = asyncio.create_task(BranchCoroutine(coroutine, branch, is_concurrent=True))
+        if not task.done():
+            parent.run.add(task, branch)
+        return task
+
+    def block_on(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        """In a sync handler's thread, run a coroutine in the worker's loop and return its result."""
+        return self._runtime.block_on(coroutine)
+
+    @property
+    def is_in_handler(self) -> bool:
+        """Whether the current code, in any thread, is a part of the running handler."""
+        branch = current_branch()
+        return branch is not None and branch.run is self._runtime.run and not branch.run.is_over
+
+    @property
+    def is_in_loop(self) -> bool:
+        """Whether the current code runs in the worker's event loop."""
+        return running_loop() is self.loop
+
+
+class LibraryStep:
+    """A step that an integration makes for a library.
+
+    Attributes:
+        has_run: whether the step's function was called in this run.
+    """
+
+    has_run = False
+
+    def __init__(self, runtime: Runtime, name: str, alike: str) -> None:
+        self._runtime, self._journal = runtime, runtime.journal
+        self._branch = self._journal.branch()
+        self._is_checked = self._branch.is_calling and not self._branch.is_in_step
+        self._key = self._journal.next_key(name, alike=alike)
+        self._failure: Failure | None = None
+
+    def recorded(self, returns: type[T]) -> T | BaseException | None:
+        """Return the result or the exception that ``run`` will take from the journal, without waiting."""
+        journal, journal_key = self._journal, self._key
+        if (entry := journal.recorded.get(journal_key)) is not None:
+            result: T = journal.value_of(entry, returns)
+            return result
+        retries = journal.count(journal_key, Role.RETRY)
+        entry = journal.recorded.get(attachment_key(journal_key, Role.FAILURE, retries))
+        if entry is None and journal.repeats_failures:
+            entry = journal.recorded.get(attachment_key(journal_key, Role.FAILURE, retries - 1))
+        if entry is None:
+            return None
+        return error_of(journal.value_of(entry, StepFailure), None, journal.leased.hold_back)
+
+    async def run(self, function: Callable[[], Coroutine[Any, Any, T]], fingerprint: str) -> T:
+        """Return the recorded result, or call the function and record its result as its annotated type.
+
+        Args:
+            function: the step's function.
+            fingerprint: a digest of the call's arguments. It may change between runs, but if two calls swap
+                their fingerprints, the execution is held back.
+        """
+
+        @functools.wraps(function)
+        async def step(_fingerprint: str) -> T:
+            self.has_run = True
+            return await function()
+
+        call = self._journal.call(self._key)
+        try:
+            result: T = await run_step(
+                self._runtime, self._key, functools.partial(step, fingerprint), call=call
+            )
+        finally:
+            self._failure = call.failure
+        return result
+
+    def takes_place_of(self, prefix: str) -> bool:
+        """Return whether an earlier run has made another call here, whose name has a prefix."""
+        journal = self._journal
+        is_new = self._is_checked and not journal.count(self._key, Role.FAILURE)
+        return is_new and journal.guard.next_unreached(self._branch.path, prefix) is not None
+
+    def pass_failure_on(self, raised: BaseException | None = None) -> None:
+        """State that the step's failure, if any, now reaches the library, which may raise its own exception.
+
+        If that exception ends the attempt, the next attempt makes the call again.
+
+        Args:
+            raised: the library's exception, if it is already on its way.
+        """
+        if self._failure is not None:
+            journal = self._journal
+            journal.returned_failures = journal.returned_failures or ReturnedFailures()
+            journal.returned_failures.add(self._failure, raised)
+
+
+def is_recordable(name: str, value: Any, returns: Any) -> bool:
+    """Return whether a step's result would come back from the journal unchanged."""
+    try:
+        return is_equal(value, value_from_bytes(step_bytes(name, value, returns), returns))
+    except (Unencodable, Undecodable):
+        return False
