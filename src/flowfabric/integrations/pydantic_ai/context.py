@@ -21,9 +21,8 @@ from pydantic_ai import RunContext
 from pydantic_ai.messages import ModelResponse
 
 from flowfabric.engine.event_loop import running_loop
-from flowfabric.reruns.branches import framework_branch
 from flowfabric.task import Task
-from flowfabric.task.base import runtime_of
+from flowfabric.task.integration import Integration
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -47,7 +46,7 @@ class AgentContext:
     @property
     def has_old_names(self) -> bool:
         """Whether the execution started under store format 1 or 2."""
-        return runtime_of(self.task).run.has_old_names
+        return Integration(self.task).has_old_branches
 
 
 _context: Final[ContextVar[AgentContext | None]] = ContextVar("flowfabric_agent", default=None)
@@ -59,7 +58,7 @@ def find_context() -> AgentContext | None:
     The result is also None in another thread's event loop, from which the handler's ``Task`` cannot be used.
     """
     context, loop = _context.get(), running_loop()
-    return context if context is not None and loop in (None, runtime_of(context.task).run.loop) else None
+    return context if context is not None and loop in (None, Integration(context.task).loop) else None
 
 
 def current_context() -> AgentContext:
@@ -86,8 +85,7 @@ def agent_branch(label: str = "") -> AbstractContextManager[None]:
 
     It uses the current branch, or a new child branch if ``label`` is given.
     """
-    parent = runtime_of(current_context().task).journal.branch()
-    return framework_branch(parent, parent.path_below(label) if label else parent.path, _is_agent_loop)
+    return Integration(current_context().task).framework_branch(_is_agent_loop, label=label)
 
 
 @contextmanager
@@ -102,10 +100,9 @@ def tool_call_branch(ctx: RunContext[Any] | None) -> Iterator[bool]:
     if ctx is None or position is None or context.tool_call == (ctx.run_id, ctx.tool_call_id):
         yield False
         return
-    parent = runtime_of(context.task).journal.branch()
     with (
         using(replace(context, tool_call=(ctx.run_id, ctx.tool_call_id))),
-        framework_branch(parent, f"{parent.path}tool {position} > ", _is_agent_loop),
+        Integration(context.task).framework_branch(_is_agent_loop, segment=f"tool {position}"),
     ):
         yield True
 

@@ -43,7 +43,7 @@ from flowfabric.reruns.awaits import Join
 from flowfabric.reruns.calls import engine_code
 from flowfabric.reruns.interrupts import Interrupt
 from flowfabric.task import SyncTask, Task
-from flowfabric.task.base import runtime_of
+from flowfabric.task.integration import Integration
 
 T = TypeVar("T")
 
@@ -71,7 +71,7 @@ async def run_agent(
         agent: an agent with the ``FlowFabricDurability`` capability.
         prompt: the user prompt.
         reserve_tokens: how many ``tokens`` to reserve in the execution's budgets and limits before each model
-            request. The reservation is settled with the response's usage. The full amount is charged if the
+            request. The response's usage counts with or without it. The reserved amount counts instead if the
             request is interrupted or the response reports no usage.
         approval: options for ``Task.approve_call``, such as ``of``, ``timeout`` and ``editable``.
         options: keyword arguments for ``Agent.run``.
@@ -81,13 +81,13 @@ async def run_agent(
     """
     if FlowFabricDurability.from_agent(agent) is None:
         raise TypeError("The agent cannot run durably. Create it with capabilities=[FlowFabricDurability()].")
-    is_in_workers_loop = asyncio.get_running_loop() is runtime_of(task).run.loop
+    run = Integration(task)
     if isinstance(task, SyncTask):
         running = run_agent(
             task._task, agent, prompt, reserve_tokens=reserve_tokens, approval=approval, **options
         )
-        return await running if is_in_workers_loop else runtime_of(task).block_on(running)
-    if not is_in_workers_loop:
+        return await running if run.is_in_loop else run.block_on(running)
+    if not run.is_in_loop:
         raise TypeError("The agent cannot run durably here. Await run_agent in the handler's own event loop.")
     context = AgentContext(
         task=task,

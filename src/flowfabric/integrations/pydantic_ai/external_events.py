@@ -20,9 +20,9 @@ from flowfabric.codec import JSON
 from flowfabric.contracts.keyring import WaitpointToken
 from flowfabric.contracts.signals import DeliverSignalArgs, DeliverSignalResult
 from flowfabric.integrations.pydantic_ai.context import current_context
+from flowfabric.task import SignalTimeout
 from flowfabric.task.base import runtime_of
 from flowfabric.task.calls.waitpoints import close_waitpoint
-from flowfabric.task.journal.signals import SignalTimeout
 
 if TYPE_CHECKING:
     from flowfabric.app import FlowFabric

@@ -18,12 +18,11 @@ from pydantic_ai import ModelRetry, NativeOutput, PromptedOutput, RunContext, Te
 from pydantic_ai.exceptions import ToolRetryError
 from pydantic_ai.output import OutputContext
 
-from flowfabric.codec import Undecodable, Unencodable, require_result_type
-from flowfabric.codec.roundtrip import is_equal
+from flowfabric.codec import Unencodable, require_result_type
 from flowfabric.handlers.exceptions import mark_final
 from flowfabric.integrations.pydantic_ai.context import current_context, tool_call_branch, using
 from flowfabric.integrations.pydantic_ai.steps import marking_final_errors
-from flowfabric.task.journal.step_values import return_type, step_bytes, value_from_bytes
+from flowfabric.task.integration import is_recordable, return_type
 
 log = logging.getLogger("flowfabric.worker")
 
@@ -54,7 +53,7 @@ async def process_in_step(
                 # These errors ask the model to try again, so the step itself must not be retried.
                 mark_final(error)
                 raise
-        if _survives(name, processed, returns):
+        if is_recordable(name, processed, returns):
             return processed
         log.warning(
             "%s is a %s, which cannot be recorded, so it is computed again whenever the handler re-runs. "
@@ -104,10 +103,3 @@ def _choices(spec: Any) -> Iterator[Any]:
                 yield from _choices(inner)
         case _ if spec is not None:
             yield spec
-
-
-def _survives(name: str, value: Any, returns: Any) -> bool:
-    try:
-        return is_equal(value, value_from_bytes(step_bytes(name, value, returns), returns))
-    except (Unencodable, Undecodable):
-        return False

@@ -32,7 +32,7 @@ from pydantic_ai.exceptions import (
 
 from flowfabric.handlers.exceptions import mark_final
 from flowfabric.integrations.pydantic_ai.context import agent_branch, current_context, tool_call_branch, using
-from flowfabric.task import Task
+from flowfabric.task.integration import Integration, PaidCall
 
 P = TypeVar("P")
 W = TypeVar("W")
@@ -72,9 +72,11 @@ class StepBackend(JournalCallableOperationBackend[None]):
                 using(replace(context, is_in_step=True)),
                 agent_branch("body") if context.has_old_names else nullcontext(),
             ):
-                if is_paid and context.reserve_tokens is not None:
-                    return await _request_within_budget(context.task, context.reserve_tokens, body)
-                return await body()
+                if not is_paid:
+                    return await body()
+                reserve = None if context.reserve_tokens is None else {"tokens": context.reserve_tokens}
+                async with Integration(context.task).paid_call(name, reserve) as paid:
+                    return await _metered(body, paid)
 
         try:
             return await context.task.step(name, step)
@@ -114,26 +116,24 @@ def _is_final(error: BaseException) -> bool:
     return is_rejected or isinstance(error, ModelRequestRejectedError) or is_non_retryable(error)
 
 
-async def _request_within_budget(task: Task, tokens: int, request: Callable[[], Awaitable[Any]]) -> Any:
-    """Make a model request under a budget reservation.
-
-    The reserved tokens are charged in full unless the actual usage is known.
-    """
-    async with task.reserve(tokens=tokens) as spent:
-        spent.settle(tokens=tokens)
-        try:
-            result = await request()
-        except Exception as error:
-            if _has_cost_nothing(error):
-                spent.settle(tokens=0)
-            raise
-        # The result is either the response itself, or a wrapper that holds the response and further details.
-        response = result.get("response", result)
-        used = response["usage"]["input_tokens"] + response["usage"]["output_tokens"]
-        # A suspended response belongs to a background job at the provider. Such a job reports its usage only
-        # in its last response, so the earlier responses are not charged the full reservation.
-        is_known = response["usage"]["output_tokens"] or response.get("state") == "suspended"
-        spent.settle(tokens=used if is_known else max(used, tokens))
+async def _metered(request: Callable[[], Awaitable[Any]], paid: PaidCall) -> Any:
+    """Make a model request, and tell the meter what it has cost."""
+    try:
+        result = await request()
+    except Exception as error:
+        if _has_cost_nothing(error):
+            paid.was_free()
+        raise
+    # The result is either the response itself, or a wrapper that holds the response and further details.
+    response = result.get("response", result)
+    used = response["usage"]["input_tokens"] + response["usage"]["output_tokens"]
+    # A suspended response belongs to a background job at the provider. Such a job reports its usage only
+    # in its last response, so the earlier responses are not charged the full reservation.
+    if response["usage"]["output_tokens"] or response.get("state") == "suspended":
+        paid.count(lambda: {"tokens": used})
+    else:
+        paid.cost_at_least(tokens=used)
+        paid.lacks_usage("Give run_agent a reserve_tokens=.")
     return result
 
 
