@@ -50,7 +50,7 @@ def http_client(
         reserve: the amounts to reserve before each request, such as ``{"tokens": 4_000}``. They count in full
             if the usage is unknown. An error response counts nothing.
         usage: a function that takes a complete response and returns the amounts spent, or None if they are
-            unknown. By default, ``tokens`` are read in the formats of OpenAI, Anthropic and Gemini.
+            unknown. By default, ``tokens`` are read in the formats of the common model providers.
         **options: keyword arguments for the client, such as ``timeout`` or ``proxy``.
 
     Raises:

@@ -3,6 +3,7 @@ import threading
 
 import pytest
 
+from flowfabric.contracts import ReadCostArgs
 from tests.integrations.sdks.provider import Provider
 
 
@@ -36,3 +37,31 @@ async def _close_connections(monkeypatch):
         if not transport.is_closing():
             transport.abort()
     await asyncio.sleep(0)
+
+
+@pytest.fixture
+async def outcome(ff, sim):
+    """Runs a handler under a budget, and returns its result and the tokens counted."""
+
+    async def run(handler):
+        budget = await ff.create_budget("models", hard={"tokens": 1_000})
+        submitted = await ff.submit(handler, budgets=["models"])
+        result, tokens = await submitted.result(), (await budget.status()).usage.get("tokens", 0)
+        cost = await sim.engine.execute(ReadCostArgs(execution_id=submitted.execution_id))
+        assert cost.own.get("tokens", 0) == tokens
+        return result, tokens
+
+    return run
+
+
+@pytest.fixture
+def rerun(sim):
+    """Makes an async handler run again from the top, once."""
+    crashes = [sim.crash]
+
+    async def crash(task):
+        await task.step("continue", int)
+        if crashes:
+            await crashes.pop()()
+
+    return crash

@@ -13,8 +13,6 @@ import pytest
 from flowfabric import SyncTask, Task
 from flowfabric.errors import BudgetExceeded, InvalidInput, RunFailed
 from flowfabric.integrations import httpx2
-from flowfabric.integrations.http_steps.formats import token_usage
-from flowfabric.integrations.http_steps.recordings import Recorder
 from flowfabric.integrations.httpx import http_client
 from flowfabric.testing import crash_at_each_step
 from flowfabric.testing.dump import dump
@@ -48,31 +46,6 @@ async def ask(client, model="a", stream=False):
         return (await create(client, model)).choices[0].message.content
     async with await create(client, model, stream=True, **USAGE) as chunks:
         return "".join([choice.delta.content async for chunk in chunks for choice in chunk.choices])
-
-
-@pytest.fixture
-async def outcome(ff, sim):
-    """Runs a handler under a budget, and returns its result and the tokens counted."""
-
-    async def run(handler):
-        budget = await ff.create_budget("models", hard={"tokens": 1_000})
-        result = await (await ff.submit(handler, budgets=["models"])).result()
-        return result, (await budget.status()).usage.get("tokens", 0)
-
-    return run
-
-
-@pytest.fixture
-def rerun(sim):
-    """Makes an async handler run again from the top, once."""
-    crashes = [sim.crash]
-
-    async def crash(task):
-        await task.step("continue", int)
-        if crashes:
-            await crashes.pop()()
-
-    return crash
 
 
 @everywhere
@@ -214,8 +187,7 @@ async def test_a_failure_that_ends_an_attempt_is_requested_again(
         try:
             return await ask(gpt(task, provider), stream=stream)
         finally:
-            if fate != "error":
-                await task.step("clean up", int)
+            await task.step("clean up", int)
 
     assert await outcome(agent) == ("a 2", cost + 30)
 
@@ -365,20 +337,6 @@ async def test_usage_can_be_read_by_a_function_and_without_a_reservation(
     assert await outcome(agent) == ("a 1", cost)
 
 
-@pytest.mark.parametrize(
-    ("content_type", "body", "usage"),
-    [
-        ("application/json", '{"usageMetadata": {"totalTokenCount": 7}}', {"tokens": 7}),
-        ("application/json", '[{}, {"usageMetadata": {"totalTokenCount": 7}}]', {"tokens": 7}),
-        ("text/event-stream", 'data: {"usageMetadata": {"totalTokenCount": 7}}\r\n\r\n', {"tokens": 7}),
-        ("application/json", '{"usage": {"total_tokens": "many"}}', None),
-        ("text/plain", "usage", None),
-    ],
-)
-def test_usage_of_gemini_and_of_unknown_formats(content_type, body, usage):
-    assert token_usage(httpx.Response(200, headers={"content-type": content_type}, text=body)) == usage
-
-
 async def test_credentials_and_cookies_are_not_stored(ff, sim, provider):
     provider.script, seen = [None, 401, 401], []
 
@@ -395,16 +353,8 @@ async def test_credentials_and_cookies_are_not_stored(ff, sim, provider):
     assert "401" in (await (await ff.submit(agent)).wait()).failure_reason
     stored = repr(await dump(sim.engine.store))
     assert "POST completions" in stored
-    assert len(seen) == 2
-    assert [secret for secret in (KEY, COOKIE) if secret in stored + repr(seen)] == []
-
-
-def test_a_fingerprint_does_not_depend_on_credentials():
-    def digest(key, prompt):
-        request = httpx.Request("POST", "http://127.0.0.1/", params={"key": key}, json={"prompt": prompt})
-        return Recorder(request).digest()
-
-    assert digest(KEY, "a") == digest(COOKIE, "a") != digest(KEY, "b")
+    assert [KEY in response for response in seen] == [True, False]
+    assert [secret for secret in (KEY, COOKIE) if secret in stored] == []
 
 
 @pytest.mark.parametrize("options", [{"reserve": 5}, {"reserve": {"tokens": 0.5}}, {"usage": 5}])

@@ -3,37 +3,55 @@
 from __future__ import annotations
 
 import asyncio
-import functools
 import time
 from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import timedelta
 from types import ModuleType
 from typing import Any, Final
 
-from flowfabric.core.roles import JournalKey, Role
-from flowfabric.integrations.http_steps import formats
-from flowfabric.integrations.http_steps.recordings import FailedResponse, Headers, Recorder, Recording
+from flowfabric.codec import Unencodable
+from flowfabric.integrations.http_steps.credentials import Credentials
+from flowfabric.integrations.http_steps.formats import Answer, Ending, read_answer
+from flowfabric.integrations.http_steps.identities import Identity, identity_of
+from flowfabric.integrations.http_steps.metering import SAFE_METHODS, Usage, count_answer, reservation_for
+from flowfabric.integrations.http_steps.old_identities import old_identity_of
+from flowfabric.integrations.http_steps.recordings import (
+    FailedResponse,
+    Recording,
+    head_of,
+    recording_of,
+    restored,
+)
+from flowfabric.integrations.http_steps.responses import build_response
 from flowfabric.integrations.http_steps.transfers import Transfer
-from flowfabric.task.base import runtime_of
+from flowfabric.reruns.threads import run_in_thread
 from flowfabric.task.calls.backoff import hint_ms
-from flowfabric.task.calls.steps import run_step
-from flowfabric.task.journal.entries import attachment_key
-from flowfabric.task.journal.exceptions import StepFailure, error_of
+from flowfabric.task.integration import Integration, UnrecordedAnswer
 from flowfabric.task.task import Task
 
 RESENDS_MAX: Final = 5
 RESENT_STATUSES: Final = (429, 503)
+READ_IN_LOOP_BYTES_MAX: Final = 512 * 1024
+CDN_COOKIES: Final = frozenset({"__cf_bm", "_cfuvid", "__cflb"})
+"""The cookies that Cloudflare adds to the responses of model providers. No session depends on them."""
 
 
 @dataclass(frozen=True)
 class Settings:
-    """The task, reservation and usage function of a client. ``library`` is ``httpx`` or ``httpx2``."""
+    """The arguments of a client. ``library`` is ``httpx`` or ``httpx2``.
+
+    Attributes:
+        unrecorded: the errors of the requests whose responses the journal cannot hold.
+    """
 
     library: ModuleType
     task: Task
+    run: Integration
     reserve: dict[str, int]
-    usage: Callable[[Any], Mapping[str, int] | None]
+    usage: Callable[[Any], Mapping[str, int] | None] | None
+    is_sync: bool
+    unrecorded: dict[Identity, Unencodable] = field(default_factory=dict)
 
 
 class Exchange:
@@ -41,126 +59,141 @@ class Exchange:
 
     Args:
         settings: the client's settings.
+        client: the client.
         request: the request, whose body has been read.
         receive: a function that sends the request, and passes the response to a ``Transfer``.
         as_stream: a function that wraps a ``Transfer`` as a stream, or None to read the whole body.
     """
 
+    _identity: Identity
+
     def __init__(
         self,
         settings: Settings,
+        client: Any,
         request: Any,
         receive: Callable[[Exchange, Transfer], Awaitable[None]],
         as_stream: Callable[[Transfer], Any] | None,
     ) -> None:
-        self._settings, self._library, self._task = settings, settings.library, settings.task
-        self._runtime = runtime_of(settings.task)
-        self._request, self._receive, self._as_stream = request, receive, as_stream
-        self._recorder = Recorder(request)
-        self._name, self._digest = self._recorder.step_name(), self._recorder.digest()
+        self._settings, self._library, self._run = settings, settings.library, settings.run
+        self._client, self._request, self._receive, self._as_stream = client, request, receive, as_stream
+        self._credentials = Credentials(request)
         self._began = time.monotonic()
 
     async def response(self) -> Any:
         """Return the recorded or the live response, after any waits that the server asks for."""
+        run, task, request = self._run, self._settings.task, self._request
+        if run.has_old_journal:
+            self._identity = await old_identity_of(request, is_in_order=run.is_in_order)
+        else:
+            self._identity = await identity_of(request)
+        if (unrecorded := self._settings.unrecorded.get(self._identity)) is not None:
+            raise self._too_large(unrecorded) from unrecorded  # An SDK's retry would pay for it again.
+
         resends = 0
         while True:
-            transfer = Transfer(self._library, self._request)
+            transfer = Transfer(self._library, request)
+            run.set_pause_spent(is_spent=False)
             try:
                 if self._as_stream is None:
-                    recording = await self._step(transfer)
-                    return self._build(recording.status, recording.headers, content=recording.body)
-                status, headers = await transfer.start(self._step(transfer))
-                return self._build(status, headers, stream=self._as_stream(transfer))
+                    return self._build(*await self._restored(await self._step(transfer)))
+                head = await transfer.start(run.start_beside("stream", self._step(transfer)))
+                return self._build(head, self._as_stream(transfer))
             except FailedResponse as failure:
-                response = self._error_response(failure)
-            if response.status_code not in RESENT_STATUSES or "retry-after" not in response.headers:
-                return response
-            error = self._library.HTTPStatusError("", request=self._request, response=response)
-            if (delay_ms := hint_ms(error, await self._task.now())) is None:
+                self._pass_failure_on(transfer)
+                transfer.raise_if_incomplete(failure)
+                response = await self._error_response(failure)
+            except Exception:
+                self._pass_failure_on(transfer)
+                raise
+
+            delay_ms = None
+            if response.status_code in RESENT_STATUSES and "retry-after" in response.headers:
+                error = self._library.HTTPStatusError("", request=request, response=response)
+                delay_ms = hint_ms(error, await task.now())
+            if delay_ms is None:
+                is_sdk = "x-stainless-retry-count" in request.headers
+                if self._settings.is_sync and is_sdk and transfer.step and not transfer.step.has_run:
+                    # A thread's sleep cannot be shortened, but these SDKs take its length from this header.
+                    response.headers["retry-after-ms"] = "1"
                 return response
             if resends == RESENDS_MAX:
                 # Without this header, an SDK would wait on the worker and then start the resends again.
                 response.headers["x-should-retry"] = "false"
                 return response
             resends += 1
-            await self._task.sleep(delay_ms / 1_000, "Retry-After")
+            await task.sleep(delay_ms / 1_000, "Retry-After")
 
     def add_response(self, transfer: Transfer, response: Any) -> None:
         """Accept the server's response, whose body is still to come."""
         transfer.response = response
-        self._recorder.note_credentials(response.request)  # the client's `auth` may have added some
+        self._credentials.add(response.request)
         if not response.is_error:
-            transfer.add_head(response.status_code, self._recorder.headers(response))
+            transfer.add_head(head_of(response, self._identity.address))
+
+    def _pass_failure_on(self, transfer: Transfer) -> None:
+        if transfer.step is not None:
+            transfer.step.pass_failure_on()
+            self._run.set_pause_spent(is_spent=not transfer.step.has_run)
+
+    # The step
 
     async def _step(self, transfer: Transfer) -> Recording:
-        async def send(_digest: str) -> Recording:  # the argument is the step's fingerprint
-            return await self._send(transfer)
-
-        journal_key = self._runtime.journal.next_key(self._name, alike=self._digest)
-        if self._as_stream is not None and (recorded := self._look_up(journal_key)) is not None:
+        identity = self._identity
+        transfer.step = step = self._run.step(identity.name, alike=identity.content)
+        if self._as_stream is not None:
             # The step returns only after the calls that the reader made meanwhile in the first run, and
             # the reader needs the body to repeat those calls.
-            transfer.add_head(recorded.status, recorded.headers)
-            transfer.add_chunk(recorded.body)
-        recording: Recording = await run_step(
-            self._runtime, journal_key, functools.partial(send, self._digest)
-        )
-        return recording
+            recorded = step.recorded(Recording)
+            recorded = recorded.recording if isinstance(recorded, FailedResponse) else recorded
+            if isinstance(recorded, Recording) and not self._library.codes.is_error(recorded.status):
+                head, body = await self._restored(recorded)
+                transfer.add_head(head)
+                transfer.add_chunk(body)
 
-    def _look_up(self, journal_key: JournalKey) -> Recording | None:
-        """Return the recorded response of a stream, or None if the request must be sent."""
-        journal = self._runtime.journal
-        if (entry := journal.recorded.get(journal_key)) is not None:
-            recording: Recording = journal.value_of(entry, Recording)
-            return recording
-        retries = journal.count(journal_key, Role.RETRY)
-        entry = journal.recorded.get(attachment_key(journal_key, Role.FAILURE, retries))
-        if entry is None and journal.repeats_failures:
-            entry = journal.recorded.get(attachment_key(journal_key, Role.FAILURE, retries - 1))
-        if entry is None:
-            return None
-        failure = error_of(journal.value_of(entry, StepFailure), self._send, journal.leased.hold_back)
-        if isinstance(failure, FailedResponse) and not self._library.codes.is_error(failure.recording.status):
-            return failure.recording
-        return None
+        async def send() -> Recording:
+            if self._request.method not in SAFE_METHODS and step.takes_place_of(f"{identity.label} "):
+                self._hold_back()
+            return await self._send(transfer)
+
+        try:
+            return await step.run(send, identity.fingerprint)
+        except Unencodable as error:
+            self._settings.unrecorded[identity] = error
+            raise self._too_large(error) from error
 
     async def _send(self, transfer: Transfer) -> Recording:
         """Send the request under a reservation, and return the response if it is complete and no error."""
-        library, reserve = self._library, self._settings.reserve
-        nothing = dict.fromkeys(reserve, 0)
-        async with self._task.reserve(**reserve) as spent:
-            spent.settle(**reserve)  # a request that times out or is cancelled may have been processed
+        library, request = self._library, self._request
+        reserve = reservation_for(self._run, request, self._settings.reserve)
+        async with self._run.paid_call(self._identity.label, reserve) as paid:
             broken = None
             try:
                 await self._receive_until_closed(transfer)
             except Exception as error:
-                self._recorder.mask_error(error)
+                self._credentials.mask_error(error)
                 unsent = (library.ConnectError, library.ConnectTimeout, library.PoolTimeout)
                 refused = (library.UnsupportedProtocol, library.LocalProtocolError, library.HTTPStatusError)
                 if isinstance(error, unsent + refused) or (transfer.response and transfer.head is None):
-                    spent.settle(**nothing)
+                    paid.was_free()
                 if self._as_stream is None or transfer.head is None:
                     raise
                 broken = error
 
-            body = b"".join(transfer.chunks)
-            recording = self._recorder.recording(transfer.response, body)
-            if not transfer.response.is_success:
-                spent.settle(**nothing)
-            if transfer.response.is_error:
-                raise FailedResponse(f"the server responded with status {recording.status}", recording)
-            has_events = formats.is_event_stream(transfer.response.headers.get("content-type", ""))
-            if has_events and formats.has_error_event(body):
-                raise FailedResponse("the stream ended with an error event", recording)
-            if not (has_events and formats.has_last_event(body)):
-                if broken is not None:
-                    raise FailedResponse(f"the stream broke: {broken}", recording, type(broken).__name__)
-                if transfer.receiving is not None and transfer.receiving.cancelled():
-                    raise FailedResponse("the stream was closed before its end", recording, "ReadError")
-            if transfer.response.is_success:
-                response = self._build(recording.status, recording.headers, content=body)
-                spent.settle(**self._settings.usage(response) or {})
-            return recording
+            response, body = transfer.response, b"".join(transfer.chunks)
+            answer = await _answer_of(request, response, body)
+            problem = _problem_of(transfer, answer, broken)
+            if not response.is_success:
+                paid.was_free()
+            else:
+                count_answer(
+                    paid, request, answer, self._usage_of(transfer, body, is_complete=problem is None)
+                )
+            self._warn_of_cookies(response, answer)
+            recording = await recording_of(response, body, self._identity.address, self._credentials)
+        if problem is not None:
+            raise FailedResponse(problem[0], recording, problem[1])
+        return recording
 
     async def _receive_until_closed(self, transfer: Transfer) -> None:
         if self._as_stream is None:
@@ -174,26 +207,85 @@ class Exchange:
             if not transfer.is_closed or (step is not None and step.cancelling()):
                 raise
 
-    def _error_response(self, failure: FailedResponse) -> Any:
+    def _usage_of(self, transfer: Transfer, body: bytes, *, is_complete: bool) -> Usage | None:
+        usage, head = self._settings.usage, transfer.head
+        if usage is None or head is None:
+            return None
+        return lambda: usage(self._build(head, body)) if is_complete else None
+
+    def _warn_of_cookies(self, response: Any, answer: Answer) -> None:
+        lines = (line for one in (*response.history, response) for line in one.headers.get_list("set-cookie"))
+        if not answer.is_paid and {line.partition("=")[0].strip() for line in lines} - CDN_COOKIES:
+            self._run.warn_once(
+                "A response to http_client has set a cookie. Cookies are not recorded, so a session ends "
+                "when the handler runs again, as after a wait. Sign in with the client's auth=, or make all "
+                "requests of a session in one step with an ordinary client."
+            )
+
+    # The response for the handler
+
+    async def _restored(self, recording: Recording) -> tuple[Recording, bytes]:
+        if recording.address not in ("", self._identity.address):
+            self._hold_back()
+        return await restored(recording, self._credentials)
+
+    async def _error_response(self, failure: FailedResponse) -> Any:
         """Build a response whose status error has the step's failure as its cause.
 
         That link tells the next attempt to repeat the request, even if other steps ran in between.
         """
-        recording = failure.recording
-        response = self._build(recording.status, recording.headers, content=recording.body)
+        response = self._build(*await self._restored(failure.recording))
 
         def raise_for_status() -> Any:
             try:
                 return self._library.Response.raise_for_status(response)
             except self._library.HTTPStatusError as error:
-                self._recorder.mask_error(error)
+                self._credentials.mask_error(error)
                 raise error from failure
 
         response.raise_for_status = raise_for_status
         return response
 
-    def _build(self, status: int, headers: Headers, **body: Any) -> Any:
-        encoded = [(name.encode(), value.encode()) for name, value in headers]
-        response = self._library.Response(status, headers=encoded, request=self._request, **body)
+    def _build(self, head: Recording, body: Any) -> Any:
+        response = build_response(self._library, self._client, self._request, head, body)
         response.elapsed = timedelta(seconds=time.monotonic() - self._began)
         return response
+
+    def _hold_back(self) -> None:
+        self._run.hold_back(
+            f"the request {self._identity.label!r} goes to another host or path than the one that an earlier "
+            "run has recorded in its place. Restore the address, take its changing parts from the handler's "
+            "input or from a step's result, or replay the execution from the start"
+        )
+
+    def _too_large(self, error: Unencodable) -> UnrecordedAnswer:
+        return UnrecordedAnswer(
+            f"The response to {self._identity.label!r} has arrived, but {error}. Give the app the codec "
+            "Offload, or make this request with an ordinary client in a step that stores the body elsewhere."
+        )
+
+
+async def _answer_of(request: Any, response: Any, body: bytes) -> Answer:
+    if not response.is_success:
+        return Answer()
+    arguments = request.method, request.url.path, response.headers.get("content-type", ""), body
+    if len(body) > READ_IN_LOOP_BYTES_MAX:
+        return await run_in_thread(read_answer, *arguments, name="flowfabric-http")
+    return read_answer(*arguments)
+
+
+def _problem_of(transfer: Transfer, answer: Answer, broken: Exception | None) -> tuple[str, str] | None:
+    """Return the message and the ``error_name`` of a response's failure, or None if it is complete."""
+    if transfer.response.is_error:
+        return f"the server responded with status {transfer.response.status_code}", ""
+    if answer.ending is Ending.ERROR:
+        return "the response reports an error of the model's provider", ""
+    if answer.ending is Ending.COMPLETE:
+        return None
+    if broken is not None:
+        return f"the stream broke: {broken}", type(broken).__name__
+    if transfer.receiving is not None and transfer.receiving.cancelled():
+        return "the stream was closed before its end", "ReadError"
+    if answer.ending is Ending.CUT:
+        return "the stream ended before its last event", "RemoteProtocolError"
+    return None

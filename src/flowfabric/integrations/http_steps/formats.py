@@ -9,7 +9,7 @@ from __future__ import annotations
 import itertools
 import re
 from collections.abc import Callable, Iterator
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 from msgspec.structs import replace
@@ -78,6 +78,7 @@ class Answer(msgspec.Struct, frozen=True):
         is_paid: whether the body is a model's answer, which ought to report its usage.
         answer_id: the provider's ID of an answer that can be fetched again with the same usage.
         is_pending: whether the answer is still being computed, so that a later fetch reports its usage.
+        is_background: whether the answer with that ID may have been created without reporting its usage.
     """
 
     ending: Ending = Ending.UNKNOWN
@@ -86,6 +87,7 @@ class Answer(msgspec.Struct, frozen=True):
     is_paid: bool = False
     answer_id: str | None = None
     is_pending: bool = False
+    is_background: bool = False
 
 
 def read_answer(method: str, path: str, content_type: str, body: bytes) -> Answer:
@@ -161,7 +163,8 @@ def _read_document(posted: str | None, path: str, document: Document) -> Answer:
     ):
         return Answer(Ending.ERROR, tokens, tokens or 0, is_paid=True, answer_id=answer_id)
     if is_answer or answer_id is not None or tokens is not None:
-        return Answer(Ending.COMPLETE, tokens, is_paid=True, answer_id=answer_id)
+        is_background = answer_id is not None and _may_be_background(document)
+        return Answer(Ending.COMPLETE, tokens, is_paid=True, answer_id=answer_id, is_background=is_background)
     if path.endswith("/moderations"):  # free unless it reports usage, as Mistral's does
         return Answer(tokens=0)
     return Answer(is_paid=bool(_PROVIDER_PATH.search(path)))
@@ -211,6 +214,7 @@ def _read_stream(
         is_paid=True,
         answer_id=answer_id,
         is_pending=is_pending,
+        is_background=answer_id is not None and _may_be_background(stored),
     )
 
 
@@ -255,7 +259,7 @@ def _read_batch_results(batch_id: str, body: bytes) -> Answer:
     """Read the results of one of Anthropic's batches, which are the only report of its usage."""
     results = (as_object(parse_object(line.data).get("result")) for line in framing.json_lines(body))
     tokens = sum(count_tokens([result]) or 0 for result in results)
-    return Answer(tokens=tokens, is_paid=True, answer_id=batch_id)
+    return Answer(tokens=tokens, is_paid=True, answer_id=batch_id, is_background=True)
 
 
 def _stored_id(document: Document, path: str) -> str | None:
@@ -274,6 +278,10 @@ def _stored_id(document: Document, path: str) -> str | None:
     return identifier if is_stored else None
 
 
+def _may_be_background(document: Document) -> bool:
+    return document.get("background") is not False and "choices" not in document
+
+
 def _is_pending(document: Document) -> bool:
     if document.get("status") == "requires_action":  # an interaction has ended then, but a run continues
         return document.get("object") == "thread.run"
@@ -288,24 +296,3 @@ def _is_bare_error(path: str, document: Document) -> bool:
     if path.endswith("/messages"):
         return type_of(document) == "error" and type_of(as_object(error)).endswith("_error")
     return _PROVIDER_PATH.search(path) is not None and not document.get("output")
-
-
-def token_usage(response: Any) -> dict[str, int] | None:
-    """Return the tokens that a response reports, or None if it has none."""
-    tokens = read_answer("POST", "", response.headers.get("content-type", ""), response.content).tokens
-    return None if tokens is None else {"tokens": tokens}
-
-
-def is_event_stream(content_type: str) -> bool:
-    """Return whether a content type is that of server-sent events."""
-    return content_type.lower().startswith("text/event-stream")
-
-
-def has_last_event(body: bytes) -> bool:
-    """Return whether server-sent events have the event that completes an answer."""
-    return read_answer("POST", "", "text/event-stream", body).ending is Ending.COMPLETE
-
-
-def has_error_event(body: bytes) -> bool:
-    """Return whether server-sent events have a provider's error."""
-    return read_answer("POST", "/chat/completions", "text/event-stream", body).ending is Ending.ERROR

@@ -1,39 +1,57 @@
-"""The stored forms of requests and responses, which contain no credentials and no cookies."""
+"""The stored form of a response: all that the server sent, except cookies and the request's credentials.
+
+A credential that a successful response repeats is stored as a placeholder, and is put back from the request.
+In an error response it is masked, because libraries quote such a response in their exceptions.
+"""
 
 from __future__ import annotations
 
-import hashlib
-import re
+import uuid
 import zlib
 from typing import Any, Final
 
 import msgspec
+from msgspec.structs import replace
 
-from flowfabric.task.journal.failures import reasons_of
-from flowfabric.util.redaction import MASK, Redactor, is_secret_name
+from flowfabric.integrations.http_steps.credentials import (
+    ECHO_CHARS_MIN,
+    ERROR_CHARS_MIN,
+    Credentials,
+    encoded,
+)
+from flowfabric.integrations.http_steps.slices import compressed, decompressed
+from flowfabric.util.redaction import MASK
 
 Headers = list[tuple[str, str]]
 
 ERROR_BYTES_MAX: Final = 64 * 1024
-"""The size at which the body of an error response is cut off."""
-ECHO_CHARS_MIN: Final = 16
-"""Shorter keys are left in successful responses: they are placeholders that may occur in ordinary text."""
-
-_DROPPED_HEADERS: Final = ("set-cookie", "content-encoding", "content-length", "transfer-encoding")
-_OPERATION: Final = re.compile(r"[/:]([a-z_]{1,20}(?:[A-Z][a-z]{2,10}){0,3})/?$")
+"""The size at which the body of an error response is cut off, unless it is smaller when compressed."""
 
 
-class Recording(msgspec.Struct, frozen=True):
-    """A response in the journal. The body is compressed, since streams repeat most of each event."""
+class Redirect(msgspec.Struct, frozen=True):
+    """A response that the client has followed to another address."""
+
+    status: int
+    headers: Headers
+
+
+class Recording(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A response in the journal. The body is compressed, since streams repeat most of each event.
+
+    Attributes:
+        compressed_body: the body without its content encoding, in the zlib format.
+        address: the request's ``Identity.address``. Empty in store format 3, like the later fields.
+        extensions: the HTTP version and the reason phrase.
+        placeholders: the places of the request's credentials, by the texts that stand for them.
+    """
 
     status: int
     headers: Headers
     compressed_body: bytes
-
-    @property
-    def body(self) -> bytes:
-        """The body, without its content encoding."""
-        return zlib.decompress(self.compressed_body)
+    address: str = ""
+    extensions: dict[str, str] = {}
+    redirects: list[Redirect] = []
+    placeholders: dict[str, str] = {}
 
 
 class FailedResponse(Exception):
@@ -59,52 +77,60 @@ class FailedResponse(Exception):
         return msgspec.msgpack.decode(zlib.decompress(packed), type=Recording)
 
 
-class Recorder:
-    """The source of everything that is stored about one request."""
+def head_of(response: Any, address: str) -> Recording:
+    """Return a response without its body. It may still contain credentials."""
+    redirects: list[Redirect] = []
+    for earlier in response.history:
+        # The responses to an `auth` flow's own requests are left out.
+        is_redirect = earlier.has_redirect_location
+        redirects = [*redirects, Redirect(earlier.status_code, _headers_of(earlier))] if is_redirect else []
+    extensions = {
+        name: value.decode("latin-1")
+        for name in ("http_version", "reason_phrase")
+        if isinstance(value := response.extensions.get(name), bytes)
+    }
+    return Recording(response.status_code, _headers_of(response), b"", address, extensions, redirects)
 
-    def __init__(self, request: Any) -> None:
-        self._request = request
-        self._redactor = Redactor()
-        self.note_credentials(request)
 
-    def note_credentials(self, request: Any) -> None:
-        """Remember the credentials in a request's URL and headers, to mask them wherever they reappear."""
-        self._redactor.mask(str(request.url))
-        for name, value in request.headers.multi_items():
-            self._redactor.is_secret_item(name, value.strip())
+async def recording_of(response: Any, body: bytes, address: str, credentials: Credentials) -> Recording:
+    """Return the stored form of a response."""
+    head = head_of(response, address)
+    chars_min = ERROR_CHARS_MIN if response.is_error else ECHO_CHARS_MIN
+    places = {} if response.is_error else {value: place for place, value in credentials.given.items()}
+    headers = (head.headers, *(redirect.headers for redirect in head.redirects))
+    values = [value for one in headers for _, value in one]
+    found = {
+        *credentials.found_in(body, chars_min),
+        *credentials.found_in(encoded("\n".join(values)), chars_min),
+    }
+    texts = {
+        value: uuid.uuid4().hex if value in places else MASK for value in sorted(found, key=len, reverse=True)
+    }
+    head, body = _with_replaced(head, body, texts)
+    packed = await compressed(body)
+    if response.is_error and len(packed) > ERROR_BYTES_MAX:
+        packed = await compressed(body[:ERROR_BYTES_MAX])
+    placeholders = {text: places[value] for value, text in texts.items() if value in places}
+    return replace(head, compressed_body=packed, placeholders=placeholders)
 
-    def step_name(self) -> str:
-        """Return a name such as ``POST completions``. Other parts of a path may be secret, as in webhooks."""
-        operation = _OPERATION.search(self._request.url.path)
-        return f"{self._request.method} {self._redactor.mask(operation[1]) if operation else 'request'}"
 
-    def digest(self) -> str:
-        """Return a digest of the request's path, query and body, which is the same in every run."""
-        request = self._request
-        text = f"{request.url.raw_path.decode()} {request.content.decode(errors='replace')}"
-        if boundary := request.headers.get("content-type", "").partition("boundary=")[2]:
-            text = text.replace(boundary, "")
-        return hashlib.blake2b(self._redactor.mask(text).encode(), digest_size=8).hexdigest()
+async def restored(recording: Recording, credentials: Credentials) -> tuple[Recording, bytes]:
+    """Return a recording's head and body as the server has sent them."""
+    texts = {text: credentials.given.get(place, MASK) for text, place in recording.placeholders.items()}
+    return _with_replaced(recording, await decompressed(recording.compressed_body), texts)
 
-    def headers(self, response: Any) -> Headers:
-        """Return the response headers that may be stored, and that still apply to the decoded body."""
-        return [
-            (name, self._redactor.mask(value))
-            for name, value in response.headers.multi_items()
-            if name not in _DROPPED_HEADERS and not is_secret_name(name)
-        ]
 
-    def recording(self, response: Any, body: bytes) -> Recording:
-        """Return the stored form of a response."""
-        if response.is_error:
-            text = body[:ERROR_BYTES_MAX].decode(errors="surrogateescape")
-            body = self._redactor.mask(text).encode(errors="surrogateescape")
-        for credential in self._redactor.seen:
-            if len(credential) >= ECHO_CHARS_MIN:
-                body = body.replace(credential.encode(errors="replace"), MASK.encode())
-        return Recording(response.status_code, self.headers(response), zlib.compress(body))
+def _headers_of(response: Any) -> Headers:
+    return [(name, value) for name, value in response.headers.multi_items() if name != "set-cookie"]
 
-    def mask_error(self, error: BaseException) -> None:
-        """Mask credentials in an exception and its causes. The error for an invalid header quotes it."""
-        for reason in reasons_of(error, ()):
-            reason.args = tuple(self._redactor.mask(arg) if type(arg) is str else arg for arg in reason.args)
+
+def _with_replaced(head: Recording, body: bytes, texts: dict[str, str]) -> tuple[Recording, bytes]:
+    for old, new in texts.items():
+        redirects = [replace(one, headers=_replaced(one.headers, old, new)) for one in head.redirects]
+        head = replace(head, headers=_replaced(head.headers, old, new), redirects=redirects)
+        body = body.replace(encoded(old), encoded(new))
+    return head, body
+
+
+def _replaced(headers: Headers, old: str, new: str) -> Headers:
+    return [(name, value.replace(old, new)) for name, value in headers]

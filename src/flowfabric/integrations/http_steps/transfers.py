@@ -7,13 +7,13 @@ from typing import TYPE_CHECKING, Any
 
 from flowfabric.integrations.http_steps.recordings import FailedResponse
 from flowfabric.reruns.awaits import Join
-from flowfabric.reruns.branches import UNORDERED, Branch, BranchCoroutine, current_branch
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine
+    from collections.abc import Callable
     from types import ModuleType
 
-    from flowfabric.integrations.http_steps.recordings import Headers, Recording
+    from flowfabric.integrations.http_steps.recordings import Recording
+    from flowfabric.task.integration import LibraryStep
 
 
 class Transfer:
@@ -26,14 +26,16 @@ class Transfer:
         response: the server's response, or None if there is none yet or it comes from the journal.
         head: the status and headers for the reader, unless the response is an error.
         receiving: the asyncio task that receives a streamed response.
-        step: the asyncio task that runs the step of a streamed response.
+        step: the request's step, once it has its place in the journal.
+        running: the asyncio task that runs the step of a streamed response.
     """
 
-    step: asyncio.Task[Recording]
+    step: LibraryStep | None = None
+    running: asyncio.Task[Recording]
 
     def __init__(self, library: ModuleType, request: Any) -> None:
         self.response: Any = None
-        self.head: tuple[int, Headers] | None = None
+        self.head: Recording | None = None
         self.chunks: list[bytes] = []
         self.receiving: asyncio.Future[None] | None = None
         self.is_closed = False
@@ -42,32 +44,23 @@ class Transfer:
         self._has_reported = False
         self._waiting: list[Join] = []
 
-    async def start(self, step: Coroutine[Any, Any, Recording]) -> tuple[int, Headers]:
-        """Start the step, and return the response's head or raise the step's exception."""
-        # The task factory makes no branches of FlowFabric's own coroutines.
-        parent = current_branch()
-        if parent is None:
-            step.close()
-            raise RuntimeError("the client of http_client() must be used inside its handler")
-        path, caller = (parent.path_below("stream"), None) if parent.is_calling else (parent.path, UNORDERED)
-        branch = Branch(parent.run, path, caller, parent)
-        self.step = asyncio.create_task(BranchCoroutine(step, branch, is_concurrent=True))
-        if not self.step.done():
-            parent.run.add(self.step, branch)
-        self.step.add_done_callback(self._step_ended)
+    async def start(self, running: asyncio.Task[Recording]) -> Recording:
+        """Wait for the response's head and return it, or raise the exception of the step's task."""
+        self.running = running
+        self.running.add_done_callback(self._step_ended)
         try:
             await self._until(lambda: self.head is not None)
         except asyncio.CancelledError:
-            self.step.cancel()
+            self.running.cancel()
             raise
         if self.head is None:
-            self.step.result()
+            self.running.result()
         assert self.head is not None
         return self.head
 
-    def add_head(self, status: int, headers: Headers) -> None:
+    def add_head(self, head: Recording) -> None:
         """Pass the status and headers to the reader."""
-        self.head = status, headers
+        self.head = head
         self._wake()
 
     def add_chunk(self, chunk: bytes) -> None:
@@ -84,12 +77,16 @@ class Transfer:
             return b"".join(unread)
         self._has_reported = True
         try:
-            self.step.result()
+            self.running.result()
         except FailedResponse as failure:
-            if failure.error_name:
-                error = getattr(self._library, failure.error_name, self._library.ReadError)
-                raise error(str(failure), request=self._request) from failure
+            self.raise_if_incomplete(failure)
         return b""
+
+    def raise_if_incomplete(self, failure: FailedResponse) -> None:
+        """Raise the client library's exception for a body that lacks its end."""
+        if failure.error_name:
+            error = getattr(self._library, failure.error_name, self._library.ReadError)
+            raise error(str(failure), request=self._request) from failure
 
     def stop(self) -> None:
         """Stop receiving the response."""
@@ -97,18 +94,24 @@ class Transfer:
         if self.receiving is not None and not self.receiving.done():
             self.receiving.cancel()
 
-    async def close(self) -> None:
-        """Stop receiving the response, and wait until the step has ended."""
+    async def close(self, raised: BaseException | None) -> None:
+        """Stop receiving the response, and wait until the step has ended.
+
+        Args:
+            raised: the exception that is passing through the reader, if any.
+        """
         self.stop()
         await self._until(lambda: False)
-        if self._has_reported or self.step.cancelled():
+        if self.step is not None:
+            self.step.pass_failure_on(raised)
+        if self._has_reported or self.running.cancelled():
             return
-        if (error := self.step.exception()) is not None and not isinstance(error, FailedResponse):
+        if (error := self.running.exception()) is not None and not isinstance(error, FailedResponse):
             raise error
 
     async def _until(self, is_ready: Callable[[], bool]) -> None:
         # Unlike an event or a queue, a `Join` lets the handler be suspended while the step waits for budget.
-        while not (is_ready() or self.step.done()):
+        while not (is_ready() or self.running.done()):
             self._waiting.append(join := Join())
             await join
 

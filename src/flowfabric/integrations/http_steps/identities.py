@@ -1,0 +1,86 @@
+"""The identity of a request, by which a re-run finds its response. It consists of plain hashes.
+
+- The method, host and path are a part of the step's name, so a response never goes to another address.
+- The query and body are the step's arguments. They may change, as a timestamp does, but are never swapped.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from dataclasses import dataclass
+from typing import Any, Final
+
+from flowfabric.integrations.http_steps.credentials import (
+    AMBIGUOUS_PARAMETERS,
+    encoded,
+    is_credential_parameter,
+)
+from flowfabric.integrations.http_steps.slices import in_slices
+
+_OPERATION: Final = re.compile(r"[/:]([a-z_]{1,20}(?:[A-Z][a-z]{2,10}){0,3})/?$")
+_BOUNDARY: Final = re.compile(r'boundary="?([^";]+)')
+_SELECTING_HEADERS: Final = ("accept", "accept-language", "range", "soapaction", "x-amz-target")
+"""The headers that select the content of a response, as a query does."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Identity:
+    """The stored traces of one request.
+
+    Attributes:
+        label: a name such as ``POST completions``. Other parts of a path may be secret, as in webhooks.
+        name: the step's name.
+        address: a hash of the method, host and path.
+        content: a hash of the query and body, without anything that may be a credential.
+        fingerprint: the same hash, but with the parameters that are credentials only in some APIs.
+    """
+
+    label: str
+    name: str
+    address: str
+    content: str
+    fingerprint: str
+
+
+async def identity_of(request: Any) -> Identity:
+    """Return the identity of a request whose body has been read."""
+    label, address = label_of(request), address_of(request)
+    query = sorted(request.url.params.multi_items(), key=lambda item: item[0])
+    plain = [item for item in query if not is_credential_parameter(item[0])]
+    headers = [request.headers.get(name) for name in _SELECTING_HEADERS]
+    digest = hashlib.blake2b(ascii((plain, headers)).encode(), digest_size=8)
+    body, start, boundary = request.content, 0, boundary_of(request)
+    while start < len(body):
+        # The boundary of a multipart body is random, so it is left out.
+        end = found if boundary and (found := body.find(boundary, start)) >= 0 else len(body)
+        await in_slices(digest.update, memoryview(body)[start:end])
+        start = end + len(boundary)
+    content = digest.hexdigest()
+    digest.update(ascii([item for item in query if item[0].lower() in AMBIGUOUS_PARAMETERS]).encode())
+    return Identity(
+        label=label,
+        name=f"{label} {address[:8]}",
+        address=address,
+        content=content,
+        fingerprint=digest.hexdigest(),
+    )
+
+
+def label_of(request: Any) -> str:
+    """Return a request's method, with the last part of its path if that names an operation."""
+    operation = _OPERATION.search(request.url.path)
+    return f"{request.method} {operation[1] if operation else 'request'}"
+
+
+def address_of(request: Any) -> str:
+    """Return a hash of a request's method, host and path."""
+    url = request.url
+    address = ascii((request.method, url.netloc, url.raw_path.partition(b"?")[0]))
+    return hashlib.blake2b(address.encode(), digest_size=8).hexdigest()
+
+
+def boundary_of(request: Any) -> bytes:
+    """Return the boundary of a multipart body, or no bytes."""
+    boundary = _BOUNDARY.search(request.headers.get("content-type", ""))
+    return b"" if boundary is None else encoded(boundary[1])

@@ -1,0 +1,55 @@
+"""Telling the meter what a response with a 2xx status has cost."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any, Final
+
+from flowfabric.integrations.http_steps.formats import Answer
+from flowfabric.task.integration import Integration, PaidCall
+
+Usage = Callable[[], Mapping[str, int] | None]
+
+SAFE_METHODS: Final = ("GET", "HEAD", "OPTIONS")
+_REMEDY: Final = (
+    "Give http_client a reserve=. OpenAI's chat streams report their usage only with "
+    'stream_options={"include_usage": True}.'
+)
+
+
+def reservation_for(run: Integration, request: Any, reserve: dict[str, int]) -> dict[str, int]:
+    """Return the amounts to reserve for a request. Fetching an answer that was paid for needs no room."""
+    is_fetch = request.method in SAFE_METHODS and any(map(run.has_counted, request.url.path.split("/")[-2:]))
+    return dict.fromkeys(reserve, 0) if reserve and is_fetch else reserve
+
+
+def count_answer(paid: PaidCall, request: Any, answer: Answer, usage: Usage | None) -> None:
+    """Count a response. Fetching a stored answer adds only the usage that has not counted yet.
+
+    Args:
+        paid: the request's meter.
+        request: the request.
+        answer: what the body says about itself.
+        usage: the client's own way to read the amounts, which replaces the tokens of ``answer``.
+    """
+    names_answer = f"/{answer.answer_id}/" in f"{request.url.path.replace(':', '/')}/"
+    is_fetch = answer.answer_id is not None and (request.method in SAFE_METHODS or names_answer)
+    if is_fetch or (answer.tokens == 0 and request.method not in SAFE_METHODS):
+        paid.was_free()
+
+    if answer.is_pending:
+        is_known = True  # A later fetch reports the usage.
+    elif usage is not None:
+        is_known = paid.count(usage)
+    elif (tokens := answer.tokens) is not None:
+        is_known = paid.count(lambda: {"tokens": tokens})
+    else:
+        is_known = False
+        if answer.partial_tokens:
+            paid.cost_at_least(tokens=answer.partial_tokens)
+    if answer.is_paid and not (is_known or is_fetch):
+        paid.lacks_usage(_REMEDY)
+
+    is_deferred = answer.is_pending or answer.is_background
+    if answer.answer_id is not None and (is_fetch or is_deferred):
+        paid.count_once(answer.answer_id, is_fetch=is_fetch, may_be_new=is_deferred)

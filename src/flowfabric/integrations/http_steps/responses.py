@@ -1,0 +1,43 @@
+"""Building a response of ``httpx`` or ``httpx2`` from a recording, as the client itself would return it."""
+
+# ruff: noqa: SLF001 - the libraries have no public way to build these parts of a response
+
+from __future__ import annotations
+
+from types import ModuleType
+from typing import Any
+
+from flowfabric.integrations.http_steps.recordings import Headers, Recording
+
+
+def build_response(library: ModuleType, client: Any, request: Any, head: Recording, body: Any) -> Any:
+    """Return a response with its address, history and headers. ``body`` is bytes or a stream."""
+    history: list[Any] = []
+    for redirect in head.redirects:
+        earlier = library.Response(redirect.status, request=request, history=list(history))
+        earlier.headers = _headers(library, redirect.headers)
+        history.append(earlier)
+        request = client._build_redirect_request(request, earlier)
+
+    is_whole = isinstance(body, bytes)
+    response = library.Response(
+        head.status,
+        request=request,
+        history=history,
+        extensions={name: value.encode("latin-1") for name, value in head.extensions.items()},
+        default_encoding=client._default_encoding,
+        **{"content" if is_whole else "stream": body},
+    )
+    # The headers come last, so that the decoded body is not decoded again.
+    built, response.headers = response.headers, _headers(library, head.headers)
+    if not head.address:
+        response.headers.update(built)  # Format 3 did not store the length.
+    if not is_whole and response.headers.pop("content-encoding", None):
+        response.headers.pop("content-length", None)
+    if response.has_redirect_location:
+        response.next_request = client._build_redirect_request(request, response)
+    return response
+
+
+def _headers(library: ModuleType, headers: Headers) -> Any:
+    return library.Headers([(name.encode(), value.encode()) for name, value in headers])

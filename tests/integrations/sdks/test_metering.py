@@ -1,0 +1,251 @@
+"""Known usage counts once, whichever of ``http_client``, ``run_agent`` and ``task.reserve`` see it."""
+
+import asyncio
+import logging
+from contextlib import nullcontext, suppress
+
+import httpx
+import openai
+import pytest
+from pydantic_ai import Agent
+from pydantic_ai.models.openai import OpenAIChatModel
+from pydantic_ai.providers.openai import OpenAIProvider
+
+from flowfabric import SyncTask, Task
+from flowfabric.errors import RunFailed
+from flowfabric.integrations.pydantic_ai import FlowFabricDurability, run_agent
+from flowfabric.testing import crash_at_each_step
+from tests.integrations.sdks.mocks import Site, chunk, completion, fetch, stream_of
+from tests.simulations import everywhere
+
+pytestmark = pytest.mark.subprocess  # The SDK asks a subprocess for the platform.
+
+CHAT = "/v1/chat/completions"
+
+
+def tokens(amount):
+    return amount and {"tokens": amount}
+
+
+def agent_on(http):
+    client = openai.AsyncOpenAI(api_key="k", base_url="http://site.test/v1", http_client=http, max_retries=0)
+    model = OpenAIChatModel("m", provider=OpenAIProvider(openai_client=client))
+    return Agent(model, name="chat", capabilities=[FlowFabricDurability()])
+
+
+@pytest.mark.parametrize("block", [None, 10, 45, 300])
+@pytest.mark.parametrize(
+    ("by_agent", "by_client"),
+    [(None, "plain"), (100, "plain"), (None, None), (20, 100), (100, None), ("none", None), ("none", 100)],
+)
+async def test_a_request_counts_once_under_any_layers(ff, outcome, rerun, *, block, by_agent, by_client):
+    site = Site(lambda _: completion(30))
+
+    async def ask(task):
+        is_plain = by_client == "plain"
+        http = httpx.AsyncClient(**site.options) if is_plain else site.client(task, reserve=tokens(by_client))
+        if by_agent == "none":
+            await http.post(CHAT)
+        else:
+            await run_agent(task, agent_on(http), "Hi", reserve_tokens=by_agent)
+
+    @ff.handler
+    async def chat(task: Task):
+        async with task.reserve(tokens=block) if block else nullcontext() as spent:
+            await task.step("first", ask, task)
+            await task.sleep(60)
+            await ask(task)
+            if block:
+                spent.settle(tokens=60)
+        await rerun(task)
+
+    assert (await outcome(chat), len(site.requests)) == ((None, 60), 2)
+
+
+@everywhere
+@pytest.mark.parametrize(
+    ("reserved", "settled", "counted"),
+    [(100, None, 100), (40, None, 90), (100, 5, 90), (100, 95, 95), (40, 200, 200), (100, "raises", 90)],
+)
+async def test_a_blocks_cost_includes_its_requests(ff, outcome, *, reserved, settled, counted):
+    site = Site(lambda _: completion(30))
+
+    @ff.handler
+    async def chat(task: Task):
+        with suppress(KeyError):
+            async with task.reserve(tokens=reserved) as spent:
+                client = site.client(task, reserve=tokens(35))
+                await asyncio.gather(client.post(CHAT), client.post(CHAT))
+                await task.sleep(60)
+                await client.post(CHAT)
+                if settled == "raises":
+                    raise KeyError
+                if settled:
+                    spent.settle(tokens=settled)
+        await task.sleep(60)
+
+    assert await outcome(chat) == (None, counted)
+
+
+async def test_a_block_that_is_retried_counts_each_request_once(ff, outcome):
+    site = Site(lambda _: completion(30), [completion(30), httpx.Response(500)])
+
+    @ff.handler(retries=1)
+    def chat(task: SyncTask):
+        with task.reserve(tokens=20) as spent:
+            for turn in range(1, 4):
+                site.client(task).post(CHAT).raise_for_status()
+                spent.settle(tokens=30 * turn)
+
+    assert await outcome(chat) == (None, 90)
+
+
+async def test_requests_need_no_room_beside_the_block_that_has_reserved_it(ff, sim):
+    site = Site(lambda _: completion(30))
+
+    @ff.handler(limits={"tokens": 100})
+    async def chat(task: Task):
+        async with task.reserve(tokens=100):
+            for _ in range(3):
+                await run_agent(
+                    task, agent_on(site.client(task, reserve=tokens(30))), "Hi", reserve_tokens=30
+                )
+
+    assert await (await ff.submit(chat)).result() is None
+
+
+@pytest.mark.parametrize("reserved", [10, 100])
+async def test_a_block_for_one_budget_hides_nothing_from_another(ff, outcome, reserved):
+    site, team = Site(lambda _: completion(30)), await ff.create_budget("team", hard={"tokens": 1_000})
+
+    @ff.handler
+    async def chat(task: Task):
+        async with task.reserve("team", tokens=reserved) as spent:
+            await site.client(task).post(CHAT)
+            spent.settle(tokens=30)
+
+    assert (await outcome(chat), (await team.status()).usage) == ((None, 30), {"tokens": 30})
+
+
+async def test_a_crash_never_counts_less_than_was_paid(ff):
+    site = Site(lambda _: completion(30))
+
+    @ff.handler
+    async def chat(task: Task):
+        async with task.reserve(tokens=40) as spent:
+            for turn in (1, 2):
+                await run_agent(task, agent_on(site.client(task, reserve=tokens(30))), "Hi")
+                spent.settle(tokens=30 * turn)
+        return (await ff.runs().cost(by="team"))[""]["tokens"]
+
+    counts = []
+    async for crash in crash_at_each_step(ff, chat):
+        counts.append((crash.result, 30 * len(site.requests)))
+        site.requests.clear()
+    assert counts[0] == (60, 60)
+    assert all(paid <= counted <= paid + 70 for counted, paid in counts), counts
+
+
+async def test_an_agent_without_a_reservation_stops_at_its_limit(ff, sim):
+    site = Site(lambda _: completion(30))
+
+    @ff.handler(limits={"tokens": 70}, retries=2)
+    async def chat(task: Task):
+        for _ in range(10):
+            await run_agent(task, agent_on(httpx.AsyncClient(**site.options)), "Hi")
+
+    with pytest.raises(RunFailed, match="leave no room"):
+        await (await ff.submit(chat)).result()
+    assert len(site.requests) == 3
+
+
+@pytest.mark.parametrize(
+    "usage", [lambda _: {"tokens": 0.5}, lambda _: {"tokens": -1}, lambda _: 5, lambda response: {}["usage"]]
+)
+async def test_a_failing_usage_function_costs_the_reservation_and_no_answer(ff, outcome, caplog, usage):
+    site = Site(lambda _: completion(30))
+
+    @ff.handler
+    async def chat(task: Task):
+        return (await site.client(task, reserve=tokens(100), usage=usage).post(CHAT)).status_code
+
+    with caplog.at_level(logging.WARNING):
+        assert await outcome(chat) == (200, 100)
+    assert "its usage could not be read, so its reservation counts" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("how", "reserved", "warnings"),
+    [("stream", None, 1), ("stream", 100, 0), ("agent", None, 1), ("agent", 100, 0), ("no model", None, 0)],
+)
+async def test_an_uncounted_call_is_never_silent(ff, outcome, caplog, *, how, reserved, warnings):
+    site = Site(
+        {"stream": lambda _: stream_of(chunk("Hi"), "[DONE]"), "agent": lambda _: completion(0)}.get(how)
+    )
+
+    @ff.handler
+    async def chat(task: Task):
+        for _ in range(2):
+            if how == "agent":
+                await run_agent(
+                    task, agent_on(httpx.AsyncClient(**site.options)), "Hi", reserve_tokens=reserved
+                )
+            else:
+                path = CHAT if how == "stream" else "/orders"
+                await fetch(site.client(task, reserve=tokens(reserved)), "POST", path, stream=True)
+
+    with caplog.at_level(logging.WARNING):
+        assert await outcome(chat) == (None, 2 * (reserved or 0))
+    assert caplog.text.count("reports no usage, so nothing counts for it") == warnings
+
+
+def answer(used=None, *, background=True):
+    state = {"status": "completed" if used else "queued", "usage": used and {"total_tokens": used}}
+    return httpx.Response(200, json={"id": "r", "object": "response", "background": background, **state})
+
+
+@everywhere
+@pytest.mark.parametrize(("reserved", "counted"), [(None, 300), (100, 300), (400, 400)])
+async def test_a_background_answer_counts_once_however_often_it_is_fetched(ff, outcome, reserved, counted):
+    site = Site(lambda _: answer(300), [answer(), answer()])
+
+    async def poll(client):
+        await asyncio.gather(client.get("/v1/responses/r"), client.get("/v1/responses/r"))
+
+    @ff.handler
+    async def research(task: Task):
+        client = site.client(task, reserve=tokens(reserved))
+        await client.post("/v1/responses")
+        for _ in range(2):
+            await task.step("poll", poll, client)
+            await task.sleep(60)
+        await client.post("/v1/responses/r/cancel")
+
+    assert await outcome(research) == (None, counted)
+
+
+@pytest.mark.parametrize(("background", "counted"), [(True, 300), (False, 0)])
+async def test_another_runs_answer_counts_only_if_its_creation_had_no_usage(ff, outcome, background, counted):
+    site = Site(lambda _: answer(300, background=background))
+
+    @ff.handler
+    async def read(task: Task):
+        for _ in range(2):
+            await site.client(task, reserve=tokens(100)).get("/v1/responses/r")
+
+    assert await outcome(read) == (None, counted)
+
+
+@pytest.mark.parametrize(
+    ("call", "counted"),
+    [("POST /v1/messages/count_tokens", 0), ("GET /search", 200), ("POST /v1/responses", 600)],
+)
+async def test_each_paid_request_counts_and_no_free_one(ff, outcome, call, counted):
+    site = Site(lambda request: answer(300) if "responses" in call else httpx.Response(200, json={"n": 5}))
+
+    @ff.handler
+    async def ask(task: Task):
+        for _ in range(2):
+            await site.client(task, reserve=tokens(100)).request(*call.split())
+
+    assert await outcome(ask) == (None, counted)

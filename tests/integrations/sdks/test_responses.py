@@ -1,0 +1,173 @@
+"""A handler gets from ``http_client`` what the server has sent, in every run."""
+
+import asyncio
+import base64
+import gzip
+import logging
+import random
+import zlib
+from urllib.parse import quote
+
+import httpx
+import msgspec
+import pytest
+
+from flowfabric import Task
+from flowfabric.integrations.http_steps.credentials import Credentials
+from flowfabric.integrations.http_steps.identities import identity_of
+from flowfabric.integrations.http_steps.recordings import recording_of, restored
+from tests.integrations.sdks.mocks import KEY, Site, fetch
+
+both = pytest.mark.parametrize("stream", [False, True], ids=["whole", "streamed"])
+
+
+def site_of_all_kinds(request):
+    text = f"api_key=settings.billing_api_key, Bearer abcdefghijklmnop, sk-{'x' * 30}, http://ada:pw@host"
+    return {
+        "/latest": httpx.Response(302, headers={"location": "/releases"}),
+        "/releases": httpx.Response(301, headers={"location": "http://other.test/2.4/?page=2"}),
+        "/form": httpx.Response(303, headers={"location": "/secrets"}),
+        "/secrets": httpx.Response(200, text=text, headers={"x-csrf-token": "a" * 20, "x-note": text}),
+        "/refused": httpx.Response(422, text=text),
+        "/long error": httpx.Response(500, text="no " * 50_000),
+        "/size": httpx.Response(200, headers={"content-length": "52000"}),
+        "/packed": httpx.Response(200, headers={"content-encoding": "gzip"}, content=gzip.compress(b"text")),
+        "/latin": httpx.Response(200, content="größer".encode("latin-1")),
+        "/phrase": httpx.Response(200, extensions={"reason_phrase": b"Fine", "http_version": b"HTTP/2"}),
+    }.get(request.url.path, httpx.Response(200, headers=[("link", "<a>"), ("link", "<b>")]))
+
+
+def view_of(response):
+    return [
+        *(str(response.url), response.request.method, response.status_code, response.reason_phrase),
+        *(response.http_version, response.text, [*map(list, response.headers.multi_items())]),
+        [[str(earlier.url), earlier.status_code] for earlier in response.history],
+        response.next_request and str(response.next_request.url),
+    ]
+
+
+@pytest.mark.parametrize("follow_redirects", [False, True])
+async def test_a_response_is_the_one_that_httpx_returns(ff, outcome, rerun, follow_redirects):
+    site, seen = Site(site_of_all_kinds), []
+    options = {"follow_redirects": follow_redirects, "default_encoding": "latin-1"}
+
+    async def browse(client):
+        paths = ["/latest", "/secrets", "/refused", "/long error", "/packed", "/latin", "/phrase", "/links"]
+        calls = [*(("GET", path) for path in paths), ("POST", "/form"), ("HEAD", "/size")]
+        return [view_of(await client.request(*call)) for call in calls]
+
+    expected = await browse(httpx.AsyncClient(**site.options, **options))
+    sent = len(site.requests)
+
+    @ff.handler
+    async def crawl(task: Task):
+        seen.append(await browse(site.client(task, **options)))
+        await rerun(task)
+
+    await outcome(crawl)
+    assert (seen, len(site.requests)) == ([expected, expected], 2 * sent)
+
+
+async def test_a_stream_knows_its_address_and_is_decoded_once(ff, outcome, rerun):
+    site, seen = Site(site_of_all_kinds), []
+
+    @ff.handler
+    async def crawl(task: Task):
+        client = site.client(task, follow_redirects=True)
+        async with client.stream("GET", "/latest") as response:
+            await response.aread()
+        seen.append((str(response.url), await fetch(client, "GET", "/packed", stream=True)))
+        await rerun(task)
+
+    await outcome(crawl)
+    assert seen == [("http://other.test/2.4/?page=2", "text")] * 2
+
+
+BASIC = base64.b64encode(f"ada:{KEY}".encode()).decode()
+PLACES = pytest.mark.parametrize(
+    "options",
+    [
+        {"headers": {"authorization": f"Bearer {KEY}"}},
+        {"headers": {"authorization": f"Basic {BASIC}"}},
+        {"headers": {"x-goog-api-key": KEY}},
+        {"headers": {"cookie": f"theme=dark; id={KEY}"}},
+        {"params": {"key": KEY}},
+        {"params": {"access_token": KEY}},
+    ],
+)
+
+
+def echo(status):
+    return lambda _: httpx.Response(status, text=f"<{KEY}>", headers={"link": f"/?k={quote(KEY, safe='')}"})
+
+
+@both
+@PLACES
+async def test_an_echoed_credential_reaches_the_handler(ff, outcome, rerun, options, stream):
+    site, seen = Site(echo(200)), []
+
+    @ff.handler
+    async def ask(task: Task):
+        seen.append(await fetch(site.client(task), "GET", "/me", stream=stream, **options))
+        await rerun(task)
+
+    await outcome(ask)
+    assert (seen, len(site.requests)) == ([f"<{KEY}>"] * 2, 1)
+
+
+@PLACES
+@pytest.mark.parametrize("status", [200, 401])
+async def test_an_echoed_credential_is_not_recorded(options, status):
+    credentials = Credentials(httpx.Request("GET", "http://site.test/", **options))
+    response = echo(status)(None)
+    recording = await recording_of(response, response.content, "address", credentials)
+    assert b"0123456789" not in msgspec.msgpack.encode(recording) + zlib.decompress(recording.compressed_body)
+    head, body = await restored(recording, credentials)
+    assert (dict(head.headers) == dict(response.headers), body == response.content) == (status == 200,) * 2
+
+
+async def test_a_credential_of_the_clients_auth_is_masked_in_every_run(ff, outcome, rerun):
+    site, seen = Site(echo(200)), []
+
+    @ff.handler
+    async def ask(task: Task):
+        seen.append(await fetch(site.client(task, auth=(KEY, "")), "GET", "/me"))
+        await rerun(task)
+
+    await outcome(ask)
+    assert seen == ["<***>"] * 2
+
+
+@pytest.mark.parametrize(("cookie", "warnings"), [("session=abc", 1), ("__cf_bm=abc", 0)])
+async def test_a_cookie_gets_a_warning_that_names_the_remedy(ff, outcome, caplog, cookie, warnings):
+    site = Site(lambda _: httpx.Response(200, headers={"set-cookie": cookie}))
+
+    @ff.handler
+    async def sign_in(task: Task):
+        client = site.client(task)
+        await client.post("/login")
+        await client.get("/orders")
+
+    with caplog.at_level(logging.WARNING):
+        await outcome(sign_in)
+    assert caplog.text.count("Sign in with the client's auth=") == warnings
+    assert site.requests[1].headers["cookie"] == cookie
+
+
+async def test_the_event_loop_runs_while_a_large_body_is_hashed_and_recorded():
+    body = random.Random(1).randbytes(2**21)
+    request = httpx.Request("POST", "http://site.test/", files={"file": body})
+    request.read()
+
+    async def turns_during(work):
+        running, turns = asyncio.ensure_future(work), 0
+        while not running.done():
+            turns += 1
+            await asyncio.sleep(0)
+        return running.result(), turns
+
+    _, hashing = await turns_during(identity_of(request))
+    recording, packing = await turns_during(recording_of(httpx.Response(200), body, "", Credentials(request)))
+    (_, read), unpacking = await turns_during(restored(recording, Credentials(request)))
+    assert min(hashing, packing, unpacking) >= 16
+    assert read == body
