@@ -1,13 +1,16 @@
 """Database steps that commit exactly once, with Django."""
 
-from contextlib import suppress
+import contextlib
+import sqlite3
+import sys
 from datetime import date
 
 import pytest
 from asgiref.sync import sync_to_async
 from django.apps import apps
 from django.core.management import call_command
-from django.db import IntegrityError, connection, transaction
+from django.db import IntegrityError, connection, connections, transaction
+from psycopg import IsolationLevel
 
 from flowfabric import RunFailed, SyncTask, Task, sync
 from flowfabric.integrations.django import once
@@ -72,7 +75,7 @@ def test_every_round_commits_once_whichever_step_a_crash_hits(ff, style):
 
 
 def swallows_an_error(task):
-    with suppress(IntegrityError):
+    with contextlib.suppress(IntegrityError):
         execute("INSERT INTO once_payments VALUES (1)")
 
 
@@ -112,3 +115,103 @@ def test_a_step_inside_an_atomic_block_is_refused(ff):
     with simulate(ff), pytest.raises(RunFailed, match="out of the atomic block"):
         ff.submit(checkout).result()
     assert counts() == (0, 0)
+
+
+def run(ff, function, using="default", retries=0):
+    @ff.handler
+    def checkout(task: SyncTask):
+        try:
+            return task.with_options(retries=retries).step("pay", once(task, function, using=using))
+        finally:
+            connections.close_all()
+
+    with simulate(ff):
+        return ff.submit(checkout).result()
+
+
+@pytest.fixture
+def add_database():
+    """Return a function that adds the alias ``other``, with the default's settings and some changes."""
+
+    def add(**changes):
+        connections.settings["other"] = {**connections.settings["default"], **changes}
+
+    yield add
+    connections["other"].close()
+    del connections["other"], connections.settings["other"]
+
+
+@pytest.mark.parametrize("error", [ConnectionError, IntegrityError])
+def test_a_callback_that_raises_after_the_commit_is_logged_and_the_result_is_kept(ff, caplog, error):
+    def send_mail():
+        raise error("no mail today")
+
+    def pay_and_mail() -> int:
+        transaction.on_commit(send_mail)
+        return pay()[0]
+
+    assert (run(ff, pay_and_mail), counts()) == (1, (1, 1))
+    assert "no mail today" in caplog.text
+
+
+def test_a_commit_that_fails_runs_no_callback_and_fails_the_step(ff):
+    execute("ALTER TABLE once_payments ADD code integer DEFAULT 1 UNIQUE DEFERRABLE INITIALLY DEFERRED")
+    mails = []
+
+    def pay_twice() -> None:
+        transaction.on_commit(lambda: mails.append("paid"))
+        pay()
+        pay()
+
+    with pytest.raises(RunFailed, match="IntegrityError"):
+        run(ff, pay_twice)
+    assert (mails, counts()) == ([], (0, 0))
+
+
+def test_the_isolation_level_of_the_database_applies(ff, add_database):
+    add_database(OPTIONS={"isolation_level": IsolationLevel.SERIALIZABLE})
+
+    def show_level():
+        with connections["other"].cursor() as cursor:
+            return cursor.execute("SHOW transaction_isolation").fetchone()[0]
+
+    assert run(ff, show_level, "other") == "serializable"
+
+
+def test_an_isolation_level_that_the_function_sends_as_sql_is_refused(ff):
+    with pytest.raises(RunFailed, match=r"before any query.* OPTIONS"):
+        run(ff, lambda: [execute("SET TRANSACTION ISOLATION LEVEL SERIALIZABLE"), pay()])
+    assert counts() == (0, 0)
+
+
+def test_a_database_that_django_does_not_commit_is_refused(ff, add_database):
+    add_database(AUTOCOMMIT=False)
+    with pytest.raises(RunFailed, match="AUTOCOMMIT set to False"):
+        run(ff, pay, "other")
+    assert counts() == (0, 0)
+
+
+SQLITE_OPTIONS = [{}, {"transaction_mode": "IMMEDIATE"}, {"transaction_mode": "EXCLUSIVE"}]
+if sys.version_info >= (3, 12):
+    SQLITE_OPTIONS.append({"autocommit": True})
+
+
+@pytest.mark.parametrize("options", SQLITE_OPTIONS, ids=str)
+def test_each_mode_of_sqlite_is_atomic_or_refused(ff, add_database, tmp_path, options):
+    sqlite = {"ENGINE": "django.db.backends.sqlite3", "NAME": tmp_path / "shop.db"}
+    with contextlib.closing(sqlite3.connect(sqlite["NAME"])) as other:
+        other.execute("CREATE TABLE flowfabric_step (step_key PRIMARY KEY, result, created_at)")
+        other.execute("CREATE TABLE payments (cents)")
+        add_database(**sqlite, OPTIONS=options)
+        failures = [ConnectionError()]
+
+        def pay_or_fail() -> None:
+            with connections["other"].cursor() as cursor:
+                cursor.execute("INSERT INTO payments VALUES (1)")
+            if failures:
+                raise failures.pop()
+
+        is_refused = "autocommit" in options
+        with pytest.raises(RunFailed, match="AUTOCOMMIT") if is_refused else contextlib.nullcontext():
+            run(ff, pay_or_fail, "other", retries=1)
+        assert other.execute("SELECT cents FROM payments").fetchall() == ([] if is_refused else [(1,)])

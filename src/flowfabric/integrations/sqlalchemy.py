@@ -3,22 +3,42 @@
 from __future__ import annotations
 
 import inspect
+import sqlite3
+from contextlib import contextmanager
 from datetime import UTC, datetime
+from functools import partial
 from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, TypeVar, overload
 
-from sqlalchemy import Column, DateTime, LargeBinary, MetaData, String, Table, event, select
-from sqlalchemy.exc import IntegrityError
+from sqlalchemy import (
+    Column,
+    Connection,
+    DateTime,
+    LargeBinary,
+    MetaData,
+    String,
+    Table,
+    event,
+    false,
+    select,
+)
+from sqlalchemy.exc import DBAPIError, IntegrityError
 from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session, async_sessionmaker
 from sqlalchemy.orm import scoped_session, sessionmaker
+from sqlalchemy.orm.session import SessionTransactionState
 
 from flowfabric.contracts.limits import JOURNAL_BYTES_MAX
 from flowfabric.errors import InvalidInput
-from flowfabric.task.calls.database_steps import TABLE, DatabaseStep, ends_transaction
+from flowfabric.task.calls.database_steps import (
+    TABLE,
+    DatabaseStep,
+    ends_transaction,
+    needs_transactions,
+    sqlstate_of,
+)
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Coroutine
+    from collections.abc import Awaitable, Callable, Coroutine, Iterator
 
-    from sqlalchemy import Connection
     from sqlalchemy.orm import Session, SessionTransaction
 
     from flowfabric import FlowFabric, SyncTask, Task, sync
@@ -30,6 +50,8 @@ P = ParamSpec("P")
 R = TypeVar("R")
 S = TypeVar("S", bound="Session")
 A = TypeVar("A", bound=AsyncSession)
+
+_NO_ACTIVE_TRANSACTION: Final = "25P01"
 
 step_table: Final = Table(
     TABLE,
@@ -101,7 +123,8 @@ def once(task: Task | SyncTask, sessions: Any, function: Callable[..., Any]) -> 
     Args:
         task: the handler's task.
         sessions: a ``sessionmaker`` or an ``async_sessionmaker`` for a database that has ``step_table``.
-        function: the function. It must not commit, roll back, wait or make steps.
+        function: the function. It must not commit, roll back, wait or make steps. Its first use of the
+            session may be ``session.connection(execution_options=...)``, to choose an isolation level.
 
     Raises:
         TypeError: ``sessions`` is not a session factory, or is sync although the function is async.
@@ -116,19 +139,21 @@ def once(task: Task | SyncTask, sessions: Any, function: Callable[..., Any]) -> 
 
     def run_sync(*args: Any, **kwargs: Any) -> Any:
         with step.running() as key, sessions() as session:
-            transaction = _StepTransaction(step, key)
-            if transaction.begin(session):
-                transaction.commit(session, function(session, *args, **kwargs))
+            transaction = _StepTransaction(step, key, session)
+            if transaction.begin():
+                with transaction.unless_taken():
+                    transaction.commit(function(session, *args, **kwargs))
             return step.decode(transaction.result)
 
     async def run_async(*args: Any, **kwargs: Any) -> Any:
         with step.running() as key:
-            transaction = _StepTransaction(step, key)
             async with sessions() as session:
-                if await session.run_sync(transaction.begin):
-                    value = function(session, *args, **kwargs)
-                    value = await value if inspect.isawaitable(value) else value
-                    await session.run_sync(transaction.commit, value)
+                transaction = await session.run_sync(partial(_StepTransaction, step, key))
+                if await session.run_sync(lambda _: transaction.begin()):
+                    with transaction.unless_taken():
+                        value = function(session, *args, **kwargs)
+                        value = await value if inspect.isawaitable(value) else value
+                        await session.run_sync(lambda _: transaction.commit(value))
             return step.decode(transaction.result)
 
     return step.wrap(run_sync) if isinstance(sessions, sessionmaker) else step.wrap(run_async)
@@ -137,61 +162,179 @@ def once(task: Task | SyncTask, sessions: Any, function: Callable[..., Any]) -> 
 class _StepTransaction:
     """The transaction of one try of a database step.
 
+    The key is inserted before the function is called, so that a second try waits and then skips the function.
+    SQLAlchemy ignores execution options for a transaction that has begun. So if the function passes any
+    in its first use of the session, the transaction is begun again with them.
+
     Attributes:
-        result: the encoded result, once this try or an earlier try has committed.
+        result: the encoded result, once this try or another try has committed.
     """
 
-    def __init__(self, step: DatabaseStep, key: str) -> None:
+    def __init__(self, step: DatabaseStep, key: str, session: Session) -> None:
         self.result: bytes | None = None
-        self._step, self._key = step, key
-        self._is_ended = False
+        self._step, self._key, self._session = step, key, session
+        self._get_connection = session.connection
+        self._bind = session.get_bind(clause=step_table)
+        # A transaction that the caller has opened cannot be begun again.
+        self._is_used = isinstance(self._bind, Connection) and self._bind.in_transaction()
+        self._is_ended = self._is_committing = self._is_taken = False
+        self._own_options: dict[str, Any] = {}
 
-    def begin(self, session: Session) -> bool:
-        """Insert the step's key, and return True. If another try has committed it, read that try's result.
-
-        The insert waits for an open transaction that has inserted the same key.
-        """
-        connection = self._connection = _connection_of(session)
-        if connection._is_autocommit_isolation():  # noqa: SLF001 - no public method reports this mode
-            raise InvalidInput(field="sessions", rule="an engine with transactions, not AUTOCOMMIT")
-        try:
-            connection.execute(step_table.insert().values(step_key=self._key, created_at=datetime.now(UTC)))
-        except IntegrityError:
-            session.rollback()
-            stored = select(step_table.c.result).where(step_table.c.step_key == self._key)
-            if (row := _connection_of(session).execute(stored).first()) is None:
-                raise
-            self.result = row.result
+    def begin(self) -> bool:
+        """Insert the step's key, and return True. If another try has committed it, read that try's result."""
+        schemas = self._connect().get_execution_options().get("schema_translate_map")
+        # The statements for the key must not follow the schema or the cursors that the function chooses.
+        self._own_options = {"schema_translate_map": schemas, "stream_results": False, "yield_per": None}
+        if not self._insert_key():
             return False
-        event.listen(session, "before_commit", self._refuse_commit)
-        event.listen(session, "after_transaction_end", self._note_end)
-        event.listen(connection, "commit", self._refuse_commit_of_connection)
-        event.listen(connection, "rollback", self._note_rollback)
+        event.listen(self._session, "after_begin", self._note_use)
+        event.listen(self._session, "before_commit", self._refuse_commit)
+        event.listen(self._session, "after_transaction_end", self._note_end)
+        # No event reports the options that a session ignores.
+        self._session.connection = self._connection_for_function  # type: ignore[method-assign]
         return True
 
-    def commit(self, session: Session, value: Any) -> None:
+    @contextmanager
+    def unless_taken(self) -> Iterator[None]:
+        """Discard the block's error if another try has committed, because that try's result counts."""
+        try:
+            yield
+        except Exception:
+            if not self._is_taken:
+                raise
+
+    def commit(self, value: Any) -> None:
         """Store the function's result with the key, and commit."""
-        if self._is_ended:
+        transaction = self._session.get_transaction()
+        if self._is_ended or transaction is None:
             raise ends_transaction()
-        session.flush()
+        self._session.flush()
         data = self._step.encode(value)
         update = step_table.update().where(step_table.c.step_key == self._key).values(result=data)
-        if self._connection.execute(update).rowcount != 1:
+        if self._connection.execute(update, execution_options=self._own_options).rowcount != 1:
             raise ends_transaction()
+        self._is_committing = True
+        # No public attribute says whether every bind has committed. The state changes again when the
+        # transaction closes, which a listener that raises in `after_commit` prevents.
+        states: list[object] = []
+        event.listen(self._session, "after_commit", lambda _: states.append(transaction._state))  # noqa: SLF001
+        event.listen(self._session, "before_commit", self._commit_other_binds)
+        try:
+            self._session.commit()
+        except Exception as error:
+            if SessionTransactionState.COMMITTED not in (*states, transaction._state):  # noqa: SLF001
+                raise
+            self._step.log_failed_callback(error)
         self.result = data
-        session.commit()
+
+    def _commit_other_binds(self, session: Session) -> None:
+        """Commit the session's other connections first, so that a committed key implies all writes.
+
+        SQLAlchemy commits them in an arbitrary order, and its own commit then finds nothing to do.
+        """
+        transaction = session.get_transaction()
+        if transaction is None or session.twophase or session.in_nested_transaction():
+            return
+        session.flush()
+        for connection, _, _, is_own in set(transaction._connections.values()):  # noqa: SLF001
+            if is_own and connection is not self._connection:
+                dialect = connection.dialect
+                try:
+                    dialect.do_commit(connection.connection)
+                except dialect.loaded_dbapi.Error as error:
+                    raise DBAPIError.instance(
+                        None, None, error, dialect.loaded_dbapi.Error, dialect=dialect
+                    ) from error
+
+    def _connect(self, options: Any = None) -> Connection:
+        return self._get_connection(bind_arguments={"clause": step_table}, execution_options=options)
+
+    def _insert_key(self, options: Any = None) -> bool:
+        """Return whether the key was free. This waits for an open transaction that has inserted it."""
+        connection = self._connection = self._connect(options)
+        if connection.get_execution_options().get("postgresql_readonly"):
+            raise InvalidInput(
+                "The transaction of once(...) cannot be read-only, because it stores the step's key. Run a "
+                "function that only reads as a plain step.",
+                field="sessions",
+            )
+        if _commits_by_itself(connection, self._own_options):
+            raise needs_transactions(field="sessions", rule="an engine with transactions, not AUTOCOMMIT")
+        insert = step_table.insert().values(step_key=self._key, created_at=datetime.now(UTC))
+        try:
+            connection.execute(insert, execution_options=self._own_options)
+        except IntegrityError:
+            self._session.rollback()
+            stored = select(step_table.c.result).where(step_table.c.step_key == self._key)
+            if (row := self._connect().execute(stored, execution_options=self._own_options).first()) is None:
+                raise
+            self.result, self._is_taken = row.result, True
+            return False
+        for name, listener in self._connection_listeners():
+            event.listen(connection, name, listener)
+        return True
+
+    def _connection_for_function(
+        self, bind_arguments: Any = None, execution_options: Any = None
+    ) -> Connection:
+        """Act as ``Session.connection``, and apply the options although the transaction has begun."""
+        session, arguments = self._session, bind_arguments or {}
+        as_usual = partial(
+            self._get_connection, bind_arguments=bind_arguments, execution_options=execution_options
+        )
+        was_used, self._is_used = self._is_used or session.in_nested_transaction(), True
+        if not execution_options or self._is_ended:
+            return as_usual()
+        if (arguments.get("bind") or session.get_bind(**arguments)).engine is not self._bind.engine:
+            return as_usual()
+        if was_used:
+            level = execution_options.get("isolation_level")
+            if level and level.replace("_", " ").upper() != self._connection.get_isolation_level():
+                raise InvalidInput(
+                    f"The transaction of once(...) is in use, so it cannot become {level}. Ask for the level "
+                    "in the function's first use of the session, or set it on the engine.",
+                    field="once",
+                )
+            return as_usual()
+
+        # Unlike a rollback, a reset leaves the changes of the objects that the function has added.
+        objects, deleted = list(session), list(session.deleted)
+        session.reset()
+        is_inserted = False
+        try:
+            is_inserted = self._insert_key(execution_options)
+        finally:
+            if not is_inserted:
+                session.reset()  # a function that catches the error must not write in AUTOCOMMIT mode
+        if not is_inserted:
+            raise InvalidInput("Another try of this step has committed; its result is used.", field="once")
+        self._is_ended = False
+        session.add_all(objects)
+        for instance in deleted:
+            session.delete(instance)
+        return self._connection
+
+    def _connection_listeners(self) -> list[tuple[str, Callable[..., None]]]:
+        return [
+            ("before_cursor_execute", self._note_use),
+            ("commit", self._refuse_commit_of_connection),
+            ("rollback", self._note_rollback),
+        ]
 
     def _refuse_commit(self, session: Session) -> None:
-        if self.result is None and not session.in_nested_transaction():
+        if not self._is_committing and not session.in_nested_transaction():
             self._is_ended = True
             raise ends_transaction()
 
     def _refuse_commit_of_connection(self, connection: Connection) -> None:
-        if self.result is None:
+        if not self._is_committing:
             # SQLAlchemy sends no ROLLBACK after a commit that has raised, so the connection is discarded.
             connection.invalidate()
             self._is_ended = True
             raise ends_transaction()
+
+    def _note_use(self, *_arguments: Any) -> None:
+        self._is_used = True
 
     def _note_rollback(self, _connection: Connection) -> None:
         self._is_ended = True
@@ -200,10 +343,45 @@ class _StepTransaction:
         if transaction.parent is None:
             self._is_ended = True
             # The connection may belong to the caller, and outlive the session.
-            if event.contains(self._connection, "commit", self._refuse_commit_of_connection):
-                event.remove(self._connection, "commit", self._refuse_commit_of_connection)
-                event.remove(self._connection, "rollback", self._note_rollback)
+            for name, listener in self._connection_listeners():
+                if event.contains(self._connection, name, listener):
+                    event.remove(self._connection, name, listener)
 
 
-def _connection_of(session: Session) -> Connection:
-    return session.connection(bind_arguments={"clause": step_table})
+def _commits_by_itself(connection: Connection, options: dict[str, Any]) -> bool:
+    """Return whether the connection's writes would escape its ``commit`` and ``rollback``. Write nothing.
+
+    SQLite and PostgreSQL are asked, because a listener may send ``BEGIN`` for a driver that sends none.
+    """
+    dialect, pooled = connection.dialect, connection.connection
+    if connection._is_autocommit_isolation():  # noqa: SLF001 - no public method reports this mode
+        return True
+    # In this mode only psycopg ends a transaction that it has not begun; other drivers ignore `commit`.
+    if dialect.driver != "psycopg" and _has_autocommit_on(pooled.dbapi_connection):
+        return True
+    if dialect.name == "sqlite":
+        # By default, sqlite3 begins a transaction only before a statement that could write.
+        connection.execute(step_table.update().where(false()).values(result=None), execution_options=options)
+        return getattr(pooled.driver_connection, "in_transaction", True) is False
+    if dialect.name == "postgresql":
+        try:
+            for statement in ("SAVEPOINT flowfabric", "RELEASE SAVEPOINT flowfabric"):
+                connection.exec_driver_sql(statement, execution_options=options)
+        except DBAPIError as error:
+            if sqlstate_of(error) == _NO_ACTIVE_TRANSACTION:
+                return True
+            raise
+        return False
+    try:
+        return bool(dialect.detect_autocommit_setting(pooled.dbapi_connection))  # type: ignore[arg-type]
+    except (AttributeError, NotImplementedError):  # before SQLAlchemy 2.0.43, or the dialect cannot tell
+        return False
+
+
+def _has_autocommit_on(connection: Any) -> bool:
+    # Neither aiosqlite nor its adapter passes on this attribute of sqlite3's connection.
+    connection = getattr(getattr(connection, "driver_connection", None), "_conn", connection)
+    try:
+        return getattr(connection, "autocommit", None) is True
+    except sqlite3.ProgrammingError:  # only aiosqlite's thread may read it
+        return False

@@ -9,7 +9,7 @@ from django.db import DEFAULT_DB_ALIAS, IntegrityError, connections, transaction
 from django.utils import timezone
 
 from flowfabric.errors import InvalidInput
-from flowfabric.task.calls.database_steps import TABLE, DatabaseStep, ends_transaction
+from flowfabric.task.calls.database_steps import TABLE, DatabaseStep, ends_transaction, needs_transactions
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -31,6 +31,7 @@ def once(task: Task | SyncTask, function: Callable[P, R], *, using: str = DEFAUL
     Use it as ``task.step("extend", once(task, extend), user)``, and in an async handler inside
     ``sync_to_async``. The function runs in ``transaction.atomic``. Its writes, the step's key and its result
     are committed together, so a later try of the step returns that result without calling the function.
+    If an ``on_commit`` callback raises, the error is logged and the step keeps its result.
 
     Args:
         task: the handler's task.
@@ -47,24 +48,42 @@ def once(task: Task | SyncTask, function: Callable[P, R], *, using: str = DEFAUL
     def run(*args: P.args, **kwargs: P.kwargs) -> Any:
         connection = connections[using]
         with step.running() as key:
+            if not connection.get_autocommit() and not connection.settings_dict["AUTOCOMMIT"]:
+                raise InvalidInput(
+                    f"The database {using!r} has AUTOCOMMIT set to False, so Django would not commit the "
+                    "function of once(...). Pass using= with an alias that has the default setting.",
+                    field="using",
+                )
             if not connection.get_autocommit():
                 raise InvalidInput(
                     "A function of once(...) cannot run inside an open transaction, which could roll back "
                     "after the step is recorded. Move the step out of the atomic block.",
                     field="once",
                 )
-            is_inserted = False
+            # With this option, sqlite3 ignores Django's commit and rollback.
+            if connection.vendor == "sqlite" and getattr(connection.connection, "autocommit", None) is True:
+                raise needs_transactions(field="using")
+            is_inserted = is_committed = False
+
+            def note_commit() -> None:
+                nonlocal is_committed
+                is_committed = True
+
             try:
                 with transaction.atomic(using=using):
+                    transaction.on_commit(note_commit, using=using)  # runs before the function's callbacks
                     _execute(
                         connection, _INSERT, key, connection.ops.adapt_datetimefield_value(timezone.now())
                     )
                     is_inserted = True
                     data = step.encode(function(*args, **kwargs))
                     if connection.needs_rollback or _execute(connection, _UPDATE, data, key) != 1:
-                        raise ends_transaction()
-            except IntegrityError:
-                if is_inserted:
+                        raise ends_transaction()  # noqa: TRY301 - it must leave the atomic block
+            except Exception as error:
+                if is_committed:
+                    step.log_failed_callback(error)
+                    return step.decode(data)
+                if is_inserted or not isinstance(error, IntegrityError):
                     raise
                 with connection.cursor() as cursor:
                     cursor.execute(_SELECT, [key])

@@ -8,6 +8,7 @@ read its result.
 from __future__ import annotations
 
 import functools
+import logging
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
@@ -24,6 +25,9 @@ if TYPE_CHECKING:
 F = TypeVar("F", bound="Callable[..., Any]")
 
 TABLE: Final = "flowfabric_step"
+_ACTIVE_TRANSACTION: Final = "25001"
+
+log = logging.getLogger("flowfabric.worker")
 
 
 class DatabaseStep:
@@ -53,7 +57,8 @@ class DatabaseStep:
         """Yield the step's key, and refuse the task's journalled calls until the block ends.
 
         Raises:
-            InvalidInput: the code is not in a step, or the step has used its key already.
+            InvalidInput: the code is not in a step, the step has used its key already, or the block has sent
+                a statement that must come before the transaction's first query.
         """
         tries = [scope for scope in self._runtime.journal.branch().cancel_scopes if isinstance(scope, Try)]
         if not tries:
@@ -71,8 +76,24 @@ class DatabaseStep:
         try:
             yield self._runtime.step_key
             current.has_committed = True
+        except Exception as error:
+            if sqlstate_of(error) != _ACTIVE_TRANSACTION:
+                raise
+            reason = str(error.__cause__).partition("\n")[0]
+            raise InvalidInput(
+                f"once(...) has begun the transaction, so the database refused a statement: {reason}. Choose "
+                "an isolation level with SQLAlchemy's execution_options or in the OPTIONS of a Django "
+                "database. Run a statement that allows no transaction in a plain step.",
+                field="once",
+            ) from error
         finally:
             current.in_transaction = False
+
+    def log_failed_callback(self, error: Exception) -> None:
+        """Log an error that a callback raised after the commit, which must not fail the step."""
+        log.error(
+            "a callback failed after %r had committed; the step keeps its result", self._name, exc_info=error
+        )
 
     def encode(self, value: Any) -> bytes:
         """Encode the function's result. Raise if the step would be unable to record it."""
@@ -97,6 +118,20 @@ class DatabaseStep:
             self._runtime.leased.hold_back(
                 f"the stored result of {self._name!r} does not fit its type: {error}"
             )
+
+
+def sqlstate_of(error: Exception) -> str | None:
+    """Return the SQLSTATE of the PostgreSQL error that SQLAlchemy or Django has wrapped, if there is one."""
+    return getattr(error.__cause__, "sqlstate", None) or getattr(error.__cause__, "pgcode", None)
+
+
+def needs_transactions(**details: str) -> InvalidInput:
+    """Build the error for a connection that commits each statement by itself."""
+    return InvalidInput(
+        "once(...) needs a transaction, but the connection is in AUTOCOMMIT mode. Give it a connection "
+        "without that isolation level, the driver's autocommit=True, or sqlite3's isolation_level=None.",
+        **details,
+    )
 
 
 def ends_transaction() -> InvalidInput:
