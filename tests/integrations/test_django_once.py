@@ -5,6 +5,7 @@ import sqlite3
 import sys
 from datetime import date
 
+import psycopg
 import pytest
 from asgiref.sync import sync_to_async
 from django.apps import apps
@@ -86,6 +87,7 @@ MISUSES = {
     "returns what cannot be stored": (lambda task: object(), "cannot be recorded"),
     "commits": (lambda task: transaction.commit(), "forbidden"),
     "rolls back": (lambda task: transaction.set_rollback(True), "must not commit or roll back"),
+    "rolls back with SQL": (lambda task: execute("ROLLBACK"), "must not commit or roll back"),
     "waits": (lambda task: task.sleep(1), "inside the transaction of once"),
 }
 
@@ -215,3 +217,17 @@ def test_each_mode_of_sqlite_is_atomic_or_refused(ff, add_database, tmp_path, op
         with pytest.raises(RunFailed, match="AUTOCOMMIT") if is_refused else contextlib.nullcontext():
             run(ff, pay_or_fail, "other", retries=1)
         assert other.execute("SELECT cents FROM payments").fetchall() == ([] if is_refused else [(1,)])
+
+
+def test_the_step_table_causes_no_serialization_failure(ff, add_database):
+    add_database(OPTIONS={"isolation_level": IsolationLevel.SERIALIZABLE})
+    execute("ANALYZE flowfabric_step")  # the planner now prefers to scan all of it
+
+    def act_as_rival() -> None:
+        rival.execute("INSERT INTO flowfabric_step (step_key, created_at) VALUES ('rival', now())")
+        rival.execute("SELECT * FROM flowfabric_step")
+
+    with psycopg.connect(**connection.get_connection_params()) as rival:
+        rival.isolation_level = IsolationLevel.SERIALIZABLE
+        run(ff, act_as_rival, "other")
+    assert counts() == (0, 2)

@@ -419,3 +419,26 @@ async def test_a_listener_that_raises_after_the_commit_is_logged_and_the_result_
 async def test_a_listener_that_raises_before_the_commit_fails_the_step(shop):
     event.listen(shop.sync_sessions, "before_commit", lambda session: 1 / 0)
     await shop.refuses(pay, "ZeroDivisionError")
+
+
+@on(*POSTGRES)
+async def test_the_step_table_causes_no_serialization_failure(shop):
+    with shop.engine.begin() as connection:
+        connection.execute(text("ANALYZE flowfabric_step"))  # the planner now prefers to scan all of it
+
+    def pay_beside_a_rival(session):
+        session.connection(execution_options=SERIALIZABLE)
+        rival.execute(text("INSERT INTO flowfabric_step VALUES ('rival', NULL, now())"))
+        rival.execute(step_table.select())
+        pay(session)
+
+    with shop.engine.execution_options(**SERIALIZABLE).begin() as rival:
+        await shop.run(pay_beside_a_rival)
+    assert shop.counts() == (1, 2)
+
+
+@on(*SQLITE, *POSTGRES)
+async def test_a_rollback_that_the_function_sends_as_sql_fails_the_step(shop):
+    with pytest.raises(RunFailed, match="must not commit or roll back"):
+        await shop.run(lambda session: [pay(session), session.execute(text("ROLLBACK"))][0])
+    assert shop.counts()[0] == 0

@@ -21,6 +21,7 @@ from sqlalchemy import (
     false,
     select,
 )
+from sqlalchemy.dialects import postgresql
 from sqlalchemy.exc import DBAPIError, IntegrityError
 from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session, async_sessionmaker
 from sqlalchemy.orm import scoped_session, sessionmaker
@@ -210,8 +211,7 @@ class _StepTransaction:
             raise ends_transaction()
         self._session.flush()
         data = self._step.encode(value)
-        update = step_table.update().where(step_table.c.step_key == self._key).values(result=data)
-        if self._connection.execute(update, execution_options=self._own_options).rowcount != 1:
+        if not self._store_result(data):
             raise ends_transaction()
         self._is_committing = True
         # No public attribute says whether every bind has committed. The state changes again when the
@@ -226,6 +226,21 @@ class _StepTransaction:
                 raise
             self._step.log_failed_callback(error)
         self.result = data
+
+    def _store_result(self, data: bytes) -> bool:
+        """Return False if the key's row is gone, which means that the function has rolled back."""
+        connection, columns = self._connection, step_table.c
+        if connection.dialect.name != "postgresql":
+            update = step_table.update().where(columns.step_key == self._key).values(result=data)
+            return connection.execute(update, execution_options=self._own_options).rowcount == 1
+        # An UPDATE reads the table, which makes unrelated SERIALIZABLE steps conflict. An upsert does not.
+        upsert = (
+            postgresql.insert(step_table)
+            .values(step_key=self._key, created_at=datetime.now(UTC))
+            .on_conflict_do_update(index_elements=[columns.step_key], set_={"result": data})
+            .returning(columns.result.is_not(None))
+        )
+        return bool(connection.scalar(upsert, execution_options=self._own_options))
 
     def _commit_other_binds(self, session: Session) -> None:
         """Commit the session's other connections first, so that a committed key implies all writes.

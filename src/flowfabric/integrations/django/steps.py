@@ -23,6 +23,7 @@ R = TypeVar("R")
 _INSERT = f"INSERT INTO {TABLE} (step_key, created_at) VALUES (%s, %s)"  # noqa: S608 - the name is a constant
 _SELECT = f"SELECT result FROM {TABLE} WHERE step_key = %s"  # noqa: S608
 _UPDATE = f"UPDATE {TABLE} SET result = %s WHERE step_key = %s"  # noqa: S608
+_UPSERT = f"{_INSERT} ON CONFLICT (step_key) DO UPDATE SET result = %s RETURNING result IS NOT NULL"
 
 
 def once(task: Task | SyncTask, function: Callable[P, R], *, using: str = DEFAULT_DB_ALIAS) -> Callable[P, R]:
@@ -72,12 +73,12 @@ def once(task: Task | SyncTask, function: Callable[P, R], *, using: str = DEFAUL
             try:
                 with transaction.atomic(using=using):
                     transaction.on_commit(note_commit, using=using)  # runs before the function's callbacks
-                    _execute(
-                        connection, _INSERT, key, connection.ops.adapt_datetimefield_value(timezone.now())
-                    )
+                    now = connection.ops.adapt_datetimefield_value(timezone.now())
+                    with connection.cursor() as cursor:
+                        cursor.execute(_INSERT, [key, now])
                     is_inserted = True
                     data = step.encode(function(*args, **kwargs))
-                    if connection.needs_rollback or _execute(connection, _UPDATE, data, key) != 1:
+                    if connection.needs_rollback or not _store_result(connection, key, now, data):
                         raise ends_transaction()  # noqa: TRY301 - it must leave the atomic block
             except Exception as error:
                 if is_committed:
@@ -95,8 +96,12 @@ def once(task: Task | SyncTask, function: Callable[P, R], *, using: str = DEFAUL
     return step.wrap(run)
 
 
-def _execute(connection: Any, statement: str, *parameters: Any) -> int:
+def _store_result(connection: Any, key: str, now: Any, data: bytes) -> bool:
+    """Return False if the key's row is gone, which means that the function has rolled back."""
     with connection.cursor() as cursor:
-        cursor.execute(statement, parameters)
-        count: int = cursor.rowcount
-        return count
+        if connection.vendor != "postgresql":
+            cursor.execute(_UPDATE, [data, key])
+            return bool(cursor.rowcount == 1)
+        # An UPDATE reads the table, which makes unrelated SERIALIZABLE steps conflict. An upsert does not.
+        cursor.execute(_UPSERT, [key, now, data])
+        return bool(cursor.fetchone()[0])
