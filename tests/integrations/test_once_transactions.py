@@ -12,7 +12,7 @@ from flowfabric import RunFailed, Task
 from flowfabric.errors import InvalidInput
 from flowfabric.integrations.sqlalchemy import once, step_table
 from flowfabric.task.journal.step_values import step_bytes
-from tests.integrations.test_once import Database, Payment, pay
+from tests.integrations.payments import Database, Payment, pay
 from tests.postgres import schema_of
 
 SQLITE = ["pysqlite", "aiosqlite"]
@@ -115,11 +115,12 @@ WAYS_TO_SET = {
     "binds": lambda shop, options: shop.sessions.configure(
         binds=dict.fromkeys([Payment, step_table], bind := shop.bind.execution_options(**options)), bind=bind
     ),
-    "options of the sessions": lambda shop, options: shop.sessions.configure(execution_options=options),
     "listener": lambda shop, options: event.listen(
         shop.configure(), "engine_connect", lambda connection: connection.execution_options(**options)
     ),
 }
+if hasattr(sessionmaker()(), "execution_options"):  # since SQLAlchemy 2.1
+    WAYS_TO_SET["sessions"] = lambda shop, options: shop.sessions.configure(execution_options=options)
 
 
 @on(*POSTGRES)
