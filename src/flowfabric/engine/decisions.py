@@ -69,10 +69,10 @@ class Request:
     work: Work
 
     def __init__(self, command: Command[Any], envelope: Envelope) -> None:
+        self.command = command
         check(command)
         if type(command) not in WITHOUT_DIAGNOSTICS:
-            command = masked_command(command)
-        self.command = command
+            self.command = command = masked_command(command)
         self.envelope = envelope
         self.rule = rule = RULES[type(command)]
         self.subject = rule.subject(command)
