@@ -104,6 +104,11 @@ async def test_a_token_or_link_is_masked_wherever_a_long_text_was_cut(shown):
             assert without_tokens(whole[:length], str).endswith("*" * 32)
 
 
+async def test_a_token_in_a_value_loses_its_key_id_too(shown):
+    token = shown[2]["token"]
+    assert without_tokens(f"é {token}.", str) == f"é {'*' * len(token)}."
+
+
 async def test_searching_reasons_does_not_spell_out_a_token(shown):
     ff, _, secrets = shown
     run = await ff.submit("unserved")

@@ -16,7 +16,7 @@ from flowfabric.contracts.keyring import ListWaitpointHmacKidsArgs
 from flowfabric.contracts.packed import MSGPACK, pack, unpack
 from flowfabric.contracts.runs import RunView
 from flowfabric.core.diagnostics import masked_outcome
-from flowfabric.util.answer_tokens import CANDIDATE, answer_token_spans, note_key_ids
+from flowfabric.util.answer_tokens import CANDIDATE, answer_token_spans, note_key_ids, token_start
 
 if TYPE_CHECKING:
     from flowfabric.engine.engine import Engine
@@ -55,12 +55,13 @@ async def without_secrets(engine: Engine, outcome: R, kind: Any, *, is_for_submi
 
 
 def without_tokens(value: R, kind: Any) -> R:
-    """Return a value of type ``kind`` with the secret part of each answer token replaced by asterisks."""
+    """Return a value of type ``kind`` with each answer token replaced by asterisks."""
     text = pack(value, MSGPACK).decode(errors=_LOSSLESS)
     parts, done = [], 0
-    for start, end in answer_token_spans(text):
+    for secret_start, end in answer_token_spans(text):
+        start = max(token_start(text, secret_start), done)
         # The replacement has the same length, so the msgpack data stays well-formed.
-        parts += [text[done:start], "*" * (end - start)]
+        parts += [text[done:start], "*" * len(text[start:end].encode(errors=_LOSSLESS))]
         done = end
     if not parts:
         return value

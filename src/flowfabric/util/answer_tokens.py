@@ -52,6 +52,13 @@ def answer_token_spans(text: str) -> Iterator[tuple[int, int]]:
         done = found.start()
 
 
+def token_start(text: str, secret_start: int) -> int:
+    """Return the start of the plain key id before a token's secret part, or that part's own start."""
+    generated = _GENERATED_KEY_ID.search(text, max(secret_start - 11, 0), secret_start)
+    lengths = [len(key_id) for key_id in tuple(_key_ids) if text.endswith(key_id, 0, secret_start)]
+    return secret_start - max([*lengths, len(generated[0]) if generated else 0])
+
+
 def _follows_key_id(text: str, earliest: int, position: int) -> bool:
     key_ids = tuple(_key_ids)
     reach = ESCAPE_CHARS_MAX * max(map(len, ("k1:", *key_ids)))
