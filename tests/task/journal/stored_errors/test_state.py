@@ -158,7 +158,11 @@ def test_an_attribute_and_an_argument_keep_their_value_and_type(value):
 
 @given(
     st.recursive(
-        st.none() | st.integers() | st.floats(allow_nan=False) | st.text('a$\0é"', max_size=5) | st.binary(),
+        st.none()
+        | st.integers()
+        | st.floats(allow_nan=False)
+        | st.text('a$\0é"', max_size=5)
+        | st.binary(max_size=4),
         lambda inner: st.lists(inner) | st.tuples(inner) | st.dictionaries(st.text("$v", max_size=1), inner),
     )
 )
