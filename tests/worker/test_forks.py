@@ -72,6 +72,7 @@ async def embedded():
         await stopped.wait()
 
 if __name__ == "__main__":
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # A shell's background job ignores it.
     match os.environ["HOW"]:
         case "sync": ff.run_worker(handle_signals=True)
         case "async": asyncio.run(ff.run_worker(handle_signals=True))
