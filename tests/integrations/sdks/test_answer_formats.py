@@ -223,7 +223,7 @@ def test_a_background_answer_has_one_id_and_its_usage_at_the_end(path, kind):
     )
     waiting = Answer(Ending.COMPLETE, is_paid=True, answer_id="r", is_pending=True)
     assert read(path, JSON, pending) == read(f"{path}/r", JSON, pending, "GET") == waiting
-    ended = Answer(Ending.COMPLETE, 30, is_paid=True, answer_id="r")
+    ended = Answer(Ending.COMPLETE, 30, is_paid=True, answer_id="r", is_background=True)
     assert read(f"{path}/r", JSON, finished, "GET") == read(f"{path}/r/cancel", JSON, finished) == ended
 
 
@@ -236,16 +236,16 @@ def test_a_stored_chat_completion_has_one_id():
 def test_a_background_stream_is_pending_until_a_resumed_stream_completes_it():
     created = CREATED | {"response": response("queued", background=True)}
     delta = {"type": "response.output_text.delta", "sequence_number": 5, "output_index": 0}
-    cut = Answer(Ending.CUT, is_paid=True, answer_id="r", is_pending=True)
+    cut = Answer(Ending.CUT, is_paid=True, answer_id="r", is_pending=True, is_background=True)
     assert read(RESPONSES, SSE, [created]) == read(f"{RESPONSES}/r", SSE, [delta], "GET") == cut
     resumed = read(f"{RESPONSES}/r", SSE, [delta, COMPLETED], "GET")
-    assert resumed == Answer(Ending.COMPLETE, 30, is_paid=True, answer_id="r")
+    assert resumed == Answer(Ending.COMPLETE, 30, is_paid=True, answer_id="r", is_background=True)
 
 
 def test_the_steps_of_a_run_do_not_count_beside_the_run():
     step = {"id": "s", "object": "thread.run.step", **USAGE}
     answer = read("/v1/threads/t/runs", SSE, [("thread.run.step.completed", step), run("requires_action")])
-    assert answer == Answer(Ending.COMPLETE, is_paid=True, answer_id="r", is_pending=True)
+    assert answer == Answer(Ending.COMPLETE, is_paid=True, answer_id="r", is_pending=True, is_background=True)
     assert read("/v1/threads/t/runs/r/steps/s", JSON, step, "GET").tokens == 0
 
 
