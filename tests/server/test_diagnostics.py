@@ -327,6 +327,27 @@ async def test_a_password_field_of_an_input_is_shown_only_to_workers_and_operato
     assert PASSWORD in (await Caller(sim.engine, Role.OPERATOR).client.get(f"/v1/runs/{ids[0]}")).text
 
 
+async def submit_by_name(sim, kind, value):
+    await sim.advance(1)
+    answer = await Caller(sim.engine, Role.SUBMIT).client.post(
+        "/v1/runs", json={"kind": kind, "input": value}
+    )
+    await sim.advance(1)
+    return answer.json()["execution_id"]
+
+
+async def test_the_examples_of_a_bulk_preview_show_no_password(ff, sim):
+    @ff.handler
+    async def connect(login: Login) -> None:
+        raise Fatal("refused")
+
+    await submit_by_name(sim, "connect", {"user": "marker", "pin": PASSWORD})
+    answer = await Caller(sim.engine, Role.READ).client.post(
+        "/v1/commands/preview_bulk", json={"act": "replay", "filter": {"kind": "connect"}}
+    )
+    assert [row["input_preview"] for row in answer.json()["examples"]] == ['{"user":"marker","pin":"***"}']
+
+
 def test_an_error_response_quotes_no_secret():
     body = problem_of(errors.InvalidInput(field="payload", rule=EVERYTHING)).encode().decode()
     assert (body.count("marker"), found_in(body)) == (3, [])

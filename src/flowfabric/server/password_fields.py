@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from msgspec.structs import replace
 
+from flowfabric.contracts.bulk import BulkPreview
 from flowfabric.contracts.declarations import ListDeclarationsArgs
 from flowfabric.contracts.leases import ClaimedWork
 from flowfabric.contracts.questions import QuestionsPage
@@ -29,7 +30,11 @@ R = TypeVar("R")
 
 WHOLE: Final = ""
 """The name that stands for the input itself."""
-_LISTS: Final[dict[type, str]] = {ListExecutionsResult: "executions", QuestionsPage: "questions"}
+_LISTS: Final[dict[type, str]] = {
+    BulkPreview: "examples",
+    ListExecutionsResult: "executions",
+    QuestionsPage: "questions",
+}
 _INPUTS: Final[dict[type, str]] = {
     RunView: "input",
     ExecutionContext: "input_payload",
