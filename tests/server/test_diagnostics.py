@@ -13,7 +13,7 @@ import msgspec
 import pydantic
 import pytest
 
-from flowfabric import Fatal, Task, errors
+from flowfabric import Failure, Fatal, Task, errors
 from flowfabric.contracts import PauseExecutionArgs
 from flowfabric.contracts.base import Command
 from flowfabric.contracts.keyring import RotateWaitpointHmacSecretArgs
@@ -346,6 +346,29 @@ async def test_the_examples_of_a_bulk_preview_show_no_password(ff, sim):
         "/v1/commands/preview_bulk", json={"act": "replay", "filter": {"kind": "connect"}}
     )
     assert [row["input_preview"] for row in answer.json()["examples"]] == ['{"user":"marker","pin":"***"}']
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("kind", "value"),
+    [(Login, {"user": "ana", "pin": PASSWORD}), (pydantic.RootModel[pydantic.SecretStr], PASSWORD)],
+)
+async def test_a_failure_hook_shows_no_password_of_the_input_that_it_was_given(ff, sim, kind, value):
+    hooks = []
+
+    @ff.handler
+    async def alert(task: Task, failure: Failure) -> None:
+        hooks.append((task.execution_id, failure.input))
+
+    @ff.handler(on_failure=alert)
+    async def connect(login: kind) -> None:
+        raise Fatal("marker")
+
+    await submit_by_name(sim, "connect", value)
+    [(hook_id, given)] = hooks
+    seen = await Caller(sim.engine, Role.READ).read_everything([hook_id])
+    assert (given, [key for key, text in seen.items() if PASSWORD in text]) == (value, [])
+    assert "marker" in seen[f"/v1/runs/{quote(hook_id)}"]
 
 
 def test_an_error_response_quotes_no_secret():

@@ -20,6 +20,7 @@ from flowfabric.contracts.questions import QuestionsPage
 from flowfabric.contracts.reads import ExecutionContext, GetExecutionNamespaceArgs, ListExecutionsResult
 from flowfabric.contracts.runs import RunView
 from flowfabric.core.payload_schemas import ALIASES
+from flowfabric.errors import InvalidInput
 from flowfabric.util.redaction import MASK
 
 if TYPE_CHECKING:
@@ -40,24 +41,41 @@ _INPUTS: Final[dict[type, str]] = {
     ExecutionContext: "input_payload",
     ClaimedWork: "input_payload",
 }
+_FAILURE: Final = re.compile(r'\{"execution_id":"[^"]+","kind":(?P<kind>"(?:[^"\\]|\\.)+"),"state":')
+"""The start of a failure hook's input, which contains a copy of an input of that kind."""
 _JSON_PART: Final = re.compile(r'(?P<string>"(?:[^"\\]|\\.?)*+"?)(?P<colon>\s*:)?|[\[\]{},]', re.DOTALL)
 
 
 async def without_passwords(engine: Engine, command: Command[R], outcome: R) -> R:
     """Return an outcome with asterisks in the password fields of the inputs and previews that it contains."""
+    declared: dict[tuple[str, str], frozenset[str]] = {}
+
+    async def names_for(namespace: str, kind: str) -> frozenset[str]:
+        if (namespace, kind) not in declared:
+            declared[namespace, kind] = await _declared(engine, namespace, kind)
+        return declared[namespace, kind]
+
+    async def hide(text: str, namespace: str, kind: str) -> str:
+        names = await names_for(namespace, kind)
+        if failure := _FAILURE.match(text):
+            # Any other input may begin like this, with text that is not a valid kind.
+            with suppress(ValueError, InvalidInput):
+                copied = await names_for(namespace, json.loads(failure["kind"]))
+                names |= {"input" if name == WHOLE else name for name in copied}
+        return hide_members(text, names) if names else text
+
     found: Any = outcome
     if (field := _INPUTS.get(type(outcome))) and (data := getattr(found, field)):
         namespace = await engine.execute(GetExecutionNamespaceArgs(execution_id=command.execution_id))  # type: ignore[attr-defined]
-        if namespace and (names := await _declared(engine, namespace, found.execution_kind)):
-            text = hide_members(data.decode(errors="surrogateescape"), names)
+        if namespace:
+            text = await hide(data.decode(errors="surrogateescape"), namespace, found.execution_kind)
             found = replace(found, **{field: text.encode(errors="surrogateescape")})
     elif field := _LISTS.get(type(outcome)):
-        rows, known = list(getattr(found, field)), dict[tuple[str, str], frozenset[str]]()
+        rows = list(getattr(found, field))
         for index, row in enumerate(rows):
-            if row.input_preview and (key := (row.namespace, row.execution_kind)) not in known:
-                known[key] = await _declared(engine, *key)
-            if row.input_preview and known[key]:
-                rows[index] = replace(row, input_preview=hide_members(row.input_preview, known[key]))
+            if row.input_preview:
+                preview = await hide(row.input_preview, row.namespace, row.execution_kind)
+                rows[index] = replace(row, input_preview=preview)
         found = replace(found, **{field: tuple(rows)})
     hidden: R = found
     return hidden
