@@ -125,6 +125,11 @@ def rolls_back_and_commits(session):
     session.commit()
 
 
+def rolls_back_and_commits_the_connection(session):
+    rolls_back_and_goes_on(session)
+    session.connection().commit()
+
+
 def commits_from_a_savepoint(session):
     session.begin_nested()
     session.commit()
@@ -144,6 +149,7 @@ MISUSES = {
     "commits from a savepoint": (commits_from_a_savepoint, "must not commit"),
     "rolls back": (rolls_back_and_goes_on, "must not commit or roll back"),
     "rolls back and commits": (rolls_back_and_commits, "must not commit or roll back"),
+    "rolls back and commits the connection": (rolls_back_and_commits_the_connection, "must not commit"),
     "closes": (Session.close, "must not commit or roll back"),
 }
 

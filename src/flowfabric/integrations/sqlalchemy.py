@@ -188,7 +188,7 @@ class _StepTransaction:
         self._own_options = {"schema_translate_map": schemas, "stream_results": False, "yield_per": None}
         if not self._insert_key():
             return False
-        event.listen(self._session, "after_begin", self._note_use)
+        event.listen(self._session, "after_begin", self._note_begin)
         event.listen(self._session, "before_commit", self._refuse_commit)
         event.listen(self._session, "after_transaction_end", self._note_end)
         # No event reports the options that a session ignores.
@@ -285,8 +285,7 @@ class _StepTransaction:
                 raise
             self.result, self._is_taken = row.result, True
             return False
-        for name, listener in self._connection_listeners():
-            event.listen(connection, name, listener)
+        self._watch(connection)
         return True
 
     def _connection_for_function(
@@ -329,6 +328,11 @@ class _StepTransaction:
             session.delete(instance)
         return self._connection
 
+    def _watch(self, connection: Connection) -> None:
+        for name, listener in self._connection_listeners():
+            if not event.contains(connection, name, listener):
+                event.listen(connection, name, listener)
+
     def _connection_listeners(self) -> list[tuple[str, Callable[..., None]]]:
         return [
             ("before_cursor_execute", self._note_use),
@@ -347,6 +351,15 @@ class _StepTransaction:
             connection.invalidate()
             self._is_ended = True
             raise ends_transaction()
+
+    def _note_begin(
+        self, _session: Session, _transaction: SessionTransaction, connection: Connection
+    ) -> None:
+        self._is_used = True
+        # After a rollback the session takes a new connection, which would commit writes without the key.
+        if self._is_ended and connection.engine is self._bind.engine:
+            self._connection = connection
+            self._watch(connection)
 
     def _note_use(self, *_arguments: Any) -> None:
         self._is_used = True
