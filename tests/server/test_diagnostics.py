@@ -371,6 +371,29 @@ async def test_a_failure_hook_shows_no_password_of_the_input_that_it_was_given(f
     assert "marker" in seen[f"/v1/runs/{quote(hook_id)}"]
 
 
+@pydantic.dataclasses.dataclass
+class ValidatedLogin:
+    pin: pydantic.SecretBytes
+
+
+PASSWORD_FIELDS = {
+    "pydantic dataclass": (ValidatedLogin, {"pin": PASSWORD}),
+}
+
+
+@pytest.mark.parametrize("form", PASSWORD_FIELDS)
+async def test_a_password_field_is_hidden_however_it_is_declared(ff, sim, form):
+    kind, value = PASSWORD_FIELDS[form]
+
+    @ff.handler
+    async def connect(login: kind) -> None:
+        pass
+
+    execution_id = await submit_by_name(sim, "connect", value)
+    shown = (await Caller(sim.engine, Role.READ).client.get(f"/v1/runs/{execution_id}")).json()
+    assert json.dumps(shown["input"]) == json.dumps(value).replace(PASSWORD, "***")
+
+
 def test_an_error_response_quotes_no_secret():
     body = problem_of(errors.InvalidInput(field="payload", rule=EVERYTHING)).encode().decode()
     assert (body.count("marker"), found_in(body)) == (3, [])

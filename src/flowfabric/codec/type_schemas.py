@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import functools
 import inspect
+import sys
 from collections.abc import Mapping, Sequence
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
@@ -149,6 +150,8 @@ def _msgspec_schema(kind: Any) -> dict[str, Any]:
     top: dict[str, Any] = {}
 
     def describe(inner: Any) -> dict[str, Any]:
+        if _is_secret(inner):
+            return {"title": name_of(inner), "format": "password", "writeOnly": True}
         if not is_pydantic(inner):
             return {"title": name_of(inner)}
         model = _model_schema(inner)
@@ -238,6 +241,12 @@ def _may_refuse_more(shape: Shape, schema: dict[str, Any]) -> bool:
         if _tag_field(part) or (part.form is Form.MAPPING and part.arguments[0].bare not in (str, Any)):
             return True
     return bool(unchecked_keywords(schema)) or shape.needs_pydantic()
+
+
+def _is_secret(kind: Any) -> bool:
+    """Return whether Pydantic would describe a type as a password."""
+    module = sys.modules.get("pydantic.types")
+    return bool(module and inspect.isclass(kind) and issubclass(kind, (module.SecretStr, module.SecretBytes)))
 
 
 def _is_enum(kind: Any) -> bool:
