@@ -376,7 +376,19 @@ class ValidatedLogin:
     pin: pydantic.SecretBytes
 
 
+class AliasedLogin(pydantic.BaseModel):
+    pin: pydantic.SecretStr | None = pydantic.Field(
+        None, validation_alias=pydantic.AliasChoices("PIN", pydantic.AliasPath("codes", 0))
+    )
+    word: pydantic.SecretStr | None = pydantic.Field(None, alias="Word")
+    path: pydantic.SecretStr | None = pydantic.Field(None, validation_alias=pydantic.AliasPath("db", "w"))
+
+
 PASSWORD_FIELDS = {
+    "one of several aliases": (AliasedLogin, {"PIN": PASSWORD}),
+    "path among the aliases": (AliasedLogin, {"codes": [PASSWORD]}),
+    "path": (AliasedLogin, {"db": {"host": "db.example", "w": PASSWORD}}),
+    "alias beside a path": (AliasedLogin, {"Word": PASSWORD}),
     "pydantic dataclass": (ValidatedLogin, {"pin": PASSWORD}),
 }
 

@@ -13,7 +13,7 @@ from typing import Any, Final
 from pydantic.json_schema import GenerateJsonSchema
 from pydantic_core import PydanticOmit
 
-from flowfabric.core.payload_schemas import ALIASES, CHECKED_KEYWORDS, COERCING, UNCHECKED
+from flowfabric.core.payload_schemas import ALIASES, CHECKED_KEYWORDS, COERCING, OTHER_NAMES, UNCHECKED
 
 _LENIENT_TYPES: Final = (
     "any",
@@ -56,7 +56,8 @@ class _Generator(GenerateJsonSchema):
         if generated and (
             is_incomplete or _accepts_more(schema) or (is_measured_later and generated.keys() & _LENGTHS)
         ):
-            return {**generated, UNCHECKED: True}
+            names = {field: _member_names(alias) for field, alias in _aliases(schema).items()}
+            return {**generated, UNCHECKED: True, **({OTHER_NAMES: names} if names else {})}
         if aliases := _aliases(schema):
             return {**generated, ALIASES: aliases}
         return generated
@@ -83,6 +84,18 @@ def _aliases(schema: dict[str, Any]) -> dict[str, Any]:
         for name, field in named.items()
         if field.get("validation_alias") not in (None, name)
     }
+
+
+def _member_names(alias: str | list[Any]) -> list[str]:
+    """Return the names of the innermost JSON members from which an alias may take its value.
+
+    >>> _member_names("a"), _member_names(["a", "b", 0]), _member_names([["a"], ["b", "c"]])
+    (['a'], ['b'], ['a', 'c'])
+    """
+    if isinstance(alias, str):
+        return [alias]
+    paths = alias if isinstance(alias[0], list) else [alias]
+    return [[part for part in path if isinstance(part, str)][-1] for path in paths]
 
 
 def _accepts_more(schema: dict[str, Any]) -> bool:

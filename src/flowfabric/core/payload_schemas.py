@@ -40,6 +40,9 @@ VALIDATED: Final = "x-validated"
 ALIASES: Final = "x-aliases"
 """An object schema keyword that maps field names to the aliases under which they may also be sent."""
 
+OTHER_NAMES: Final = "x-other-names"
+"""An object schema keyword that maps field names to lists of aliases, in a part that is ``x-unchecked``."""
+
 LISTS_ARGUMENTS: Final = "x-arguments"
 """A top-level schema keyword meaning that the input lists the handler's arguments."""
 

@@ -19,7 +19,7 @@ from flowfabric.contracts.leases import ClaimedWork
 from flowfabric.contracts.questions import QuestionsPage
 from flowfabric.contracts.reads import ExecutionContext, GetExecutionNamespaceArgs, ListExecutionsResult
 from flowfabric.contracts.runs import RunView
-from flowfabric.core.payload_schemas import ALIASES
+from flowfabric.core.payload_schemas import ALIASES, OTHER_NAMES
 from flowfabric.errors import InvalidInput
 from flowfabric.util.redaction import MASK
 
@@ -141,6 +141,9 @@ def _password_names(schema: str) -> frozenset[str]:
                 pending += inner.items()
             elif keyword == ALIASES and isinstance(inner, dict):
                 aliases += [(field, str(alias)) for field, alias in inner.items()]
+            elif keyword == OTHER_NAMES and isinstance(inner, dict):
+                lists = ((field, others) for field, others in inner.items() if isinstance(others, list))
+                aliases += [(field, str(other)) for field, others in lists for other in others]
             elif keyword == "$ref" and isinstance(inner, str) and (name, inner) not in followed:
                 followed.add((name, inner))
                 with suppress(LookupError, TypeError, ValueError):
