@@ -242,7 +242,10 @@ class Runner:
         if resident is None or not await self._resume(resident, lease, leased, slot):
             entries, copy = await self.cache.read_journal(leased)
             lease.is_cached = copy is not None
-            resident = self._start_resident(handler, lease, slot, entries, copy)
+            # A handler needs a task of its own to stay in memory. Most first runs never wait or stay short,
+            # so only later runs get one, and a run that grows long under its first lease is re-run once.
+            is_candidate = entries or handler.resident or not self.cache.limits.min_entries
+            resident = self._start_resident(handler, lease, slot, entries, copy) if is_candidate else None
         if resident is None:
             outcome = await Invocation(self._worker, handler, leased, slot, entries).run()
         else:
