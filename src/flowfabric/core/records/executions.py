@@ -268,6 +268,8 @@ class Execution(Record, rename=SHORT_NAMES):
     In those cases, this execution probably caused the process to die.
     """
     signal_count: int = 0
+    has_mailbox: bool = False
+    """Whether a mailbox has been written. It is only a hint to load the mailbox instead of assuming none."""
 
     grant: Grant | None = None
     released: ReleasedLease | None = None

@@ -51,7 +51,7 @@ def mailbox_identity(execution_id: str, generation: int) -> str:
 def find_mailbox(work: Work, execution: Execution) -> Waitpoint | None:
     """Return the execution's mailbox, read-only, or None. Most executions have no mailbox."""
     identity = mailbox_identity(execution.execution_id, execution.journal_generation)
-    return work.read_new(Waitpoint, identity)
+    return (work.read if execution.has_mailbox else work.read_new)(Waitpoint, identity)
 
 
 def unread_names(mailbox: Waitpoint | None) -> tuple[str, ...]:
@@ -66,6 +66,8 @@ def open_mailbox(work: Work, execution: Execution) -> Waitpoint:
     without mailbox support ignore it.
     """
     existing = find_mailbox(work, execution)
+    if not execution.has_mailbox:
+        work.edit(execution).has_mailbox = True
     if existing is not None:
         return work.edit(existing)
     identity = mailbox_identity(execution.execution_id, execution.journal_generation)
