@@ -275,15 +275,14 @@ async def test_records_cost_no_commit_of_their_own(ff, sim):
         text and say(text)
 
     commits = []
-    sim.engine.commit_listeners.append(lambda commit: commits.append(bool(commit.events or commit.changes)))
-    counts = []
-    for text in ("", "", "text"):
-        commits.clear()
-        run = await ff.submit(order, text)
-        await run.result()
-        await sim.settle()
-        counts.append(len(commits))
-    assert (counts[2], len(await run.logs())) == (counts[1], 5)
+    sim.engine.commit_listeners.append(commits.append)
+    run = await ff.submit(order, "text")
+    await run.result()
+    await sim.settle()
+    written = [{type(change.record).__name__ for change in commit.changes} for commit in commits]
+    with_logs = [types for types in written if any("Log" in name for name in types)]
+    assert [bool(types & {"JournalRecord", "Execution"}) for types in with_logs] == [True] * 5
+    assert len(await run.logs()) == 5
 
 
 async def test_filters_apply_and_logging_is_left_as_it_was(ff, simulating):

@@ -1,7 +1,6 @@
 """The duties: due work is done, a stuck entry starves no other, and two scanners do no harm."""
 
 import asyncio
-from unittest.mock import AsyncMock
 
 import pytest
 
@@ -224,11 +223,9 @@ async def test_work_that_becomes_due_during_a_sweep_is_swept_at_once(bed):
         await bed.create(delay_until=bed.clock.now_ms + delay_ms)
     bed.clock.advance(1)
     bed.engine.commit_listeners.append(lambda _: bed.clock.advance(20))
-    scanners, changes = DutyRunner(bed.engine, [PROMOTER]), AsyncMock()
-    await scanners._sweep_and_wait(PROMOTER, changes)
-    assert changes.wait.call_args.args[0] == 1
-    await scanners._sweep_and_wait(PROMOTER, changes)
-    assert changes.wait.call_args.args[0] == PROMOTER.interval_ms
+    scanners = DutyRunner(bed.engine, [PROMOTER])
+    assert await scanners._sweep_if_due(PROMOTER) == 1
+    assert await scanners._sweep_if_due(PROMOTER) == PROMOTER.interval_ms
 
 
 async def promoted_before(bed, name):

@@ -6,9 +6,10 @@ import pytest
 
 from flowfabric import FlowFabric, Task
 from flowfabric.contracts import ReadJournalArgs
+from flowfabric.contracts.limits import CONFIRMED_ENTRIES_MAX
 from flowfabric.contracts.states import PublicState
 from flowfabric.core.indexes import JOURNAL, index_scope
-from flowfabric.core.records import JournalRecord, key_for
+from flowfabric.core.records import JournalRecord, Suspension, key_for
 from flowfabric.stores.memory import MemoryStore
 from tests.caches import EVERY_RUN
 from tests.simulations import everywhere
@@ -82,6 +83,18 @@ class Scene:
         vars(self.store).update(snapshot)
         self.ff.engine.cache.clear()
 
+    def lose_before_the_wait(self, name, ordinal):
+        """Lose an entry just before the commit that suspends the execution, as a failover may."""
+        commit = self.store.commit
+
+        async def losing(change):
+            if any(type(one.record) is Suspension and not one.record.closed_at for one in change.changes):
+                self.store.commit = commit
+                self.lose(name, ordinal)
+            return await commit(change)
+
+        self.store.commit = losing
+
     def lose(self, name, ordinal):
         """Remove one entry, as a failover does if the handler then goes on under the same lease."""
         identity = f"{self.run.execution_id}/0/{ordinal}/{name}"
@@ -125,9 +138,9 @@ async def test_turns_that_a_failover_has_lost_are_not_remembered(scene, lost, by
 
 @STYLES
 async def test_a_step_that_was_lost_under_a_lease_that_went_on_runs_again(scene):
-    for word in "ab":
-        await scene.say(word)
-    scene.lose("reply", 1)
+    await scene.say("a")
+    scene.lose_before_the_wait("reply", 1)
+    await scene.say("b")
     assert await scene.say("c") == ["a0", "b2", "c3"]
 
 
@@ -139,27 +152,59 @@ async def test_a_copy_is_not_used_if_an_early_entry_differs(scene):
     assert await scene.say("d") == ["a3", "b1", "c2", "d4"]
 
 
-@pytest.mark.parametrize(("extra", "is_lost"), [("", False), ("note", False), ("", True), ("note", True)])
-async def test_a_run_that_becomes_long_under_one_lease_stays_unless_a_step_was_lost(extra, is_lost):
-    scene, starts, did, read = Scene("resident"), [], [], []
+@pytest.mark.parametrize("steps", [40, CONFIRMED_ENTRIES_MAX + 1])
+@pytest.mark.parametrize("is_lost", [False, True])
+async def test_a_run_that_asks_to_stay_does_so_from_its_first_lease_unless_a_step_was_lost(steps, is_lost):
+    scene, starts, did = Scene("resident"), [], []
 
-    @scene.ff.handler
+    @scene.ff.handler(resident=True)
     async def busy(task: Task) -> None:
         starts.append(None)
-        if extra:
-            await task.note(phase="busy")
-        for number in range(40):
+        await task.note(phase="busy")
+        for number in range(steps):
             scene.store.clock_offset_ms += 5
             await task.step("work", did.append, number)
         await task.wait_for_signal("say")
 
+    if is_lost:
+        scene.lose_before_the_wait("work", 7)
     async with scene.ff as ff, working(ff):
-        count_entries(ff.engine, read)
         scene.run = await ff.submit(busy)
         await until_state(scene.run, PublicState.SUSPENDED)
-        if is_lost:
-            scene.lose("work", 7)
         await scene.run.signal("say")
         await scene.run.result()
-    assert (len(starts), did) == ((2, [*range(40), 7]) if is_lost else (1, [*range(40)]))
-    assert extra or is_lost or read == [2]
+    assert (len(starts), did) == ((2, [*range(steps), 7]) if is_lost else (1, [*range(steps)]))
+
+
+async def test_a_run_that_becomes_long_under_its_first_lease_is_re_run_once(simulating):
+    ff, starts = FlowFabric(), []
+
+    @ff.handler
+    async def busy(task: Task) -> None:
+        starts.append(None)
+        for number in range(40):
+            await task.step("work", str, number)
+        for _ in range(3):
+            await task.sleep(60)
+
+    async with simulating(ff, journal_cache_mb=1):
+        await (await ff.submit(busy)).result()
+    assert len(starts) == 2
+
+
+async def test_a_step_that_was_lost_before_a_sleep_runs_again():
+    scene, did = Scene("resident"), []
+
+    @scene.ff.handler
+    async def napping(task: Task) -> None:
+        await task.step("work", did.append, 0)
+        await task.step("work", did.append, 1)
+        if did == [0, 1]:
+            scene.lose("work", 0)
+        await task.sleep(0.01)
+
+    async with scene.ff as ff:
+        scene.run = await ff.submit(napping)
+        async with working(ff, **EVERY_RUN):
+            await scene.run.result()
+    assert did == [0, 1, 0]

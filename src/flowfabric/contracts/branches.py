@@ -19,7 +19,7 @@ from flowfabric.contracts.ids import (
     TimestampMs,
     WaitpointId,
 )
-from flowfabric.contracts.journal import JournalEntry, Ordinal
+from flowfabric.contracts.journal import CachedEntries, JournalEntry, Ordinal
 from flowfabric.contracts.limits import (
     AWAITED_EXECUTIONS_MAX,
     BRANCH_WAITS_MAX,
@@ -143,6 +143,8 @@ class SuspendBranchesArgs(Command[SuspendBranchesResult]):
     """
     is_cached: bool = False
     """Whether the worker keeps the execution's journal in memory, and so should get its next claim."""
+    cached_entries: CachedEntries = ()
+    """Entries that the worker keeps. If a failover has lost one of them, ``is_cached`` has no effect."""
 
     @property
     def is_single_wait(self) -> bool:

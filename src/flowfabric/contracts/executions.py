@@ -35,6 +35,7 @@ from flowfabric.contracts.ids import (
     Text,
     TimestampMs,
 )
+from flowfabric.contracts.journal import CachedEntries, JournalEntry, NewSleep
 from flowfabric.contracts.limits import PAYLOAD_BYTES_MAX, RESULT_BYTES_MAX, TAGS_MAX, TRACEBACK_BYTES_MAX
 from flowfabric.contracts.overlap import OverlapAction, OverlapPolicy
 from flowfabric.contracts.partitions import PartitionIndex
@@ -252,11 +253,13 @@ class CancelExecutionArgs(Command[CancelExecutionResult]):
     """
 
 
-class ExecutionDelayed(Outcome, tag="Delayed"):
+class ExecutionDelayed(Outcome, tag="Delayed", omit_defaults=True):
     """The execution is delayed and its lease is released."""
 
     execution_id: ExecutionId
     public_state: PublicState
+    entry: JournalEntry | None = None
+    """The journal entry of the command's ``sleep``, if it has one."""
 
 
 DelayExecutionResult: TypeAlias = ExecutionDelayed
@@ -276,6 +279,15 @@ class DelayExecutionArgs(Command[DelayExecutionResult]):
     now: TimestampMs | None = None
     is_cached: bool = False
     """Whether the worker keeps the execution's journal in memory, and so should get its next claim."""
+    cached_entries: CachedEntries = ()
+    """Entries that the worker keeps. If a failover has lost one of them, ``is_cached`` has no effect."""
+    sleep: NewSleep | None = None
+    """A sleep until ``delay_until`` to record in the same commit. This requires ``fence``."""
+
+    def validate(self) -> None:
+        """Require a fence for recording a sleep."""
+        if self.sleep is not None and self.fence is None:
+            raise InvalidInput(field="fence", value=None, rule="required to record a sleep")
 
 
 class ExecutionHeldBack(Outcome, tag="HeldBack"):

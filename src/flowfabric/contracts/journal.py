@@ -23,6 +23,7 @@ from flowfabric.contracts.ids import (
 )
 from flowfabric.contracts.limits import (
     BRANCH_WAITS_MAX,
+    CONFIRMED_ENTRIES_MAX,
     JOURNAL_BYTES_MAX,
     SIGNALS_PER_EXECUTION_MAX,
     U32_MAX,
@@ -111,6 +112,26 @@ class JournalEntry(Value):
     """The name with its whole path, if ``name`` is the digest of a name that is too long."""
     input_revision: Amount = 0
     """For a compensation, the revision of the input under which it was registered."""
+
+
+class CachedEntry(Value):
+    """The key and time of a journal entry that a worker keeps in memory."""
+
+    name: Name
+    ordinal: Ordinal
+    recorded_at: TimestampMs
+
+
+CachedEntries: TypeAlias = Annotated[tuple[CachedEntry, ...], Meta(max_length=CONFIRMED_ENTRIES_MAX)]
+
+
+class NewSleep(Value):
+    """The journal key of a sleep that is not recorded yet."""
+
+    name: Name
+    ordinal: Ordinal
+    full_name: Text = ""
+    """The name with its whole path, if ``name`` is its digest."""
 
 
 class JournalPage(Value):

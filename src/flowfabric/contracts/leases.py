@@ -335,6 +335,8 @@ class ClaimedWork(Value):
     """The quota key, if it comes from an input that has since been replaced; see ``ChangeQuotaKeyArgs``."""
     cached_by: str = ""
     """The instance id of the worker that released the previous lease, if that worker caches the journal."""
+    wait_entry: JournalEntry | None = None
+    """The entry that has ended the latest wait, if it was read ahead for the worker in ``cached_by``."""
     lock: str | None = None
     """The lock that the execution holds."""
     state_revision: str = ""

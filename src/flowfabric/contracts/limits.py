@@ -79,6 +79,9 @@ WAITPOINTS_PER_SUSPENSION_MAX = 64
 CHILDREN_MAX = 10_000
 CHILDREN_PER_COMMIT = 50
 CHILD_DEPTH_MAX = 100
+CONFIRMED_ENTRIES_MAX = 64
+"""The maximum number of journal entries that a worker asks the store to confirm when it releases a lease."""
+
 BRANCH_WAITS_MAX = 128
 """The maximum number of waits that a handler can have open at the same time.
 

@@ -79,6 +79,14 @@ class PausedRun:
         is_still = self._gate.code.moves == self._moves and self._waits.pending() == self._blocked
         return is_still and not (self._gate.is_closed or self._run.task.cancelling())
 
+    def is_informed_by(self, entry: JournalEntry | None) -> bool:
+        """Return whether each wait is a sleep or has ended with this entry, so that none needs another."""
+        key = None if entry is None else (entry.name, entry.ordinal)
+        return all(
+            (wait.signals.name, wait.signals.ordinal) == key if wait.signals else not wait.needs_store
+            for wait in self._blocked
+        )
+
     def resume(
         self, lease: Lease, slot: WorkerSlot, threads: set[object] | None, new_entries: Sequence[JournalEntry]
     ) -> None:

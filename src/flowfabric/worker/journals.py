@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 from flowfabric.contracts.journal import ReadJournalArgs
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Sequence
 
     from flowfabric.contracts.journal import JournalEntry
     from flowfabric.task.leases.engine import LeasedEngine
@@ -41,12 +41,19 @@ class JournalCopy:
         """The time of the latest entry, or 0 if there is none."""
         return self.entries[-1].recorded_at if self.entries else 0
 
-    @classmethod
-    def of_written(cls, generation: int, entries: Iterable[JournalEntry]) -> JournalCopy:
-        """Return the copy of a journal that consists of these entries, which may be in any order."""
+    def add(self, entries: Sequence[JournalEntry]) -> None:
+        """Add entries that are known to be stored. They may be in any order, and in the copy already."""
+        if not entries:
+            return
+        since = min(entry.recorded_at for entry in entries)
+        start = bisect_left(self.entries, since, key=attrgetter("recorded_at"))
+        latest = self.entries[start:]
         # The index orders the entries of one millisecond by their identities, which are text.
-        by_row = {(entry.recorded_at, f"{entry.ordinal}/{entry.name}"): entry for entry in entries}
-        return cls(generation, [by_row[row] for row in sorted(by_row)])
+        by_row = {
+            (entry.recorded_at, f"{entry.ordinal}/{entry.name}"): entry for entry in (*latest, *entries)
+        }
+        self.entries[start:] = [by_row[row] for row in sorted(by_row)]
+        self.size += sum(map(size_of, by_row.values())) - sum(map(size_of, latest))
 
     async def update(self, leased: LeasedEngine, *, is_exact: bool) -> tuple[JournalEntry, ...] | None:
         """Add the new entries, and return those from ``latest_at`` on. Return None if the copy is invalid.

@@ -11,12 +11,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
-from flowfabric.contracts.branches import SuspendBranchesArgs
-from flowfabric.contracts.executions import DelayExecutionArgs, UpdateProgressArgs
-from flowfabric.contracts.journal import RecordSleepArgs, RecordStepArgs
-from flowfabric.contracts.leases import RenewLeaseArgs
-from flowfabric.contracts.reads import ServerTimeArgs
-from flowfabric.contracts.streams import AppendFrameArgs
+from flowfabric.contracts.journal import CachedEntry
+from flowfabric.contracts.limits import CONFIRMED_ENTRIES_MAX
 from flowfabric.engine.outages import current_guard
 from flowfabric.task.residence import PausedRun, release_journal
 from flowfabric.worker.journals import JournalCopy, size_of
@@ -34,11 +30,6 @@ if TYPE_CHECKING:
     from flowfabric.worker.invocation import Invocation
     from flowfabric.worker.slots import Slot
 
-WITHOUT_HIDDEN_ENTRIES: Final = frozenset(
-    {RecordStepArgs, RecordSleepArgs, SuspendBranchesArgs, DelayExecutionArgs}
-    | {ServerTimeArgs, RenewLeaseArgs, AppendFrameArgs, UpdateProgressArgs}
-)
-"""The commands that add no journal entry under a lease, other than the entries that they return."""
 RESIDENT_BYTES: Final = 48 * 1_024
 """The approximate memory that a paused handler needs for its frames and the state of its run."""
 WRITTEN_SHARE: Final = 8
@@ -97,6 +88,8 @@ class Resident:
         self._providers, self._providers_closed = providers, providers.closed
         self._paused: PausedRun | None = None
         self._has_waited = False
+        self._is_confirmed = False
+        """Whether a claim that names this worker in ``cached_by`` proves that ``_written`` is stored."""
         self._changed = asyncio.Event()
         """An event that is set when the handler is paused or has ended."""
         self._outcome: Outcome | None = None
@@ -150,15 +143,24 @@ class Resident:
         """The approximate memory that the handler and its journal need, without the handler's variables."""
         return RESIDENT_BYTES + self.journal.size + self._written_size
 
-    def keep(self) -> bool:
-        """Pause the handler, which has just released its lease, and return whether it was paused."""
+    def entries_to_confirm(self) -> tuple[CachedEntry, ...]:
+        """Return the entries that were kept under the lease, or none if they are too many for a command."""
+        if self._written is None or len(self._written) > CONFIRMED_ENTRIES_MAX:
+            return ()
+        return tuple(
+            CachedEntry(name=entry.name, ordinal=entry.ordinal, recorded_at=entry.recorded_at)
+            for entry in self._written
+        )
+
+    def keep(self, confirmed: int) -> bool:
+        """Pause the handler, which has just released its lease; see ``Residence``."""
         runtime = self._invocation.runtime
         if runtime is None or self._written is None or not self.lease.is_cached:
             return False
         paused = PausedRun.of(runtime, may_hold_resources=bool(self.handler.resident))
         if paused is None:
             return False
-        self._paused = paused
+        self._paused, self._is_confirmed = paused, confirmed == len(self._written)
         if not self._admit(self):
             self._paused = None
             paused.interrupt()
@@ -193,6 +195,7 @@ class Resident:
             cached_by=last.cached_by,
             resumed=last.resumed,
             journal=last.journal,
+            wait_entry=last.wait_entry,
             notes=last.notes,
             tags=last.tags if runtime and runtime.tags == claim.tags else claim.tags,
             has_compensations=last.has_compensations,
@@ -224,13 +227,13 @@ class Resident:
 
     async def _read_new_entries(self, leased: LeasedEngine) -> tuple[JournalEntry, ...] | None:
         """Return the journal's latest entries, or None if the store has lost one of the handler's."""
-        written = self._written or ()
-        if not self.journal.entries and self.leased.sent <= WITHOUT_HIDDEN_ENTRIES:
-            # The handler has written the whole journal, so counting it is enough to prove that none is lost.
-            self.journal = JournalCopy.of_written(self.lease.claim.generation, written)
-            return await self.journal.update(leased, is_exact=True)
-        since = self.journal.latest_at
+        written, wait_entry = self._written or (), leased.lease.claim.wait_entry
         # An entry that is missed here does no harm: the handler then asks the store about that wait.
+        if self._is_confirmed and self._paused is not None and self._paused.is_informed_by(wait_entry):
+            new_entries = () if wait_entry is None else (wait_entry,)
+            self.journal.add((*written, *new_entries))
+            return new_entries
+        since = self.journal.latest_at
         entries = await self.journal.update(leased, is_exact=False)
         stored = {(entry.name, entry.ordinal): entry for entry in entries or ()}
         is_complete = all(

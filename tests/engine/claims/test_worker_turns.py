@@ -220,10 +220,10 @@ async def test_a_due_timer_is_left_to_the_first_process_for_one_turn(
             bed.engine.notifier.own_due.clear()
         bed.engine.planner.is_shared = is_shared
         bed.clock.advance(10)
-        runner, changes = DutyRunner(bed.engine, [TIMERS]), AsyncMock()
+        runner = DutyRunner(bed.engine, [TIMERS])
         with bed.engine.notifier.subscribe(worker=names[turn], namespace=NAMESPACE):
-            await runner._sweep_and_wait(TIMERS, changes)
+            pause_ms = await runner._sweep_if_due(TIMERS)
             assert await bed.state(delayed) == ("delayed" if waits else "waiting")
-            assert changes.wait.call_args.args[0] == (TURN_MS if waits else TIMERS.interval_ms)
-            await runner._sweep_and_wait(TIMERS, changes)  # The clock stands still.
+            assert pause_ms == (TURN_MS if waits else TIMERS.interval_ms)
+            await runner._sweep_if_due(TIMERS)  # The clock stands still.
             assert await bed.state(delayed) == "waiting"

@@ -38,9 +38,9 @@ async def test_work_in_another_lane_or_namespace_wakes_no_subscriber(bed):
     assert not await woken(bed, claimable_topic(NAMESPACE, LANE), bed.create(namespace="other"))
 
 
-async def test_delayed_work_wakes_the_promoter_and_not_the_lane(bed):
+async def test_delayed_work_wakes_neither_the_lane_nor_a_sweep(bed):
     later = bed.clock.now_ms + 1_000
-    assert await woken(bed, due_topic(indexes.DUE_EXECUTION), bed.create(delay_until=later))
+    assert not await woken(bed, due_topic(indexes.DUE_EXECUTION), bed.create(delay_until=later))
     assert not await woken(bed, claimable_topic(NAMESPACE, LANE), bed.create(delay_until=later))
 
 

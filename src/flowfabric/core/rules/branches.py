@@ -65,7 +65,7 @@ from flowfabric.core.records import (
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.budgets.manage import applies_to, fits, fits_once_settled
 from flowfabric.core.rules.executions.delay import WAITING_CHILDREN, yield_lease
-from flowfabric.core.rules.journal import GIVEN_UP, journal_entry, journal_wait
+from flowfabric.core.rules.journal import GIVEN_UP, has_entries, journal_entry, journal_wait
 from flowfabric.core.rules.shared.fencing import fenced
 from flowfabric.core.rules.shared.mailbox import find_mailbox
 from flowfabric.core.rules.shared.mailbox_pages import count_by_name
@@ -216,7 +216,7 @@ def suspend_branches(work: Work, args: SuspendBranchesArgs) -> SuspendBranchesRe
     else:
         reset_lost_leases(execution)
         yield_lease(work, execution, WAITING_CHILDREN, _blocker(work, args))
-    if args.is_cached:
+    if args.is_cached and has_entries(work, execution, args.cached_entries):
         execution.cached_by = lease.worker_instance_id
     execution.awaited_groups, execution.awaited_headroom = args.child_groups, args.headroom
     execution.awaited_executions = execution.retained_executions = args.executions

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from flowfabric import errors
 from flowfabric.contracts.journal import (
+    CachedEntry,
     CompensationState,
     FailedTry,
     JournalEntry,
@@ -45,6 +46,8 @@ from flowfabric.core.rules.shared.mailbox_pages import has_signal
 from flowfabric.core.rules.shared.transitions import close_waitpoints, reset_lost_leases
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from flowfabric.contracts.keyring import WaitpointToken
     from flowfabric.contracts.suspensions import CreatePendingWaitpointArgs
     from flowfabric.core.records import Key
@@ -204,6 +207,17 @@ def _withdraw_question(work: Work, execution: Execution, waitpoint_id: str) -> N
 def _entry_at(work: Work, execution: Execution, name: str, ordinal: int) -> JournalRecord | None:
     identity = journal_identity(execution.execution_id, execution.journal_generation, name, ordinal)
     return work.read_new(JournalRecord, identity)
+
+
+def has_entries(work: Work, execution: Execution, cached: Sequence[CachedEntry]) -> bool:
+    """Return whether the journal has these entries, which it lacks only if a failover has lost them.
+
+    A failover loses the latest commits. So the entries exist as long as the commit of this rule does.
+    """
+    execution_id, generation = execution.execution_id, execution.journal_generation
+    identities = [journal_identity(execution_id, generation, one.name, one.ordinal) for one in cached]
+    stored = [entry and entry.recorded_at for entry in work.read_all(JournalRecord, identities)]
+    return stored == [one.recorded_at for one in cached]
 
 
 def journal_resumption(work: Work, execution: Execution) -> None:

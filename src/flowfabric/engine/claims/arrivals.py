@@ -14,9 +14,11 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from weakref import WeakSet
 
 from flowfabric import errors
+from flowfabric.contracts.states import LifecyclePhase
 from flowfabric.core.indexes import ELIGIBLE, LANES, SEPARATOR, eligible_row, index_rows
 from flowfabric.core.records import Execution, Payload, key_for
 from flowfabric.core.state import is_eligible
+from flowfabric.core.vocabulary import BlockerKind
 from flowfabric.engine.sizes import payload_bytes
 from flowfabric.stores.base import SMALL_BYTES_MAX
 from flowfabric.stores.notifications import queue_digest
@@ -25,6 +27,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from flowfabric.core.indexes import IndexRow
+    from flowfabric.core.records import Record
     from flowfabric.core.work import WorkingSet
     from flowfabric.engine.cache import RecordCache
     from flowfabric.engine.claims.queue_names import QueueMatcher
@@ -127,7 +130,8 @@ class Arrivals:
     def wanted_of(self, batch: WorkingSet) -> list[IndexRow]:
         """Return the queue rows that a batch is about to add and that an idle worker could claim right away.
 
-        These are the rows of executions that have never run, in queues that an up-to-date backlog tracks.
+        These are the rows of executions that have never run or whose delay has just ended, in queues that an
+        up-to-date backlog tracks.
         """
         if not self._backlogs:
             return []
@@ -135,9 +139,9 @@ class Arrivals:
             record
             for key, record in batch.current.items()
             if type(record) is Execution
-            and record.attempt is None
+            and record.phase is LifecyclePhase.RUNNABLE
             and is_eligible(record)
-            and not (isinstance(before := batch.loaded.get(key), Execution) and is_eligible(before))
+            and _is_offered_at_once(record, batch.loaded.get(key))
         ]
         rows = map(eligible_row, new) if len(new) <= WAITING_MAX else ()
         return [row for row in rows if any(backlog.is_known for backlog in self._following(row[1]))]
@@ -171,3 +175,12 @@ class Arrivals:
                 backlog for backlog in self._backlogs if backlog.matcher.may_serve(scope)
             ]
         return self._followers[queue]
+
+
+def _is_offered_at_once(execution: Execution, before: Record | None) -> bool:
+    """Return whether a claimable execution may be claimed in the commit that changes it from ``before``."""
+    if not isinstance(before, Execution):
+        return execution.attempt is None
+    if execution.attempt is None:
+        return not is_eligible(before)
+    return any(blocker.kind is BlockerKind.TIME for blocker in before.blockers)

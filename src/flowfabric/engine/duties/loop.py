@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import random
 import time
 from collections import Counter
+from contextlib import ExitStack
 from typing import TYPE_CHECKING, Final
 
 from flowfabric import errors
@@ -14,6 +16,7 @@ from flowfabric.core.indexes import ACTIVE, timers_of
 from flowfabric.core.records import Execution, key_for
 from flowfabric.engine.claims.roster import LAST_TURN, delay_ms
 from flowfabric.engine.duties.table import DUTIES, Duty
+from flowfabric.engine.duties.timers import OwnTimers
 from flowfabric.engine.notifications.topics import due_topic
 from flowfabric.engine.operations.lists import LAST, index_pages, index_scopes_in
 from flowfabric.engine.outages import LOCKED_RETRY_S, is_locked
@@ -21,6 +24,7 @@ from flowfabric.engine.outages import LOCKED_RETRY_S, is_locked
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
+    from flowfabric.engine.cache import RecordCache
     from flowfabric.engine.engine import Engine
     from flowfabric.engine.notifications.notifier import Subscription
     from flowfabric.stores.base import Store
@@ -76,10 +80,19 @@ class DutyRunner:
         ]
 
     async def _run(self, duty: Duty) -> None:
-        with self._engine.notifier.subscribe(due_topic(duty.index)) as changes:
+        with self._engine.notifier.subscribe(due_topic(duty.index)) as changes, ExitStack() as stack:
+            timers = OwnTimers(changes) if duty.timers else None
+            if timers is not None:
+                self._engine.commit_listeners.append(timers.note_commit)
+                stack.callback(self._engine.commit_listeners.remove, timers.note_commit)
             while True:
                 try:
-                    await self._sweep_and_wait(duty, changes)
+                    changes.is_informed = True
+                    pause_ms = await self._sweep_if_due(duty)
+                    if timers is None:
+                        await changes.wait(pause_ms)
+                    else:
+                        await self._pause(duty, timers, changes, pause_ms)
                     continue
                 except errors.FlowFabricError as error:
                     self._engine.fault_log.warn(log, f"{duty.name}: the sweep failed, trying again", error)
@@ -91,7 +104,8 @@ class DutyRunner:
                         self._engine.observer.sweep_failed(part.name)
                 await asyncio.sleep(PAUSE_AFTER_FAULT_MS / 1_000)
 
-    async def _sweep_and_wait(self, duty: Duty, changes: Subscription) -> None:
+    async def _sweep_if_due(self, duty: Duty) -> int:
+        """Process the entries that are due, and return the milliseconds until the next sweep."""
         began = time.perf_counter()
         store, entries, pause_ms = self._engine.store, Counter[str](), duty.interval_ms
         if duty.whole is not None:
@@ -119,7 +133,32 @@ class DutyRunner:
         if self._engine.observer is not None:
             for part in duty.parts:
                 self._engine.observer.swept(part.name, entries[part.name], time.perf_counter() - began)
-        await changes.wait(pause_ms)
+        return pause_ms
+
+    async def _pause(self, duty: Duty, timers: OwnTimers, changes: Subscription, pause_ms: int) -> None:
+        """Fire the timers that this engine has set, until the pause is over or a sweep is requested."""
+        loop = asyncio.get_running_loop()
+        ends_at = loop.time() + pause_ms / 1_000
+        while changes.is_informed:
+            next_ms = await self._fire(duty, timers) if timers.has_any else math.inf
+            if (left_ms := (ends_at - loop.time()) * 1_000) <= 0:
+                return
+            if not await changes.wait(min(left_ms, next_ms)):
+                changes.is_informed = not changes.event.is_set()
+
+    async def _fire(self, duty: Duty, timers: OwnTimers) -> float:
+        """Process the engine's own timers that are due, and return the milliseconds until the next check."""
+        engine, began = self._engine, time.perf_counter()
+        # A load without keys returns the time by which the rules decide, mostly without a round trip.
+        now = (await engine.store.load(())).now
+        if not (rows := timers.pop_due(now, duty.page)):
+            return timers.first_at - now
+        entries = await entries_of(engine.store, duty, rows, engine.cache)
+        seen = await _process_entries(engine, duty.parts, entries, now, set())
+        if engine.observer is not None:
+            for name, count in seen.items():
+                engine.observer.swept(name, count, time.perf_counter() - began)
+        return 0
 
     async def _delay_ms(self, duty: Duty, entry: tuple[int, str], upto: int) -> int:
         """Return how long this process leaves an entry to other processes once it is due.
@@ -208,22 +247,28 @@ async def _process_entries(
     return seen
 
 
-async def entries_of(store: Store, duty: Duty, rows: list[tuple[int, str]]) -> list[tuple[int, str, str]]:
+async def entries_of(
+    store: Store, duty: Duty, rows: list[tuple[int, str]], cache: RecordCache | None = None
+) -> list[tuple[int, str, str]]:
     """Convert rows of a background duty's index to (due time, duty name, index member) tuples.
 
-    If the duty has timers, each row is an execution, which yields one tuple for each of its timers.
+    If the duty has timers, each row is an execution, which yields one tuple for each of its timers. The
+    executions are loaded, except those in ``cache``.
     """
     if not duty.timers or not rows:
         return [(at, duty.name, member) for at, member in rows]
+    keys = [key_for(Execution, member) for _, member in rows]
+    records = {key: entry[1] for key in keys if cache is not None and (entry := cache.recall(key))}
     try:
-        loaded = await store.load([key_for(Execution, member) for _, member in rows])
+        if wanted := [key for key in keys if key not in records]:
+            records.update((key, record) for key, _, record in (await store.load(wanted)).rows)
     except errors.StoreCorrupt as error:
         if len(rows) > 1:
             # Load the executions one by one, so that a corrupt record does not stop the others' timers.
             return [entry for row in rows for entry in await entries_of(store, duty, [row])]
         log.warning("%s: %s", duty.name, error)
         return []
-    executions = [record for _, _, record in loaded.rows if isinstance(record, Execution)]
+    executions = [record for record in records.values() if isinstance(record, Execution)]
     return sorted(
         (at, name, execution.execution_id) for execution in executions for at, name in timers_of(execution)
     )

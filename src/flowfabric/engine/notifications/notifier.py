@@ -8,7 +8,7 @@ from collections import Counter, deque
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final, Protocol, Self
 
-from flowfabric.core.indexes import ELIGIBLE, LANES, OUTBOX, SEPARATOR
+from flowfabric.core.indexes import DUE_EXECUTION, ELIGIBLE, LANES, NAMES, OUTBOX, SEPARATOR
 from flowfabric.core.topics import EVENTS
 from flowfabric.engine.event_loop import running_loop
 from flowfabric.engine.notifications.topics import CLAIMABLE, DUE, FOREIGN, claimable_topic, due_topic
@@ -30,6 +30,7 @@ Entries that are due later are found by the duty's regular sweeps.
 OWN_DUE_MAX: Final = 1_024
 POLL_MS_MAX: Final = 8_000
 """The longest interval between the fallback polls of a waiter whose topics stay quiet."""
+_DUE: Final = frozenset(name for name in NAMES if name.startswith("due_"))
 
 
 def _kind_of(topic: str) -> str:
@@ -74,13 +75,10 @@ class Notifier:
         for index, _, sort, _ in commit.rows_added:
             # Skip outbox entries that are already due. The outbox dispatcher handles them right after the
             # commit, and wakes the duty itself if any are left over.
-            if (
-                index.startswith("due_")
-                and sort < commit.now + NEAR_MS
-                and (index not in OUTBOX or sort > commit.now)
-            ):
+            if index in _DUE and sort < commit.now + NEAR_MS and (index not in OUTBOX or sort > commit.now):
                 self.own_due.append((index, sort))
-                self.publish([due_topic(index)])
+                if index != DUE_EXECUTION:  # That duty follows the commits itself; see ``duties.timers``.
+                    self.publish([due_topic(index)])
         self.publish_work(commit.rows_added)
 
     def publish_digests(self, digests: AbstractSet[int]) -> None:
@@ -284,7 +282,8 @@ class Subscription:
         """Whether the worker's next claim can rely on the in-memory backlog instead of reading its queues.
 
         It is true as long as every wake-up since the last claim came from ``publish_work``, which identifies
-        the new work. Any other wake-up, including a timeout, sets it to false.
+        the new work. Any other wake-up, including a timeout, sets it to false. The duty of the executions'
+        timers uses it in the same way.
         """
         self._notifier = notifier
         self._poll_ms = 0.0

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
 
@@ -42,8 +42,11 @@ Fetching a longer journal would delay the claim, so the worker reads such a jour
 handler.
 """
 
-Journals = dict[tuple[str, str, int], asyncio.Task[tuple[JournalEntry, ...] | None]]
-"""Journal reads in progress, keyed by the execution id, attempt id and lease epoch of the matching claim."""
+Journals = dict[tuple[str, str, int], asyncio.Task[dict[str, Any]]]
+"""Journal reads in progress, keyed by the execution id, attempt id and lease epoch of the matching claim.
+
+Each returns the fields to set in that claim.
+"""
 
 
 @operation(ReadJournalArgs)
@@ -111,51 +114,69 @@ def _name_and_ordinal(identity: str) -> tuple[str, int]:
     return name, int(ordinal)
 
 
-def read_ahead(engine: Context, execution_ids: Iterable[str]) -> Journals:
+def read_ahead(engine: Context, execution_ids: Iterable[str], worker_instance_id: str) -> Journals:
     """Start reading the journals of executions that are about to be claimed and resumed.
 
     Only cached executions that have no lease are considered. If the claim then gets the next lease epoch, no
     other worker has held a lease in between, so the journal that was read is complete. Child executions and
     answers to waitpoints can add journal entries without a lease, so executions that expect either are
-    skipped. So are executions whose journal a worker caches, since such a journal is long.
+    skipped. A journal that a worker caches is long, so only the entry that has ended its wait is read.
     """
     journals: Journals = {}
     for execution_id in execution_ids:
         _, execution = engine.cache.recall(key_for(Execution, execution_id)) or (0, None)
-        if not isinstance(execution, Execution) or execution.attempt is None or execution.cached_by:
+        if not isinstance(execution, Execution) or execution.attempt is None:
+            continue
+        if execution.continuation is not Continuation.RESUME or not is_eligible(execution):
+            continue
+        claim = execution_id, execution.attempt.attempt_id, execution.lease_epoch + 1
+        if execution.cached_by:
+            has_waited = execution.attempt.suspension_id == execution.resumed_suspension_id
+            if execution.cached_by == worker_instance_id and has_waited and execution.resumed_entry:
+                journals[claim] = asyncio.create_task(_wait_entry(engine, execution))
             continue
         # In journal format 1, the claim itself writes the entry that records the resumption.
         is_left_to_claim = execution.resumed_suspension_id and not execution.resumption_journalled
-        has_other_writers = execution.next_child or execution.open_waitpoint_ids or is_left_to_claim
-        if execution.continuation is Continuation.RESUME and is_eligible(execution) and not has_other_writers:
-            reading = asyncio.create_task(_short_journal(engine, execution))
-            journals[execution_id, execution.attempt.attempt_id, execution.lease_epoch + 1] = reading
+        if not (execution.next_child or execution.open_waitpoint_ids or is_left_to_claim):
+            journals[claim] = asyncio.create_task(_short_journal(engine, execution))
     return journals
 
 
 async def with_journal(claim: ClaimedWork, journals: Journals) -> ClaimedWork:
     """Return the claim with its prefetched journal attached, if there is one."""
     reading = journals.get((claim.execution_id, claim.attempt_id, claim.lease_epoch))
-    return claim if reading is None else replace(claim, journal=await reading)
+    return claim if reading is None else replace(claim, **await reading)
 
 
-async def _short_journal(engine: Context, execution: Execution) -> tuple[JournalEntry, ...] | None:
-    """Read an execution's journal, or return None if it is too long or cannot be read.
+async def _wait_entry(engine: Context, execution: Execution) -> dict[str, Any]:
+    """Read the entry that has ended an execution's wait, unless it cannot be read."""
+    try:
+        [(_, _, record)] = (await engine.store.load([_resumed_key(execution)])).rows
+    except Exception:  # noqa: BLE001 - the claim is still valid; its run reads again and handles the error
+        return {}
+    return {"wait_entry": journal_entry(record)} if isinstance(record, JournalRecord) else {}
+
+
+def _resumed_key(execution: Execution) -> str:
+    return key_for(JournalRecord, f"{execution.journal_id}/{execution.resumed_entry}")
+
+
+async def _short_journal(engine: Context, execution: Execution) -> dict[str, Any]:
+    """Read an execution's journal, unless it is too long or cannot be read.
 
     This takes one round trip if all entries are cached, apart from the entry that resumes the execution.
     Otherwise it takes two.
     """
     owner = execution.execution_id, str(execution.journal_generation)
-    latest = key_for(JournalRecord, "/".join((*owner, execution.resumed_entry)))
     try:
         rows, loaded = await asyncio.gather(
             engine.store.read_index(JOURNAL, index_scope(*owner), limit=READ_AHEAD_ENTRIES + 1),
-            engine.store.load([latest] if execution.resumed_entry else []),
+            engine.store.load([_resumed_key(execution)] if execution.resumed_entry else []),
         )
         known = {key: record for key, _, record in loaded.rows}
-        return None if len(rows) > READ_AHEAD_ENTRIES else tuple(await _entries(engine, rows, known))
+        return {} if len(rows) > READ_AHEAD_ENTRIES else {"journal": (*await _entries(engine, rows, known),)}
     except Exception:  # noqa: BLE001 - the claim is still valid; its run reads again and handles the error
-        return None
+        return {}
 
 
 async def _entries(

@@ -223,7 +223,7 @@ async def _claim_page(
         commands = _claims_of(tried, args, formats)
         ids = {command.execution_id for command in commands}
         in_flight |= ids
-        journals = read_ahead(engine, ids) if args.with_journals else {}
+        journals = read_ahead(engine, ids, args.worker_instance_id) if args.with_journals else {}
         try:
             results = await claim_admitted(engine, commands, envelope)
             won = [result.work for result in results if isinstance(result, CandidateClaimed)]

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from flowfabric.core.roles import Role
+from flowfabric.task.journal.waits import Wait
 
 if TYPE_CHECKING:
     from flowfabric.task.runtime import Runtime
@@ -18,7 +19,13 @@ async def sleep(runtime: Runtime, duration_ms: int, name: str) -> None:
         entry = journal.find(journal_key, Role.SLEEP)
         if entry is None:
             await runtime.begin(is_wait=True)
-            entry = await journal.record_sleep(journal_key, Role.SLEEP, await journal.now() + duration_ms)
+            wake_at = await journal.now() + duration_ms
+            if duration_ms > 0 and call.is_alone and not call.branch.is_in_step:
+                # Nothing else is running, so the commit that releases the lease can record the sleep.
+                await runtime.waits.until_over(Wait(wake_at=wake_at, sleep_key=journal_key))
+                call.ended_at(wake_at)
+                return
+            entry = await journal.record_sleep(journal_key, Role.SLEEP, wake_at)
         else:
             # Check for skipped steps even though the sleep is recorded. This is valid because no later
             # step of this branch can have been recorded while the sleep is still running.

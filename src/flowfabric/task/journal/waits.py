@@ -26,6 +26,7 @@ from flowfabric.contracts.branches import (
 )
 from flowfabric.contracts.conditions import ByName, Single
 from flowfabric.contracts.executions import DelayExecutionArgs
+from flowfabric.contracts.journal import NewSleep
 from flowfabric.contracts.limits import AWAITED_EXECUTIONS_MAX, BRANCH_WAITS_MAX
 from flowfabric.contracts.suspensions import (
     SuspendAlreadySatisfied,
@@ -76,6 +77,7 @@ class Wait:
 
     Args:
         wake_at: the time to wait until.
+        sleep_key: the journal key under which to record ``wake_at``, if that has not been done yet.
         signals: the signals to wait for, with their waitpoints.
         deadline_key: the journal key under which to record the signals' ``timeout_at``, if a re-run may
             return to this wait.
@@ -92,6 +94,7 @@ class Wait:
         self,
         *,
         wake_at: int | None = None,
+        sleep_key: JournalKey | None = None,
         signals: BranchWait | None = None,
         deadline_key: JournalKey | None = None,
         group: int | None = None,
@@ -103,6 +106,7 @@ class Wait:
         may_end_early: bool = False,
     ) -> None:
         self.wake_at = wake_at
+        self.sleep_key = sleep_key
         self.signals = signals and replace(signals, groups=(*signals.groups, *enclosing_groups()))
         self.deadline_key = deadline_key
         self.group = group
@@ -160,6 +164,8 @@ class Waits:
     """
 
     _is_kept = False
+    _confirmed = 0
+    """The number of entries written under the lease that the command which released it has vouched for."""
 
     def __init__(self, journal: Journal) -> None:
         self.asking = asyncio.Lock()
@@ -245,7 +251,7 @@ class Waits:
         """
         self._leased.lease.require_write()
         waits = list(self._waits)
-        if not waits or waits != self.pending():
+        if not waits or waits != self.pending() or (len(waits) > 1 and await self._record_sleeps(waits)):
             return 0.0
         instants = [wait.wake_at for wait in waits if wait.wake_at is not None]
         for gate in self._journal.logs:
@@ -274,23 +280,51 @@ class Waits:
                 if ended := await self._ask(store_waits, wake_at=min(instants, default=None)):
                     return self._end(ended)
             else:
-                await self._leased.execute(
-                    DelayExecutionArgs(
-                        **self._journal.work,
-                        delay_until=min(instants),
-                        source=LEASE_HOLDER,
-                        is_cached=self._leased.lease.is_cached,
-                    )
-                )
-            self._is_kept = self._leased.resident is not None and self._leased.resident.keep()
+                await self._delay(waits, min(instants))
+            resident = self._leased.resident
+            self._is_kept = resident is not None and resident.keep(self._confirmed)
             self._leased.lease.suspend()
             raise ExecutionSuspendedInterrupt
+
+    async def _record_sleeps(self, waits: list[Wait]) -> bool:
+        """Record the sleeps that no release of the lease will record, and return whether there were any."""
+        sleeps = [(wait, wait.sleep_key) for wait in waits if wait.sleep_key is not None]
+        for wait, sleep_key in sleeps:
+            await self._journal.record_sleep(sleep_key, Role.SLEEP, wait.wake_at or 0)
+            wait.sleep_key = None
+        return bool(sleeps)
+
+    async def _delay(self, waits: list[Wait], until: int) -> None:
+        """Release the lease until a time. A new sleep that ends then is recorded in the same commit."""
+        journal, first, sleep = self._journal, waits[0], None
+        if first.sleep_key is not None and first.wake_at == until:
+            name, ordinal = first.sleep_key
+            sleep = NewSleep(name=name, ordinal=ordinal, full_name=journal.full_name(first.sleep_key))
+        else:
+            await self._record_sleeps(waits)
+        delayed = await self._leased.execute(
+            DelayExecutionArgs(
+                **journal.work, **self._cache_fields(), delay_until=until, source=LEASE_HOLDER, sleep=sleep
+            )
+        )
+        if delayed.entry is not None:
+            journal.keep(delayed.entry)
+            first.sleep_key, self._confirmed = None, self._confirmed + 1
+
+    def _cache_fields(self) -> dict[str, Any]:
+        """Return the fields with which a command that releases the lease describes the worker's cache."""
+        resident, is_cached = self._leased.resident, self._leased.lease.is_cached
+        entries = resident.entries_to_confirm() if is_cached and resident is not None else ()
+        self._confirmed = len(entries)
+        return {"is_cached": is_cached, "cached_entries": entries}
 
     async def _stay(self, waits: list[Wait], patience_s: float) -> float:
         """Resolve finished waits and due timers without releasing the lease.
 
         Return the number of seconds until the next check.
         """
+        if await self._record_sleeps(waits):
+            return 0.0
         too_early_s = self._stayed_at + POLL_S_MIN - self._run.loop.time()
         if too_early_s > 0 and not any(wait.is_new for wait in waits):
             await asyncio.sleep(too_early_s)
@@ -347,7 +381,7 @@ class Waits:
             wake_at=wake_at,
             reason_code=waits[0].reason,
             keep_lease=keep_lease,
-            is_cached=self._leased.lease.is_cached,
+            **({} if keep_lease else self._cache_fields()),
         )
         async with self.asking:
             # A wait that was cancelled before the lock was taken would never return a signal that it got.

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
     from flowfabric.contracts.base import Command
-    from flowfabric.contracts.journal import JournalEntry
+    from flowfabric.contracts.journal import CachedEntry, JournalEntry
     from flowfabric.engine.interface import AnyEngine
     from flowfabric.observability.log_policy import LogPolicy
     from flowfabric.reruns.branches import Branch
@@ -69,10 +69,14 @@ class Residence(Protocol):
     def note_entry(self, entry: JournalEntry) -> None:
         """Keep an entry that the handler has written, or that has ended one of its waits."""
 
-    def keep(self) -> bool:
+    def entries_to_confirm(self) -> tuple[CachedEntry, ...]:
+        """Return the entries that were kept under the lease, or none if they are too many for a command."""
+
+    def keep(self, confirmed: int) -> bool:
         """Pause the handler, which has just released its lease, and return whether it was paused.
 
-        If so, ``Waits.resume`` or ``Waits.leave`` is called later.
+        If so, ``Waits.resume`` or ``Waits.leave`` is called later. ``confirmed`` is the number of kept
+        entries that the release has checked or written.
         """
 
 
@@ -81,7 +85,6 @@ class LeasedEngine:
 
     Attributes:
         engine: the engine.
-        sent: the types of the commands that were passed to ``execute``.
         namespace: the execution's namespace.
         lease: the lease under which commands are sent.
         log_policy: the rules by which the handler's log records are stored, or None if none are.
@@ -94,7 +97,6 @@ class LeasedEngine:
     resident: Residence | None = None
 
     def __init__(self, engine: AnyEngine, namespace: str, lease: Lease, outage: Outage) -> None:
-        self.sent: set[type] = set()
         self.namespace = namespace
         self.lease = lease
         self.engine = engine
@@ -109,7 +111,6 @@ class LeasedEngine:
             FlowFabricError: the engine refused the command for another reason.
         """
         self.lease.require_write(is_finished_work=is_finished_work)
-        self.sent.add(type(command))
         try:
             return await self._outage.outlast(self._sender_of(command), self._should_repeat_fenced)
         except LEASE_LOST as error:

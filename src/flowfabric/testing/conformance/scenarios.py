@@ -22,7 +22,7 @@ from flowfabric.contracts.executions import (
     UpdateProgressArgs,
 )
 from flowfabric.contracts.ids import ExecutionId
-from flowfabric.contracts.journal import ReadJournalArgs, RecordStepArgs
+from flowfabric.contracts.journal import NewSleep, ReadJournalArgs, RecordStepArgs
 from flowfabric.contracts.keyring import RotateWaitpointHmacSecretArgs
 from flowfabric.contracts.leases import ClaimBatchArgs, IssueClaimGrantArgs, RevokeLeaseArgs
 from flowfabric.contracts.policy import (
@@ -467,6 +467,18 @@ class WaitingScenarios(StoreSuite):
         [again] = (await bed.execute(batch())).claims
         assert (again.attempt_index, again.attempt_id, again.resumed) == (0, claim.attempt_id, True)
         assert again.lease_epoch == 2
+
+    async def test_a_delay_records_its_sleep_once_in_the_same_commit(self, bed: Bed) -> None:
+        claim, until = await bed.start(), bed.clock.now_ms + 60_000
+        delayed = await bed.delay(claim, 60_000, sleep=NewSleep(name="nap", ordinal=0))
+        assert await bed.delay(claim, 60_000, sleep=NewSleep(name="nap", ordinal=0)) == delayed
+        page = await bed.execute(ReadJournalArgs(execution_id=claim.execution_id))
+        assert page.entries == (delayed.entry,)
+        assert (page.entries[0].role, page.entries[0].wake_at) == ("sleep", until)
+        await bed.advance(60_000)
+        [again] = (await bed.execute(batch())).claims
+        repeated = await bed.delay(again, 60_000, sleep=NewSleep(name="nap", ordinal=0))
+        assert (repeated.entry, repeated.public_state) == (delayed.entry, PublicState.WAITING)
 
     @pytest.mark.scenario("TIME-004")
     async def test_a_deadline_ends_work_that_nobody_claimed(self, bed: Bed) -> None:

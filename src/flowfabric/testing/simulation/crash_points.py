@@ -130,7 +130,8 @@ def _crash_point(command: Command[Any], *, is_done: bool) -> str | None:
         if isinstance(command, RecordStepArgs) and command.took_ms is not None:
             return f"in {command.name!r}, before its record"
         return None
-    name = getattr(command, "name" if hasattr(command, "ordinal") else "journal_name", None)
+    entry = getattr(command, "sleep", None) or command
+    name = getattr(entry, "name" if hasattr(entry, "ordinal") else "journal_name", None)
     return f"behind the record of {name!r}" if name else None
 
 

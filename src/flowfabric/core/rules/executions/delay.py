@@ -24,11 +24,14 @@ from flowfabric.contracts.executions import (
     PromoteDelayedArgs,
     PromoteDelayedResult,
 )
+from flowfabric.contracts.journal import RecordSleepArgs
 from flowfabric.contracts.states import BlockingReason, LifecyclePhase
 from flowfabric.core.commands import RetryHeldBackArgs, Settled
 from flowfabric.core.records import Blocker, Execution
 from flowfabric.core.registry import rule
+from flowfabric.core.roles import Role
 from flowfabric.core.rules.executions.read import find_execution
+from flowfabric.core.rules.journal import has_entries, record_sleep
 from flowfabric.core.rules.shared.fencing import fenced, store_release_result, stored_release_result
 from flowfabric.core.rules.shared.transitions import (
     delay_blocker,
@@ -61,22 +64,39 @@ HOLD_BACK_MS_MAX: Final = 3_600_000
 def delay_execution(work: Work, args: DelayExecutionArgs) -> DelayExecutionResult:
     """Release the lease, and delay the execution until ``delay_until``.
 
-    If that time has already passed, the execution can be claimed again immediately.
+    If that time has already passed, the execution can be claimed again immediately. If the command's sleep is
+    already recorded, the recorded time applies.
 
     Raises:
         ExecutionNotFound, FenceRequired, ExecutionNotActive, LeaseRevoked, StaleLease: checked in this order.
+        JournalMismatch: the sleep's journal key holds another kind of entry.
     """
     execution = work.execution(args.execution_id)
     stored_result = stored_release_result(execution, args.fence, args)
     if stored_result is not None:
         return stored_result
     lease, attempt = fenced(work, execution, args.fence, args.source, args.attempt_index)
+    entry, until = None, args.delay_until
+    if args.sleep is not None and args.fence is not None:
+        recording = RecordSleepArgs(
+            execution_id=args.execution_id,
+            fence=args.fence,
+            attempt_index=args.attempt_index,
+            name=args.sleep.name,
+            ordinal=args.sleep.ordinal,
+            wake_at=until,
+            role=Role.SLEEP.value,
+            full_name=args.sleep.full_name,
+        )
+        entry = record_sleep(work, recording).entry
+        until = entry.wake_at or 0
     execution = work.edit(execution)
-    blocker = delay_blocker(work, args.delay_until, BlockingReason.WAITING_FOR_DELAY)
-    yield_lease(work, execution, WORKER_DELAY, blocker)
-    if args.is_cached:
+    yield_lease(work, execution, WORKER_DELAY, delay_blocker(work, until, BlockingReason.WAITING_FOR_DELAY))
+    if args.is_cached and has_entries(work, execution, args.cached_entries):
         execution.cached_by = lease.worker_instance_id
-    outcome = ExecutionDelayed(execution_id=args.execution_id, public_state=public_state(execution))
+    outcome = ExecutionDelayed(
+        execution_id=args.execution_id, public_state=public_state(execution), entry=entry
+    )
     store_release_result(execution, lease, attempt, args, outcome)
     return outcome
 

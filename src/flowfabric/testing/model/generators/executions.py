@@ -24,6 +24,7 @@ from flowfabric.contracts.executions import (
     SetExecutionTagsArgs,
     UpdateProgressArgs,
 )
+from flowfabric.contracts.journal import NewSleep
 from flowfabric.contracts.leases import MarkLeaseExpiredArgs, RevokeLeaseArgs
 from flowfabric.contracts.limits import TAGS_MAX
 from flowfabric.contracts.policy import (
@@ -232,8 +233,9 @@ def cancel_execution_with_half_a_fence(draw: Draw) -> CancelExecutionArgs:
 
 @generator(DelayExecutionArgs)
 def delay_execution(draw: Draw) -> DelayExecutionArgs:
-    """Delay a running execution, possibly by zero milliseconds."""
-    return DelayExecutionArgs(**draw.fenced(draw.running()), delay_until=draw.later())
+    """Delay a running execution, possibly by zero milliseconds, and possibly with a new or repeated sleep."""
+    sleep = draw.pick((None, None, NewSleep(name="nap", ordinal=0), NewSleep(name="nap", ordinal=2)))
+    return DelayExecutionArgs(**draw.fenced(draw.running()), delay_until=draw.later(), sleep=sleep)
 
 
 @generator(HoldBackExecutionArgs)
