@@ -320,8 +320,8 @@ def claim_order(priority: int, eligible_since: int, *, returns: bool = False) ->
 
 def index_rows(record: Record | None) -> set[IndexRow]:
     """Return all index rows of a record."""
-    rows_of = _ROWS.get(type(record))
-    return set() if rows_of is None else rows_of(record)
+    kind = type(record)
+    return _ROWS[kind](record) if kind in _ROWS else set()
 
 
 def eligible_scope(execution: Execution) -> str:
@@ -414,10 +414,10 @@ def _lock_rows(record: Record) -> set[IndexRow]:
 def timers_of(execution: Execution) -> list[tuple[int, str]]:
     """Return an execution's pending timers as ``(due time, timer name)`` pairs."""
     phase, lease, attempt = execution.phase, execution.lease, execution.attempt
-    timers = []
+    timers: list[tuple[int, str]] = []
     if phase is LifecyclePhase.ACTIVE and lease is not None and attempt is not None:
         if lease.state is LeaseState.HELD:
-            timers.append((lease.expires_at, "lease_expiry"))
+            timers = [(lease.expires_at, "lease_expiry")]
             if attempt.timeout_at is not None:
                 timers.append((attempt.timeout_at, "attempt_timeout"))
         elif lease.reclaimable_at is not None and execution.pause_reason is None:
@@ -440,9 +440,12 @@ def _execution_rows(execution: Execution) -> set[IndexRow]:
         return _deletion_rows(execution) if execution.is_deleted else _retention_rows(execution)
     member, namespace, phase = execution.execution_id, execution.namespace, execution.phase
     lane = f"{namespace}{SEPARATOR}{execution.lane_id}"
-    rows: set[IndexRow] = {(CREATED, namespace, execution.created_at, member)}
-    if execution.kind_indexed:
-        rows.add((KINDS, kind_scope(namespace, execution.execution_kind), execution.created_at, member))
+    created = CREATED, namespace, execution.created_at, member
+    rows: set[IndexRow] = (
+        {created, (KINDS, kind_scope(namespace, execution.execution_kind), execution.created_at, member)}
+        if execution.kind_indexed
+        else {created}
+    )
     if execution.parent is not None and execution.parent.depth:
         rows.add((CHILDREN, execution.parent.execution_id, execution.created_at, member))
     has_tags = execution.tags or execution.overlap is not None
@@ -550,14 +553,13 @@ def _blocked_rows(execution: Execution, lane: str) -> set[IndexRow]:
 def _active_rows(execution: Execution, lane: str) -> set[IndexRow]:
     lease, member = execution.lease, execution.execution_id
     assert lease is not None
-    rows = {(ACTIVE, lane, lease.expires_at, member)}
+    active = ACTIVE, lane, lease.expires_at, member
     if lease.state is LeaseState.HELD:
         worker = f"{execution.namespace}{SEPARATOR}{lease.worker_instance_id}"
-        rows.add((WORKER_LEASES, worker, lease.expires_at, member))
-    else:
-        rows.add((LAPSED, "", lease.expires_at, member))
-        if lease.reclaimable_at is None and execution.pause_reason is None:
-            rows.add(eligible_row(execution))
+        return {active, (WORKER_LEASES, worker, lease.expires_at, member)}
+    rows = {active, (LAPSED, "", lease.expires_at, member)}
+    if lease.reclaimable_at is None and execution.pause_reason is None:
+        rows.add(eligible_row(execution))
     return rows
 
 

@@ -32,6 +32,7 @@ class Rule(msgspec.Struct, kw_only=True):
     reads: Callable[[Any], tuple[Key, ...]]
     creates: Callable[[Any], tuple[Key, ...]]
     is_query: bool
+    is_trusted: bool
     compact: Callable[[Any], Any]
     expand: Callable[[Work, Any, Any], Any]
 
@@ -95,6 +96,7 @@ def rule(
     reads: Callable[[C], tuple[Key, ...]] = no_reads,
     creates: Callable[[C], tuple[Key, ...]] = no_reads,
     query: bool = False,
+    trusted: bool = False,
     idempotent: bool = True,
     compact: Callable[[Any], Any] = _no_compaction,
     expand: Callable[[Work, C, Any], Any] = _no_expansion,
@@ -109,6 +111,8 @@ def rule(
         creates: returns the keys of records that the rule creates and that rarely exist already. They are
             assumed to be absent and are not loaded, unless a commit proves otherwise.
         query: True if the rule is read-only, so that its reply need not wait for a commit.
+        trusted: True if only the engine builds the command, from the fields of a validated command. It is
+            then not validated again.
         idempotent: False if the command would be applied twice when it is resent after another command has
             changed the record. The record then stores its outcome for a while, alongside later outcomes.
         compact: removes data that is already stored elsewhere from an outcome, before the outcome is stored.
@@ -126,6 +130,7 @@ def rule(
             reads=reads,
             creates=creates,
             is_query=query,
+            is_trusted=trusted,
             compact=compact,
             expand=expand,
         )

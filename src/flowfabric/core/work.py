@@ -179,7 +179,7 @@ class WorkingSet:
 
     def absorb(self, work: Work) -> None:
         """Make a finished rule's changes visible to the later rules in the batch."""
-        self.current.update(work.writes)
+        self.current |= work.writes
 
 
 class Work:
@@ -244,9 +244,8 @@ class Work:
 
     def read(self, record_type: type[AnyRecord], identity: str) -> AnyRecord | None:
         """Return the record with this type and identity, or None. To change it, call ``edit`` first."""
-        record = self.peek(f"{record_type.KIND}/{identity}")
-        assert record is None or isinstance(record, record_type)
-        return record
+        # The key's kind determines the record's type.
+        return self.peek(f"{record_type.KIND}/{identity}")  # type: ignore[return-value]
 
     def read_unchecked(self, record_type: type[AnyRecord], identity: str) -> AnyRecord | None:
         """Return a freshly loaded record without adding it to the commit's version check.
@@ -276,8 +275,8 @@ class Work:
 
     def read_new(self, record_type: type[AnyRecord], identity: str) -> AnyRecord | None:
         """Read a record that the rule is about to create, optimistically assuming that it is absent."""
-        key = key_for(record_type, identity)
-        if not self._is_loaded(key):
+        key = f"{record_type.KIND}/{identity}"
+        if key not in self._set.loaded and not self._is_loaded(key):
             self._set.assume_absent(key)
         return self.read(record_type, identity)
 
@@ -312,8 +311,7 @@ class Work:
     def edit(self, record: AnyRecord) -> AnyRecord:
         """Return a mutable copy of a record. Changes to the copy are committed."""
         key = record.key
-        pending = self.writes.get(key)
-        if pending is not None:
+        if key in self.writes and (pending := self.writes[key]) is not None:
             assert isinstance(pending, type(record))
             return pending
         self.reads.add(key)

@@ -117,6 +117,7 @@ class Batcher:
         starts.
         """
         self._collecting: asyncio.Task[None] | None = None
+        self._loop: asyncio.AbstractEventLoop | None = None
         self.dispatches = True
         """Whether the outbox entries of a commit are dispatched right after that commit.
 
@@ -155,7 +156,8 @@ class Batcher:
         If the command fails, the exception is the future's result and is not raised.
         """
         if self._collecting is not None and not self._collecting.done():
-            return _enqueue(self._queue, command, envelope, self._collecting.get_loop().create_future())
+            # Naming the loop saves looking it up, which takes a system call on Python 3.11.
+            return _enqueue(self._queue, command, envelope, asyncio.Future(loop=self._loop))
         waiter = _enqueue(self._queue, command, envelope, asyncio.Future())
         self._start()
         return waiter
@@ -169,6 +171,7 @@ class Batcher:
             return
         if self._queue and len(self.tasks) < self._store.batches_at_once:
             self._collecting = asyncio.create_task(self._run_batches())
+            self._loop = self._collecting.get_loop()
             self.tasks.add(self._collecting)
             self._collecting.add_done_callback(self.tasks.discard)
 
@@ -200,15 +203,16 @@ class Batcher:
     def _next_batch(self) -> list[Request]:
         if self._parked.requests:
             self._queue = self._parked.divert(self._queue)
-        free: list[Request] = []
-        busy = set(self._subjects)
-        for request in self._queue[:EXAMINED_MAX]:
-            if busy.isdisjoint(request.reads):
-                free.append(request)
-            else:
-                self._held.append(request)
-                if request.subject is not None:
-                    busy.add(request.subject)
+        free = self._queue[:EXAMINED_MAX]
+        if busy := set(self._subjects):
+            examined, free = free, []
+            for request in examined:
+                if busy.isdisjoint(request.reads):
+                    free.append(request)
+                else:
+                    self._held.append(request)
+                    if request.subject is not None:
+                        busy.add(request.subject)
         size = batch_size([request.command for request in free])
         self._queue[:EXAMINED_MAX] = free[size:]
         return free[:size]
@@ -242,8 +246,7 @@ class Batcher:
                 async with self._deciding[shard]:
                     slow = await try_to_decide(store, batch, working_set, cache, BATCH_LOADS_MAX)
                     if not slow:
-                        decided = batch + await self._decide_messages(batch, working_set)
-                        decided += await self._decide_lock_changes(decided, working_set, shard)
+                        decided = batch + await self._decide_outbox(batch, working_set, shard)
                         if offered := self._planner.arrivals.wanted_of(working_set):
                             claims = await self._decide_claims(offered, working_set)
                             batch, decided = batch + claims, decided + claims
@@ -305,6 +308,15 @@ class Batcher:
             elif request.conflicts >= CONFLICTS_MAX:
                 request.finish(errors.Contention(operation=request.rule.name, tries=CONFLICTS_MAX))
         return [request for request in aside if request.waiter is not None]
+
+    async def _decide_outbox(
+        self, batch: list[Request], working_set: WorkingSet, shard: int
+    ) -> list[Request]:
+        """Decide the follow-up work that can share a batch's commit, and return its requests."""
+        if not outbox.has_local_work(working_set):
+            return []
+        messages = await self._decide_messages(batch, working_set)
+        return messages + await self._decide_lock_changes(batch + messages, working_set, shard)
 
     async def _decide_messages(self, batch: list[Request], working_set: WorkingSet) -> list[Request]:
         """Deliver a batch's outbox messages in the commit that sends them, if they stay within the shard.

@@ -25,6 +25,7 @@ from flowfabric.core.records import (
     Execution,
     ExecutionResult,
     Flow,
+    JournalRecord,
     Keyring,
     KindDeclarations,
     Lane,
@@ -73,7 +74,9 @@ class RecordCache:
         if entry is None or key in self.in_flight:
             return None
         record = entry[1]
-        return entry if record is None or type(record) is Payload else (entry[0], _detached(record))
+        if record is None or type(record) is Payload or (type(record) is Execution and not record.tags):
+            return entry
+        return entry[0], _detached(record)
 
     def keep(self, commit: Commit, version: int | None) -> None:
         """Cache the records of a commit, if the store returned their new version."""
@@ -190,7 +193,7 @@ def _is_split(record: Record | None) -> bool:
 
 def _detached(record: Record) -> Record:
     """Return the record, or a copy if it has non-empty dicts that a caller could mutate."""
-    if type(record) is Execution and not record.tags:
+    if type(record) is JournalRecord or (type(record) is Execution and not record.tags):
         return record
     detached = record
     for name in _dict_fields(type(record)):

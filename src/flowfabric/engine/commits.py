@@ -42,7 +42,7 @@ def apply_rule(rule: Rule, command: Command[Any], key: Key | None, work: Work) -
             ):
                 return rule.expand(work, command, rule.outcome_decoder.decode(earlier.outcome))
     outcome = rule.decide(work, command)
-    if (subject := work.writes.get(key)) is not None:
+    if key in work.writes and (subject := work.writes[key]) is not None:
         before = subject.last_request
         if before is not None and before.operation in NOT_IDEMPOTENT:
             subject.earlier_requests = (*subject.earlier_requests, before)[-EARLIER_REQUESTS_MAX:]
@@ -64,7 +64,7 @@ def _is_foreign(subject: Record, work: Work) -> bool:
 
 def build_commit(works: Sequence[Work], working_set: WorkingSet) -> Commit | None:
     """Merge the changes of all rules, in order, into one commit. Return None if nothing changed."""
-    changing = [work for work in works if work.changed]
+    changing = [work for work in works if work.writes or work.changed]
     if not changing:
         return None
     final: dict[Key, Record | None] = {}
@@ -82,7 +82,7 @@ def build_commit(works: Sequence[Work], working_set: WorkingSet) -> Commit | Non
     commit.trims = list(trims.values())
     versions, loaded = working_set.versions, working_set.loaded
     for key, record in final.items():
-        before, version = loaded.get(key), versions.get(key, 0)
+        before, version = (loaded[key], versions[key]) if key in loaded else (None, 0)
         if before is None and record is None:
             # The batch has created and deleted the record, which is valid only if it is still absent.
             commit.relied_on.append((key, version))

@@ -14,7 +14,7 @@ from flowfabric import errors
 from flowfabric.contracts.check import check
 from flowfabric.core.commands import FreezeSharesArgs
 from flowfabric.core.diagnostics import WITHOUT_DIAGNOSTICS, masked_command
-from flowfabric.core.registry import RULES
+from flowfabric.core.registry import RULES, no_reads
 from flowfabric.core.work import Missing, Work
 from flowfabric.engine.commits import apply_rule
 
@@ -70,13 +70,15 @@ class Request:
 
     def __init__(self, command: Command[Any], envelope: Envelope) -> None:
         self.command = command
-        check(command)
+        self.rule = rule = RULES[type(command)]
+        if not rule.is_trusted:
+            check(command)
         if type(command) not in WITHOUT_DIAGNOSTICS:
             self.command = command = masked_command(command)
         self.envelope = envelope
-        self.rule = rule = RULES[type(command)]
         self.subject = rule.subject(command)
-        self.reads = rule.reads(command) if self.subject is None else (self.subject, *rule.reads(command))
+        reads = () if rule.reads is no_reads else rule.reads(command)
+        self.reads = reads if self.subject is None else (self.subject, *reads)
         self.prefetch: Collection[Key] = self.reads
         self.conflicts = 0
         self.held: Held | None = None
@@ -117,8 +119,9 @@ async def try_to_decide(
         results of the other requests are invalid too.
     """
     for request in batch:
-        for key in request.rule.creates(request.command):
-            working_set.assume_absent(key)
+        if request.rule.creates is not no_reads:
+            for key in request.rule.creates(request.command):
+                working_set.assume_absent(key)
     wanted = {key for request in batch for key in request.prefetch if not working_set.has(key)}
     if wanted:
         # If a request needs a load anyway, also reload the main record that it changes. A stale cached copy
@@ -134,7 +137,11 @@ async def try_to_decide(
         await load(store, wanted, working_set, cache)
         working_set.current.clear()
         missing = {request: keys for request in batch if (keys := run_rule(request, working_set))}
-        unchanging = [request for request in batch if not request.work.changed and request not in missing]
+        unchanging = [
+            request
+            for request in batch
+            if not (request.work.writes or request.work.changed or request in missing)
+        ]
         torn = [request for request in unchanging if not working_set.is_one_snapshot(request.work.seen)]
         if not missing and not torn:
             return []

@@ -33,7 +33,7 @@ from flowfabric.engine.notifications.watches import watch_durability, watch_form
 from flowfabric.engine.operations import catalog as _catalog  # noqa: F401 - registers all rules and operations
 from flowfabric.engine.operations.events import Subscribing
 from flowfabric.engine.operations.overlap import with_overlaps
-from flowfabric.engine.operations.registry import operation_for
+from flowfabric.engine.operations.registry import OPERATIONS, operation_for
 from flowfabric.engine.outages import OUTDATED
 from flowfabric.engine.queries import Queries
 from flowfabric.engine.tallies import Tallies
@@ -248,8 +248,7 @@ class Engine(Subscribing, BaseEngine):
 
     async def execute_direct(self, command: Command[R], envelope: Envelope) -> R:
         """Execute one command, bypassing the layers."""
-        operation = operation_for(command)
-        if operation is not None:
+        if type(command) in OPERATIONS and (operation := operation_for(command)) is not None:
             check(command)
             result: R = await operation(self, command, envelope)
             return result
@@ -266,7 +265,7 @@ class Engine(Subscribing, BaseEngine):
         self, requests: Sequence[tuple[Command[R], Envelope]]
     ) -> list[R | Exception]:
         """Execute several commands, bypassing the layers."""
-        if not any(map(operation_for, [command for command, _ in requests])):
+        if not any(operation_for(command) for command, _ in requests if type(command) in OPERATIONS):
             return await self.decide(requests)
         return await asyncio.gather(*(self._attempt(command, envelope) for command, envelope in requests))
 
@@ -305,12 +304,17 @@ class Engine(Subscribing, BaseEngine):
             raise errors.Unavailable("The engine is not running. Start it before sending commands.")
 
     def envelope(self, request_id: str | None, namespace: str | None, actor: str) -> Envelope:
-        """Build a command's envelope: its request id, namespace, actor and a random number."""
+        """Build a command's envelope: its request id, namespace, actor and a random number.
+
+        Raises:
+            InvalidInput: the request id or the actor is too long, or is not printable.
+        """
         actor = actor or self.actor
-        if request_id:
-            _check_name("request_id", request_id)
-        if actor:
-            _check_name("actor", actor)
+        for field, name in (("request_id", request_id), ("actor", actor)):
+            # A name that cannot be stored would make the commit of the whole batch fail.
+            if name and (len(name) > NAME_CHARS_MAX or not name.isprintable()):
+                rule = f"at most {NAME_CHARS_MAX} printable characters"
+                raise errors.InvalidInput(field=field, value=ascii(name[:64]), rule=rule)
         return Envelope(
             request_id=request_id or f"{self._request_prefix}-{next(self._request_numbers)}",
             # Only None lifts the namespace restriction. An empty string is passed on and matches no
@@ -324,14 +328,3 @@ class Engine(Subscribing, BaseEngine):
     def _unrestricted_envelope(self, actor: str) -> Envelope:
         """Build the envelope of an internal command, which is not restricted to a namespace."""
         return msgspec.structs.replace(self.envelope(None, None, actor), namespace=None)
-
-
-def _check_name(field: str, name: str) -> None:
-    """Reject a name that cannot be stored, because it would make the commit of the whole batch fail.
-
-    Raises:
-        InvalidInput: the name is too long, or contains control characters or lone surrogates.
-    """
-    if len(name) > NAME_CHARS_MAX or not name.isprintable():
-        rule = f"at most {NAME_CHARS_MAX} printable characters"
-        raise errors.InvalidInput(field=field, value=ascii(name[:64]), rule=rule)

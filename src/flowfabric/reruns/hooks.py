@@ -133,9 +133,11 @@ class LoopHooks:
 
     def keep_factory(self) -> None:
         """Reinstall FlowFabric's task factory if it was replaced without the loop's knowledge."""
-        with suppress(NotImplementedError):
-            if not isinstance(factory := self._loop.get_task_factory(), BranchTaskFactory):
+        try:
+            if type(factory := self._loop.get_task_factory()) is not BranchTaskFactory:
                 self._set_factory(partial(type(self._loop).set_task_factory, self._loop), factory)
+        except NotImplementedError:
+            return
 
     def _set_factory(self, set_factory: Callable[[Any], None], factory: Any) -> None:
         """Set the application's task factory inside FlowFabric's, whose earlier instance it may call."""

@@ -21,7 +21,7 @@ import msgspec
 from flowfabric.core.indexes import ELIGIBLE, LANES
 from flowfabric.core.records import Execution, Payload
 from flowfabric.stores.base import SMALL_BYTES_MAX
-from flowfabric.stores.topics import topic_digest, topics_of_commit
+from flowfabric.stores.topics import topic_digest, topic_digests, topics_of_commit
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Collection, Mapping
@@ -204,7 +204,7 @@ def taken_by(commit: Commit) -> AbstractSet[int]:
 
 def digests_of(topics: Collection[str]) -> AbstractSet[int] | None:
     """Return the digests of topics, or None if there are too many for a notice."""
-    return set(map(topic_digest, topics)) if len(topics) <= TOPICS_MAX else None
+    return topic_digests(topics) if len(topics) <= TOPICS_MAX else None
 
 
 def format_digests(digests: Collection[int] | None) -> str:

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection
 
     from flowfabric.core.events import Event
-    from flowfabric.stores.base import Commit
+    from flowfabric.stores.base import Change, Commit
 
 _EXECUTION: Final = key_for(Execution, "")
 _WORKER: Final = key_for(WorkerRegistration, "")
@@ -41,10 +41,12 @@ _WORKER: Final = key_for(WorkerRegistration, "")
 def topics_of_commit(commit: Commit) -> set[str]:
     """Return the topics that a commit affects, except those of queues and duties."""
     topics = topics_of_events(commit.events)
+    reported = {event.execution_id for event in commit.events}
     for change in commit.changes:
         record = change.record
         if type(record) is Execution:
-            topics.add(execution_topic(record.execution_id))
+            if record.execution_id not in reported:
+                topics.add(execution_topic(record.execution_id))
         elif type(record) is JournalRecord:
             topics.add(journal_topic(record.execution_id))
         elif type(record) is ChildGroup:
@@ -54,14 +56,18 @@ def topics_of_commit(commit: Commit) -> set[str]:
         elif record is None and change.key.startswith(_EXECUTION):
             execution_id = change.key.removeprefix(_EXECUTION)
             topics |= {execution_topic(execution_id), ended_topic(execution_id)}
-        # A heartbeat rewrites the registration too, but leaves its lane rows as they are.
-        elif change.key.startswith(_WORKER) and any(
-            row[0] == WORKER_LANES for row in (*commit.rows_added, *commit.rows_removed)
-        ):
+        elif (record is None or type(record) is WorkerRegistration) and _changes_registry(change, commit):
             topics.add(REGISTRY)
     for frame in commit.appends:
         topics.add(execution_topic(frame.stream.partition("/")[0]))
     return topics
+
+
+def _changes_registry(change: Change, commit: Commit) -> bool:
+    # A heartbeat rewrites the registration too, but leaves its lane rows as they are.
+    return change.key.startswith(_WORKER) and any(
+        row[0] == WORKER_LANES for row in (*commit.rows_added, *commit.rows_removed)
+    )
 
 
 def topics_of_events(events: Collection[Event]) -> set[str]:
@@ -80,3 +86,8 @@ def topics_of_events(events: Collection[Event]) -> set[str]:
 def topic_digest(topic: str) -> int:
     """Return the number that stands for a topic in a notice. A collision only causes a needless read."""
     return crc32(topic.encode(errors="replace"))
+
+
+def topic_digests(topics: Collection[str]) -> set[int]:
+    """Return the ``topic_digest`` of each of a commit's topics, whose names are valid text."""
+    return set(map(crc32, map(str.encode, topics)))

@@ -101,6 +101,8 @@ def outcome_of(
         CancelledError: code other than the worker has cancelled the task. A ``CancelledError`` that the
             handler raises itself, for example from a cancelled task of its own, is an ordinary failure.
     """
+    if type(ending) is CompleteExecutionArgs and lease.phase is Phase.FINISHING and not lease.stop_reason:
+        return ending
     error = ending if isinstance(ending, BaseException) else None
     if isinstance(error, asyncio.CancelledError):
         task = asyncio.current_task()
@@ -155,13 +157,14 @@ async def report(leased: LeasedEngine, outcome: Outcome, release: str) -> None:
             "the outcome of %s could not be recorded, so the execution will run again", execution_id
         )
     else:
-        if isinstance(outcome, Failed) and isinstance(result, TerminalFailed):
+        if type(result) is ExecutionCompleted:
+            if result.unread_signals:
+                unread = "%s has completed without reading the signals that it accepted: %s"
+                log.warning(unread, execution_id, ", ".join(result.unread_signals))
+        elif isinstance(outcome, Failed) and isinstance(result, TerminalFailed):
             log.error("%s has failed and will not be retried", execution_id, exc_info=outcome.error)
         elif isinstance(outcome, Failed):
             log.info("%s has failed and will be retried", execution_id, exc_info=outcome.error)
-        elif type(result) is ExecutionCompleted and result.unread_signals:
-            unread = "%s has completed without reading the signals that it accepted: %s"
-            log.warning(unread, execution_id, ", ".join(result.unread_signals))
 
 
 async def _command(

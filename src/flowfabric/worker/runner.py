@@ -6,7 +6,7 @@ import asyncio
 import logging
 import sys
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
 from flowfabric import errors
 from flowfabric.client.submissions import Submissions
@@ -47,6 +47,8 @@ if TYPE_CHECKING:
     from flowfabric.worker.slots import Slot
 
 log = logging.getLogger("flowfabric.worker")
+
+Ended: TypeAlias = "Callable[[asyncio.Task[Any]], None]"
 
 
 class RunTracing(StepTracing, Protocol):
@@ -151,26 +153,28 @@ class Runner:
         self.stop()
         await self._worker.providers.close()
 
-    def run(self, lease: Lease, slot: Slot) -> asyncio.Task[object]:
+    def run(self, lease: Lease, slot: Slot, ended: Ended | None = None) -> asyncio.Task[object]:
         """Start the asyncio task that runs a claimed execution until it ends, suspends or loses its lease.
 
         Args:
             lease: the lease of the claimed execution.
             slot: the handler's slot, which is released when the handler ends, before the outcome is reported.
+            ended: a function that the task calls last, unless it is cancelled or has an internal error.
         """
         loop = self.loop or asyncio.get_running_loop()
-        run = self._run(lease, slot) if self._tracing is None else self._trace(self._tracing, lease, slot)
+        tracing = self._tracing
+        run = self._run(lease, slot, ended) if tracing is None else self._trace(tracing, lease, slot, ended)
         name = f"flowfabric {lease.claim.execution_id}"
         if not self._carried.variables:
             return loop.create_task(run, name=name)
         return self._carried.context_for(lease.claim.tags).run(loop.create_task, run, name=name)
 
-    async def _trace(self, tracing: RunTracing, lease: Lease, slot: Slot) -> None:
+    async def _trace(self, tracing: RunTracing, lease: Lease, slot: Slot, ended: Ended | None) -> None:
         with tracing.running(lease.claim, self._instance_id) as mark_failed:
-            if isinstance(outcome := await self._run(lease, slot), Failed):
+            if isinstance(outcome := await self._run(lease, slot, ended), Failed):
                 mark_failed(outcome.category)
 
-    async def _run(self, lease: Lease, slot: Slot) -> Outcome:
+    async def _run(self, lease: Lease, slot: Slot, ended: Ended | None) -> Outcome:
         """Run the handler, report its outcome, and let a pending rollback begin."""
         claim = lease.claim
         bind(
@@ -180,7 +184,7 @@ class Runner:
             lane=claim.lane_id,
             worker_instance_id=self._instance_id,
         )
-        lease.task = asyncio.current_task(self.loop)
+        task = lease.task = asyncio.current_task(self.loop)
         leased = LeasedEngine(self._engine, self._namespace, lease, self._outage)
         current_guard.set(leased)
         try:
@@ -203,6 +207,8 @@ class Runner:
             # when the lease expires.
             with suppress(errors.FlowFabricError):
                 await self._engine.execute(stopped, namespace=self._namespace)
+        if ended is not None and task is not None:
+            ended(task)
         return outcome
 
     async def _outcome(self, lease: Lease, leased: LeasedEngine, slot: Slot) -> Outcome:

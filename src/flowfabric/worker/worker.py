@@ -495,9 +495,17 @@ class Worker:
             if is_stopping:
                 lease.stop(Stop.HAND_OVER)
             slot = self._slots.take()
-            task = self._runner.run(lease, slot)
+            task = self._runner.run(lease, slot, self._ended)
             self._running[task] = lease, slot
             task.add_done_callback(self._finished)
+
+    def _ended(self, task: asyncio.Task[Any]) -> None:
+        """Forget a run whose task is about to return, which saves its done callback a turn of the loop."""
+        # An eager task may end before it is listed. A quota slot must be reported outside the run's context.
+        if task in self._running and self._running[task][0].threads is None:
+            task.remove_done_callback(self._finished)
+            self._heartbeat.let_go(self._running.pop(task)[0])
+            self._wake_up()
 
     def _finished(self, task: asyncio.Task[Any]) -> None:
         lease, slot = self._running.pop(task)

@@ -75,7 +75,7 @@ def _new_keys(args: RecordStepArgs | RecordSleepArgs) -> tuple[Key, ...]:
 
     The entry already exists only if an earlier run of the handler recorded it.
     """
-    return _reads(args)[1:]
+    return (key_for(JournalRecord, journal_identity(args.execution_id, 0, args.name, args.ordinal)),)
 
 
 @rule(RecordStepArgs, subject=no_subject, reads=_reads, creates=_new_keys)
@@ -121,6 +121,7 @@ def _record(
     role = checked_role(args.role, kind)
     entry = _entry_at(work, execution, args.name, args.ordinal)
     if entry is None:
+        step, sleep = (args, None) if isinstance(args, RecordStepArgs) else (None, args)
         entry = JournalRecord(
             execution_id=execution.execution_id,
             generation=execution.journal_generation,
@@ -131,14 +132,14 @@ def _record(
             value=value,
             wake_at=wake_at,
             failed_try=failed_try,
-            compensation=args.compensation if isinstance(args, RecordStepArgs) else None,
-            process=args.process if isinstance(args, RecordSleepArgs) else None,
-            fingerprint=args.fingerprint if isinstance(args, RecordStepArgs) else 0,
+            compensation=None if step is None else step.compensation,
+            process=None if sleep is None else sleep.process,
+            fingerprint=0 if step is None else step.fingerprint,
             started_at=None if args.took_ms is None else max(work.now - args.took_ms, lease.acquired_at),
             role=role,
             full_name=args.full_name,
         )
-        if isinstance(args, RecordStepArgs) and args.follows_state:
+        if step is not None and step.follows_state:
             entry.follows_state = True
             note_use_of_state(work, execution)
         if entry.compensation is CompensationState.REGISTERED:
@@ -150,10 +151,10 @@ def _record(
                 report_compensations(work, work.edit(execution))
         elif entry.compensation is CompensationState.DONE and execution.rollback is not None:
             work.edit(execution).rollback = replace(execution.rollback, done=execution.rollback.done + 1)
-        if isinstance(args, RecordStepArgs) and (args.ends_group or args.given_up or args.unused_signals):
-            _end_waits(work, execution, args)
-        if isinstance(args, RecordStepArgs) and args.withdrawn_question is not None:
-            _withdraw_question(work, execution, args.withdrawn_question)
+        if step is not None and (step.ends_group or step.given_up or step.unused_signals):
+            _end_waits(work, execution, step)
+        if step is not None and step.withdrawn_question is not None:
+            _withdraw_question(work, execution, step.withdrawn_question)
         if execution.lost_leases and entry.process is None:
             reset_lost_leases(work.edit(execution))
     elif entry.kind != kind or (role and entry.role and entry.role != role):

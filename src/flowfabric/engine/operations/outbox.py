@@ -58,6 +58,8 @@ Dispatching an entry can create new entries, which are dispatched in the next ro
 any entries that remain after the last round.
 """
 
+_LOCAL_TYPES: Final = (Message, Lock, LockRelease)
+
 log = logging.getLogger("flowfabric.engine")
 
 
@@ -141,6 +143,14 @@ class Entry(msgspec.Struct, frozen=True, gc=False):
     @property
     def delivery(self) -> Delivery:
         return DELIVERIES[self.index]
+
+
+def has_local_work(working_set: WorkingSet) -> bool:
+    """Return whether a batch has written a message, or has changed a lock or an execution that has one."""
+    for record in working_set.current.values():
+        if record.lock is not None if type(record) is Execution else type(record) in _LOCAL_TYPES:
+            return True
+    return False
 
 
 def local_deliveries(works: Iterable[Work], now: int) -> list[DeliverMessageArgs]:

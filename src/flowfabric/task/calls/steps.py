@@ -159,17 +159,16 @@ class Tries:
         self._call, self._journal_key, self._invoke = call, journal_key, invoke
         self._next_at: int | None = None
         claim = self._journal.claim
-        self._series = (
-            claim.replay_count,
-            claim.retry_count,
-            *(enclosing.index for enclosing in current_tries()),
-        )
+        self._series: tuple[int, ...] = claim.replay_count, claim.retry_count
+        if call.branch.cancel_scopes:
+            self._series += tuple(enclosing.index for enclosing in current_tries())
         self._failed = 0
         """The number of failed tries in the current attempt, or in the current try of an enclosing step."""
         index = 0
-        while (
-            entry := self._journal.recorded.get(attachment_key(journal_key, Role.TRY, index))
-        ) and entry.failed_try:
+        recorded = self._journal.recorded
+        while recorded and (entry := recorded.get(attachment_key(journal_key, Role.TRY, index))):
+            if not entry.failed_try:
+                break
             index += 1
             self._next_at = entry.wake_at
             self._failed += entry.failed_try.series == self._series

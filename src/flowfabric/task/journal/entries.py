@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from contextlib import nullcontext
+from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric.codec import Undecodable
 from flowfabric.contracts.journal import (
@@ -13,7 +14,7 @@ from flowfabric.contracts.journal import (
 )
 from flowfabric.contracts.limits import TEXT_CHARS_MAX
 from flowfabric.core.roles import KINDS, RESULTS, SUFFIXES, JournalKey, Role
-from flowfabric.reruns.branches import journal_name, recording
+from flowfabric.reruns.branches import current_cancel_scopes, journal_name, recording
 from flowfabric.task.journal.step_values import coded_step_bytes, step_bytes, step_value
 from flowfabric.task.leases.lease import Stop
 
@@ -21,6 +22,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from flowfabric.task.leases.engine import LeasedEngine
+
+_UNPROTECTED: Final = nullcontext()
 
 
 class Entries:
@@ -150,7 +153,8 @@ class Entries:
             follows_state=self.has_read_state and role in RESULTS,
             **fields,
         )
-        with recording():
+        # Only a race or another group can cancel the write, and most steps are in none.
+        with recording() if current_cancel_scopes() else _UNPROTECTED:
             recorded = await self.leased.execute(command, is_finished_work=is_finished_work)
         if recorded.must_stop:
             self.leased.lease.note_stop(Stop.ROLLBACK)

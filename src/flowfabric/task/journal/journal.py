@@ -296,8 +296,9 @@ class Journal(Entries):
             # Block until this branch is cancelled by the rollback, or by the race or other group that it
             # belongs to.
             await (park(replay) if replay else Join())
-        if log is not None:
+        if log is not None and (self.guard.has_records or self.compensations.inherited or self._broken_hooks):
             await self._require_fit(call, log.gate, is_wait=is_wait)
+        call.new = None
         if not call.is_optional:
             self.compensations.is_caught_up = True
             if self.compensations.before_new_call is not None:
@@ -337,7 +338,7 @@ class Journal(Entries):
 
     async def _require_fit(self, call: JournalCall, gate: Gate, *, is_wait: bool) -> None:
         """Hold the execution back if the code does not match the journal or needs a broken asyncio hook."""
-        new, call.new = call.new, None
+        new = call.new
         # If the handler has run steps in its own threads, the check for skipped steps needs the stored event
         # order. Nothing else distinguishes those steps from the steps of ordinary branches.
         is_checked = call.branch.is_calling and not call.branch.is_in_step
@@ -483,16 +484,13 @@ class JournalCall(Call):
         is_gated = log is not None and self._outer is None
         # Reset `current_call` before the outcome is delivered. Event loop callbacks then count as handler
         # code again, so that the `Gate` can detect a cancellation that is about to arrive.
-        with suppress(ValueError):  # the garbage collector may close a coroutine in another context
+        try:  # noqa: SIM105 - every call passes here, and `suppress` builds an object
             current_call.reset(self._token)
+        except ValueError:  # the garbage collector may close a coroutine in another context
+            pass
         try:
-            if isinstance(error, (Interrupt, asyncio.CancelledError)):
-                self._note_unwinding(error)
-            if isinstance(error, (Interrupt, GeneratorExit)):
+            if error is not None and not self._note_error(error):
                 return
-            self.error = error
-            if error is not None and self._stored_at is not None and not self.is_cancelled:
-                self.fails_with(error)
             if log is not None and is_gated:
                 await log.gate.deliver(self)
         finally:
@@ -514,6 +512,17 @@ class JournalCall(Call):
             self._report_failure()
         if log is not None and is_gated and self.is_journalled and error is None:
             log.returned += 1
+
+    def _note_error(self, error: BaseException) -> bool:
+        """Keep the error that ends the call, and return whether it is an event to deliver."""
+        if isinstance(error, (Interrupt, asyncio.CancelledError)):
+            self._note_unwinding(error)
+        if isinstance(error, (Interrupt, GeneratorExit)):
+            return False
+        self.error = error
+        if self._stored_at is not None and not self.is_cancelled:
+            self.fails_with(error)
+        return True
 
     def _note_unwinding(self, error: BaseException) -> None:
         if isinstance(error, Interrupt) or self._journal.leased.lease.is_continued_later:

@@ -128,6 +128,7 @@ def _expand_claim(
 @rule(
     ClaimCandidateArgs,
     reads=lambda args: (key_for(Payload, args.execution_id),),
+    trusted=True,
     compact=_compact_claim,
     expand=_expand_claim,
 )
@@ -163,7 +164,7 @@ def claim_candidate(work: Work, args: ClaimCandidateArgs) -> ClaimCandidateResul
         lease_ttl_ms=args.lease_ttl_ms,
         reports_stops=args.reports_stops,
     )
-    if policy := args.policies.get(execution.execution_kind):
+    if args.policies and (policy := args.policies.get(execution.execution_kind)):
         adopt_policy(execution, policy)
     resumed = execution.continuation is Continuation.RESUME
     if execution.phase is LifecyclePhase.ACTIVE:
