@@ -27,6 +27,7 @@ from bench.scene import Figure, fresh_place, fresh_postgres, fresh_sqlite, fresh
 
 NAMES = (
     "startup",
+    "calls",
     "core",
     "throughput",
     "latency",

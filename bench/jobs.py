@@ -1,7 +1,7 @@
 """The workload of plain jobs.
 
-Two worker processes with 16 handlers each drain a queue that was filled before. Then a third process submits
-and signals one at a time, while they are idle.
+Two worker processes with 20 jobs in flight each drain a queue that was filled before. Then a third process
+submits and signals one at a time, while they are idle.
 """
 
 import time

@@ -11,7 +11,8 @@ import time
 
 from bench.systems.marks import mark
 
-HANDLERS = 16
+HANDLERS = 20
+"""The number of jobs that each worker of every system may have in flight."""
 RESULT = "r" * 200
 
 

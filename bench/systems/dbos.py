@@ -18,7 +18,7 @@ async def waiting() -> str:
 
 
 class System:
-    """Async workflows, queue polled every 10 ms; keeps input and result."""
+    """20 async workflows, queue polled every 10 ms; keeps input and result."""
 
     def __init__(self, url):
         self.url = url.replace("@/", "@localhost/")  # it demands a host; the socket in the query wins

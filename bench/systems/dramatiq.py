@@ -7,7 +7,7 @@ from bench.systems import HANDLERS, handle
 
 
 class System:
-    """Threads, default middleware; keeps the result."""
+    """20 threads, default middleware; keeps the result."""
 
     def __init__(self, url):
         url = "unix://" + url.partition("socket=")[2]

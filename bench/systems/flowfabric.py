@@ -4,7 +4,7 @@ from bench.systems import HANDLERS, handle
 from flowfabric import FlowFabric, Task
 
 
-async def job(text: str) -> str:
+async def job(task: Task, text: str) -> str:
     return handle(text)
 
 
@@ -13,7 +13,7 @@ async def waiting(task: Task) -> str:
 
 
 class System:
-    """Defaults; keeps input, result and history."""
+    """20 slots; keeps input, result and history."""
 
     def __init__(self, url):
         self.ff = FlowFabric(url)

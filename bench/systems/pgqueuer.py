@@ -5,7 +5,7 @@ from bench.systems import HANDLERS, handle
 
 
 class System:
-    """Durable tables, batches of 16; keeps no result."""
+    """Durable tables, 20 tasks in batches of 10; keeps no result."""
 
     def __init__(self, url):
         self.url = url
@@ -27,4 +27,4 @@ class System:
         async def job(job):
             handle(job.payload.decode())
 
-        await manager.run(batch_size=HANDLERS, max_concurrent_tasks=2 * HANDLERS)  # the least that it allows
+        await manager.run(batch_size=HANDLERS // 2, max_concurrent_tasks=HANDLERS)  # its largest batch

@@ -11,7 +11,7 @@ async def job(text: str) -> str:
 
 
 class System:
-    """Streams with acknowledgements; keeps the result."""
+    """20 tasks, streams with acknowledgements; keeps the result."""
 
     def __init__(self, url):
         url = "unix://" + url.partition("socket=")[2]

@@ -1,6 +1,6 @@
 import pytest
 
-from bench import locks, offload, page
+from bench import calls, locks, offload, page
 
 
 @pytest.mark.slow
@@ -24,3 +24,10 @@ async def test_the_benchmark_of_large_values_does_its_work(tmp_path):
 async def test_the_benchmark_of_pages_does_its_work(tmp_path):
     figures = await page.measure(f"sqlite:///{tmp_path}/bench.db", count=page.BATCH, samples=1)
     assert [figure.value > 0 for figure in figures] == [True] * (len(page.PATHS) + 1)
+
+
+@pytest.mark.subprocess
+@pytest.mark.slow
+async def test_the_count_of_calls_does_its_work():
+    job, step = await calls.measure("", jobs=400)
+    assert 100 < step.value < job.value
