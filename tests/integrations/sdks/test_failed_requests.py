@@ -1,6 +1,7 @@
 """Which responses are failures, and how a retry and a re-run treat them."""
 
 import asyncio
+import json
 import random
 import time
 from contextlib import suppress
@@ -31,6 +32,32 @@ async def test_a_stream_without_its_last_event_raises_and_is_requested_again(ff,
             raise
 
     assert (await outcome(chat), raised) == ((True, 0), ["the stream ended before its last event"])
+
+
+@both
+@pytest.mark.parametrize("body", ["", "\n \n", '{"choices": [{"message": {"content": "Hel'])
+async def test_a_models_json_without_its_end_is_requested_again(ff, outcome, body, stream):
+    cut = httpx.Response(200, headers={"content-type": "application/json"}, content=body)
+    site = Site(script=[cut, completion()])
+
+    @ff.handler(retries=1)
+    async def chat(task: Task):
+        return json.loads(await fetch(site.client(task), "POST", CHAT, stream=stream))["object"]
+
+    assert await outcome(chat) == ("chat.completion", 30)
+
+
+@pytest.mark.parametrize(
+    ("path", "status"), [(CHAT, 202), ("/v1/audio/transcriptions", 200), ("/orders", 200)]
+)
+async def test_an_empty_body_is_complete_where_no_json_answer_is_due(ff, outcome, path, status):
+    site = Site(script=[httpx.Response(status, headers={"content-type": "application/json"})])
+
+    @ff.handler
+    async def post(task: Task):
+        return await fetch(site.client(task), "POST", path)
+
+    assert await outcome(post) == ("", 0)
 
 
 @both

@@ -32,6 +32,7 @@ from flowfabric.task.task import Task
 
 RESENDS_MAX: Final = 5
 RESENT_STATUSES: Final = (429, 503)
+ANSWERLESS_STATUSES: Final = (202, 204)
 READ_IN_LOOP_BYTES_MAX: Final = 512 * 1024
 CDN_COOKIES: Final = frozenset({"__cf_bm", "_cfuvid", "__cflb"})
 """The cookies that Cloudflare adds to the responses of model providers. No session depends on them."""
@@ -286,6 +287,6 @@ def _problem_of(transfer: Transfer, answer: Answer, broken: Exception | None) ->
         return f"the stream broke: {broken}", type(broken).__name__
     if transfer.receiving is not None and transfer.receiving.cancelled():
         return "the stream was closed before its end", "ReadError"
-    if answer.ending is Ending.CUT:
+    if answer.ending is Ending.CUT and transfer.response.status_code not in ANSWERLESS_STATUSES:
         return "the stream ended before its last event", "RemoteProtocolError"
     return None

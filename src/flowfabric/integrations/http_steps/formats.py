@@ -117,8 +117,11 @@ def read_answer(method: str, path: str, content_type: str, body: bytes) -> Answe
         answer = _read_stream(posted, path, body, framing.array_elements)
         is_open = answer.ending is Ending.COMPLETE and not body.rstrip().endswith(b"]")
         return replace(answer, ending=Ending.CUT, partial_tokens=answer.tokens or 0) if is_open else answer
+    # A transcription may be plain text, which is empty for silence.
+    must_be_json = is_provider and media_type == "application/json" and "/audio/" not in path
     if first_token != b"{":
-        return Answer(is_paid=is_provider)
+        is_blank = must_be_json and not first_token  # Providers send white space while the model works.
+        return Answer(Ending.CUT if is_blank else Ending.UNKNOWN, is_paid=is_provider)
     if media_type != "application/x-ndjson":
         if (
             len(body) > _SMALL_BYTES_MAX
@@ -128,6 +131,8 @@ def read_answer(method: str, path: str, content_type: str, body: bytes) -> Answe
             return Answer()
         if (document := framing.skim_object(body)) is not None:
             return _read_document(posted, path, document)
+        if must_be_json and not parse_object(next(framing.json_lines(body.lstrip())).data):
+            return Answer(Ending.CUT, is_paid=True)
     return Answer() if posted is None else _read_stream(posted, path, body, framing.json_lines)
 
 

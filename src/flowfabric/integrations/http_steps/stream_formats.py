@@ -26,7 +26,7 @@ class Ending(enum.Enum):
     COMPLETE = enum.auto()
     """The body has its last event, so it is complete even if the connection breaks or is closed after it."""
     CUT = enum.auto()
-    """A stream of a known format lacks its last event."""
+    """A stream of a known format lacks its last event, or a provider's JSON answer lacks its end."""
     ERROR = enum.auto()
     """A model provider sent an error with a successful status."""
 
