@@ -126,6 +126,18 @@ async def test_an_echoed_credential_is_not_recorded(options, status):
     assert (dict(head.headers) == dict(response.headers), body == response.content) == (status == 200,) * 2
 
 
+async def test_a_rotated_key_takes_the_place_of_an_escaped_one(ff, outcome, rerun):
+    site, keys = Site(), ["b" * 20, KEY]
+
+    @ff.handler
+    async def ask(task: Task):
+        text = await fetch(site.client(task), "GET", "/me", params={"api_key": keys.pop()})
+        await rerun(task)
+        return text
+
+    assert await outcome(ask) == (f"GET http://site.test/me?api_key={'b' * 20}", 0)
+
+
 async def test_a_credential_of_the_clients_auth_is_masked_in_every_run(ff, outcome, rerun):
     site, seen = Site(echo(200)), []
 

@@ -15,6 +15,7 @@ ECHO_CHARS_MIN: Final = 16
 ERROR_CHARS_MIN: Final = 8
 AMBIGUOUS_PARAMETERS: Final = ("key", "token")
 """The query parameters that hold a credential in some APIs, and select the content in others."""
+_ESCAPED: Final = " escaped"
 
 
 def is_credential_parameter(name: str) -> bool:
@@ -37,6 +38,11 @@ class Credentials:
     def add(self, request: Any) -> None:
         """Add the credentials that the client's ``auth`` has put into a request while sending it."""
         self._all.update(value for _, value in _credentials_of(request))
+
+    def at(self, place: str) -> str:
+        """Return the request's own credential at a place, or asterisks if it has none there."""
+        # A credential that needs no escaping is listed only under its plain place.
+        return self.given.get(place) or self.given.get(place.removesuffix(_ESCAPED), MASK)
 
     def found_in(self, data: bytes, chars_min: int) -> list[str]:
         """Return the credentials that occur in data, longest first."""
@@ -69,7 +75,7 @@ def _credentials_of(request: Any) -> Iterator[tuple[str, str]]:
     for place, value in _plain_credentials_of(request):
         yield place, value
         if (escaped := quote(encoded(value), safe="")) != value:
-            yield f"{place} escaped", escaped
+            yield place + _ESCAPED, escaped
 
 
 def _plain_credentials_of(request: Any) -> Iterator[tuple[str, str]]:

@@ -116,7 +116,7 @@ async def recording_of(response: Any, body: bytes, address: str, credentials: Cr
 
 async def restored(recording: Recording, credentials: Credentials) -> tuple[Recording, bytes]:
     """Return a recording's head and body as the server has sent them."""
-    texts = {text: credentials.given.get(place, MASK) for text, place in recording.placeholders.items()}
+    texts = {text: credentials.at(place) for text, place in recording.placeholders.items()}
     return _with_replaced(recording, await decompressed(recording.compressed_body), texts)
 
 
