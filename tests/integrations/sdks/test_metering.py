@@ -8,6 +8,9 @@ import httpx
 import openai
 import pytest
 from pydantic_ai import Agent
+from pydantic_ai.exceptions import FallbackExceptionGroup
+from pydantic_ai.messages import ModelResponse
+from pydantic_ai.models.fallback import FallbackModel
 from pydantic_ai.models.openai import OpenAIChatModel
 from pydantic_ai.providers.openai import OpenAIProvider
 
@@ -144,6 +147,24 @@ async def test_a_crash_never_counts_less_than_was_paid(ff):
         site.requests.clear()
     assert counts[0] == (60, 60)
     assert all(paid <= counted <= paid + 70 for counted, paid in counts), counts
+
+
+@pytest.mark.parametrize("is_durable", [False, True])
+@pytest.mark.parametrize("last", ["good", "bad"])
+async def test_an_answer_that_a_fallback_model_rejects_counts(ff, outcome, last, is_durable):
+    site = Site(script=[completion(50, "bad"), completion(30, last)])
+
+    def is_bad(response: ModelResponse) -> bool:
+        return response.text == "bad"
+
+    @ff.handler
+    async def chat(task: Task):
+        http = site.client(task) if is_durable else httpx.AsyncClient(**site.options)
+        model = FallbackModel(agent_on(http).model, agent_on(http).model, fallback_on=is_bad)
+        with suppress(FallbackExceptionGroup):
+            await run_agent(task, Agent(model, name="chat", capabilities=[FlowFabricDurability()]), "Hi")
+
+    assert await outcome(chat) == (None, 80)
 
 
 async def test_an_agent_without_a_reservation_stops_at_its_limit(ff, sim):

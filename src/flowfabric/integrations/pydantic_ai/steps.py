@@ -123,10 +123,15 @@ async def _metered(request: Callable[[], Awaitable[Any]], paid: PaidCall) -> Any
     except Exception as error:
         if _has_cost_nothing(error):
             paid.was_free()
+        if isinstance(error, FallbackExceptionGroup):
+            usages = (vars(attempt.usage) for attempt in error.attempts if attempt.usage)
+            paid.cost_at_least(tokens=sum(map(_tokens_of, usages)))
         raise
     # The result is either the response itself, or a wrapper that holds the response and further details.
     response = result.get("response", result)
-    used = response["usage"]["input_tokens"] + response["usage"]["output_tokens"]
+    # A `FallbackModel` makes several requests in one step, and the answers that it rejects are billed too.
+    attempts = (response, *(response.get("failed_attempts") or ()))
+    used = sum(_tokens_of(attempt["usage"]) for attempt in attempts if attempt.get("usage"))
     # A suspended response belongs to a background job at the provider. Such a job reports its usage only
     # in its last response, so the earlier responses are not charged the full reservation.
     if response["usage"]["output_tokens"] or response.get("state") == "suspended":
@@ -135,6 +140,11 @@ async def _metered(request: Callable[[], Awaitable[Any]], paid: PaidCall) -> Any
         paid.cost_at_least(tokens=used)
         paid.lacks_usage("Give run_agent a reserve_tokens=.")
     return result
+
+
+def _tokens_of(usage: dict[str, Any]) -> int:
+    """Return the billed tokens, given the fields of a ``RequestUsage``."""
+    return int(usage.get("input_tokens", 0) + usage.get("output_tokens", 0))
 
 
 def _has_cost_nothing(error: BaseException) -> bool:
