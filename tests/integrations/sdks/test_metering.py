@@ -4,14 +4,18 @@ import asyncio
 import logging
 from contextlib import nullcontext, suppress
 
+import anthropic
 import httpx
+import httpx2
 import openai
 import pytest
 from pydantic_ai import Agent
 from pydantic_ai.exceptions import FallbackExceptionGroup
 from pydantic_ai.messages import ModelResponse
+from pydantic_ai.models.anthropic import AnthropicModel
 from pydantic_ai.models.fallback import FallbackModel
 from pydantic_ai.models.openai import OpenAIChatModel
+from pydantic_ai.providers.anthropic import AnthropicProvider
 from pydantic_ai.providers.openai import OpenAIProvider
 
 from flowfabric import SyncTask, Task
@@ -165,6 +169,30 @@ async def test_an_answer_that_a_fallback_model_rejects_counts(ff, outcome, last,
             await run_agent(task, Agent(model, name="chat", capabilities=[FlowFabricDurability()]), "Hi")
 
     assert await outcome(chat) == (None, 80)
+
+
+async def test_an_agent_counts_the_tokens_of_an_advisor(ff, outcome):
+    own = {
+        "input_tokens": 10,
+        "output_tokens": 5,
+        "cache_read_input_tokens": 20,
+        "cache_creation_input_tokens": 0,
+    }
+    iterations = [own | {"type": kind} for kind in ("compaction", "advisor_message", "message")]
+    message = {"id": "m", "type": "message", "role": "assistant", "model": "m", "stop_reason": "end_turn"}
+    message |= {"content": [{"type": "text", "text": "Hello"}], "usage": own | {"iterations": iterations}}
+
+    @ff.handler
+    async def chat(task: Task):
+        http = httpx2.AsyncClient(
+            transport=httpx2.MockTransport(lambda _: httpx2.Response(200, json=message))
+        )
+        client = anthropic.AsyncAnthropic(api_key="k", base_url="http://site.test", http_client=http)
+        model = AnthropicModel("m", provider=AnthropicProvider(anthropic_client=client))
+        agent = Agent(model, name="chat", capabilities=[FlowFabricDurability()])
+        await run_agent(task, agent, "Hi", model_settings={"max_tokens": 100})
+
+    assert await outcome(chat) == (None, 105)
 
 
 async def test_an_agent_without_a_reservation_stops_at_its_limit(ff, sim):

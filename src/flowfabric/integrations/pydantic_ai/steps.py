@@ -41,6 +41,12 @@ R = TypeVar("R")
 REJECTED: Final = frozenset(range(400, 500)) - {408, 409, 425, 429}
 """The HTTP status codes of permanent errors, for which a retry would get the same response."""
 
+_ADVISOR_TOKENS: Final = (
+    "advisor_input_tokens",
+    "advisor_output_tokens",
+    "advisor_cache_creation_input_tokens",
+    "advisor_cache_read_input_tokens",
+)
 _REFUSALS: Final = (
     ModelHTTPError,
     ModelRequestRejectedError,
@@ -144,7 +150,10 @@ async def _metered(request: Callable[[], Awaitable[Any]], paid: PaidCall) -> Any
 
 def _tokens_of(usage: dict[str, Any]) -> int:
     """Return the billed tokens, given the fields of a ``RequestUsage``."""
-    return int(usage.get("input_tokens", 0) + usage.get("output_tokens", 0))
+    # Pydantic AI leaves Anthropic's advisor out of the totals, because its tokens have another price.
+    details = usage.get("details") or {}
+    advisor = sum(details.get(name, 0) for name in _ADVISOR_TOKENS)
+    return int(usage.get("input_tokens", 0) + usage.get("output_tokens", 0) + advisor)
 
 
 def _has_cost_nothing(error: BaseException) -> bool:
