@@ -298,3 +298,14 @@ async def test_each_paid_request_counts_and_no_free_one(ff, outcome, call, count
             await site.client(task, reserve=tokens(100)).request(*call.split())
 
     assert await outcome(ask) == (None, counted)
+
+
+@pytest.mark.parametrize(("reserve", "counted"), [({"tokens": 100}, 12), (None, 0)])
+async def test_the_usage_in_a_fetched_body_replaces_a_reservation(ff, outcome, reserve, counted):
+    site = Site(lambda _: httpx.Response(200, json={"text": "hello", "usage": {"total_tokens": 12}}))
+
+    @ff.handler
+    async def chat(task: Task):
+        await site.client(task, reserve=reserve).get("/complete")
+
+    assert await outcome(chat) == (None, counted)

@@ -79,6 +79,7 @@ class Answer(msgspec.Struct, frozen=True):
         answer_id: the provider's ID of an answer that can be fetched again with the same usage.
         is_pending: whether the answer is still being computed, so that a later fetch reports its usage.
         is_background: whether the answer with that ID may have been created without reporting its usage.
+        stated_tokens: the usage in a fetched body that is no known answer, and so may be a report.
     """
 
     ending: Ending = Ending.UNKNOWN
@@ -88,6 +89,7 @@ class Answer(msgspec.Struct, frozen=True):
     answer_id: str | None = None
     is_pending: bool = False
     is_background: bool = False
+    stated_tokens: int | None = None
 
 
 def read_answer(method: str, path: str, content_type: str, body: bytes) -> Answer:
@@ -155,7 +157,7 @@ def _read_document(posted: str | None, path: str, document: Document) -> Answer:
     )
     answer_id = _stored_id(document, path)
     if posted is None and not is_answer and answer_id is None:
-        return Answer()
+        return Answer(stated_tokens=count_tokens([document]))
     if answer_id is not None and _is_pending(document):
         return Answer(Ending.COMPLETE, is_paid=True, answer_id=answer_id, is_pending=True)
 

@@ -41,8 +41,12 @@ def count_answer(paid: PaidCall, request: Any, answer: Answer, usage: Usage | No
         is_known = True  # A later fetch reports the usage.
     elif usage is not None:
         is_known = paid.count(usage)
-    elif (tokens := answer.tokens) is not None:
-        is_known = paid.count(lambda: {"tokens": tokens})
+    elif (tokens := answer.tokens) is not None or (
+        # A client that reserves takes every request for paid, so a stated usage replaces the reservation.
+        paid.reserves_tokens and (tokens := answer.stated_tokens) is not None
+    ):
+        counted = {"tokens": tokens}
+        is_known = paid.count(lambda: counted)
     else:
         is_known = False
         if answer.partial_tokens:

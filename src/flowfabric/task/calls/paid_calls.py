@@ -89,6 +89,11 @@ class PaidCall(ReserveBlock):
             journal_key, counted = self._marker
             await self._journal.record_marker(journal_key, Role.USAGE_CHARGED, counted, is_finished_work=True)
 
+    @property
+    def reserves_tokens(self) -> bool:
+        """Whether the call has reserved tokens, which count unless its usage becomes known."""
+        return bool(self._amounts.get("tokens"))
+
     def was_free(self) -> None:
         """State that the call has cost nothing, for example because it was refused or never sent."""
         self.settle(dict.fromkeys(self._spent, 0))
