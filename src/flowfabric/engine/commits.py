@@ -42,7 +42,7 @@ def apply_rule(rule: Rule, command: Command[Any], key: Key | None, work: Work) -
             ):
                 return rule.expand(work, command, rule.outcome_decoder.decode(earlier.outcome))
     outcome = rule.decide(work, command)
-    if key in work.writes and (subject := work.writes[key]) is not None:
+    if (subject := work.writes.get(key)) is not None:
         before = subject.last_request
         if before is not None and before.operation in NOT_IDEMPOTENT:
             subject.earlier_requests = (*subject.earlier_requests, before)[-EARLIER_REQUESTS_MAX:]
@@ -64,7 +64,7 @@ def _is_foreign(subject: Record, work: Work) -> bool:
 
 def build_commit(works: Sequence[Work], working_set: WorkingSet) -> Commit | None:
     """Merge the changes of all rules, in order, into one commit. Return None if nothing changed."""
-    changing = [work for work in works if work.writes or work.changed]
+    changing = [work for work in works if work.changed]
     if not changing:
         return None
     final: dict[Key, Record | None] = {}

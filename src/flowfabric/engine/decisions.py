@@ -137,11 +137,7 @@ async def try_to_decide(
         await load(store, wanted, working_set, cache)
         working_set.current.clear()
         missing = {request: keys for request in batch if (keys := run_rule(request, working_set))}
-        unchanging = [
-            request
-            for request in batch
-            if not (request.work.writes or request.work.changed or request in missing)
-        ]
+        unchanging = [request for request in batch if not request.work.changed and request not in missing]
         torn = [request for request in unchanging if not working_set.is_one_snapshot(request.work.seen)]
         if not missing and not torn:
             return []
