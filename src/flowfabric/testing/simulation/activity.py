@@ -61,7 +61,7 @@ class Activity:
         has_waiters: an event that is set when the test starts waiting.
         before_test_call: a callback that is awaited before each call not made by a worker.
         on_worker_command: a callback that receives each worker command twice: with False before the
-            command is executed, and with True afterwards.
+            command is executed, and with True afterwards unless it has failed.
     """
 
     def __init__(self, before_test_call: Callable[[], Awaitable[None]]) -> None:
@@ -172,12 +172,16 @@ class _ActivityLayer:
         self._activity = activity
 
     async def execute(self, command: Command[R], **options: Any) -> R:
-        return await self._call([command], lambda: self._inner.execute(command, **options))
+        async def send() -> list[R]:
+            return [await self._inner.execute(command, **options)]
+
+        [result] = await self._call([command], send)
+        return result
 
     async def execute_many(self, commands: Sequence[Command[R]], **options: Any) -> list[R | Exception]:
         return await self._call(commands, lambda: self._inner.execute_many(commands, **options))
 
-    async def _call(self, commands: Sequence[Command[Any]], send: Callable[[], Awaitable[R]]) -> R:
+    async def _call(self, commands: Sequence[Command[Any]], send: Callable[[], Awaitable[list[R]]]) -> list[R]:
         if _current_call.get() is not None:
             return await send()
         activity, worker = self._activity, current_worker.get()
@@ -187,14 +191,17 @@ class _ActivityLayer:
         await freeze_if_dead()
         try:
             with activity.calling() as call:
-                result = await send()
-            self._notify(worker, commands, is_done=True)
+                results = await send()
+            # A batch returns the errors of its commands instead of raising them.
+            pairs = zip(commands, results, strict=True)
+            done = [command for command, result in pairs if not isinstance(result, Exception)]
+            self._notify(worker, done, is_done=True)
         finally:
             activity.moves += not all(map(_is_poll, commands))
             await freeze_if_dead()
         if call.error is not None:
             raise call.error
-        return result
+        return results
 
     def _notify(
         self, worker: SimulatedWorker | None, commands: Sequence[Command[Any]], *, is_done: bool
