@@ -121,6 +121,8 @@ class Role(StrEnum):
     """The fact that a usage report was charged, although it raised an error."""
     RESERVATION_STATE = "reservation_state"
     """A later state of a ``task.reserve`` block."""
+    VARIANT = "variant"
+    """The digests that tell equal requests from a handler's own threads apart, such as their accounts."""
     UNDO = "undo"
     """The fact that a compensation has run. It runs like a step, and may have attachments of its own."""
 
@@ -158,6 +160,7 @@ SUFFIXES: Final = {
     Role.POLLING: " polled since",
     Role.USAGE_CHARGED: " counted",
     Role.RESERVATION_STATE: " state",
+    Role.VARIANT: " variant",
     Role.UNDO: " done",
 }
 """The attachments, with the suffixes of their names."""

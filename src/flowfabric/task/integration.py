@@ -17,12 +17,13 @@ from flowfabric.core.roles import Role
 from flowfabric.engine.event_loop import running_loop
 from flowfabric.reruns.branches import UNORDERED, Branch, BranchCoroutine, current_branch, framework_branch
 from flowfabric.task.base import runtime_of
-from flowfabric.task.calls.paid_calls import PaidCall, UnrecordedAnswer, has_counted
+from flowfabric.task.calls.paid_calls import PaidCall, UnrecordedAnswer, beside_paid_calls, has_counted
 from flowfabric.task.calls.steps import run_step
 from flowfabric.task.journal.entries import attachment_key
 from flowfabric.task.journal.exceptions import StepFailure, error_of
 from flowfabric.task.journal.failures import ReturnedFailures
 from flowfabric.task.journal.step_values import return_type, step_bytes, value_from_bytes
+from flowfabric.task.journal.variants import Traits, Variant, Variants
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Mapping
@@ -32,7 +33,17 @@ if TYPE_CHECKING:
     from flowfabric.task.journal.failures import Failure
     from flowfabric.task.runtime import Runtime
 
-__all__ = ["Integration", "LibraryStep", "PaidCall", "UnrecordedAnswer", "is_recordable", "return_type"]
+__all__ = [
+    "Integration",
+    "LibraryStep",
+    "PaidCall",
+    "Traits",
+    "UnrecordedAnswer",
+    "Variant",
+    "beside_paid_calls",
+    "is_recordable",
+    "return_type",
+]
 
 T = TypeVar("T")
 
@@ -60,6 +71,22 @@ class Integration:
             alike: a digest that is equal for interchangeable calls. It tells a thread pool's calls apart.
         """
         return LibraryStep(self._runtime, name, alike)
+
+    async def variant(self, name: str, *, alike: str, traits: Traits, has_effect: bool) -> Variant:
+        """Tell a thread pool's call from others with the same ``name`` and ``alike``; see ``variants``.
+
+        Append the variant's ``suffix`` to ``alike``, and call its ``store`` first in the step's function.
+        """
+        variants = self.shared(Variants, self._runtime.journal)
+        return await variants.choose(f"{name} {alike}", traits, has_effect=has_effect)
+
+    def shared(self, cls: type[T], *arguments: Any) -> T:
+        """Return this run's instance of a class, which is built with the arguments on first use."""
+        instances = self._runtime.integrations
+        if cls not in instances:
+            instances[cls] = cls(*arguments)
+        instance: T = instances[cls]
+        return instance
 
     def paid_call(self, name: str, reserve: Mapping[str, int] | None) -> PaidCall:
         """Return the meter for one paid call, to be entered inside the call's step."""

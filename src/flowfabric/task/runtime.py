@@ -162,6 +162,11 @@ class Runtime:
         """The ids of the published waitpoints that were closed by a discarded signal or timeout."""
         return set()
 
+    @Part
+    def integrations(self) -> dict[type, Any]:
+        """The objects that integrations keep for the length of the run, by their classes."""
+        return {}
+
     def has(self, part: str) -> bool:
         """Return whether the named part has been built."""
         return part in vars(self)

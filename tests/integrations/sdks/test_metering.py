@@ -10,7 +10,7 @@ import httpx2
 import openai
 import pytest
 from pydantic_ai import Agent
-from pydantic_ai.exceptions import FallbackExceptionGroup
+from pydantic_ai.exceptions import FallbackExceptionGroup, ModelHTTPError
 from pydantic_ai.messages import ModelResponse
 from pydantic_ai.models.anthropic import AnthropicModel
 from pydantic_ai.models.fallback import FallbackModel
@@ -167,6 +167,43 @@ async def test_an_answer_that_a_fallback_model_rejects_counts(ff, outcome, last,
         model = FallbackModel(agent_on(http).model, agent_on(http).model, fallback_on=is_bad)
         with suppress(FallbackExceptionGroup):
             await run_agent(task, Agent(model, name="chat", capabilities=[FlowFabricDurability()]), "Hi")
+
+    assert await outcome(chat) == (None, 80)
+
+
+async def test_a_rejected_answer_counts_if_another_error_ends_the_chain(ff, outcome):
+    site = Site(script=[completion(50, "bad"), httpx.Response(400, json={})])
+
+    def is_bad(response: ModelResponse) -> bool:
+        return response.text == "bad"
+
+    @ff.handler
+    async def chat(task: Task):
+        http = httpx.AsyncClient(**site.options)
+        model = FallbackModel(agent_on(http).model, agent_on(http).model, fallback_on=is_bad)
+        with suppress(ModelHTTPError):
+            await run_agent(task, Agent(model, name="chat", capabilities=[FlowFabricDurability()]), "Hi")
+
+    assert await outcome(chat) == (None, 50)
+
+
+@pytest.mark.parametrize("is_durable", [False, True])
+@pytest.mark.parametrize("reserved", [None, 100])
+async def test_a_request_of_an_event_handler_counts_beside_the_models(ff, outcome, reserved, is_durable):
+    last = {"choices": [{"index": 0, "delta": {}, "finish_reason": "stop"}]}
+    usage = {"usage": completion(50).json()["usage"]}
+    site = Site(script=[stream_of(chunk("Hello"), chunk("") | last | usage, "[DONE]"), completion(30)])
+
+    @ff.handler
+    async def chat(task: Task):
+        async def moderate(_context, events):
+            async for event in events:
+                if event.event_kind == "part_start":
+                    await site.client(task).post(CHAT)
+
+        model = agent_on(site.client(task) if is_durable else httpx.AsyncClient(**site.options)).model
+        agent = Agent(model, name="chat", capabilities=[FlowFabricDurability(event_stream_handler=moderate)])
+        await run_agent(task, agent, "Hi", reserve_tokens=reserved)
 
     assert await outcome(chat) == (None, 80)
 

@@ -12,7 +12,8 @@ import httpx
 import msgspec
 import pytest
 
-from flowfabric import Task
+from flowfabric import SyncTask, Task
+from flowfabric.contracts import ExplainExecutionArgs
 from flowfabric.integrations.http_steps.credentials import Credentials
 from flowfabric.integrations.http_steps.identities import identity_of
 from flowfabric.integrations.http_steps.recordings import recording_of, restored
@@ -138,16 +139,79 @@ async def test_a_rotated_key_takes_the_place_of_an_escaped_one(ff, outcome, reru
     assert await outcome(ask) == (f"GET http://site.test/me?api_key={'b' * 20}", 0)
 
 
-async def test_a_credential_of_the_clients_auth_is_masked_in_every_run(ff, outcome, rerun):
+class SignIn(httpx.Auth):
+    def auth_flow(self, request):
+        yield httpx.Request("POST", "http://site.test/token")
+        request.headers["authorization"] = f"Bearer {KEY}"
+        yield request
+
+
+@both
+@pytest.mark.parametrize("auth", [(KEY, ""), SignIn()], ids=["basic", "flow"])
+async def test_an_echoed_credential_of_the_clients_auth_reaches_the_handler(ff, outcome, rerun, auth, stream):
     site, seen = Site(echo(200)), []
 
     @ff.handler
     async def ask(task: Task):
-        seen.append(await fetch(site.client(task, auth=(KEY, "")), "GET", "/me"))
+        seen.append(await fetch(site.client(task, auth=auth), "GET", "/me", stream=stream))
         await rerun(task)
 
     await outcome(ask)
-    assert seen == ["<***>"] * 2
+    assert (seen, [request.url.path for request in site.requests].count("/me")) == ([f"<{KEY}>"] * 2, 1)
+
+
+async def test_a_blocking_client_signs_in_again_to_restore_its_credential(ff, outcome):
+    site, seen = Site(echo(200)), []
+
+    @ff.handler(retries=1)
+    def ask(task: SyncTask):
+        seen.append(site.client(task, auth=SignIn()).get("/me").text)
+        if len(seen) == 1:
+            raise ConnectionError
+
+    await outcome(ask)
+    assert seen == [f"<{KEY}>"] * 2
+    assert [request.url.path for request in site.requests] == ["/token", "/me", "/token"]
+
+
+async def test_a_signed_address_that_the_server_redirects_to_is_data(ff, outcome, rerun):
+    address = f"http://files.test/report?token={'t' * 20}"
+    site = Site(script=[httpx.Response(302, headers={"location": address})])
+
+    @ff.handler
+    async def download(task: Task):
+        response = await site.client(task).get("/report", follow_redirects=True)
+        await rerun(task)
+        return str(response.url)
+
+    assert await outcome(download) == (address, 0)
+
+
+@both
+@pytest.mark.parametrize(
+    ("cookie", "keys", "place"),
+    [
+        (f"cart={KEY}", ["", ""], None),
+        (f"cart={KEY}; HttpOnly", ["", ""], "cookie cart"),
+        (f"sessionid={KEY}", ["", ""], "cookie sessionid"),
+        ("theme=dark", [KEY, "b" * 20], "parameter key"),
+    ],
+)
+async def test_a_rerun_gets_an_echoed_value_or_is_held_back(ff, sim, rerun, *, cookie, keys, place, stream):
+    site, seen = Site(echo(200), [httpx.Response(200, headers={"set-cookie": cookie})]), []
+
+    @ff.handler
+    async def shop(task: Task):
+        client = site.client(task)
+        await client.post("/cart")
+        seen.append(await fetch(client, "GET", "/cart", stream=stream, params={"key": keys[len(seen)]}))
+        await rerun(task)
+
+    run = await ff.submit(shop)
+    await sim.advance(40)
+    explanation = await sim.engine.execute(ExplainExecutionArgs(execution_id=run.execution_id))
+    assert seen == [f"<{KEY}>"] * (1 if place else 2)
+    assert (f"repeated the request's {place}," in explanation.sentence) == bool(place)
 
 
 @pytest.mark.parametrize(("cookie", "warnings"), [("session=abc", 1), ("__cf_bm=abc", 0)])

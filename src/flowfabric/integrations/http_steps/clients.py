@@ -15,6 +15,7 @@ from types import ModuleType
 from typing import Any
 
 from flowfabric.integrations.http_steps.exchanges import Exchange, Settings
+from flowfabric.integrations.http_steps.signing import Signer
 from flowfabric.integrations.http_steps.transfers import Transfer
 from flowfabric.reruns.threads import run_in_thread
 from flowfabric.task.integration import Integration
@@ -63,7 +64,8 @@ class _AsyncClient:
         await request.aread()
         stream_class = _subclass(_AsyncStream, self._steps.library.AsyncByteStream)
         as_stream = functools.partial(stream_class, self._steps.run) if stream else None
-        return await Exchange(self._steps, self, request, receive, as_stream).response()
+        signer = Signer(self._steps.library, self, request, options, send)
+        return await Exchange(self._steps, self, signer, receive, as_stream).response()
 
 
 class _Client:
@@ -92,7 +94,8 @@ class _Client:
         request.read()
         stream_class = _subclass(_Stream, self._steps.library.SyncByteStream)
         as_stream = functools.partial(stream_class, run) if stream else None
-        return run.block_on(Exchange(self._steps, self, request, receive, as_stream).response())
+        signer = Signer(self._steps.library, self, request, options, send)
+        return run.block_on(Exchange(self._steps, self, signer, receive, as_stream).response())
 
 
 class _AsyncStream:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import base64
-from collections.abc import Iterator
+import hashlib
+import re
+from collections.abc import Container, Iterator
 from contextlib import suppress
 from typing import Any, Final
 from urllib.parse import quote
@@ -15,6 +17,11 @@ ECHO_CHARS_MIN: Final = 16
 ERROR_CHARS_MIN: Final = 8
 AMBIGUOUS_PARAMETERS: Final = ("key", "token")
 """The query parameters that hold a credential in some APIs, and select the content in others."""
+ROUTING_COOKIES: Final = frozenset(
+    {"__cf_bm", "_cfuvid", "__cflb", "AWSALB", "AWSALBCORS", "ARRAffinity", "ARRAffinitySameSite", "GCLB"}
+)
+"""The cookies that Cloudflare and load balancers add to responses. No session depends on them."""
+_LOGIN_COOKIE: Final = re.compile(r"sess|sid\Z|auth|jwt|(?:access|refresh|id).?token|\Atoken", re.IGNORECASE)
 _ESCAPED: Final = " escaped"
 
 
@@ -26,27 +33,40 @@ def is_credential_parameter(name: str) -> bool:
 class Credentials:
     """The credentials of one request.
 
+    Args:
+        request: the request.
+        plain_cookies: the values of the cookies that are data; see ``plain_cookies_of``.
+
     Attributes:
-        given: the request's own credentials by their places, such as ``header x-api-key``. A re-run has
-            them too, so they can be put back into a recorded response.
+        places: the place of each credential, such as ``header x-api-key``. A re-run puts the value that it
+            has at this place back into a recorded response.
     """
 
-    def __init__(self, request: Any) -> None:
-        self.given = dict(_credentials_of(request))
-        self._all = set(self.given.values())
+    def __init__(self, request: Any, plain_cookies: Container[str] = ()) -> None:
+        self.places: dict[str, str] = {}
+        self._values: dict[str, str] = {}
+        self._plain_cookies = plain_cookies
+        self.add(request)
 
     def add(self, request: Any) -> None:
-        """Add the credentials that the client's ``auth`` has put into a request while sending it."""
-        self._all.update(value for _, value in _credentials_of(request))
+        """Add the credentials of a later form of the request, such as those from the client's ``auth``."""
+        for name, value in _credentials_of(request):
+            if not value or (name.startswith("cookie ") and value in self._plain_cookies):
+                continue
+            place = name
+            while self._values.setdefault(place, value) != value:
+                place += " again"
+            self.places.setdefault(value, place)
+            self.places.setdefault(_escaped(value), place + _ESCAPED)
 
-    def at(self, place: str) -> str:
-        """Return the request's own credential at a place, or asterisks if it has none there."""
-        # A credential that needs no escaping is listed only under its plain place.
-        return self.given.get(place) or self.given.get(place.removesuffix(_ESCAPED), MASK)
+    def at(self, place: str) -> str | None:
+        """Return the credential at a place, or None if the request has none there."""
+        value = self._values.get(place.removesuffix(_ESCAPED))
+        return _escaped(value) if value and place.endswith(_ESCAPED) else value
 
     def found_in(self, data: bytes, chars_min: int) -> list[str]:
         """Return the credentials that occur in data, longest first."""
-        found = (value for value in self._all if len(value) >= chars_min and encoded(value) in data)
+        found = (value for value in self.places if len(value) >= chars_min and encoded(value) in data)
         return sorted(found, key=len, reverse=True)
 
     def mask_error(self, error: BaseException) -> None:
@@ -70,30 +90,54 @@ def encoded(text: str) -> bytes:
     return text.encode(errors="replace")
 
 
+def cookies_of(request: Any) -> Iterator[tuple[str, str]]:
+    """Yield the name and the value of each cookie in a request."""
+    for line in request.headers.get_list("cookie"):
+        for pair in line.split(";"):
+            name, _, value = pair.strip().partition("=")
+            yield name, value
+
+
+def plain_cookies_of(lines: list[str]) -> Iterator[str]:
+    """Yield the values in ``Set-Cookie`` lines that are data: not ``HttpOnly``, and not named as a login."""
+    for line in lines:
+        pair, *attributes = (part.strip() for part in line.split(";"))
+        name, _, value = pair.partition("=")
+        if "httponly" not in map(str.lower, attributes) and not _LOGIN_COOKIE.search(name):
+            yield value
+
+
+def basic_login(header: str) -> tuple[str, str] | None:
+    """Return the user and the password in a header of Basic authentication, or None for any other header."""
+    scheme, _, token = header.strip().partition(" ")
+    if scheme.lower() == "basic":
+        with suppress(ValueError):
+            user, _, password = base64.b64decode(token).decode().partition(":")
+            return user, password
+    return None
+
+
+def _escaped(value: str) -> str:
+    return quote(encoded(value), safe="")
+
+
 def _credentials_of(request: Any) -> Iterator[tuple[str, str]]:
-    """Yield each credential with its place, both plain and as an address would contain it."""
-    for place, value in _plain_credentials_of(request):
-        yield place, value
-        if (escaped := quote(encoded(value), safe="")) != value:
-            yield place + _ESCAPED, escaped
-
-
-def _plain_credentials_of(request: Any) -> Iterator[tuple[str, str]]:
+    """Yield each credential with its place."""
     url = request.url
     yield "password", url.password or url.username
-    for name, value in url.params.multi_items():
-        if is_credential_parameter(name):
-            yield f"parameter {name}", value
     for name, value in request.headers.multi_items():
-        if name == "cookie":
-            pairs = (pair.strip().partition("=") for pair in value.split(";"))
-            yield from ((f"cookie {cookie}", text) for cookie, _, text in pairs)
-        elif name.endswith("authorization"):
+        if name.endswith("authorization"):
             scheme, _, token = value.strip().partition(" ")
             yield f"header {name}", token.strip() or scheme
-            if scheme.lower() == "basic":
-                with suppress(ValueError):
-                    user, _, password = base64.b64decode(token).decode().partition(":")
-                    yield f"header {name} password", password or user
-        elif is_secret_name(name):
+            if login := basic_login(value):
+                yield f"header {name} password", login[1] or login[0]
+        elif name != "cookie" and is_secret_name(name):
             yield f"header {name}", value.strip()
+    for name, value in url.params.multi_items():
+        if name.lower() in AMBIGUOUS_PARAMETERS:
+            # It may be data, so another value must not take its place in a re-run.
+            yield f"parameter {name} {hashlib.blake2b(encoded(value), digest_size=4).hexdigest()}", value
+        elif is_secret_name(name):
+            yield f"parameter {name}", value
+    for name, value in cookies_of(request):
+        yield f"cookie {name}", value

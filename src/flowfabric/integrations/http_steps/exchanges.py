@@ -5,37 +5,40 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
 from types import ModuleType
 from typing import Any, Final
 
 from flowfabric.codec import Unencodable
-from flowfabric.integrations.http_steps.credentials import Credentials
+from flowfabric.integrations.http_steps.credentials import ROUTING_COOKIES, Credentials, plain_cookies_of
 from flowfabric.integrations.http_steps.formats import Answer, Ending, read_answer
-from flowfabric.integrations.http_steps.identities import Identity, identity_of
+from flowfabric.integrations.http_steps.identities import Identity, identity_of, traits_of
 from flowfabric.integrations.http_steps.metering import SAFE_METHODS, Usage, count_answer, reservation_for
 from flowfabric.integrations.http_steps.old_identities import old_identity_of
 from flowfabric.integrations.http_steps.recordings import (
     FailedResponse,
     Recording,
     head_of,
+    missing_places,
     recording_of,
     restored,
+    sent_request_of,
 )
 from flowfabric.integrations.http_steps.responses import build_response
+from flowfabric.integrations.http_steps.signing import Signer
 from flowfabric.integrations.http_steps.transfers import Transfer
+from flowfabric.reruns.calls import engine_code
 from flowfabric.reruns.threads import run_in_thread
 from flowfabric.task.calls.backoff import hint_ms
-from flowfabric.task.integration import Integration, UnrecordedAnswer
+from flowfabric.task.integration import Integration, UnrecordedAnswer, Variant
 from flowfabric.task.task import Task
 
 RESENDS_MAX: Final = 5
 RESENT_STATUSES: Final = (429, 503)
 ANSWERLESS_STATUSES: Final = (202, 204)
 READ_IN_LOOP_BYTES_MAX: Final = 512 * 1024
-CDN_COOKIES: Final = frozenset({"__cf_bm", "_cfuvid", "__cflb"})
-"""The cookies that Cloudflare adds to the responses of model providers. No session depends on them."""
 
 
 @dataclass(frozen=True)
@@ -55,39 +58,46 @@ class Settings:
     unrecorded: dict[Identity, Unencodable] = field(default_factory=dict)
 
 
+@dataclass
+class _Seen:
+    """The cookies that are data, and the ``auth`` flows, of all clients in one handler run."""
+
+    plain_cookies: set[str] = field(default_factory=set)
+    flows: dict[int, tuple[Any, str]] = field(default_factory=dict)
+
+
 class Exchange:
     """A request and its response. Its methods run in the worker's event loop.
 
     Args:
         settings: the client's settings.
         client: the client.
-        request: the request, whose body has been read.
+        signer: the request, whose body has been read, with its ``auth``.
         receive: a function that sends the request, and passes the response to a ``Transfer``.
         as_stream: a function that wraps a ``Transfer`` as a stream, or None to read the whole body.
     """
 
     _identity: Identity
+    _credentials: Credentials
+    _variant: Variant | None = None
 
     def __init__(
         self,
         settings: Settings,
         client: Any,
-        request: Any,
+        signer: Signer,
         receive: Callable[[Exchange, Transfer], Awaitable[None]],
         as_stream: Callable[[Transfer], Any] | None,
     ) -> None:
         self._settings, self._library, self._run = settings, settings.library, settings.run
-        self._client, self._request, self._receive, self._as_stream = client, request, receive, as_stream
-        self._credentials = Credentials(request)
+        self._client, self._receive, self._as_stream = client, receive, as_stream
+        self._signer, self._request = signer, signer.original
         self._began = time.monotonic()
 
     async def response(self) -> Any:
         """Return the recorded or the live response, after any waits that the server asks for."""
         run, task, request = self._run, self._settings.task, self._request
-        if run.has_old_journal:
-            self._identity = await old_identity_of(request, is_in_order=run.is_in_order)
-        else:
-            self._identity = await identity_of(request)
+        await self._identify()
         if (unrecorded := self._settings.unrecorded.get(self._identity)) is not None:
             raise self._too_large(unrecorded) from unrecorded  # An SDK's retry would pay for it again.
 
@@ -128,9 +138,25 @@ class Exchange:
     def add_response(self, transfer: Transfer, response: Any) -> None:
         """Accept the server's response, whose body is still to come."""
         transfer.response = response
-        self._credentials.add(response.request)
+        self._run.shared(_Seen).plain_cookies.update(plain_cookies_of(_cookie_lines(response)))
+        self._credentials.add(sent_request_of(response))
         if not response.is_error:
             transfer.add_head(head_of(response, self._identity.address))
+
+    async def _identify(self) -> None:
+        run, request, signer, seen = self._run, self._request, self._signer, self._run.shared(_Seen)
+        self._credentials = Credentials(signer.request, seen.plain_cookies)
+        if run.has_old_journal:
+            self._identity = await old_identity_of(request, is_in_order=run.is_in_order)
+            return
+        self._identity = identity = await identity_of(request)
+        if not run.is_in_order:
+            self._variant = await run.variant(
+                identity.name,
+                alike=identity.content,
+                traits=traits_of(signer.request, signer.flow_id(seen.flows)),
+                has_effect=request.method not in SAFE_METHODS,
+            )
 
     def _pass_failure_on(self, transfer: Transfer) -> None:
         if transfer.step is not None:
@@ -140,8 +166,9 @@ class Exchange:
     # The step
 
     async def _step(self, transfer: Transfer) -> Recording:
-        identity = self._identity
-        transfer.step = step = self._run.step(identity.name, alike=identity.content)
+        identity, variant = self._identity, self._variant
+        alike = identity.content + (variant.suffix if variant else "")
+        transfer.step = step = self._run.step(identity.name, alike=alike)
         if self._as_stream is not None:
             # The step returns only after the calls that the reader made meanwhile in the first run, and
             # the reader needs the body to repeat those calls.
@@ -155,6 +182,8 @@ class Exchange:
         async def send() -> Recording:
             if self._request.method not in SAFE_METHODS and step.takes_place_of(f"{identity.label} "):
                 self._hold_back()
+            if variant is not None:
+                await variant.store()
             return await self._send(transfer)
 
         try:
@@ -215,8 +244,8 @@ class Exchange:
         return lambda: usage(self._build(head, body)) if is_complete else None
 
     def _warn_of_cookies(self, response: Any, answer: Answer) -> None:
-        lines = (line for one in (*response.history, response) for line in one.headers.get_list("set-cookie"))
-        if not answer.is_paid and {line.partition("=")[0].strip() for line in lines} - CDN_COOKIES:
+        names = {line.partition("=")[0].strip() for line in _cookie_lines(response)}
+        if not answer.is_paid and names - ROUTING_COOKIES:
             self._run.warn_once(
                 "A response to http_client has set a cookie. Cookies are not recorded, so a session ends "
                 "when the handler runs again, as after a wait. Sign in with the client's auth=, or make all "
@@ -228,6 +257,18 @@ class Exchange:
     async def _restored(self, recording: Recording) -> tuple[Recording, bytes]:
         if recording.address not in ("", self._identity.address):
             self._hold_back()
+        if self._signer.flow is not None and missing_places(recording, self._credentials):
+            # If signing in fails, the credential stays missing. The first run has seen no exception here.
+            with engine_code(), suppress(Exception):
+                self._credentials.add(await self._signer.signed())
+        if missing := missing_places(recording, self._credentials):
+            place = " ".join(missing[0].split()[:2])
+            self._run.hold_back(
+                f"the response to {self._identity.label!r} has repeated the request's {place}, which is not "
+                "recorded because it may be a credential, and the request no longer has that value. Restore "
+                "the value, or make the request in a step with an ordinary client and replay the execution "
+                "from the start"
+            )
         return await restored(recording, self._credentials)
 
     async def _error_response(self, failure: FailedResponse) -> Any:
@@ -264,6 +305,10 @@ class Exchange:
             f"The response to {self._identity.label!r} has arrived, but {error}. Give the app the codec "
             "Offload, or make this request with an ordinary client in a step that stores the body elsewhere."
         )
+
+
+def _cookie_lines(response: Any) -> list[str]:
+    return [line for one in (*response.history, response) for line in one.headers.get_list("set-cookie")]
 
 
 async def _answer_of(request: Any, response: Any, body: bytes) -> Answer:

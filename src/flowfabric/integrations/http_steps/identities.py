@@ -2,6 +2,7 @@
 
 - The method, host and path are a part of the step's name, so a response never goes to another address.
 - The query and body are the step's arguments. They may change, as a timestamp does, but are never swapped.
+- The other headers and the credentials are its traits, which matter only in a handler's own threads.
 """
 
 from __future__ import annotations
@@ -13,15 +14,29 @@ from typing import Any, Final
 
 from flowfabric.integrations.http_steps.credentials import (
     AMBIGUOUS_PARAMETERS,
+    ROUTING_COOKIES,
+    basic_login,
+    cookies_of,
     encoded,
     is_credential_parameter,
 )
 from flowfabric.integrations.http_steps.slices import in_slices
+from flowfabric.task.integration import Traits
 
 _OPERATION: Final = re.compile(r"[/:]([a-z_]{1,20}(?:[A-Z][a-z]{2,10}){0,3})/?$")
 _BOUNDARY: Final = re.compile(r'boundary="?([^";]+)')
 _SELECTING_HEADERS: Final = ("accept", "accept-language", "range", "soapaction", "x-amz-target")
 """The headers that select the content of a response, as a query does."""
+_INCIDENTAL_HEADERS: Final = re.compile(
+    r"host|connection|user-agent|accept-encoding|content-(?:length|type)|cookie|b3|baggage|trace(?:parent|state)"
+    r"|(?:x-stainless|x-b3|x-datadog|amz-sdk)-.*|newrelic|x-amz-content-sha256|x-cloud-trace-context"
+    r"|(?:.*-)?(?:request-id|correlation-id|trace|trace-id|nonce|signature)|(?:x-amz-|x-ms-|x-)?(?:date|timestamp)"
+)
+"""The headers that describe one transmission. One that is missing here can only hold a re-run back."""
+_INCIDENTAL_VALUES: Final = re.compile(r"\Astainless-python-retry-.*|/\w+/[\w/-]+/aws4_request,.*")
+_PASSWORD_NAME: Final = re.compile(r"passw|pwd|passphrase", re.IGNORECASE)
+GUESSABLE_CHARS_MAX: Final = 19
+"""A password up to this length is no trait, since it could be guessed from its hash."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -64,6 +79,25 @@ async def identity_of(request: Any) -> Identity:
         address=address,
         content=content,
         fingerprint=digest.hexdigest(),
+    )
+
+
+def traits_of(request: Any, flow_id: str) -> Traits:
+    """Return the hashes of all that may select a request's response, and is not in its ``content``."""
+    values = {f"cookie {name}": value for name, value in cookies_of(request) if name not in ROUTING_COOKIES}
+    for name in filter(is_credential_parameter, request.url.params):
+        values[f"parameter {name}"] = ",".join(request.url.params.get_list(name))
+    for name, value in request.headers.items():
+        if login := basic_login(value):
+            values[f"header {name}"], values[f"header {name} password"] = login
+        elif not (name in _SELECTING_HEADERS or _INCIDENTAL_HEADERS.fullmatch(name)):
+            values[f"header {name}"] = _INCIDENTAL_VALUES.sub("", value)
+    if flow_id:
+        values["the object in auth="] = flow_id
+    return frozenset(
+        (name, hashlib.blake2b(encoded(f"{request.url.host} {value}"), digest_size=8).hexdigest())
+        for name, value in values.items()
+        if len(value) > GUESSABLE_CHARS_MAX or not _PASSWORD_NAME.search(name)
     )
 
 

@@ -92,11 +92,20 @@ def head_of(response: Any, address: str) -> Recording:
     return Recording(response.status_code, _headers_of(response), b"", address, extensions, redirects)
 
 
+def sent_request_of(response: Any) -> Any:
+    """Return the request as it was sent before any redirects, whose addresses are the server's data."""
+    for earlier in reversed(response.history):
+        if not earlier.has_redirect_location:
+            break
+        response = earlier
+    return response.request
+
+
 async def recording_of(response: Any, body: bytes, address: str, credentials: Credentials) -> Recording:
     """Return the stored form of a response."""
     head = head_of(response, address)
     chars_min = ERROR_CHARS_MIN if response.is_error else ECHO_CHARS_MIN
-    places = {} if response.is_error else {value: place for place, value in credentials.given.items()}
+    places = {} if response.is_error else credentials.places
     headers = (head.headers, *(redirect.headers for redirect in head.redirects))
     values = [value for one in headers for _, value in one]
     found = {
@@ -114,9 +123,14 @@ async def recording_of(response: Any, body: bytes, address: str, credentials: Cr
     return replace(head, compressed_body=packed, placeholders=placeholders)
 
 
+def missing_places(recording: Recording, credentials: Credentials) -> list[str]:
+    """Return the places of the credentials that a response has repeated, and that a request lacks."""
+    return [place for place in recording.placeholders.values() if credentials.at(place) is None]
+
+
 async def restored(recording: Recording, credentials: Credentials) -> tuple[Recording, bytes]:
-    """Return a recording's head and body as the server has sent them."""
-    texts = {text: credentials.at(place) for text, place in recording.placeholders.items()}
+    """Return a recording's head and body as the server has sent them. No place may be missing."""
+    texts = {text: credentials.at(place) or MASK for text, place in recording.placeholders.items()}
     return _with_replaced(recording, await decompressed(recording.compressed_body), texts)
 
 

@@ -5,13 +5,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import AsyncIterable, Mapping
 from contextlib import ExitStack, suppress
 from contextvars import ContextVar
 from functools import partial
 from typing import Any, Final, Self, TypeVar
 
 from pydantic_ai import Agent, AgentRunResult, DeferredToolRequests, DeferredToolResults, RunContext
+from pydantic_ai.agent import EventStreamHandler
 from pydantic_ai.capabilities import WrapOutputProcessHandler, WrapRunHandler, WrapToolExecuteHandler
 from pydantic_ai.durable_exec import (
     JSON_CODEC,
@@ -22,6 +23,7 @@ from pydantic_ai.durable_exec import (
     RoleBasedOperationConfig,
     replay_scope,
 )
+from pydantic_ai.messages import AgentStreamEvent
 from pydantic_ai.output import OutputContext
 from pydantic_ai.toolsets import AbstractToolset, WrapperToolset
 
@@ -43,7 +45,7 @@ from flowfabric.reruns.awaits import Join
 from flowfabric.reruns.calls import engine_code
 from flowfabric.reruns.interrupts import Interrupt
 from flowfabric.task import SyncTask, Task
-from flowfabric.task.integration import Integration
+from flowfabric.task.integration import Integration, beside_paid_calls
 
 T = TypeVar("T")
 
@@ -175,6 +177,18 @@ class FlowFabricDurability(BaseDurabilityCapability[Any]):
         if not (self.in_durable_context and needs_step(ctx, output_context)):
             return await process()
         return await process_in_step(f"{self.name}__output", ctx, output_context, process)
+
+    def _model_stream_event_handler(self) -> EventStreamHandler[Any] | None:
+        """Return the event handler, whose paid requests are not a part of the model's request."""
+        handler = super()._model_stream_event_handler()
+        if handler is None:
+            return None
+
+        async def handle(ctx: RunContext[Any], events: AsyncIterable[AgentStreamEvent]) -> None:
+            with beside_paid_calls():
+                await handler(ctx, events)
+
+        return handle
 
     def get_wrapper_toolset(self, toolset: AbstractToolset[Any]) -> AbstractToolset[Any] | None:
         """Return a wrapper of the toolset that runs its calls as steps."""

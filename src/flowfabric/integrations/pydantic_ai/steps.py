@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, replace
@@ -126,12 +127,10 @@ async def _metered(request: Callable[[], Awaitable[Any]], paid: PaidCall) -> Any
     """Make a model request, and tell the meter what it has cost."""
     try:
         result = await request()
-    except Exception as error:
+    except (Exception, asyncio.CancelledError) as error:
         if _has_cost_nothing(error):
             paid.was_free()
-        if isinstance(error, FallbackExceptionGroup):
-            usages = (vars(attempt.usage) for attempt in error.attempts if attempt.usage)
-            paid.cost_at_least(tokens=sum(map(_tokens_of, usages)))
+        paid.cost_at_least(tokens=_tokens_billed_before(error))
         raise
     # The result is either the response itself, or a wrapper that holds the response and further details.
     response = result.get("response", result)
@@ -146,6 +145,15 @@ async def _metered(request: Callable[[], Awaitable[Any]], paid: PaidCall) -> Any
         paid.cost_at_least(tokens=used)
         paid.lacks_usage("Give run_agent a reserve_tokens=.")
     return result
+
+
+def _tokens_billed_before(error: BaseException) -> int:
+    """Return the tokens of the rejected and the broken responses that Pydantic AI attaches to an error."""
+    # It has no public way to read those of other errors than a group.
+    carried = getattr(error, "_pydantic_ai_failed_attempts", ())
+    attempts = error.attempts if isinstance(error, FallbackExceptionGroup) else carried
+    billed = (*attempts, getattr(error, "_pydantic_ai_partial_response", None))
+    return sum(_tokens_of(vars(one.usage)) for one in billed if one is not None and one.usage)
 
 
 def _tokens_of(usage: dict[str, Any]) -> int:

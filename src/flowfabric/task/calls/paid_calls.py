@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import hashlib
 import logging
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Final, Self
 
 from flowfabric import errors
@@ -24,7 +25,7 @@ from flowfabric.task.journal.failures import PaidFor
 from flowfabric.task.journal.reserved_blocks import enclosing_reservations
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Iterator, Mapping
 
     from flowfabric.core.roles import JournalKey
     from flowfabric.task.runtime import Runtime
@@ -182,6 +183,18 @@ class PaidCall(ReserveBlock):
             await super()._charge(cost)
         except (errors.InvalidInput, errors.NotFound) as error:
             log.warning("The usage of %s could not be counted: %s", self._name, summary(error))
+
+
+@contextmanager
+def beside_paid_calls() -> Iterator[None]:
+    """Return a block for users' code that runs during a paid call, and whose own calls count in addition."""
+    blocks = tuple(block for block in enclosing_reservations.get() if not isinstance(block, PaidCall))
+    token = enclosing_reservations.set(blocks)
+    try:
+        yield
+    finally:
+        with suppress(ValueError):  # the garbage collector may close a coroutine in another context
+            enclosing_reservations.reset(token)
 
 
 def has_counted(runtime: Runtime, answer_id: str) -> bool:

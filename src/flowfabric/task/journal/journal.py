@@ -216,6 +216,11 @@ class Journal(Entries):
                 scope.names |= {stored, journal_key[0]}
         return journal_key
 
+    def peek_key(self, name: str) -> JournalKey:
+        """Return the key for the next use of a name in the calling branch, without allocating it."""
+        stored, _ = _stored_name(self.branch().path, name, self.claim.journal_format)
+        return stored, self.ordinals.get(stored, 0)
+
     def _cleanup_key(
         self, journal_key: JournalKey, fingerprint: int, branch: Branch, error: BaseException | None
     ) -> tuple[JournalKey, int]:
@@ -248,7 +253,7 @@ class Journal(Entries):
         if isinstance(call := current_call.get(), JournalCall):
             if entry is None:
                 call.new = journal_key, role
-            elif KINDS[role] is JournalKind.STEP and not call.is_optional:
+            elif KINDS[role] is JournalKind.STEP and call.may_spend:
                 for reservation in reservations_around():
                     reservation.note_result()
         return entry
@@ -426,6 +431,7 @@ class JournalCall(Call):
         new: the call's journal key and role, if the call has no entry yet. It is reset to None when ``begin``
             checks for skipped steps.
         failure: the call's failure, if a retry would execute the call again.
+        may_spend: whether an enclosing ``task.reserve`` block pays for the call, unlike for a note.
     """
 
     branch: Branch
@@ -444,6 +450,7 @@ class JournalCall(Call):
         )
         self._journal = journal
         self._journal_key = journal_key
+        self.may_spend = not is_optional
 
     @property
     def gated(self) -> JournalCall:

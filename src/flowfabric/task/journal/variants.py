@@ -1,0 +1,179 @@
+"""Variants: calls from a handler's own threads that have equal arguments, but other traits.
+
+A trait is a value that may select the result, as an account does, or may change between runs, as a rotated
+key does. Threads make their calls in any order, so each variant gets a name of its own. Its traits are stored
+before its first call begins, and a re-run finds the variant by them:
+
+1. A call belongs to the variant that has exactly its traits.
+2. Otherwise, it belongs to a variant from which it differs only in traits that tell no variants apart.
+3. Otherwise it is new. If it has an effect, it waits until all variants with results have been asked for,
+   since it might be one of them with a changed trait. The execution is held back if they are not.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Final, NoReturn, TypeAlias
+
+from flowfabric.core.roles import JournalKey, Role
+from flowfabric.reruns.branches import Try, current_tries
+from flowfabric.reruns.calls import engine_code
+from flowfabric.task.journal.entries import attachment_key
+
+if TYPE_CHECKING:
+    from flowfabric.task.journal.journal import Journal
+
+Traits: TypeAlias = frozenset[tuple[str, str]]
+"""The names of a call's traits, each with a digest of its value."""
+
+PATIENCE_S: Final = 10.0
+"""How long a new call with an effect waits for other threads to ask for the recorded variants."""
+
+
+@dataclass
+class _Group:
+    """The variants of one call.
+
+    Attributes:
+        owner: the key of the first variant's first call, to which all traits are attached.
+        traits: the traits of each variant, by its number.
+        distinctive: the names of the traits in which the variants of earlier runs differ.
+        unasked: the numbers of the variants of earlier runs that this run has not asked for.
+        awaited: those of them that have results.
+        numbers: the number of the variant for each set of traits in this run.
+        stored: how many variants are in the journal.
+    """
+
+    owner: JournalKey
+    traits: list[Traits]
+    distinctive: set[str]
+    unasked: dict[Traits, int]
+    awaited: set[int]
+    stored: int
+    numbers: dict[Traits, int] = field(default_factory=dict)
+    all_asked: asyncio.Event = field(default_factory=asyncio.Event)
+    writing: asyncio.Lock = field(default_factory=asyncio.Lock)
+
+
+@dataclass(frozen=True)
+class Variant:
+    """The variant of one call. ``suffix`` extends the call's name."""
+
+    suffix: str
+    _journal: Journal
+    _group: _Group
+
+    async def store(self) -> None:
+        """Store the traits of the call's variants. A single variant without traits needs no entry."""
+        group = self._group
+        async with group.writing:
+            while group.stored < len(group.traits) and any(group.traits):
+                marker = attachment_key(group.owner, Role.VARIANT, group.stored)
+                await self._journal.record_marker(marker, Role.VARIANT, dict(group.traits[group.stored]))
+                group.stored += 1
+
+
+class Variants:
+    """The variants of all calls in one handler run."""
+
+    def __init__(self, journal: Journal) -> None:
+        self._journal = journal
+        self._groups: dict[tuple[str, tuple[Try, ...]], _Group] = {}
+        earlier = defaultdict(list)
+        for journal_key, entry in journal.recorded.items():
+            if entry.role == Role.VARIANT:
+                earlier[entry.name].append(self._stored_traits(journal_key))
+        self._distinctive = {trait for variants in earlier.values() for trait in _differences(variants)}
+        self._unchanged: set[tuple[str, str]] = set()
+        """The traits that have told the variants of any call apart, and that this run has used too."""
+
+    async def choose(self, name: str, traits: Traits, *, has_effect: bool) -> Variant:
+        """Return the variant of the next call with a name.
+
+        Raises:
+            HeldBackInterrupt: it is unknown which result belongs to the call.
+        """
+        group = self._group_of(name)
+        self._unchanged |= traits & self._distinctive
+        is_first_call = traits not in group.numbers
+        if is_first_call and (earlier := self._match(group, traits)) is not None:
+            number = group.numbers[traits] = group.unasked.pop(earlier)
+            group.awaited.discard(number)
+            if not group.awaited:
+                group.all_asked.set()
+            return Variant(_suffix(number), self._journal, group)
+        if is_first_call and traits in group.traits:
+            self._hold_back(name, group, traits)  # Its result has gone to a call with other traits.
+
+        is_new = is_first_call or not self._has_outcome(name + _suffix(group.numbers[traits]))
+        if is_new and has_effect and group.awaited:
+            with engine_code(), suppress(TimeoutError):
+                async with asyncio.timeout(PATIENCE_S):
+                    await group.all_asked.wait()
+            if group.awaited:
+                self._hold_back(name, group, traits)
+        if traits not in group.numbers:
+            group.numbers[traits] = len(group.traits)
+            group.traits.append(traits)
+        return Variant(_suffix(group.numbers[traits]), self._journal, group)
+
+    def _group_of(self, name: str) -> _Group:
+        journal = self._journal
+        owner = journal.peek_key(name)[0], 0
+        scope = owner[0], tuple(current_tries())  # A step's next try makes its calls again, as a re-run does.
+        if scope not in self._groups:
+            stored = journal.count(owner, Role.VARIANT)
+            traits = [self._stored_traits(attachment_key(owner, Role.VARIANT, n)) for n in range(stored)]
+            if not traits and self._has_outcome(name):
+                traits.append(frozenset())
+            keys = [journal.peek_key(name + _suffix(number)) for number in range(len(traits))]
+            self._groups[scope] = _Group(
+                owner=owner,
+                traits=traits,
+                distinctive=_names(_differences(traits)),
+                unasked={one: number for number, one in enumerate(traits)},
+                awaited={number for number, key in enumerate(keys) if key in journal.recorded},
+                stored=stored,
+            )
+        return self._groups[scope]
+
+    def _match(self, group: _Group, traits: Traits) -> Traits | None:
+        """Return the traits that a call had in an earlier run, or None."""
+        if traits in group.unasked:
+            return traits
+        for earlier in group.unasked:
+            is_other_callers = (earlier - traits) & self._unchanged
+            if not (is_other_callers or _names(earlier ^ traits) & group.distinctive):
+                return earlier
+        return None
+
+    def _has_outcome(self, name: str) -> bool:
+        journal_key = self._journal.peek_key(name)
+        return journal_key in self._journal.recorded or self._journal.count(journal_key, Role.FAILURE) > 0
+
+    def _stored_traits(self, journal_key: JournalKey) -> Traits:
+        return frozenset(self._journal.value_of(self._journal.recorded[journal_key], dict[str, str]).items())
+
+    def _hold_back(self, name: str, group: _Group, traits: Traits) -> NoReturn:
+        names = ", ".join(sorted(_names(_differences([*group.traits, *group.numbers, traits]))))
+        self._journal.leased.hold_back(
+            f"the handler's own threads make several calls {name!r} that differ only in: {names}. It is "
+            "unknown which recorded result belongs to which call. Restore the earlier values, or make the "
+            "calls with task.map and replay the execution from the start"
+        )
+
+
+def _suffix(number: int) -> str:
+    return f" {number + 1}" if number else ""
+
+
+def _differences(variants: list[Traits]) -> Traits:
+    """Return the traits that some variants have, and others lack."""
+    return frozenset.union(*variants) - frozenset.intersection(*variants) if variants else frozenset()
+
+
+def _names(traits: Traits) -> set[str]:
+    return {name for name, _ in traits}
