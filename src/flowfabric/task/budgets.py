@@ -58,11 +58,12 @@ class Spending:
         """Wait until the budgets allow the current call to start. Notes and usage reports never wait."""
         call = current_call.get()
         assert isinstance(call, JournalCall)
-        if call.is_optional:
+        if not call.may_spend:
             return
         reservations = reservations_around()
         is_reserved = any(block.reservation_id for block in reservations)
-        if not (is_reserved or shortened(call.key) in self._journal.claim.approval_groups):
+        is_notification = shortened(call.key) in self._journal.claim.approval_groups
+        if not (is_reserved or is_notification or call.is_optional):
             await self.until_open()
         for reservation in reservations:
             await reservation.cover(call.key)

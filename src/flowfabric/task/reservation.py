@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Self
 
+from flowfabric.task.journal.reserved_threads import install_thread_hooks
+
 if TYPE_CHECKING:
     from flowfabric.task.calls.reservations import ReserveBlock
     from flowfabric.task.runtime import Runtime
@@ -14,6 +16,7 @@ class Reservation:
 
     def __init__(self, block: ReserveBlock) -> None:
         self._block = block
+        install_thread_hooks()
 
     def settle(self, **amounts: int) -> None:
         """Set the block's actual cost, which is charged in full when the block ends, even beyond a limit.
@@ -41,6 +44,7 @@ class SyncReservation:
 
     def __init__(self, runtime: Runtime, block: ReserveBlock) -> None:
         self._runtime, self._block = runtime, block
+        install_thread_hooks()
 
     def settle(self, **amounts: int) -> None:
         """Set the block's actual cost; see ``Reservation.settle``."""

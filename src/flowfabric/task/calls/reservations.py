@@ -213,6 +213,8 @@ class ReserveBlock:
 
     def is_around_caller(self) -> bool:
         """Return whether the calling code is directly in this ``reserve`` block, not in a step inside it."""
+        if (branch := current_branch()) is not None and branch.run is not self._runtime.run:
+            return False  # A thread that the block has started is working for another run.
         return self.is_open and self._level == _step_level()
 
     def note_result(self) -> None:

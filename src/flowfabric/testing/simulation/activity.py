@@ -181,7 +181,9 @@ class _ActivityLayer:
     async def execute_many(self, commands: Sequence[Command[R]], **options: Any) -> list[R | Exception]:
         return await self._call(commands, lambda: self._inner.execute_many(commands, **options))
 
-    async def _call(self, commands: Sequence[Command[Any]], send: Callable[[], Awaitable[list[R]]]) -> list[R]:
+    async def _call(
+        self, commands: Sequence[Command[Any]], send: Callable[[], Awaitable[list[R]]]
+    ) -> list[R]:
         if _current_call.get() is not None:
             return await send()
         activity, worker = self._activity, current_worker.get()
