@@ -44,7 +44,26 @@ ORDINARY = (
     "sort key=name cache_key=user-1234567 idempotency_key=order-12345678",
     "ff_operation_duration_seconds_bucket_of_a_rather_long_name 100% R&amp;D C:\\new\\table",
     "a key as JSON: eyJlIjoiQVFBQiIsImt0eSI6IlJTQSJ9",
+    'has_password=true {"has_password": false, "secret": null} if token==expected: password == other',
+    "abfss://long-container-name-of-reports@lake.example/a /b?key=reports/2027.csv /b?key=a%2Fb.csv",
+    "{'password': ['This password is too short.', 'must have 8 characters']} {'password': ['Zu kurz.']}",
+    "fields ('password', 'email') ('password1', 'password2') ['authorization', 'content-type']",
+    "--password is required; usage: [--password PASSWORD] --no-password shop --password --verbose",
+    'token = await fetch(); api_key = os.environ["KEY"]; secret = config.value; input("Password: ") or "a"',
+    "InvalidPassword: nobody knows ana",
+    "unexpected token: identifier",
+    "def login(password: str, secret: SecretStr) credentials=Credentials(user) cookies={}",
 )
+
+NAMED = (
+    '{"password": "…"}', "{'password': ['…']}", "{'password': ('…', '…')}", '{"password" : "…"}',
+    "[(b'authorization', b'…')]", "[('Authorization', 'Basic …')]", '[["x-api-key","…"]]',
+    "user[password]=…&a=1", "config['password'] = '…'", 'password = "…"', 'password = """…"""',
+    "password = …", "password: …", "password: '…'", "'password' => '…'", "login --password … -v",
+    "login --password '…'", "['login', '--password', '…']", "password1=…", "credentials=…", "secret_value=…",
+    "authorization=…", "authorization=Basic …", "auth=('ana', '…')", "İ SecretAccessKey: …", "/a?key=…",
+)  # fmt: skip
+"""The notations of a credential with a name. The credential stands in place of the ellipsis."""
 
 
 def unpacked(text: str) -> str:

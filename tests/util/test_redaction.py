@@ -6,8 +6,8 @@ import time
 import pytest
 
 from flowfabric.util import answer_tokens
-from flowfabric.util.redaction import mask
-from tests.planted_secrets import ENCODINGS, KEY, LINK, ORDINARY, PLANTED, SIGNATURE, TOKEN, found_in
+from flowfabric.util.redaction import Redactor, is_secret_name, mask
+from tests.planted_secrets import ENCODINGS, KEY, LINK, NAMED, ORDINARY, PLANTED, SIGNATURE, TOKEN, found_in
 
 
 @pytest.mark.parametrize("kind", PLANTED)
@@ -44,6 +44,12 @@ def test_the_tokens_of_a_named_key_are_masked_once_the_key_is_known(key_id, monk
         ("Login(user='ana', password='a b;c')", "Login(user='ana', password='***')"),
         ('{"password": "p&s\\"s;1", "n": 1}', '{"password": "***", "n": 1}'),
         (f"https://{KEY}:@api.example", "https://***@api.example"),
+        ("db:\n  password: correct horse\n  port: 1", "db:\n  password: ***\n  port: 1"),
+        (f"credentials=Login(token={KEY * 40})", "credentials=Login(token=***)"),
+        (f"{{'auth': 'failed with pwd={KEY}'}}", "{'auth': 'failed with pwd=***'}"),
+        ("sent password: letmein", "sent password: ***"),
+        ("login --password letmein now", "login --password *** now"),
+        ("password='cut off\nnext", "password='***\nnext"),
         ("redis://:p@ss@host", "redis://:***@host"),
         (f"text=Authorization%3A+Bearer+{KEY}&a=1", "text=Authorization%3A+Bearer+***&a=1"),
         (f"{KEY} was refused at /a?key={KEY}", "*** was refused at /a?key=***"),
@@ -51,6 +57,45 @@ def test_the_tokens_of_a_named_key_are_masked_once_the_key_is_known(key_id, monk
 )
 def test_the_whole_secret_is_masked_and_nothing_else(text, masked):
     assert mask(text) == masked
+
+
+@pytest.mark.parametrize("notation", NAMED)
+def test_a_named_credential_is_masked_in_each_notation(notation):
+    text, masked = notation.replace("…", KEY), notation.replace("…", "***")
+    assert (mask(text), mask(masked)) == (masked, masked)
+    assert [name for name, encode in ENCODINGS.items() if KEY in mask(encode(text))] == []
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        "password2", "dbpasswd", "passphrase", "client_secret", "apikey1", "authtoken", "accesstoken", "pwd",
+        "auth", "authorization", "credential", "credentials", "cookie", "cookies", "secretValue", "_token_",
+        "X-Api-Key", "privateKey", "license_key",
+    ],
+)  # fmt: skip
+def test_every_name_of_a_credential_is_recognised_in_text(name):
+    assert is_secret_name(name)
+    for text in (f"{name}={KEY}", f"{name}: {KEY}", repr({name: KEY})):
+        assert mask(text) == text.replace(KEY, "***")
+
+
+@pytest.mark.parametrize(
+    "value", ["two words", "letmein", ") x", "a\nb", "x1" * 10_000], ids=lambda text: text[:9]
+)
+def test_a_quoted_credential_is_masked_whatever_it_contains(value):
+    assert mask(f'{{"password": "{value}", "n": 1}}') == '{"password": "***", "n": 1}'
+    assert mask(f'{{"password": "{value}"}}', end=16) == '{"password": "***'
+    assert Redactor().is_secret_item("password", value)
+    assert Redactor().is_secret_item("password", [value])
+
+
+@pytest.mark.parametrize("notation", ['{"private_key": "…"}', "private_key: …", "PRIVATE_KEY=…"])
+def test_all_lines_of_a_private_key_are_masked(notation):
+    key = "-----BEGIN PRIVATE KEY-----\n" + f"{KEY * 4}\n" * 30 + "-----END PRIVATE KEY-----"
+    for encode in ENCODINGS.values():
+        masked = mask(encode(notation.replace("…", key) + "\nafter"))
+        assert (KEY in masked, "after" in masked) == (False, True)
 
 
 @pytest.mark.parametrize("text", ORDINARY)
@@ -73,7 +118,8 @@ def test_no_cut_leaves_a_part_of_a_secret(kind):
     [
         "a", "%25", "\\", "&amp;", "://a:", "password=", "password='", "key=", "'token': '", "eyJ",
         "eyJaaaaaaaa.", "-sk-", "ff_", " bearer ", "cookie: a", "authorization: a", "password=a.(",
-        ":" + "a" * 32,
+        ":" + "a" * 32, "password: a ", "password: [", "password=['a',", "--password ", "('auth', '", "?key=a/",
+        "password='\n", "password=\\'", "token = a.", "-----BEGIN PRIVATE KEY-----", "auth=<", "\npwd: is ",
     ],
 )  # fmt: skip
 def test_masking_takes_linear_time(unit):

@@ -11,41 +11,34 @@ import re
 from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric.util.answer_tokens import answer_token_spans
+from flowfabric.util.named_credentials import (
+    CREDENTIAL_CHARS_MIN,
+    is_credential,
+    is_message,
+    is_secret_name,
+    named_credentials,
+    normalised,
+)
 from flowfabric.util.unescaping import readings
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-MASK: Final = "***"
-CREDENTIAL_CHARS_MIN: Final = 8
-"""The minimum length that a recognised credential needs in order to be masked wherever else it appears.
+__all__ = ["MASK", "Redactor", "is_secret_name", "mask"]
 
-A shorter credential could match unrelated text by chance.
-"""
+MASK: Final = "***"
 CREDENTIALS_MAX: Final = 100
 MARGIN_CHARS: Final = 8_192
 """How much text beyond a cut is read, in order to recognise a secret that the cut splits."""
 USER_CHARS_MAX: Final = 19
 """The longest user name in a URL that is not taken for an API key."""
 
-_HUMP: Final = re.compile(r"(?<=[a-z0-9])(?=[A-Z])")
-_SECRET_NAME: Final = re.compile(
-    r"(password|passwd|passphrase|secret|apikey|authtoken|accesstoken)\d?$"
-    r"|(^|_)(pwd|auth|authorization|credentials?|cookies?|secret_value|token"
-    r"|(api|access|auth|private|secret|signing|encryption|subscription|license)_key)$"
-)
-_HARMLESS_TOKEN: Final = re.compile(r"(next|page|pagination|continuation|sync|idempotency|request)_token$")
 _SECRET_HOLDER: Final = re.compile(r"(^|_)(auth|credentials?|cookies?|secrets|env|environ|request_headers)$")
-_AMBIGUOUS_NAME: Final = re.compile(r"token|auth|credentials?", re.IGNORECASE)
-"""A pattern for names such as ``token``, under which a short value is probably not a credential.
-
-The value is more likely a parser token or the name of an authentication method.
-"""
-_SECRET_IN_QUERY: Final = re.compile(r"(^|_)(key|sig|signature)$")
 _HEADER: Final = re.compile(r"(authorization|cookie)$", re.IGNORECASE)
 _PLAIN_WORD: Final = re.compile(r"[a-z]{1,12}")
-"""A pattern for a short word, such as the validation message in ``{"password": "required"}``."""
 
+_CONTAINER_SCHEMES: Final = ("abfs", "abfss", "wasb", "wasbs")
+"""The schemes whose URLs have the name of a container in place of a user."""
 _USERINFO: Final = re.compile(r"://([^/\s?#'\"]{1,1024})@")
 _HEADER_LINE: Final = re.compile(
     r"(authorization['\"]?:[ +]?b?['\"]?(?:[a-z]+[ +])?(?=[\w.~+/=-]{8})|\bbearer[ +]{1,8})([\w.~+/=-]{6,})"
@@ -60,24 +53,7 @@ _KEY_FORMATS: Final = re.compile(
     r"|ff_(?!WyJ7ZnA6)(?=[\w-]{0,42}[A-Z])[\w-]{40,})"
 )
 """A pattern for JSON Web Tokens, and the API keys of LLM providers, Stripe, GitHub, Slack and FlowFabric."""
-_SIGN: Final = re.compile(
-    r"=(?:b?['\"])?|['\"]:[ +]?b?['\"](?=[^\s'\"]+['\"])"
-    r"|: (?i:(?<=-key: )|(?<=-token: ))"
-)
-"""A pattern for what stands between a name and its value."""
-_NAME_ENDINGS: Final = (
-    "password", "passwd", "pwd", "passphrase", "secret", "token", "key", "sig", "signature", "auth",
-    "credential",
-)  # fmt: skip
-_NAME_BACKWARDS: Final = re.compile(r"[\w-]*")
-_BARE_VALUE: Final = re.compile(r"[^\s&'\",;)\\]+")
-_QUOTED_VALUES: Final = {
-    quote: re.compile(rf"(?:[^{quote}\\\r\n]|\\.){{1,1024}}+(?={quote})") for quote in "'\""
-}
-_CODE: Final = re.compile(r"[A-Za-z_][\w.]*[(\[]")
-"""A pattern for the start of an expression, as in a traceback's ``api_key=os.environ["KEY"]``."""
-_MEASURE: Final = re.compile(r"\d{1,5}(\.\d+)?(ms|s)?|<.*>")
-"""A pattern for what follows a name that refers to a language model's token, such as a duration."""
+_PRIVATE_KEY: Final = r"(?s)-----BEGIN[A-Z +]{1,20}PRIVATE[ +]KEY-----.*?(?:KEY-----|(?=['\"])|\Z)"
 
 
 def mask(text: str, start: int = 0, end: int | None = None) -> str:
@@ -107,8 +83,8 @@ class Redactor:
         text = _as_text(value)
         if text is None:
             is_empty = value is None or issubclass(type(value), (int, float))
-            return not is_empty and _SECRET_HOLDER.search(_normalised(name)) is not None
-        if not _is_credential(name, text):
+            return not is_empty and _SECRET_HOLDER.search(normalised(name)) is not None
+        if not is_credential(name, text):
             return False
         self._remember(name, text)
         return True
@@ -118,10 +94,12 @@ class Redactor:
 
         A message about a credential, as in ``{"password": "required"}``, is not treated as a credential.
         """
+        if type(value) in (list, tuple):
+            return any(self.is_secret_item(key, _as_text(item)) for item in value[:CREDENTIALS_MAX])
         name, text = _as_text(key), _as_text(value)
-        if not name or not text or not _is_credential(name, text):
+        if not name or not text or not is_credential(name, text):
             return False
-        if not _HEADER.search(name) and (" " in text or _PLAIN_WORD.fullmatch(text)):
+        if not _HEADER.search(name) and is_message(text):
             return False
         self._remember(name, text)
         return True
@@ -165,6 +143,8 @@ class Redactor:
             yield from (key.span() for key in _KEY_FORMATS.finditer(text))
         for address in _USERINFO.finditer(text):
             user, colon, password = address[1].partition(":")
+            if not colon and text.endswith(_CONTAINER_SCHEMES, 0, address.start()):
+                continue
             if len(user) > USER_CHARS_MAX or (colon and not password):
                 self._remember("", password or user)
                 yield address.span(1)
@@ -176,33 +156,11 @@ class Redactor:
             if not _PROSE.fullmatch(value):
                 self._remember(name, value)
                 yield header.end() - len(value), header.end()
-        yield from self._assigned(text)
-
-    def _assigned(self, text: str) -> Iterator[tuple[int, int]]:
-        """Yield the values that follow the name of a credential, as in a query, a call or a mapping."""
-        position = 0
-        while assignment := _SIGN.search(text, position):
-            sign, (name_end, position) = assignment[0], assignment.span()
-            if not text[max(0, name_end - 10) : name_end].lower().endswith(_NAME_ENDINGS):
-                continue
-            backwards = text[max(0, name_end - 80) : name_end][::-1]
-            name = _NAME_BACKWARDS.findall(backwards)[0][::-1]
-            is_in_query = backwards[len(name) :].startswith(("?", "&"))
-            is_key = is_in_query and _SECRET_IN_QUERY.search(_normalised(name)) is not None
-            if not (is_key or is_secret_name(name)):
-                continue
-            quoted = _QUOTED_VALUES[sign[-1]].match(text, position) if sign[-1] in "'\"" else None
-            if (found := quoted or _BARE_VALUE.match(text, position)) is None:
-                continue
-            value, position = found[0], found.end()
-            # A traceback quotes source code, such as `connect(password=settings.password)`.
-            is_variable = value.rpartition(".")[2].lower() == name.lower()
-            is_code = sign == "=" and not is_in_query and (is_variable or _CODE.fullmatch(value))
-            is_message = ":" in sign and _PLAIN_WORD.fullmatch(value)
-            is_measure = name.lower().endswith("token") and _MEASURE.fullmatch(value)
-            if (is_key or _is_credential(name, value)) and not (is_code or is_message or is_measure):
-                self._remember(name, value)
-                yield found.span()
+        if has("-----begin"):
+            yield from (key.span() for key in re.finditer(_PRIVATE_KEY, text))
+        for name, start, end in named_credentials(text):
+            self._remember(name, text[start:end])
+            yield start, end
 
     def _repeated(self, text: str) -> Iterator[tuple[int, int]]:
         for credential in self.seen:
@@ -220,26 +178,6 @@ class Redactor:
             is_distinct = len(value) >= CREDENTIAL_CHARS_MIN and not _PLAIN_WORD.fullmatch(value)
             if is_distinct and len(self.seen) < CREDENTIALS_MAX:
                 self.seen.add(value)
-
-
-def is_secret_name(name: str) -> bool:
-    """Return whether a value stored under this name is a credential.
-
-    >>> [is_secret_name(name) for name in ("X-Api-Key", "accessToken", "max_tokens", "NextToken", "key")]
-    [True, True, False, False, False]
-    """
-    name = _normalised(name)
-    return _SECRET_NAME.search(name) is not None and _HARMLESS_TOKEN.search(name) is None
-
-
-def _is_credential(name: str, text: str) -> bool:
-    if text in ("", "None", "True", "False") or not is_secret_name(name):
-        return False
-    return len(text) >= CREDENTIAL_CHARS_MIN or not _AMBIGUOUS_NAME.fullmatch(name)
-
-
-def _normalised(name: str) -> str:
-    return _HUMP.sub("_", name[-100:]).lower().replace("-", "_").strip("_")
 
 
 def _as_text(value: Any) -> str | None:
