@@ -51,6 +51,8 @@ ORDINARY = (
     "--password is required; usage: [--password PASSWORD] --no-password shop --password --verbose",
     'token = await fetch(); api_key = os.environ["KEY"]; secret = config.value; input("Password: ") or "a"',
     "InvalidPassword: nobody knows ana",
+    "--token needs --waitpoint; self._token = token",
+    "    password: str",
     "unexpected token: identifier",
     "def login(password: str, secret: SecretStr) credentials=Credentials(user) cookies={}",
 )
@@ -68,7 +70,8 @@ NAMED = (
 
 def unpacked(text: str) -> str:
     """A body, with what it says in numbers and in base64."""
-    numbers = [bytes(map(int, found.split(","))) for found in re.findall(r"\[(\d+(?:,\d+)+)\]", text)]
+    lists = re.findall(r"\[(\d+(?:,\d+)+)\]", text)
+    numbers = [bytes(int(number) % 256 for number in found.split(",")) for found in lists]
     words = re.findall(r"[A-Za-z0-9+/]{24,}={0,2}", text)
     based = [
         base64.b64decode(word + "=" * (-len(word) % 4)) for word in words if len(word.rstrip("=")) % 4 != 1

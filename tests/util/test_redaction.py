@@ -47,6 +47,7 @@ def test_the_tokens_of_a_named_key_are_masked_once_the_key_is_known(key_id, monk
         ("db:\n  password: correct horse\n  port: 1", "db:\n  password: ***\n  port: 1"),
         (f"credentials=Login(token={KEY * 40})", "credentials=Login(token=***)"),
         (f"{{'auth': 'failed with pwd={KEY}'}}", "{'auth': 'failed with pwd=***'}"),
+        ("x-api-key: FiZu(HAvyR /?sig==zprv", "x-api-key: *** /?sig=***"),
         ("sent password: letmein", "sent password: ***"),
         ("login --password letmein now", "login --password *** now"),
         ("password='cut off\nnext", "password='***\nnext"),
@@ -118,7 +119,8 @@ def test_no_cut_leaves_a_part_of_a_secret(kind):
     [
         "a", "%25", "\\", "&amp;", "://a:", "password=", "password='", "key=", "'token': '", "eyJ",
         "eyJaaaaaaaa.", "-sk-", "ff_", " bearer ", "cookie: a", "authorization: a", "password=a.(",
-        ":" + "a" * 32, "password: a ", "password: [", "password=['a',", "--password ", "('auth', '", "?key=a/",
+        ":" + "a" * 32, "password: a ", "password: [", "password=['a',", "--password ", "('auth', '",
+        "?key=a/", " " * 100 + "pwd: not",
         "password='\n", "password=\\'", "token = a.", "-----BEGIN PRIVATE KEY-----", "auth=<", "\npwd: is ",
     ],
 )  # fmt: skip

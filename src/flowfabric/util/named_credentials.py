@@ -41,7 +41,7 @@ _AMBIGUOUS_NAMES: Final = ("token", "auth", "credential", "credentials", "cookie
 _NAME_END: Final = (
     rf"(?:{'|'.join(_STEMS)})\d?[_-]{{0,2}}"
     r"""(?P<close>['"]?\]?)"""
-    r"(?P<sign>=(?!=)|[ +\t]++=(?!=)>?[ +\t]*+|[ +]?:[ +\t]*+|,[ +]?|[ +]++)"
+    r"(?P<sign>=|[ +\t]++=(?!=)>?[ +\t]*+|[ +]?:[ +\t]*+|,[ +]?|[ +]++)"
 )
 """A pattern for the end of a name that may be a credential's, and what separates it from its value."""
 _QUOTED: Final = (
@@ -57,7 +57,11 @@ _WORD: Final = r"[A-Za-z][a-z]{0,15}[.:]?"
 _FIELD_NAME: Final = r"[A-Za-z][a-z]{0,15}([_-][A-Za-z][a-z]{0,15})*"
 _CLASS_NAME: Final = r"([A-Z]++[a-z]++){2,}"
 _CALL: Final = r"[A-Za-z_][\w.]*[(\[]"
-_EXPRESSION: Final = rf"{_CALL}|[a-z_]+(\.[A-Za-z_]+)+$|[<(\[{{]|[|>]-?$|Secret(Str|Bytes)$"
+_EXPRESSION: Final = (
+    r"([a-z_.]{3,}+|[A-Z][a-z]{2,}+)++[(\[]|[a-z_]+(\.[A-Za-z_]+)+[\]}]*$|<[\w.]+>?$|[(\[{]+[a-z_.\]}]*$"
+    r"|[|>]-?$|(str|bytes|bool|SecretStr|SecretBytes)$"
+)
+"""A pattern for a call, an attribute, a placeholder, the start of a collection, or a type."""
 _MEASURE: Final = r"\d{1,5}(\.\d+)?(ms|s)?|<.*>"
 """A pattern for what follows a name that refers to a language model's token, such as a duration."""
 _OBJECT_KEY: Final = r".*\.[a-z][a-z0-9]{1,6}|([a-z0-9_.=-]*+(/|%2[Ff]))++[a-z0-9_.=-]*"
@@ -80,18 +84,8 @@ def named_credentials(text: str) -> Iterator[tuple[str, int, int]]:
         name_end, position = found.start("close"), found.end()
         head = text[max(0, name_end - NAME_CHARS_MAX) : name_end].rpartition("\n")[2]
         name = _regex(r"[^\w-]").split(head[::-1], 1)[0][::-1]
-        before, sign = head.removesuffix(name), found["sign"].replace("+", " ")
-        if name.startswith("--") and sign.strip() in ("", ","):
-            notation = "option"
-        elif sign == "=":
-            notation = "query" if before.endswith(("?", "&")) else "keyword"
-        elif "=" in sign:
-            notation = "assignment"
-        elif ":" in sign and (found["close"] or sign != ":" or text.startswith(("'", '"'), position)):
-            notation = "member" if found["close"] else "label"
-        elif "," in sign and _regex(r"""[(\[]b?['"]$""").search(before):
-            notation = "pair"
-        else:
+        before = head.removesuffix(name)
+        if not (notation := _notation(name, before, found)):
             continue
         is_key = notation == "query" and normalised(name).rpartition("_")[2] in _LAST_WORDS_IN_QUERY
         if not (is_key or is_secret_name(name)):
@@ -110,7 +104,7 @@ def named_credentials(text: str) -> Iterator[tuple[str, int, int]]:
                 # A message may quote a credential. Each level of recursion needs another kind of quote.
                 for inner, first, last in named_credentials(text[start:position]):
                     yield inner, start + first, start + last
-        if literals or "," in sign:
+        if literals or "," in found["sign"]:
             continue
 
         start = _after_scheme(name, text, position)
@@ -136,7 +130,7 @@ def is_credential(name: str, value: str) -> bool:
     """Return whether the name is a credential's, and the value can be one."""
     if value.rstrip(".]}").lower() in _FLAGS or not is_secret_name(name):
         return False
-    return len(value) >= CREDENTIAL_CHARS_MIN or name.lower() not in _AMBIGUOUS_NAMES
+    return len(value) >= CREDENTIAL_CHARS_MIN or name.lower().lstrip("-") not in _AMBIGUOUS_NAMES
 
 
 def is_message(value: str) -> bool:
@@ -149,6 +143,20 @@ def normalised(name: str) -> str:
     """Return the end of a name in snake case."""
     words: str = _regex(r"(?<=[a-z0-9])(?=[A-Z])").sub("_", name[-NAME_CHARS_MAX:])
     return words.lower().replace("-", "_").strip("_")
+
+
+def _notation(name: str, before: str, found: re.Match[str]) -> str:
+    """Return how a name is joined to its value, or an empty string if what follows is not its value."""
+    sign, following = found["sign"].replace("+", " "), found.string[found.end() : found.end() + 1]
+    if name.startswith("--") and sign.strip() in ("", ","):
+        return "option"
+    if sign == "=" and (before.endswith(("?", "&")) or name.startswith("--")):
+        return "query" if before.endswith(("?", "&")) else "keyword"
+    if "=" in sign and following != "=":
+        return "keyword" if sign == "=" else "assignment"
+    if ":" in sign and (found["close"] or sign != ":" or following in ("'", '"')):
+        return "member" if found["close"] else "label"
+    return "pair" if "," in sign and _regex(r"""[(\[]b?['"]$""").search(before) else ""
 
 
 def _literals(text: str, position: int) -> list[re.Match[str]]:
@@ -174,7 +182,7 @@ def _end_of_unquoted(name: str, notation: str, before: str, bare: re.Match[str])
     if notation in ("query", "option"):
         return end
     # A traceback quotes source code, such as `connect(password=settings.password)`.
-    if value.rpartition(".")[2].lower() == name.lower():
+    if value.rpartition(".")[2].lower() == name.lower().lstrip("_"):
         return start
     is_ambiguous = name.lower() in _AMBIGUOUS_NAMES
     if notation == "keyword" and not is_ambiguous:
@@ -186,7 +194,8 @@ def _end_of_unquoted(name: str, notation: str, before: str, bare: re.Match[str])
     # A plain word is a secret only where it does not read as part of a sentence.
     if is_ambiguous or _regex(_CLASS_NAME).fullmatch(name):
         return start
-    if notation == "label" and not before.strip() and (line := _regex(r".+").match(bare.string, start)):
+    begins_line = not before.strip() and len(before + name) < NAME_CHARS_MAX
+    if notation == "label" and begins_line and (line := _regex(r".+").match(bare.string, start)):
         return int(line.end())
     return end if bare.string[end : end + 1] in "\r\n" else start
 
