@@ -5,7 +5,7 @@ import json
 import logging
 import re
 from contextlib import suppress
-from typing import get_args, get_type_hints
+from typing import Annotated, get_args, get_type_hints
 from urllib.parse import quote
 
 import httpx
@@ -13,7 +13,7 @@ import msgspec
 import pydantic
 import pytest
 
-from flowfabric import Failure, Fatal, Task, errors
+from flowfabric import Batch, Every, Failure, Fatal, Task, errors
 from flowfabric.contracts import PauseExecutionArgs
 from flowfabric.contracts.base import Command
 from flowfabric.contracts.keyring import RotateWaitpointHmacSecretArgs
@@ -30,7 +30,9 @@ from flowfabric.util import answer_tokens
 from flowfabric.util.redaction import Redactor
 from tests.planted_secrets import (
     ENCODINGS,
+    KEY,
     LINK,
+    NAMED,
     ORDINARY,
     PASSWORD,
     PLANTED,
@@ -384,7 +386,37 @@ class AliasedLogin(pydantic.BaseModel):
     path: pydantic.SecretStr | None = pydantic.Field(None, validation_alias=pydantic.AliasPath("db", "w"))
 
 
+class Pin(pydantic.Secret[str]):
+    pass
+
+
+def model(name, **fields):
+    return pydantic.create_model(name, **{field: (kind, ...) for field, kind in fields.items()})
+
+
+PLAIN = model("Plain", part=model("Part", host=str))
+SECRET = model("Guarded", part=model("Part", pin=pydantic.SecretStr))
+BOTH = {"one": {"part": {"host": "db.example"}}, "two": {"part": {"pin": PASSWORD}}}
 PASSWORD_FIELDS = {
+    "generic": (model("Generic", pin=pydantic.Secret[str]), {"pin": PASSWORD}),
+    "generic list": (model("Generic", pin=pydantic.Secret[list[str]] | None), {"pin": [PASSWORD]}),
+    "generic model": (model("Generic", pin=pydantic.Secret[PLAIN]), {"pin": {"part": {"host": PASSWORD}}}),
+    "subclass of the generic": (model("Generic", pin=Pin), {"pin": PASSWORD}),
+    "generic in a dataclass": (
+        pydantic.dataclasses.dataclass(
+            type("Generic", (), {"__annotations__": {"pin": pydantic.Secret[str]}})
+        ),
+        {"pin": PASSWORD},
+    ),
+    "constrained": (
+        model("Long", pin=Annotated[pydantic.Secret[str], pydantic.AfterValidator(lambda pin: pin)]),
+        {"pin": PASSWORD},
+    ),
+    "two models with one name": (msgspec.defstruct("Both", [("one", PLAIN), ("two", SECRET)]), BOTH),
+    "a struct and a model with one name": (
+        msgspec.defstruct("Part", [("two", SECRET), ("one", PLAIN)]),
+        BOTH,
+    ),
     "one of several aliases": (AliasedLogin, {"PIN": PASSWORD}),
     "path among the aliases": (AliasedLogin, {"codes": [PASSWORD]}),
     "path": (AliasedLogin, {"db": {"host": "db.example", "w": PASSWORD}}),
@@ -404,6 +436,85 @@ async def test_a_password_field_is_hidden_however_it_is_declared(ff, sim, form):
     execution_id = await submit_by_name(sim, "connect", value)
     shown = (await Caller(sim.engine, Role.READ).client.get(f"/v1/runs/{execution_id}")).json()
     assert json.dumps(shown["input"]) == json.dumps(value).replace(PASSWORD, "***")
+
+
+async def shown_input(sim, kind, value):
+    execution_id = await submit_by_name(sim, kind, value)
+    return (await Caller(sim.engine, Role.READ).client.get(f"/v1/runs/{execution_id}")).json()["input"]
+
+
+async def test_a_secret_number_is_hidden(ff, sim):
+    @ff.handler
+    async def connect(login: model("Card", pin=pydantic.Secret[float], tries=int)) -> None:
+        pass
+
+    assert await shown_input(sim, "connect", {"pin": -12.5, "tries": 3}) == {"pin": "***", "tries": 3}
+
+
+async def test_a_password_is_hidden_if_the_classes_of_two_parameters_have_one_name(ff, sim):
+    @ff.handler
+    async def connect(one: PLAIN, two: SECRET) -> None:
+        pass
+
+    assert await shown_input(sim, "connect", BOTH) == BOTH | {"two": {"part": {"pin": "***"}}}
+
+
+@pytest.mark.parametrize("name", ["pin", "PIN", "code"])
+async def test_a_parameter_is_hidden_under_each_alias_and_by_position(ff, sim, name):
+    aliases = pydantic.Field(validation_alias=pydantic.AliasChoices("PIN", "code"))
+
+    @ff.handler
+    async def connect(user: str, pin: Annotated[pydantic.RootModel[pydantic.SecretStr], aliases]) -> None:
+        pass
+
+    assert await shown_input(sim, "connect", {"user": "ana", name: PASSWORD}) == {"user": "ana", name: "***"}
+    assert PASSWORD not in await shown_input(sim, "connect", ["ana", PASSWORD])
+
+
+@pytest.mark.slow
+async def test_batches_schedules_forks_and_replays_show_no_password(ff, sim):
+    login, ids = {"user": "marker", "pin": PASSWORD}, []
+
+    @ff.handler(lock="all", overlap=Batch(2, within=5))
+    async def batched(task: Task, logins: list[Login]) -> None:
+        assert [one.pin.get_secret_value() for one in logins] == [PASSWORD] * 2
+        ids.append(task.execution_id)
+
+    @ff.handler
+    async def connect(task: Task, login: Login) -> None:
+        assert login.pin.get_secret_value().startswith(PASSWORD)
+        ids.append(task.execution_id)
+        await task.step("open", id, login)
+        raise Fatal("refused")
+
+    for _ in range(2):
+        await submit_by_name(sim, "batched", [login])
+    # `read_everything` asks for the schedule with this name.
+    await ff.create_schedule("0", Every(3600), "connect", login)
+    run = await ff.schedule("0").trigger()
+    await run.wait()
+    await run.fork("open")
+    await run.fork("open", input=login | {"pin": f"{PASSWORD}2"})
+    await run.replay(input=login | {"pin": f"{PASSWORD}3"})
+    await sim.advance(1)
+    assert len(ids) == 5
+    seen = await Caller(sim.engine, Role.READ).read_everything(ids)
+    assert [key for key, text in seen.items() if PASSWORD in text] == []
+    assert all("marker" in seen[f"/v1/runs/{quote(one)}"] for one in ids)
+
+
+@pytest.mark.slow
+@everywhere
+async def test_a_logged_credential_is_stored_masked_in_each_notation(ff, sim):
+    @ff.handler
+    async def careless(task: Task) -> None:
+        for notation in NAMED:
+            await task.step("log", log.info, "%s", notation.replace("…", KEY))
+
+    run = await ff.submit(careless)
+    await run.result()
+    assert [record.message for record in await run.logs()] == [text.replace("…", "***") for text in NAMED]
+    assert KEY not in repr(await dump(sim.engine.store))
 
 
 def test_an_error_response_quotes_no_secret():

@@ -8,8 +8,9 @@ that happens, the subschema is left in place, because input forms are built from
 from __future__ import annotations
 
 from enum import Enum
-from typing import Any, Final
+from typing import Any, Final, cast
 
+from pydantic import Secret, TypeAdapter
 from pydantic.json_schema import GenerateJsonSchema
 from pydantic_core import PydanticOmit
 
@@ -27,6 +28,8 @@ _LENIENT_TYPES: Final = (
 _MEASURED_LATER: Final = ("bytes", "set", "frozenset")
 """The types whose length Pydantic checks only after converting the value."""
 _LENGTHS: Final = ("minLength", "maxLength", "minItems", "maxItems")
+_SECRET_SERIALIZER: Final = cast("Any", TypeAdapter(Secret[str]).core_schema)["serialization"]["function"]
+"""The function that all ``Secret[T]`` types share. Their core schemas do not name the class."""
 
 
 def model_schema(kind: Any) -> dict[str, Any]:
@@ -46,6 +49,8 @@ class _Generator(GenerateJsonSchema):
         except PydanticOmit:
             self._omitted += 1
             raise
+        if _is_generic_secret(schema):
+            generated = {**generated, "format": "password", "writeOnly": True}
         is_incomplete = self._omitted > omitted and (
             schema["type"] == "union" or self._config.extra == "forbid"
         )
@@ -68,6 +73,11 @@ class _Generator(GenerateJsonSchema):
             if option.get("type") == "string":
                 option["format"] = "decimal"
         return generated
+
+
+def _is_generic_secret(schema: dict[str, Any]) -> bool:
+    """Return whether a core schema node is a ``Secret[T]``, which Pydantic describes as a plain ``T``."""
+    return schema.get("serialization", {}).get("function") is _SECRET_SERIALIZER
 
 
 def _aliases(schema: dict[str, Any]) -> dict[str, Any]:

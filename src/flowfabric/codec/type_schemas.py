@@ -15,7 +15,7 @@ from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from types import NoneType
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, get_origin
 from uuid import UUID
 
 import msgspec
@@ -30,6 +30,7 @@ from flowfabric.core.payload_schemas import (
     ALIASES,
     COERCING,
     LISTS_ARGUMENTS,
+    OTHER_NAMES,
     UNCHECKED,
     VALIDATED,
     unchecked_keywords,
@@ -97,16 +98,15 @@ def arguments_schema(
         top[ALIASES] = {name: alias for alias, name in aliases.items()}
         if len(top[ALIASES]) < len(aliases):  # The keyword has room for one alias of each name.
             top[UNCHECKED] = True
+            top[OTHER_NAMES] = {
+                name: [one for one in aliases if aliases[one] == name] for name in top[ALIASES]
+            }
     definitions: dict[str, Any] = {}
 
     def embedded(text: str) -> dict[str, Any]:
         part: dict[str, Any] = msgspec.json.decode(text or "{}")
         top.update({keyword: part.pop(keyword) for keyword in (COERCING, VALIDATED) if keyword in part})
-        own = part.pop("$defs", {})
-        if any(definitions.get(name, definition) != definition for name, definition in own.items()):
-            return {}  # Two different classes have the same name.
-        definitions.update(own)
-        return part
+        return _move_definitions(part, definitions)
 
     properties = {name: embedded(text) for name, text in schemas.items()}
     schema: dict[str, Any] = {
@@ -156,27 +156,41 @@ def _msgspec_schema(kind: Any) -> dict[str, Any]:
             return {"title": name_of(inner)}
         model = _model_schema(inner)
         top[COERCING] = model.pop(COERCING)
-        for name, part in model.pop("$defs", {}).items():
-            if definitions.setdefault(name, part) != part:
-                # Two different classes have the same name, so the schema is unreliable and must not be
-                # enforced.
-                top[UNCHECKED] = True
-        return model
+        return _move_definitions(model, definitions)
 
     # msgspec rejects a union of several untagged classes, so describe each of its members separately.
     members = shape_of(kind).members
     is_mixed = sum(member.form in (Form.RECORD, Form.TYPED_DICT) for member in members) > 1
     is_mixed = is_mixed and not all(_tag_field(member) for member in members if member.form is Form.RECORD)
     shapes = members if is_mixed else (shape_of(kind),)
-    options, components = msgspec.json.schema_components(
-        [member.kind for member in shapes], schema_hook=describe
-    )
+    kinds = [member.kind for member in shapes]
+    # Reserve the names that msgspec gives to its own definitions, so that no model takes one.
+    _, reserved = msgspec.json.schema_components(kinds, schema_hook=lambda _: {"title": ""})
+    definitions.update(dict.fromkeys(reserved))
+    options, components = msgspec.json.schema_components(kinds, schema_hook=describe)
     for shape, option in zip(shapes, options, strict=True):
         _correct(shape, option, components, set())
-    if any(definitions.setdefault(name, part) != part for name, part in components.items()):
-        top[UNCHECKED] = True
+    for name in reserved:
+        del definitions[name]
+    definitions.update(components)
     schema = {"anyOf": list(options)} if is_mixed else options[0]
     return {**schema, **({"$defs": definitions} if definitions else {}), **top}
+
+
+def _move_definitions(schema: dict[str, Any], definitions: dict[str, Any]) -> dict[str, Any]:
+    """Move a schema's ``$defs`` to ``definitions``, and return the rest of the schema.
+
+    If another class has taken one of their names, all are renamed, because they may refer to each other.
+    """
+    own = schema.pop("$defs", {})
+    if any(definitions.get(name, definition) != definition for name, definition in own.items()):
+        suffix = f"-{len(definitions)}"
+        text = msgspec.json.encode([schema, {name + suffix: part for name, part in own.items()}]).decode()
+        for name in own:
+            text = text.replace(f'"#/$defs/{name}"', f'"#/$defs/{name}{suffix}"')
+        schema, own = msgspec.json.decode(text)
+    definitions.update(own)
+    return schema
 
 
 def _correct(shape: Shape, part: Any, definitions: dict[str, Any], seen: set[str]) -> None:
@@ -244,9 +258,13 @@ def _may_refuse_more(shape: Shape, schema: dict[str, Any]) -> bool:
 
 
 def _is_secret(kind: Any) -> bool:
-    """Return whether Pydantic would describe a type as a password."""
-    module = sys.modules.get("pydantic.types")
-    return bool(module and inspect.isclass(kind) and issubclass(kind, (module.SecretStr, module.SecretBytes)))
+    """Return whether a type is one of Pydantic's secret types."""
+    module, kind = sys.modules.get("pydantic.types"), get_origin(kind) or kind
+    return bool(
+        module
+        and inspect.isclass(kind)
+        and issubclass(kind, (module.Secret, module.SecretStr, module.SecretBytes))
+    )
 
 
 def _is_enum(kind: Any) -> bool:

@@ -19,7 +19,7 @@ from flowfabric.contracts.leases import ClaimedWork
 from flowfabric.contracts.questions import QuestionsPage
 from flowfabric.contracts.reads import ExecutionContext, GetExecutionNamespaceArgs, ListExecutionsResult
 from flowfabric.contracts.runs import RunView
-from flowfabric.core.payload_schemas import ALIASES, OTHER_NAMES
+from flowfabric.core.payload_schemas import ALIASES, LISTS_ARGUMENTS, OTHER_NAMES
 from flowfabric.errors import InvalidInput
 from flowfabric.util.redaction import MASK
 
@@ -31,6 +31,8 @@ R = TypeVar("R")
 
 WHOLE: Final = ""
 """The name that stands for the input itself."""
+BY_POSITION: Final = "[]"
+"""The name that stands for the input itself if it is an array, whose arguments have no names."""
 _LISTS: Final[dict[type, str]] = {
     BulkPreview: "examples",
     ListExecutionsResult: "executions",
@@ -43,7 +45,9 @@ _INPUTS: Final[dict[type, str]] = {
 }
 _FAILURE: Final = re.compile(r'\{"execution_id":"[^"]+","kind":(?P<kind>"(?:[^"\\]|\\.)+"),"state":')
 """The start of a failure hook's input, which contains a copy of an input of that kind."""
-_JSON_PART: Final = re.compile(r'(?P<string>"(?:[^"\\]|\\.?)*+"?)(?P<colon>\s*:)?|[\[\]{},]', re.DOTALL)
+_JSON_PART: Final = re.compile(
+    r'(?P<string>"(?:[^"\\]|\\.?)*+"?)(?P<colon>\s*:)?|(?P<number>-?\d[\d.eE+-]*)|[\[\]{},]', re.DOTALL
+)
 
 
 async def without_passwords(engine: Engine, command: Command[R], outcome: R) -> R:
@@ -61,7 +65,7 @@ async def without_passwords(engine: Engine, command: Command[R], outcome: R) -> 
             # Any other input may begin like this, with text that is not a valid kind.
             with suppress(ValueError, InvalidInput):
                 copied = await names_for(namespace, json.loads(failure["kind"]))
-                names |= {"input" if name == WHOLE else name for name in copied}
+                names |= {"input" if name in (WHOLE, BY_POSITION) else name for name in copied}
         return hide_members(text, names) if names else text
 
     found: Any = outcome
@@ -82,12 +86,13 @@ async def without_passwords(engine: Engine, command: Command[R], outcome: R) -> 
 
 
 def hide_members(text: str, names: frozenset[str]) -> str:
-    """Replace the strings in the members with these names, at any depth. The JSON text may be truncated.
+    """Replace the strings and numbers in members with these names, at any depth, even in truncated JSON.
 
     >>> hide_members('{"user":"ana","pin":["1"],"db":{"pin":"12', frozenset({"pin"}))
     '{"user":"ana","pin":["***"],"db":{"pin":"***"'
     """
-    depth, hidden_from = 0, -1 if WHOLE in names else None
+    is_all_secret = WHOLE in names or (BY_POSITION in names and not text.lstrip().startswith("{"))
+    depth, hidden_from = 0, -1 if is_all_secret else None
 
     def hide(part: re.Match[str]) -> str:
         nonlocal depth, hidden_from
@@ -95,7 +100,7 @@ def hide_members(text: str, names: frozenset[str]) -> str:
             with suppress(ValueError):
                 if hidden_from is None and json.loads(part["string"]) in names:
                     hidden_from = depth
-        elif part["string"]:
+        elif part["string"] or part["number"]:
             return part[0] if hidden_from is None else f'"{MASK}"'
         elif part[0] in "[{":
             depth += 1
@@ -150,5 +155,6 @@ def _password_names(schema: str) -> frozenset[str]:
                     _, section, definition = inner.split("/")
                     pending.append((name, root[section][definition]))
             elif keyword not in ("$defs", "definitions", "default", "examples"):
-                pending.append((name, inner))
+                is_by_position = keyword == "prefixItems" and LISTS_ARGUMENTS in part
+                pending.append((BY_POSITION if is_by_position else name, inner))
     return frozenset(names.union(*(pair for pair in aliases if names.intersection(pair))))
