@@ -11,7 +11,7 @@ from opentelemetry import trace
 from opentelemetry.sdk.trace import ReadableSpan
 from opentelemetry.trace import SpanKind, StatusCode
 
-from flowfabric import FlowFabric, Run, Task, errors
+from flowfabric import Fatal, FlowFabric, Run, Task, errors
 from flowfabric.contracts.executions import TRACE_TAGS, ChangePriorityArgs
 from flowfabric.contracts.leases import RenewLeaseArgs
 from flowfabric.contracts.reads import DescribeExecutionArgs, ServerTimeArgs
@@ -23,6 +23,7 @@ from flowfabric.server import ServerOptions, Service, make_app
 from flowfabric.stores.memory import MemoryStore
 from tests.caches import EVERY_RUN
 from tests.observability.spans import Stage
+from tests.planted_secrets import PLANTED, found_in
 from tests.worker.stage import until_state, working
 
 ID = "{fp:7}:0f2b4b4e-6c0e-4a39-8f0e-2a6b9d8f1c22"
@@ -291,3 +292,22 @@ async def test_a_handler_that_stays_in_memory_has_a_span_for_each_claim(stage: S
     _, second = sorted(stage.all("ff.run chat"), key=lambda span: span.attributes["lease_epoch"])
     parents = [stage.one(f"ff.step {name}").parent for name in ("in a branch", "in the handler")]
     assert (parents, len(starts)) == ([second.context] * 2, 1)
+
+
+@pytest.mark.parametrize("kind", ["token", "key in a query", "key in a header", "password"])
+async def test_no_span_contains_a_secret(stage: Stage, kind: str) -> None:
+    app, text = FlowFabric(store=MemoryStore(), tracing=stage.tracing), PLANTED[kind][0]
+
+    def fail(given: str) -> None:
+        raise Fatal(given)
+
+    @app.handler
+    async def careless(task: Task, given: str) -> None:
+        await asyncio.gather(task.step(given, str, given), task.progress(1, given))
+        await task.step(given, fail, given)
+
+    async with app, app.worker():
+        await (await app.submit(careless, text, tags={"shop.note": text})).wait()
+    spans = stage.exporter.get_finished_spans()
+    assert sum(span.name.startswith("ff.step") for span in spans) == 2
+    assert found_in("".join(span.to_json() for span in spans)) == []
