@@ -141,6 +141,8 @@ class JournalPage(Value):
     generation: Amount = 0
     total: Amount | None = None
     """The number of entries in the whole journal, including internal entries, if it was requested."""
+    is_masked: bool = False
+    """Whether a server has masked secrets in these entries. It never does so for a worker."""
 
 
 class StepRecorded(Outcome, tag="Recorded"):

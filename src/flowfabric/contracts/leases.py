@@ -352,6 +352,8 @@ class ClaimedWork(Value):
     """The lock on whose state the journal relies, while the lock for a new input is not yet computed."""
     suits_any_empty_lock: bool = False
     """Whether the journal may go on under another lock than ``journal_lock``, if that one has no state."""
+    is_masked: bool = False
+    """Whether a server has masked secrets in this data. It never does so for a worker."""
 
     @property
     def idempotency_key(self) -> str:

@@ -19,6 +19,8 @@ from starlette.responses import Response
 
 from flowfabric import errors
 from flowfabric.contracts.ids import DEFAULT_NAMESPACE, parse_any_execution_id, parse_uuid
+from flowfabric.contracts.journal import JournalPage
+from flowfabric.contracts.leases import ClaimedWork
 from flowfabric.contracts.limits import U64_MAX
 from flowfabric.contracts.notes import ReadNotesArgs
 from flowfabric.contracts.packed import unpack
@@ -201,12 +203,16 @@ class ApiRequest:
         """Return the outcome with its secrets masked, unless the caller's roles may see them."""
         if self.principal.may(TOKEN_VIEWER_ROLES):
             return outcome
-        return await without_secrets(
+        shown = await without_secrets(
             self.engine,
             await without_passwords(self.engine, command, outcome),
             result_type_of(type(command)),
             is_for_submitter=type(command) in SUBMITTER_READS and self.principal.may(SUBMITTER_ROLES),
         )
+        # A dry run gives these to a handler, and cannot tell a mask from asterisks that were stored.
+        if isinstance(shown, (ClaimedWork, JournalPage)) and shown != outcome:
+            return msgspec.structs.replace(shown, is_masked=True)
+        return shown
 
     async def masked_value(self, value: T, kind: Any) -> T:
         """Return a value of type ``kind`` with its secrets masked, except for workers and operators."""

@@ -48,6 +48,7 @@ PATIENCE_S: Final = 30.0
 GRACE_S: Final = 1.0
 """How long a dry run lets a handler's remaining branches continue after one branch has been stopped."""
 POLL_S: Final = 0.005
+_MASKED: Final = "the server has masked secrets in its {}; use a token with the role worker or operator"
 
 
 class Finding(NamedTuple):
@@ -84,6 +85,8 @@ async def dry_run(
         return Finding(
             f"it began with version {claim.version}, and this is {handler.version or 1}", held_back=True
         )
+    if claim.is_masked:
+        return Finding(_MASKED.format("input, notes or tags"), held_back=False)
     with reading_values():
         journal = await engine.execute(
             ReadJournalArgs(execution_id=execution_id, with_order=True), namespace=namespace
@@ -98,6 +101,8 @@ async def dry_run(
         # There is nothing to compare with the handler's code, and calling a handler that has no steps would
         # really do its work.
         return None
+    if journal.is_masked:
+        return Finding(_MASKED.format("journal"), held_back=False)
 
     read_only, lease = _ReadOnlyEngine(engine, journal), _ExpiredLease(claim, time.monotonic())
     runner = Runner(
