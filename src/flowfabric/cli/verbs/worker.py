@@ -14,7 +14,6 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric.app import FlowFabric
-from flowfabric.cli.collector import collect_less_often
 from flowfabric.cli.exits import INTERRUPTED, LIMIT_REACHED, OK, UsageError
 from flowfabric.cli.forced_exit import ForcedExit, exit_now
 from flowfabric.cli.output import print_json
@@ -52,9 +51,7 @@ def work(arguments: Namespace) -> int:
     settings = worker_settings(arguments)
     configure_logging(settings["log_format"], settings["log_level"])
     warn_of_unread_variables()
-    threshold = gc.get_threshold()
     app = load_app(arguments.app)
-    arguments.tunes_collector = arguments.owns_process and gc.get_threshold() == threshold
     gc.freeze()  # imported modules are permanent, so the garbage collector can skip them
     if arguments.url_given:
         app.url = arguments.url_given
@@ -125,7 +122,6 @@ async def _serve(
         app.metrics = make_metrics()
     if settings["traces"] and app.tracing is None:
         app.tracing = make_tracing()
-    collecting = asyncio.create_task(collect_less_often()) if arguments.tunes_collector else None
     try:
         async with app:
             engine = app.engine if isinstance(app.engine, Engine) else None
@@ -133,8 +129,6 @@ async def _serve(
                 finished = await _run_worker(app, settings, forced_exit, as_json=arguments.json)
         code = finished
     finally:
-        if collecting is not None:
-            collecting.cancel()
         steps.shutdown(wait=False, cancel_futures=True)
         _exit_if_threads_hang(code)
     return code
