@@ -1,6 +1,6 @@
 """The reads and commits of a plain job, a step, a sleep and a signal, on every store.
 
-Each test repeats its work and compares the cheapest round, because polls and heartbeats add calls to others.
+Each test repeats its work and compares its best round, because polls and heartbeats add calls to others.
 The design notes give the reason for each call, under "What a run costs".
 """
 

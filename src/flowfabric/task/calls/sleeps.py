@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from flowfabric.contracts.journal import FORMAT_4
 from flowfabric.core.roles import Role
 from flowfabric.task.journal.waits import Wait
 
@@ -20,7 +21,9 @@ async def sleep(runtime: Runtime, duration_ms: int, name: str) -> None:
         if entry is None:
             await runtime.begin(is_wait=True)
             wake_at = await journal.now() + duration_ms
-            if duration_ms > 0 and call.is_alone and not call.branch.is_in_step:
+            # A journal of an earlier format may be on an earlier server, which would not record the sleep.
+            may_share_commit = duration_ms > 0 and journal.claim.journal_format >= FORMAT_4
+            if may_share_commit and call.is_alone and not call.branch.is_in_step:
                 # Nothing else is running, so the commit that releases the lease can record the sleep.
                 await runtime.waits.until_over(Wait(wake_at=wake_at, sleep_key=journal_key))
                 call.ended_at(wake_at)
