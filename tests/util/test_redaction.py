@@ -87,8 +87,24 @@ def test_every_name_of_a_credential_is_recognised_in_text(name):
 def test_a_quoted_credential_is_masked_whatever_it_contains(value):
     assert mask(f'{{"password": "{value}", "n": 1}}') == '{"password": "***", "n": 1}'
     assert mask(f'{{"password": "{value}"}}', end=16) == '{"password": "***'
-    assert Redactor().is_secret_item("password", value)
-    assert Redactor().is_secret_item("password", [value])
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "card declined, authorization: A12345",
+        "Unexpected token: END_OF_FILE",
+        "no such secret: prod/db-main",
+        "pwd: /srv/app",
+        "['password', 'address1']",
+        "{'password': ['min_length']}",
+        '{"password": "zu kurz"}',
+    ],
+)
+def test_a_message_that_a_rerun_reads_loses_only_certain_credentials(text):
+    redactor = Redactor(is_for_rerun=True)
+    assert redactor.mask(f"{text}\napi_key={KEY}") == f"{text}\napi_key=***"
+    assert not redactor.is_secret_item("password", [text])
 
 
 @pytest.mark.parametrize("notation", ['{"private_key": "…"}', "private_key: …", "PRIVATE_KEY=…"])

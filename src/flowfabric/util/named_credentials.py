@@ -76,8 +76,27 @@ _MESSAGE_WORDS: Final = frozenset({
 _WORDS_ABOUT_OPTIONS: Final = ("and", "argument", "flag", "for", "is", "option", "or", "to", "was", "with")
 
 
-def named_credentials(text: str) -> Iterator[tuple[str, int, int]]:
-    """Yield the name of each credential in a text, and the start and end of its value."""
+def named_credentials(text: str, *, only_certain: bool = False) -> Iterator[tuple[str, int, int]]:
+    """Yield the name of each credential in a text, and the start and end of its value.
+
+    ``only_certain`` leaves out the notations that ordinary messages have too, for text that a re-run reads.
+    """
+    for name, notation, start, end in _candidates(text):
+        if not only_certain or _is_certain(name, notation, text[max(0, start - 4) : start], text[start:end]):
+            yield name, start, end
+
+
+def _is_certain(name: str, notation: str, before: str, value: str) -> bool:
+    if name.lower() == "authorization":  # It is also the code of a card payment.
+        return False
+    if notation in ("query", "keyword", "option") or name.lower().endswith(("-key", "-token")):
+        return True
+    is_single_string = _regex(r"""[:=][ +]?b?['"]$""").search(before) is not None
+    return is_single_string and notation != "label" and not (" " in value or _regex(_WORD).fullmatch(value))
+
+
+def _candidates(text: str) -> Iterator[tuple[str, str, int, int]]:
+    """Yield the name, the notation, and the start and end of the value of each credential."""
     lowered = text.replace("İ", "i").lower()  # No other character gets longer in lower case.
     search, position = _regex(_NAME_END).search, 0
     while found := search(lowered, position):
@@ -99,11 +118,11 @@ def named_credentials(text: str) -> Iterator[tuple[str, int, int]]:
                 break
             start, position = _after_scheme(name, text, literal.start("value")), literal.end("value")
             if _is_secret(name, notation, text[start:position]):
-                yield name, start, position
+                yield name, notation, start, position
             else:
                 # A message may quote a credential. Each level of recursion needs another kind of quote.
-                for inner, first, last in named_credentials(text[start:position]):
-                    yield inner, start + first, start + last
+                for inner, inner_notation, first, last in _candidates(text[start:position]):
+                    yield inner, inner_notation, start + first, start + last
         if literals or "," in found["sign"]:
             continue
 
@@ -113,7 +132,7 @@ def named_credentials(text: str) -> Iterator[tuple[str, int, int]]:
             if _is_secret(name, notation, text[start:end]):
                 rest = _regex(_BARE).match(text, end) if end - start == JUDGED_CHARS_MAX else None
                 position = rest.end() if rest else end
-                yield name, start, position
+                yield name, notation, start, position
 
 
 def is_secret_name(name: str) -> bool:

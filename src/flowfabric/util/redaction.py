@@ -14,7 +14,6 @@ from flowfabric.util.answer_tokens import answer_token_spans
 from flowfabric.util.named_credentials import (
     CREDENTIAL_CHARS_MIN,
     is_credential,
-    is_message,
     is_secret_name,
     named_credentials,
     normalised,
@@ -71,12 +70,12 @@ class Redactor:
     """Masks the secrets in related texts, such as an exception's parts, and remembers those it has seen.
 
     Args:
-        keeps_answer_tokens: whether to leave answer tokens, in text that is given back to a handler.
+        is_for_rerun: whether a handler gets the text back, so that answer tokens and doubtful secrets stay.
     """
 
-    def __init__(self, *, keeps_answer_tokens: bool = False) -> None:
+    def __init__(self, *, is_for_rerun: bool = False) -> None:
         self.seen: set[str] = set()
-        self._keeps_answer_tokens = keeps_answer_tokens
+        self._is_for_rerun = is_for_rerun
 
     def is_secret_attribute(self, name: str, value: Any) -> bool:
         """Return whether an attribute holds a credential or a collection of credentials."""
@@ -94,12 +93,10 @@ class Redactor:
 
         A message about a credential, as in ``{"password": "required"}``, is not treated as a credential.
         """
-        if type(value) in (list, tuple):
-            return any(self.is_secret_item(key, _as_text(item)) for item in value[:CREDENTIALS_MAX])
         name, text = _as_text(key), _as_text(value)
         if not name or not text or not is_credential(name, text):
             return False
-        if not _HEADER.search(name) and is_message(text):
+        if not _HEADER.search(name) and (" " in text or _PLAIN_WORD.fullmatch(text)):
             return False
         self._remember(name, text)
         return True
@@ -135,7 +132,7 @@ class Redactor:
         return "".join(parts) + text[start:end]
 
     def _recognised(self, text: str) -> Iterator[tuple[int, int]]:
-        if not self._keeps_answer_tokens:
+        if not self._is_for_rerun:
             yield from answer_token_spans(text)
         # Looking for a word is many times faster than these patterns, and most texts have none of the words.
         has = text.lower().__contains__
@@ -158,7 +155,7 @@ class Redactor:
                 yield header.end() - len(value), header.end()
         if has("-----begin"):
             yield from (key.span() for key in re.finditer(_PRIVATE_KEY, text))
-        for name, start, end in named_credentials(text):
+        for name, start, end in named_credentials(text, only_certain=self._is_for_rerun):
             self._remember(name, text[start:end])
             yield start, end
 
