@@ -23,7 +23,7 @@ from flowfabric.task.journal.entries import attachment_key
 from flowfabric.task.journal.exceptions import StepFailure, error_of
 from flowfabric.task.journal.failures import ReturnedFailures
 from flowfabric.task.journal.step_values import return_type, step_bytes, value_from_bytes
-from flowfabric.task.journal.variants import Traits, Variant, Variants
+from flowfabric.task.journal.variants import Nature, Traits, Variant, Variants
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Mapping
@@ -36,6 +36,7 @@ if TYPE_CHECKING:
 __all__ = [
     "Integration",
     "LibraryStep",
+    "Nature",
     "PaidCall",
     "Traits",
     "UnrecordedAnswer",
@@ -72,12 +73,14 @@ class Integration:
         """
         return LibraryStep(self._runtime, name, alike)
 
-    async def variant(self, name: str, *, alike: str, traits: Traits, has_effect: bool) -> Variant:
+    async def variant(
+        self, name: str, *, alike: str, traits: Traits, nature_of: Callable[[str], Nature], has_effect: bool
+    ) -> Variant:
         """Tell a thread pool's call from others with the same ``name`` and ``alike``; see ``variants``.
 
         Append the variant's ``suffix`` to ``alike``, and call its ``store`` first in the step's function.
         """
-        variants = self.shared(Variants, self._runtime.journal)
+        variants = self.shared(Variants, self._runtime.journal, nature_of)
         return await variants.choose(f"{name} {alike}", traits, has_effect=has_effect)
 
     def shared(self, cls: type[T], *arguments: Any) -> T:

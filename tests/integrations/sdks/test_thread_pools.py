@@ -24,6 +24,9 @@ def two_runs(ff, sim, monkeypatch):
     An answer is the number of the request that the server has received.
     """
     monkeypatch.setattr(variants, "PATIENCE_S", 0.05)
+    monkeypatch.setattr(variants, "CHANGE_PATIENCE_S", 0.05)
+    monkeypatch.setattr("flowfabric.reruns.expected.OUTSIDE_S", 0.2)
+    monkeypatch.setattr("flowfabric.reruns.expected.LOCK_S", 0.1)
 
     async def run(first, second, *, stream=False):
         site, runs = Site(lambda _: httpx.Response(200, text=str(len(site.requests)))), []
@@ -126,13 +129,38 @@ async def test_a_sender_that_was_taken_for_a_rotated_key_holds_the_run_back(two_
     assert "task.map" in await two_runs([bearer("a")], [*map(bearer, "ba")])
 
 
-async def test_a_new_sender_waits_for_the_recorded_ones(ff, outcome):
-    site, plans = Site(lambda request: httpx.Response(200, text=request.headers["account"])), ["cdab", "ab"]
+async def test_another_account_is_a_new_request(two_runs):
+    a, b = ({"headers": {"stripe-account": name}} for name in "ab")
+    assert await two_runs([b], [a, b]) == [2, 1]
+
+
+async def test_a_changed_header_of_unknown_meaning_repeats_no_effect(two_runs):
+    first, second = ([{"headers": {"x-realm": name}}] for name in "ab")
+    assert "header x-realm" in await two_runs(first, second)
+
+
+async def test_a_cookie_of_a_load_balancer_tells_no_requests_apart(ff, outcome):
+    site = Site(lambda _: httpx.Response(200, headers={"set-cookie": "route=one; HttpOnly"}))
+    failures = [ConnectionError]
+
+    @ff.handler(retries=1)
+    def sample(task: SyncTask):
+        with ThreadPoolExecutor(1) as pool:
+            list(pool.map(site.client(task).post, ["/sample"] * 3))
+        if failures:
+            raise failures.pop()
+
+    assert (await outcome(sample), len(site.requests)) == ((None, 0), 3)
+
+
+@pytest.mark.parametrize("first", ["ab", "a"])
+async def test_a_new_sender_waits_for_the_recorded_ones(ff, outcome, first):
+    site, plans = Site(lambda request: httpx.Response(200, text=request.headers["api-key"])), ["cdab", first]
 
     @ff.handler(retries=1)
     def report(task: SyncTask):
         def ask(name):
-            return site.client(task).post("/", headers={"account": name}).text
+            return site.client(task).post("/", headers={"api-key": name}).text
 
         with ThreadPoolExecutor(3) as pool:
             answers = "".join(pool.map(ask, plans.pop()))

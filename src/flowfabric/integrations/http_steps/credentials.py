@@ -107,6 +107,14 @@ def plain_cookies_of(lines: list[str]) -> Iterator[str]:
             yield value
 
 
+def routing_cookies_of(lines: list[str]) -> Iterator[tuple[str, str]]:
+    """Yield the names and values in ``Set-Cookie`` lines, except for those that are named as a login."""
+    for line in lines:
+        name, _, value = line.partition(";")[0].strip().partition("=")
+        if not _LOGIN_COOKIE.search(name):
+            yield name, value
+
+
 def basic_login(header: str) -> tuple[str, str] | None:
     """Return the user and the password in a header of Basic authentication, or None for any other header."""
     scheme, _, token = header.strip().partition(" ")

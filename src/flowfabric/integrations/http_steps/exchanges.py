@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -12,9 +13,14 @@ from types import ModuleType
 from typing import Any, Final
 
 from flowfabric.codec import Unencodable
-from flowfabric.integrations.http_steps.credentials import ROUTING_COOKIES, Credentials, plain_cookies_of
+from flowfabric.integrations.http_steps.credentials import (
+    ROUTING_COOKIES,
+    Credentials,
+    plain_cookies_of,
+    routing_cookies_of,
+)
 from flowfabric.integrations.http_steps.formats import Answer, Ending, read_answer
-from flowfabric.integrations.http_steps.identities import Identity, identity_of, traits_of
+from flowfabric.integrations.http_steps.identities import Identity, identity_of, nature_of, traits_of
 from flowfabric.integrations.http_steps.metering import SAFE_METHODS, Usage, count_answer, reservation_for
 from flowfabric.integrations.http_steps.old_identities import old_identity_of
 from flowfabric.integrations.http_steps.recordings import (
@@ -63,6 +69,8 @@ class _Seen:
     """The cookies that are data, and the ``auth`` flows, of all clients in one handler run."""
 
     plain_cookies: set[str] = field(default_factory=set)
+    cookies_from: defaultdict[str, set[tuple[str, str]]] = field(default_factory=lambda: defaultdict(set))
+    """The cookies that each address has set. Unlike those of a sign-in, they do not select its response."""
     flows: dict[int, tuple[Any, str]] = field(default_factory=dict)
 
 
@@ -138,7 +146,9 @@ class Exchange:
     def add_response(self, transfer: Transfer, response: Any) -> None:
         """Accept the server's response, whose body is still to come."""
         transfer.response = response
-        self._run.shared(_Seen).plain_cookies.update(plain_cookies_of(_cookie_lines(response)))
+        seen, lines = self._run.shared(_Seen), _cookie_lines(response)
+        seen.plain_cookies.update(plain_cookies_of(lines))
+        seen.cookies_from[self._identity.address].update(routing_cookies_of(lines))
         self._credentials.add(sent_request_of(response))
         if not response.is_error:
             transfer.add_head(head_of(response, self._identity.address))
@@ -154,7 +164,10 @@ class Exchange:
             self._variant = await run.variant(
                 identity.name,
                 alike=identity.content,
-                traits=traits_of(signer.request, signer.flow_id(seen.flows)),
+                traits=traits_of(
+                    signer.request, signer.flow_id(seen.flows), seen.cookies_from[identity.address]
+                ),
+                nature_of=nature_of,
                 has_effect=request.method not in SAFE_METHODS,
             )
 

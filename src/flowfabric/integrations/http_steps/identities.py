@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import hashlib
 import re
+from collections.abc import Container
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -21,7 +22,8 @@ from flowfabric.integrations.http_steps.credentials import (
     is_credential_parameter,
 )
 from flowfabric.integrations.http_steps.slices import in_slices
-from flowfabric.task.integration import Traits
+from flowfabric.task.integration import Nature, Traits
+from flowfabric.util.redaction import is_secret_name
 
 _OPERATION: Final = re.compile(r"[/:]([a-z_]{1,20}(?:[A-Z][a-z]{2,10}){0,3})/?$")
 _BOUNDARY: Final = re.compile(r'boundary="?([^";]+)')
@@ -34,6 +36,10 @@ _INCIDENTAL_HEADERS: Final = re.compile(
 )
 """The headers that describe one transmission. One that is missing here can only hold a re-run back."""
 _INCIDENTAL_VALUES: Final = re.compile(r"\Astainless-python-retry-.*|/\w+/[\w/-]+/aws4_request,.*")
+_SELECTING_NAME: Final = re.compile(
+    r"\b(?:account|tenant|org|organi[sz]ation|project|workspace|customer|merchant|shop|user)(?:-id)?\Z"
+)
+_CHANGEABLE_NAME: Final = re.compile(r"idempoten|(?:version|beta|timestamp|-key)\Z")
 _PASSWORD_NAME: Final = re.compile(r"passw|pwd|passphrase", re.IGNORECASE)
 GUESSABLE_CHARS_MAX: Final = 19
 """A password up to this length is no trait, since it could be guessed from its hash."""
@@ -82,9 +88,13 @@ async def identity_of(request: Any) -> Identity:
     )
 
 
-def traits_of(request: Any, flow_id: str) -> Traits:
+def traits_of(request: Any, flow_id: str, routing_cookies: Container[tuple[str, str]] = ()) -> Traits:
     """Return the hashes of all that may select a request's response, and is not in its ``content``."""
-    values = {f"cookie {name}": value for name, value in cookies_of(request) if name not in ROUTING_COOKIES}
+    values = {
+        f"cookie {name}": value
+        for name, value in cookies_of(request)
+        if name not in ROUTING_COOKIES and (name, value) not in routing_cookies
+    }
     for name in filter(is_credential_parameter, request.url.params):
         values[f"parameter {name}"] = ",".join(request.url.params.get_list(name))
     for name, value in request.headers.items():
@@ -99,6 +109,14 @@ def traits_of(request: Any, flow_id: str) -> Traits:
         for name, value in values.items()
         if len(value) > GUESSABLE_CHARS_MAX or not _PASSWORD_NAME.search(name)
     )
+
+
+def nature_of(trait: str) -> Nature:
+    """Return what it means if a re-run's request has another value for a trait."""
+    place, _, name = trait.partition(" ")
+    if place != "header" or is_secret_name(name) or _CHANGEABLE_NAME.search(name):
+        return Nature.CHANGEABLE
+    return Nature.SELECTING if _SELECTING_NAME.search(name) else Nature.UNKNOWN
 
 
 def label_of(request: Any) -> str:

@@ -68,7 +68,7 @@ def failure_of(error: BaseException) -> StepFailure:
     with inspecting(), suppress(Exception):
         # A re-run may need the answer link in an exception that it catches. The journal holds the waitpoint's
         # token anyway, and the server masks both.
-        redactor = Redactor(keeps_answer_tokens=True)
+        redactor = Redactor(is_for_rerun=True)
         writer = Writer(error, redactor)
         if redactor.seen:
             # Encode the exception again, since a credential may appear in a text that was encoded before the

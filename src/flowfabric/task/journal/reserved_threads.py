@@ -26,7 +26,7 @@ def install_thread_hooks() -> None:
     @functools.wraps(start)
     def start_in_blocks(thread: Any) -> None:
         if blocks := _open_blocks():
-            thread.run = functools.partial(_call_in, blocks, thread.run)
+            thread.run = functools.partial(_run_thread_in, blocks, thread, thread.run)
         start(thread)
 
     @functools.wraps(submit)
@@ -43,6 +43,11 @@ def install_thread_hooks() -> None:
 
 def _open_blocks() -> tuple[ReservedBlock, ...]:
     return tuple(block for block in enclosing_reservations.get() if block.is_open)
+
+
+def _run_thread_in(blocks: tuple[ReservedBlock, ...], thread: Any, run: Callable[[], None]) -> None:
+    vars(thread).pop("run", None)  # It forms a reference cycle.
+    _call_in(blocks, run)
 
 
 def _call_in(

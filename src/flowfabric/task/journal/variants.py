@@ -5,17 +5,19 @@ key does. Threads make their calls in any order, so each variant gets a name of 
 before its first call begins, and a re-run finds the variant by them:
 
 1. A call belongs to the variant that has exactly its traits.
-2. Otherwise, it belongs to a variant from which it differs only in traits that tell no variants apart.
-3. Otherwise it is new. If it has an effect, it waits until all variants with results have been asked for,
-   since it might be one of them with a changed trait. The execution is held back if they are not.
+2. Otherwise, it belongs to a variant from which it differs only in changeable traits that tell no variants
+   apart, unless another thread soon asks for that variant with its exact traits.
+3. Otherwise it is new. If it has an effect and might be a recorded variant with a changed trait, it waits
+   until another call has asked for that variant. The execution is held back if none does.
 """
 
 from __future__ import annotations
 
 import asyncio
+import time
 from collections import defaultdict
-from contextlib import suppress
 from dataclasses import dataclass, field
+from enum import Enum, auto
 from typing import TYPE_CHECKING, Final, NoReturn, TypeAlias
 
 from flowfabric.core.roles import JournalKey, Role
@@ -24,6 +26,8 @@ from flowfabric.reruns.calls import engine_code
 from flowfabric.task.journal.entries import attachment_key
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from flowfabric.task.journal.journal import Journal
 
 Traits: TypeAlias = frozenset[tuple[str, str]]
@@ -31,6 +35,19 @@ Traits: TypeAlias = frozenset[tuple[str, str]]
 
 PATIENCE_S: Final = 10.0
 """How long a new call with an effect waits for other threads to ask for the recorded variants."""
+CHANGE_PATIENCE_S: Final = 2.0
+"""How long a run waits for a trait's earlier value, before it accepts that this trait has changed."""
+POLL_S: Final = 0.01
+
+
+class Nature(Enum):
+    """What another value of a trait means."""
+
+    SELECTING = auto()
+    """It is another call, as with another account."""
+    CHANGEABLE = auto()
+    """It may be the same call, as with a rotated key."""
+    UNKNOWN = auto()
 
 
 @dataclass
@@ -54,7 +71,6 @@ class _Group:
     awaited: set[int]
     stored: int
     numbers: dict[Traits, int] = field(default_factory=dict)
-    all_asked: asyncio.Event = field(default_factory=asyncio.Event)
     writing: asyncio.Lock = field(default_factory=asyncio.Lock)
 
 
@@ -79,8 +95,9 @@ class Variant:
 class Variants:
     """The variants of all calls in one handler run."""
 
-    def __init__(self, journal: Journal) -> None:
-        self._journal = journal
+    def __init__(self, journal: Journal, nature_of: Callable[[str], Nature]) -> None:
+        self._journal, self._nature_of = journal, nature_of
+        self._changed_names: set[str] = set()
         self._groups: dict[tuple[str, tuple[Try, ...]], _Group] = {}
         earlier = defaultdict(list)
         for journal_key, entry in journal.recorded.items():
@@ -98,22 +115,23 @@ class Variants:
         """
         group = self._group_of(name)
         self._unchanged |= traits & self._distinctive
+        earlier = None if traits in group.numbers else self._match(group, traits)
+        if earlier is not None and not _names(earlier ^ traits) <= self._changed_names:
+            await _wait_until(lambda: self._match(group, traits) is None, CHANGE_PATIENCE_S)
+
         is_first_call = traits not in group.numbers
         if is_first_call and (earlier := self._match(group, traits)) is not None:
             number = group.numbers[traits] = group.unasked.pop(earlier)
             group.awaited.discard(number)
-            if not group.awaited:
-                group.all_asked.set()
+            self._changed_names |= _names(earlier ^ traits)
             return Variant(_suffix(number), self._journal, group)
         if is_first_call and traits in group.traits:
             self._hold_back(name, group, traits)  # Its result has gone to a call with other traits.
 
         is_new = is_first_call or not self._has_outcome(name + _suffix(group.numbers[traits]))
-        if is_new and has_effect and group.awaited:
-            with engine_code(), suppress(TimeoutError):
-                async with asyncio.timeout(PATIENCE_S):
-                    await group.all_asked.wait()
-            if group.awaited:
+        if is_new and has_effect:
+            similar = {n for n in group.awaited if not self._is_other_call(group.traits[n], traits)}
+            if not await _wait_until(lambda: similar.isdisjoint(group.awaited), PATIENCE_S):
                 self._hold_back(name, group, traits)
         if traits not in group.numbers:
             group.numbers[traits] = len(group.traits)
@@ -145,10 +163,16 @@ class Variants:
         if traits in group.unasked:
             return traits
         for earlier in group.unasked:
-            is_other_callers = (earlier - traits) & self._unchanged
-            if not (is_other_callers or _names(earlier ^ traits) & group.distinctive):
+            changed = _names(earlier ^ traits)
+            if (earlier - traits) & self._unchanged or changed & group.distinctive:
+                continue
+            if all(self._nature_of(name) is Nature.CHANGEABLE for name in changed):
                 return earlier
         return None
+
+    def _is_other_call(self, earlier: Traits, traits: Traits) -> bool:
+        """Return whether both have a selecting trait, with other values. A deployment may add or drop one."""
+        return Nature.SELECTING in map(self._nature_of, _names(earlier - traits) & _names(traits))
 
     def _has_outcome(self, name: str) -> bool:
         journal_key = self._journal.peek_key(name)
@@ -160,10 +184,18 @@ class Variants:
     def _hold_back(self, name: str, group: _Group, traits: Traits) -> NoReturn:
         names = ", ".join(sorted(_names(_differences([*group.traits, *group.numbers, traits]))))
         self._journal.leased.hold_back(
-            f"the handler's own threads make several calls {name!r} that differ only in: {names}. It is "
+            f"the handler's own threads have made calls {name!r} that differ only in: {names}. It is "
             "unknown which recorded result belongs to which call. Restore the earlier values, or make the "
             "calls with task.map and replay the execution from the start"
         )
+
+
+async def _wait_until(condition: Callable[[], bool], patience_s: float) -> bool:
+    deadline = time.monotonic() + patience_s
+    with engine_code():
+        while not condition() and time.monotonic() < deadline:  # noqa: ASYNC110 - any call may change it
+            await asyncio.sleep(POLL_S)
+    return condition()
 
 
 def _suffix(number: int) -> str:
